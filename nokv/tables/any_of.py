@@ -21,7 +21,7 @@ from nokv.tables.errors import PageTokenError
 from nokv.tables.indexes import UNSEEN, Order
 
 BRANCHES_MAX: Final = 1000
-"""Branches of a lookup. Each takes a request for every page."""
+"""The most branches that a lookup may have. Each branch takes a request for every page."""
 
 
 @final
@@ -64,7 +64,10 @@ class Position(NamedTuple):
         return cls(rest, primary)
 
     def key_in(self, branch: Selected) -> bytes:
-        """The key at which a branch reaches this position. The entry with this key may lie on either side."""
+        """The key at which a branch reaches this position.
+
+        The entry with this key may lie before or after the position.
+        """
         key = branch.base + self.rest
         if _ends_with_primary(branch.order, key):
             key += self.primary

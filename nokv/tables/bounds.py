@@ -4,8 +4,8 @@ Values of different types have no order, although their keys have one. So a boun
 A bound on one field gives one range. A bound on several fields can give more, because each field has such gaps.
 
 A key, value or bound whose type the field does not have is refused, because it would select nothing, or everything. The
-record type decides where it can (records/field_types.py). Otherwise the stored keys do: a type is refused if they have
-only other types. A program asks them until it has found the type once.
+check uses the declared type of the field if there is one (records/field_types.py). Otherwise it reads stored keys, and
+refuses a type if they have only other types. A program repeats this read until it has found the type once.
 """
 
 from collections.abc import Iterable, Iterator
@@ -40,7 +40,10 @@ class Bounds(Struct, frozen=True):
 
 
 class Row(Struct, frozen=True):
-    """Values for the first fields of a primary key or an index. `is_bound`: they are compared by order."""
+    """Values for the first fields of a primary key or an index.
+
+    `is_bound` is true if the values limit a range, and false if they must match exactly.
+    """
 
     columns: tuple[object, ...]
     is_bound: bool = False
@@ -53,7 +56,7 @@ class Selected(Struct, frozen=True):
     base: bytes
     """The prefix of all keys that have the values `Bounds.equal`."""
     ranges: list[KeyRange]
-    """In ascending order. None is empty."""
+    """The selected ranges in ascending order. The list contains no empty range."""
     rows: list[Row]
     has_gaps: bool
     """Whether other keys may lie in the ranges, because these span partitions."""
@@ -65,7 +68,10 @@ class Selected(Struct, frozen=True):
         return (self.base, self.ranges, self.searched) == (other.base, other.ranges, other.searched)
 
     def after(self, key: bytes | None, *, reverse: bool, inclusive: bool = False) -> list[KeyRange]:
-        """The ranges after a key, or with None all ranges, in the order of a lookup. `inclusive`: with the key."""
+        """The parts of the ranges that follow `key`, in the order in which a lookup reads them.
+
+        If `key` is None, this returns all ranges. With `inclusive`, the result includes `key` itself.
+        """
         ranges = self.ranges[::-1] if reverse else self.ranges
         if key is None:
             return ranges
@@ -94,10 +100,10 @@ def selected(order: Order, bounds: Bounds) -> Selected:
         if order.types_of(0).is_always_tuple and not isinstance(equal[0], tuple | None):
             raise order.wrong_type(0, equal[0], ["tuple"])
         ranges = [(base + values.END, prefix_end(base + values.END))]
-        rows = [Row(first)]  # without longer tuples
+        rows = [Row(first)]  # the range excludes longer tuples that begin with this value
     elif is_partitioned and not is_local and len(first) == 1:
         ranges = [(prefix_end(base + values.END), prefix_end(base))]
-        rows = [Row(first)]  # without local entries
+        rows = [Row(first)]  # the range excludes the entries of local indexes
     else:
         ranges = [(base, prefix_end(base))]
         rows = [Row(first)]
@@ -107,7 +113,7 @@ def selected(order: Order, bounds: Bounds) -> Selected:
         ranges = [(_in_partition(order, low), _in_partition(order, high)) for low, high in ranges]
         own = order.place.range_for(ranges[0][0][len(base) :])
         has_gaps = not own.start <= ranges[0][0] <= ranges[-1][1] <= own.end
-    # No key is longer, so these bounds select the same keys.
+    # No key is longer than KEY_BYTES_MAX, so truncated bounds select the same keys.
     size = KEY_BYTES_MAX + 1
     kept = [KeyRange(a[:size], b[:size]) for a, b in ranges if a[:size] < b[:size]]
     return Selected(order, base, kept, rows, has_gaps, searched)
@@ -132,7 +138,7 @@ def _searched_records(order: SearchedOrder, first: Columns, ranges: list[Range])
 
 
 def _first_column(order: Order, bound: bytes) -> bytes:
-    """The part of a bound that concerns the first field. Empty: the bound does not limit this field."""
+    """The part of a bound that concerns the first field. It is empty if the bound does not limit this field."""
     value = bound[len(order.prefix) :] if bound.startswith(order.prefix) else b""
     return value[: column_end(value)] or value
 
@@ -151,7 +157,10 @@ class TypeProbe:
             KeyRange(*_mirrored(base, (start, end))) if self._is_descending else KeyRange(base + start, base + end)
             for start, end in spans
         ]
-        """The keys with the type of the column, and then those with any type. The first key decides."""
+        """The ranges to read: first the keys with the column's type, then the keys with any type.
+
+        Pass the first key that is found to `decide`.
+        """
 
     def decide(self, key: bytes) -> None:
         """Remember the type of the column if this stored key has it. Otherwise this may raise TypeError."""
@@ -166,7 +175,10 @@ class TypeProbe:
 
 
 def type_probes(order: Order, rows: Iterable[Row]) -> Iterator[TypeProbe]:
-    """A probe for each type that the record type cannot judge. Raises TypeError if it excludes the type of a column."""
+    """A probe for each type that the record type cannot judge.
+
+    Raises TypeError if the record type excludes the type of a column.
+    """
     asked = set()
     for row in rows:
         for position, column in enumerate(row.columns):
@@ -176,7 +188,7 @@ def type_probes(order: Order, rows: Iterable[Row]) -> Iterator[TypeProbe]:
             if given is None or (use := (position, given)) in order.types_found or use in asked:
                 continue
             types = order.checked_types(position, column)
-            # Fields of dicts often mix types, and a value that no record has yet is a valid question.
+            # Fields of dicts often mix types, and a program may look up a value that no record has yet.
             is_computed = order.index.has_function and position >= len(order.index.fields)
             may_be_absent = order.name is not None and not is_computed and not row.is_bound
             if given in _TIMES or not (types.is_declared or may_be_absent):
@@ -192,7 +204,7 @@ def listed_keys(keys: Iterable[K]) -> list[K]:
 
 
 def _in_partition(order: Order, bound: bytes) -> bytes:
-    """The bound among the keys of a local index, for a bound that consists of the prefix and a value."""
+    """Convert a bound of the form prefix + value to the form that the keys of a local index have."""
     return order.place.key(bound[len(order.prefix) :]) if bound.startswith(order.prefix) else bound
 
 
@@ -217,13 +229,18 @@ def _limited(order: Order, bounds: Bounds, first: Columns, base: bytes) -> tuple
 
 
 def _mirrored(base: bytes, columns: Range) -> Range:
-    """The keys in which a descending column follows `base` that would lie in a range if it were ascending."""
+    """Convert a range of an ascending column to the range of keys in which this column is descending and follows
+    `base`.
+    """
     low, high = columns
     return prefix_end(base + values.inverted(high)), prefix_end(base + values.inverted(low))
 
 
 def _columns(order: Order, position: int, value: object) -> tuple[object, ...]:
-    """The columns of one argument. A tuple stands for several fields, unless it can be the value of the first one."""
+    """The columns of one argument.
+
+    A tuple stands for several fields, unless it can be the value of the field at `position`.
+    """
     depth = 0
     inner = value
     while isinstance(inner, tuple):
@@ -234,7 +251,7 @@ def _columns(order: Order, position: int, value: object) -> tuple[object, ...]:
 
 
 def _ranges(base: bytes, prefix: str | bytes | None, start: Columns | None, end: Columns | None) -> list[Range]:
-    """The ranges for ascending fields. Only with bounds or a prefix, `base` may be empty."""
+    """The ranges for ascending fields. `base` may be empty only if a bound or a prefix is given."""
     if start is None and end is None:
         low = base if prefix is None else base + values.encode_prefix(prefix)
         return [(low, prefix_end(low))]
@@ -248,7 +265,10 @@ def _ranges(base: bytes, prefix: str | bytes | None, start: Columns | None, end:
 
 
 def _other_types(base: bytes, start: Columns, end: Columns) -> list[Range]:
-    """The ranges of the keys that cannot be compared with a bound. Raises TypeError if the bounds cannot either."""
+    """The ranges of the keys that cannot be compared with a bound.
+
+    Raises TypeError if `start` and `end` have different types.
+    """
     deciding: dict[bytes, object] = {}
     for bound in (start, end):
         for before, column in values.bound_columns(bound, base):

@@ -28,7 +28,10 @@ class Prepared(NamedTuple, Generic[R]):
     pinned: Pinned
     is_building: bool
     may_assume: bool
-    """Whether only damage can make a write fail that takes no new unique value."""
+    """Whether a write that takes no new unique value may skip reading its entries.
+
+    This is the case if only a damaged index could make such a write fail.
+    """
     history: History = NO_HISTORY
     """Decides which unknown values a write may erase. It is read only by a write that needs to erase a value."""
 
@@ -53,14 +56,21 @@ class DefinitionCache(Generic[R]):
     """The state that all views of a `Table` object share, in any thread."""
 
     has_local_entries: bool
-    """Whether a scan of the records should expect entries between them. Its result does not depend on this."""
+    """Whether a scan of the records should expect entries of local indexes between them.
+
+    This only affects the speed of the scan, not its result.
+    """
     accepted: Accepted[R] | None = None
     hits: int = 0
-    """Reads by primary key that have found their records, since the last read that has not."""
+    """The number of consecutive reads by primary key that have found all their records."""
     unprepared_writes: int = 0
     """Writes of a client that have begun before `accepted` was verified."""
     own_history: History = NO_HISTORY
-    """The findings of this program's trial. It may lack the right to store them, and a restore removes them."""
+    """The findings of this program's trial.
+
+    They are kept in memory because the program may lack the right to store them, and because a restore removes the
+    stored copy.
+    """
 
     def keep_findings(self, history: History) -> None:
         """Remember the findings of a trial, and forget what was derived without them."""

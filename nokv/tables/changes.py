@@ -21,11 +21,11 @@ from nokv.tables.schema import Schema
 R = TypeVar("R")
 
 Values = dict[bytes, bytes | None]
-"""Key -> its value. None: the key has no value."""
+"""Maps a key to its value, or to None if the key has no value."""
 Entries = dict[tuple[bytes, bytes], Indexer[R]]
-"""The key of an entry and the encoded primary key of its record -> its index."""
+"""Maps (key of an entry, encoded primary key of its record) to the indexer of the entry's index."""
 Primaries = dict[Indexer[R], list[bytes]]
-"""An index -> the encoded primary keys of some records."""
+"""Maps an indexer to the encoded primary keys of some records."""
 
 Mode = Literal["put", "insert", "keep_ttl"]
 """What happens to an existing record: it is replaced, the write fails, or it keeps its expiry."""
@@ -86,7 +86,10 @@ class Plan(Generic[R]):
             )
 
     def expected(self, expiring: Container[bytes] = ()) -> Values:
-        """The entries that `changes` needs, with their probable values. `expiring`: the keys of such old records."""
+        """The entries that `changes` needs, with their probable values.
+
+        `expiring` has the stored keys of the old records that have an expiry.
+        """
         # An entry whose key contains the primary key cannot belong to another record.
         probable: Values = {}
         for (entry, _), indexer in self.new.items():
@@ -105,14 +108,19 @@ class Plan(Generic[R]):
         missing: Primaries[R] = {}
         for (entry, primary), indexer in self.old.items():
             if not indexer.is_building and (stored[entry] or b"")[1:] != primary:
-                # A new entry of another function would be wrong for all other programs.
+                # This program's function may differ from the function that has built the index. Its new entry would
+                # then be wrong for all other programs.
                 if primary in searched.get(indexer, ()) or (indexer.index.needs_function and primary in self._puts):
                     raise indexer.mismatch(entry, primary)
                 missing.setdefault(indexer, []).append(primary)
         return missing
 
     def guesses(self, indexer: Indexer[R], primaries: Collection[bytes]) -> list[bytes]:
-        """The entries that old records may have: those of their new versions, and those without their type."""
+        """Guess the entries that old records have.
+
+        The guesses are the entries of the records that replace them, and the entries that result from decoding the old
+        records without the record type.
+        """
         entries = [entry for (entry, primary), owner in self.new.items() if owner is indexer and primary in primaries]
         for primary in primaries:
             entries += probable_entries(self._schema, indexer, primary, self._old_records[primary]) or ()
@@ -126,10 +134,13 @@ class Plan(Generic[R]):
     def changes(
         self, stored: Values, expiring: Container[bytes], postponed: Entries[R] | None = None
     ) -> tuple[Values, list[bytes]]:
-        """All writes, and the keys to lock. `expiring`: primary keys of new records. REQUIRES: no entry is `missing`.
+        """Return all writes, and the keys to lock.
+
+        `expiring` has the primary keys of the new records that have an expiry. REQUIRES: `missing` finds no record.
 
         Raises:
-            UniqueError: another record has the value of a new record. With `postponed`, the entry is added there.
+            UniqueError: another record has the value of a new record. If `postponed` is given, the entry is added to it
+                instead.
         """
         writes = self.records.copy()
         locks = []
@@ -176,7 +187,11 @@ class Plan(Generic[R]):
 def planned(
     schema: Schema[Any, R], prepared: Prepared[R], puts: Mapping[bytes, NewRecord[R]], old: Mapping[bytes, bytes]
 ) -> Plan[R]:
-    """Raises the original error of an index function, because a program may refuse records with errors of its own."""
+    """Make a `Plan`.
+
+    If an index function fails, this raises the function's original error, because a program may refuse records with
+    errors of its own.
+    """
     try:
         return Plan(schema, prepared, puts, old)
     except RecordError as error:
@@ -188,7 +203,7 @@ def planned(
 
 
 def draft(schema: Schema[Any, R], accepted: Accepted[R] | None, puts: Mapping[bytes, NewRecord[R]]) -> Plan[R] | None:
-    """The plan of an insert under a cached definition. None: only a read can lead to a plan."""
+    """The plan of an insert under a cached definition. Returns None if the caller has to read the definition first."""
     if accepted is None or accepted.verified is None:
         return None
     try:
@@ -198,7 +213,10 @@ def draft(schema: Schema[Any, R], accepted: Accepted[R] | None, puts: Mapping[by
 
 
 def is_predictable(plan: Plan[R]) -> bool:
-    """Whether the expected entries are probable, and lead to no error. Nobody knows how far a builder is."""
+    """Whether a write may rely on `plan.expected()` instead of reading its entries.
+
+    It may not during a build, because it does not know which records the builder has reached.
+    """
     are_distinct = len(dict(plan.old.keys())) == len(plan.old) and len(dict(plan.new.keys())) == len(plan.new)
     return are_distinct and not plan.unknown and not plan.prepared.is_building
 
@@ -216,7 +234,10 @@ def entries_of(schema: Schema[Any, R], indexer: Indexer[R], records: Mapping[byt
 def missing_entries(
     indexer: Indexer[R], entries: list[tuple[bytes, bytes]], batch: Mapping[bytes, KV], stored: dict[bytes, bytes]
 ) -> tuple[Values, dict[bytes, KV]]:
-    """Add the entries of a build to `stored`. Returns the new permanent entries, and the records of the others."""
+    """Add the entries of a build to `stored`.
+
+    Returns the new permanent entries, and the records whose new entries must expire.
+    """
     permanent: Values = {}
     expiring: dict[bytes, KV] = {}
     for entry, primary in entries:

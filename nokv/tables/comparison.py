@@ -44,7 +44,7 @@ CANDIDATES_MAX: Final = 200_000
 DUPLICATES_MAX: Final = 100
 """Values that a failed build reports, and records of each value."""
 NAMED_MAX: Final = 10
-"""Those of them that the text of the error has."""
+"""The duplicate values that the text of the error names."""
 
 
 class Fact(NamedTuple):
@@ -56,7 +56,7 @@ class Fact(NamedTuple):
 
 
 class Sums:
-    """The first pass."""
+    """The first pass, which sums up the hashes of the facts in each bucket."""
 
     def __init__(self) -> None:
         self._sums: defaultdict[int, int] = defaultdict(int)
@@ -78,7 +78,7 @@ class Sums:
 
 
 class Details:
-    """The second pass."""
+    """The second pass, which compares the individual facts in the buckets that differ."""
 
     def __init__(self, buckets: set[int]) -> None:
         self._buckets = buckets
@@ -128,13 +128,15 @@ class Findings(Generic[R]):
         self._records = self._other_versions = 0
         self._entries: dict[str, int] = {}
         self._differences: dict[str, Difference] = {}
-        """By their text, because both passes may find one."""
+        """The differences, keyed by their text because both passes may find the same difference."""
         self.wrong_entries: Final[dict[str, list[tuple[Difference, Fact]]]] = {}
         """For each index, the differences that show that the program computes other entries."""
         self._unchecked: dict[str, str] = {}
         self._reasons: dict[str, str] = {}
         self._undecided: Counter[str] = Counter()
-        """For each index whose entries are followed: why, and how many of their values could not be compared."""
+        """For each index that `add_followed` checks, `_reasons` says why its entries cannot be computed, and
+        `_undecided` counts the values that could not be compared.
+        """
 
     def add_index(self, name: str) -> bool:
         """Include an index in the check. Returns whether it needs `add_followed` for all its entries."""
@@ -161,7 +163,8 @@ class Findings(Generic[R]):
             value = self.places[name].value(entry)
             outcome = None
             if (raw := found.get(self.layout.records + holder[1:])) is None:
-                outcome = compares  # the sums show it for an index with one entry for each record
+                # If the index has one entry for each record, the sums already report the missing record.
+                outcome = compares
             elif compares:
                 with suppress(*DECODE_ERRORS, CodecError):  # the scan of the records reports it
                     outcome = _agrees(value, self._definition.indexes[name].fields, self._schema.records.document(raw))
@@ -289,7 +292,11 @@ def untyped_schema(layout: Layout, definition: Definition) -> Schema[Any, Any]:
 
 
 class SeenEntries:
-    """The first pass of a search for duplicates: a Bloom filter, and the hashes of entries that it has had before."""
+    """The first pass of a search for duplicates.
+
+    It adds each entry to a Bloom filter. If the filter already has the entry, its hash becomes a candidate for the
+    second pass.
+    """
 
     def __init__(self) -> None:
         self._marks = bytearray()
@@ -309,7 +316,7 @@ class SeenEntries:
 
 
 class Duplicates(Generic[R]):
-    """A search for the records that have the same entry. `seen`: the result of the first pass, if there was one."""
+    """A search for the records that have the same entry. `seen` is the result of the first pass, if there was one."""
 
     def __init__(self, schema: Schema[Any, R], indexer: Indexer[R], seen: SeenEntries | None) -> None:
         self._schema = schema
@@ -344,10 +351,11 @@ class Duplicates(Generic[R]):
 
 
 def _agrees(value: bytes, fields: Sequence[str], document: object) -> bool | None:
-    """Whether an encoded index value is that of a record that was decoded without its type, in an index of 0.3, whose
-    fields the annex does not describe.
+    """Whether an encoded index value matches a record that was decoded without its type.
 
-    None: only the type can tell, e.g. because a field has a default, or a datetime is stored as text.
+    This is needed for indexes that NoKV 0.3 has created, because the annex does not describe their fields.
+
+    Returns None if only the record type can tell, e.g. because a field has a default, or a datetime is stored as text.
     """
     columns = values.columns_of(shown(value))
     if len(columns) != len(fields):

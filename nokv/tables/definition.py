@@ -42,7 +42,7 @@ FORMATS: Final[Mapping[str, Format]] = {
     "json": Format(msgspec.json.encode, msgspec.json.decode),
     "msgpack": Format(msgspec.msgpack.encode, msgspec.msgpack.decode),
 }
-"""By the codec of the definition."""
+"""The format for each codec name that a definition may store, except "other"."""
 
 _NAME: Final = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 _LOCAL: Final = "/local"
@@ -63,11 +63,11 @@ class IndexDefinition(Struct, frozen=True, forbid_unknown_fields=True, omit_defa
     version: int
     state: IndexState
     descending: tuple[int, ...] = ()
-    """Positions of columns."""
+    """The positions of the columns that are in descending order."""
     each: str | bool = False
-    """The list field whose elements have entries. True: the function returns a list."""
+    """The list field whose elements have entries. It is True if the index function returns a list."""
     where: dict[str, Constant] | bool = False
-    """The values of the records that have entries. True: a function decides."""
+    """Only records with these field values have entries. It is True if a function selects the records."""
     local: bool = False
     """Whether the entries lie beside the records of their partition; see placement.py."""
     then_function: bool = False
@@ -114,7 +114,10 @@ class IndexDefinition(Struct, frozen=True, forbid_unknown_fields=True, omit_defa
         return structs.replace(self, state=state)
 
     def describe(self, compared_with: "IndexDefinition | None" = None) -> str:
-        """Everything but the state, for people. "global" is said only in comparison with a local index."""
+        """Describe the index for a message, without its state.
+
+        The text says "global" only if `compared_with` is a local index.
+        """
         place = "local " if self.local else "global " if compared_with and compared_with.local else ""
         fields = [f"{field} descending" if at in self.descending else field for at, field in enumerate(self.fields)]
         sources = [*fields, "a function"] if self.has_function else fields
@@ -131,7 +134,7 @@ class IndexDefinition(Struct, frozen=True, forbid_unknown_fields=True, omit_defa
 
 
 class Definition(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """A stored table. `key`: the fields of the primary key. All fields have the names of the table's `version`."""
+    """A stored table. `key` has the fields of the primary key. All fields have the names of the table's `version`."""
 
     key: tuple[str, ...]
     codec: CodecName
@@ -165,12 +168,15 @@ class StoredField(Struct, frozen=True, omit_defaults=True):
     types: tuple[str, ...] = ()
     """The declared types, by the names of `values.type_name`."""
     read_as: str = ""
-    """The class to convert the stored value to, or "stored". Empty: only the record type can read the field."""
+    """The class to convert the stored value to, or "stored". It is empty if only the record type can read the field."""
     defaults: dict[int, Any] = {}
-    """The value of a missing step of the field's path, by its position."""
+    """The default for each step of the field's path, by the step's position. It applies if a record lacks the step."""
     path: str = ""
     path_read_as: str = ""
-    """The stored name of a field with an alias, and its `read_as`, which clients that ignore `path` must not see."""
+    """For a field with an alias, `path` is its stored name, and `path_read_as` replaces `read_as`.
+
+    Clients that ignore `path` then see an empty `read_as`, and do not read the field under the wrong name.
+    """
     tag_field: str = ""
     kinds: tuple[Tag, ...] = ()
     """For tagged Structs: the name of their tag, and the tags of those that have the field. See records/kinds.py."""
@@ -180,7 +186,7 @@ class StoredField(Struct, frozen=True, omit_defaults=True):
         return bool(self.kinds) and self.tag_field in document and document[self.tag_field] not in self.kinds
 
     def without_kinds(self) -> Self:
-        """The field for a comparison of releases. A further kind changes no value."""
+        """The field without its kinds, for comparing releases. Adding a kind changes no indexed value."""
         return structs.replace(self, tag_field="", kinds=())
 
     def readable(self) -> Self:
@@ -210,7 +216,11 @@ class Annex(Struct, frozen=True, omit_defaults=True):
         return structs.replace(self, fields={name: field for name, field in self.fields.items() if name in used})
 
     def encode(self) -> bytes:
-        """The stored bytes. The name of a dropped index has its newer options, so that older clients can read them."""
+        """The stored bytes.
+
+        The options `local` and `then_function` of a dropped index are stored as suffixes of its name, because older
+        clients refuse unknown fields in an index.
+        """
         dropped: dict[str, list[IndexDefinition]] = {}
         for name, indexes in self.dropped.items():
             for index in indexes:
@@ -240,8 +250,11 @@ class JobSelection(Struct, frozen=True, array_like=True):
 
 
 class BuildPosition(Struct, frozen=True):
-    """How far a build or migration is: up to the encoded primary key `last`, which is the record number `records`.
-    A job counts only the records that it has changed, and stores its `selection`."""
+    """The progress of a build or migration.
+
+    It has handled `records` records, up to the encoded primary key `last`. A job counts only the records that it has
+    changed, and stores its `selection`.
+    """
 
     last: bytes = b""
     records: int = 0
@@ -249,7 +262,7 @@ class BuildPosition(Struct, frozen=True):
 
     @classmethod
     def decode(cls, raw: bytes | None) -> Self:
-        """The position in stored bytes. None: the build has not begun. Raises CodecError."""
+        """The position in stored bytes. `raw` is None if the build has not begun. Raises CodecError."""
         try:
             return cls() if raw is None else msgspec.json.decode(raw, type=cls)
         except msgspec.DecodeError as error:
@@ -282,7 +295,7 @@ class Layout:
         return b"%si/%s/" % (self.prefix, checked_name("an index", index).encode())
 
     def place(self, name: str | None, index: IndexDefinition) -> Place:
-        """The keys of an index, or with None those of the records."""
+        """Where the entries of an index lie, or where the records lie if `name` is None."""
         if name is None:
             return self.record_place
         return LocalPlace(self.records, checked_name("an index", name)) if index.local else Place(self.entries(name))
@@ -354,7 +367,10 @@ def checked_name(subject: str, name: str) -> str:
 
 
 def described(key: bytes) -> str | None:
-    """A stored key of a table in the text of an error. None: tables write no such key."""
+    """Describe a stored key of a table for an error message.
+
+    Returns None unless the key is a definition, a record or an index entry.
+    """
     table, _, rest = key[len(TABLES) :].decode("latin-1").partition("/")
     if not is_name(table):
         return None

@@ -1,5 +1,8 @@
-"""The history of a table: the releases that have called `create`. It is a stored format, which clients of 0.5 share.
-They remove the fields that they do not know when they write it."""
+"""The history of a table, which lists the releases that have called `create`.
+
+This is a stored format. Clients of NoKV 0.5 use it too, and they remove the fields that they do not know when they
+write the history.
+"""
 
 from collections.abc import Mapping
 from fnmatch import fnmatchcase
@@ -23,7 +26,7 @@ class TypeField(Struct, frozen=True, array_like=True):
 
     types: tuple[str, ...]
     default: str | None
-    """None: the field is required."""
+    """The hash of the default, or None if the field is required."""
     position: int | None = None
     omits_default: bool = False
     is_closed: bool = False
@@ -51,12 +54,18 @@ class StoredType(Struct, frozen=True, omit_defaults=True):
     version: int
     fields: dict[str, TypeField]
     root: tuple[str, ...] = ()
-    """The members of the type itself. Empty: a client of 0.5 has stored the type, without the limits of its values."""
+    """The members of the union that is the record type itself.
+
+    It is empty if a client of 0.5 has stored the type. Such a client also stores no limits of values.
+    """
     steps: dict[int, Step] = {}
     state: Literal["started", "restarted", "retired"] = "started"
     """A release is restarted if it has called `create` again after another release."""
     in_use: tuple[str, ...] = ()
-    """The fields that a later release has lacked at this restart."""
+    """The fields of a restarted release that a later release lacked at the time of the restart.
+
+    Writers must not erase these fields.
+    """
 
     def siblings(self, path: str) -> set[str]:
         """The fields of the object to which a path belongs."""
@@ -64,16 +73,22 @@ class StoredType(Struct, frozen=True, omit_defaults=True):
         return {other for other in self.fields if other.rpartition(".")[0] == owner}
 
     def has_paths_of(self, other: "StoredType") -> bool:
-        """Whether both types have the same version and fields. 0.5 has not listed the fields of some classes, such
-        as a NamedTuple, so only the objects count that `other` describes."""
+        """Whether both types have the same version and fields.
+
+        NoKV 0.5 did not list the fields of some classes, such as a NamedTuple. So nested objects are compared only if
+        `other` lists their fields.
+        """
         described = {path.rpartition(".")[0] for path in other.fields}
         own = {path for path in self.fields if path.rpartition(".")[0] in described or "." not in path}
         return self.version == other.version and own == other.fields.keys()
 
 
 class Suspect(Struct, frozen=True, array_like=True):
-    """An entry about which a release of `version` has disagreed with the index, without calling its migrations.
-    Writers and lookups check it with the migrations before they use the index."""
+    """An index entry that may be wrong for the programs of `version`.
+
+    A trial has found a difference between the entry and its record, but did not apply the migrations, which may remove
+    the difference. Writers and lookups repeat the comparison with the migrations before they use the index.
+    """
 
     version: int
     index: str
@@ -82,7 +97,11 @@ class Suspect(Struct, frozen=True, array_like=True):
 
 
 class MigrationIdentity(Struct, frozen=True):
-    """The hash of a migration's code, and the hashes of its results for hashes of records and for masked records."""
+    """Identifies a migration, so that a later release can notice that it was edited.
+
+    `code` is a hash of its code. `results` maps the hash of a stored record to the hash of the converted record.
+    `examples` pairs records whose values are masked with the hashes of their results.
+    """
 
     code: str
     results: dict[str, str] = {}
@@ -92,10 +111,10 @@ class MigrationIdentity(Struct, frozen=True):
 
 
 class History(Struct, frozen=True, omit_defaults=True):
-    """It has its own key, because clients of 0.4 rewrite the annex."""
+    """The stored history. It has its own key, because clients of 0.4 would drop it when they rewrite the annex."""
 
     types: list[StoredType] = []
-    """In the order of their first start."""
+    """The record types of the releases, in the order of their first start."""
     migrations: dict[int, MigrationIdentity] = {}
     passed: list[str] = []
     """The fingerprints of the releases that have passed their trials; see releases/release.py."""
@@ -121,7 +140,7 @@ class History(Struct, frozen=True, omit_defaults=True):
         return structs.replace(self, pinned=pinned, searched=searched, suspects=suspects)
 
     def with_identities(self, identities: Mapping[int, MigrationIdentity], oldest: int) -> Self:
-        """The history with new identities of migrations. `oldest`: the version of the oldest record."""
+        """The history with new identities of migrations. `oldest` is the version of the oldest record."""
         migrations = self.migrations.copy()
         for to, identity in self.migrations.items():
             if to <= oldest:  # no record is left for these hashes
@@ -139,7 +158,7 @@ class History(Struct, frozen=True, omit_defaults=True):
     def before_upgrade(self, own: StoredType) -> StoredType | None:
         """The type that the same release has stored with NoKV 0.5, which describes types in other words.
 
-        Only the first release that fits such a type continues it. Later ones are new releases.
+        Only the first release that matches a type of 0.5 counts as the same release. Later matches are new releases.
         """
         if not own.root:
             return None
@@ -177,7 +196,11 @@ class History(Struct, frozen=True, omit_defaults=True):
         return structs.replace(self, types=types[-RELEASES_MAX:], is_complete=is_complete, latest=at - len(types))
 
     def after_retirement(self, own: StoredType, *, of_all: bool) -> Self:
-        """The history in which all other releases are retired, or the earlier ones that have not restarted."""
+        """The history after retiring other releases.
+
+        With `of_all`, all other releases are retired. Otherwise this retires the releases with a lower version, and the
+        earlier releases that have not restarted.
+        """
         started = self.after_start(own)
         types = started.types.copy()
         own_at = started.position(own) or 0
@@ -200,7 +223,10 @@ class History(Struct, frozen=True, omit_defaults=True):
         return {path for path in lacking - in_use if path not in running or self._is_only_earlier(path, own)}
 
     def _is_only_earlier(self, path: str, own: StoredType) -> bool:
-        """Whether no release has had a field since its object first had the form that it has in `own`.
+        """Whether only releases before `own` have the field `path`.
+
+        The *form* of the object that contains the field is the set of its fields. This finds the first release with the
+        same form as `own`, and checks that no release since then has the field.
 
         So an object that returns to an earlier form counts as a rollback, and keeps the later fields.
         """
@@ -212,8 +238,11 @@ class History(Struct, frozen=True, omit_defaults=True):
         return not any(path in one.fields for one in self.types[since:])
 
     def encode(self) -> bytes:
-        """The stored bytes. A client of 0.5 compares its type with the last one, and would misread the newer texts. So
-        an empty type of version 0 follows."""
+        """The stored bytes.
+
+        A client of 0.5 compares its own type with the last stored type, and would misread the newer descriptions. So an
+        empty type of version 0 is appended.
+        """
         return msgspec.json.encode(structs.replace(self, types=[*self.types, StoredType(0, {})]))
 
     @classmethod

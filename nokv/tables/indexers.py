@@ -122,7 +122,10 @@ class Indexers(Generic[R]):
                 yield _IndexedField(name, stored_steps(field, each, own), own, stored)
 
     def _older(self, name: str) -> Indexer[R] | None:
-        """The indexer that programs of the table's version use, if it differs and this program can reproduce it."""
+        """The indexer that programs of the table's version use for the index `name`.
+
+        Returns None if it equals this program's indexer, or if this program cannot reproduce it.
+        """
         schema = self._schema
         versions = schema.versions
         version = self._definition.version
@@ -143,7 +146,10 @@ class Indexers(Generic[R]):
         return Indexer(Order(schema.layout, name, index, ()), _document_rows(index, fields), document)
 
     def _document_fields(self, name: str, index: IndexDefinition) -> dict[str, StoredField]:
-        """The fields to read from the stored document. Empty: the record type gives all values of the index."""
+        """The fields to read from the stored document.
+
+        The result is empty if the record type gives all values of the index.
+        """
         schema = self._schema
         stored = list(map(self._annex.field, self._definition.indexes[name].used_fields))
         if self._definition.version == schema.versions.newest:  # a migration may change an alias
@@ -180,7 +186,10 @@ def replacement_order(schema: Schema[Any, R], definition: Definition, name: str)
 
 
 def probable_entries(schema: Schema[Any, R], indexer: Indexer[R], primary: bytes, raw: bytes) -> list[bytes] | None:
-    """The entries of a record without its type, before and after the migrations. None: they are not known."""
+    """Guess the entries of a record by decoding it without its type, both before and after the migrations.
+
+    Returns None if no guess is possible.
+    """
     if indexer.index.needs_function:
         return None
     versions = schema.versions

@@ -141,7 +141,10 @@ class Index(Generic[R_contra]):
 
 
 class Order:
-    """The keys of an index, or with the name None the keys of the records, and what a program knows of their types."""
+    """Describes the keys of an index, and what a program knows about their types.
+
+    If `name` is None, it describes the keys of the records.
+    """
 
     def __init__(self, layout: Layout, name: str | None, index: IndexDefinition, types: Sequence[FieldTypes]) -> None:
         self.layout: Final = layout
@@ -202,7 +205,10 @@ class Order:
             self._compare_types(position, annex.fields.get(field, StoredField()).types)
 
     def _compare_types(self, position: int, stored: Iterable[str]) -> None:
-        """Raises TableError if the record type excludes all `stored` types of a column. Keys would not be found."""
+        """Raises TableError if the record type excludes all `stored` types of a column.
+
+        Lookups with the declared types would miss the stored keys.
+        """
         types = self.types_of(position)
         stored = sorted(stored)
         if types.is_declared and types.names and stored and types.names.isdisjoint(stored):
@@ -224,8 +230,13 @@ class Indexer(Generic[R]):
         document: Callable[[bytes], object] | None,
         check: Callable[[Record[R]], None] | None = None,
     ) -> None:
-        """`rows` reads the result of `document` for the stored bytes, or with None the record itself. `check` raises
-        MissingFieldError for a record whose rows would be wrong."""
+        """Make the indexer of the index that `order` describes.
+
+        Args:
+            rows: extracts the values of the index from a record.
+            document: decodes the stored bytes for `rows`. If it is None, `rows` gets the typed record.
+            check: raises MissingFieldError for a record whose rows would be wrong.
+        """
         assert order.name is not None
         self.name: Final[str] = order.name
         self.index: Final = order.index
@@ -251,8 +262,9 @@ class Indexer(Generic[R]):
     def new_entries(self, record: NewRecord[R], codec: RecordCodec[Any, R]) -> list[bytes]:
         """Like `entries`, but raises RecordError unless lookups and later writers will find these entries.
 
-        Fields that are equal in the given and the decoded record are kept by the codec, and are the same in each read.
-        Without this evidence, the record is decoded a second time.
+        If the indexed fields are equal in the program's object and in the decoded record, the codec preserves them, and
+        every read gives the same values. Otherwise the record is decoded a second time to check that its entries are
+        stable.
         """
         rows, entries = self._rows_and_entries(record)
         try:

@@ -1,8 +1,8 @@
 """The position of an `update` or `delete` of a selection, and the primary keys that it handles next.
 
 A job works in the order of the primary keys, because no write moves a record in this order. So one key is its position,
-and it needs no old snapshot to continue. The calls of one job may have different ranges, as these often follow the
-clock:
+and it needs no old snapshot to continue. The calls of one job may have different ranges, because programs often compute
+a range from the current time:
 
 - The range of a job includes the ranges of all its calls.
 - A narrower call passes through the whole range of the job. It notes the records that it does not select as *skipped*,
@@ -77,7 +77,7 @@ class JobCall:
         return structs.replace(self._bounds, start=start or None, end=end or None)
 
     def warning(self, raw: bytes, *, has_skipped: bool) -> str | None:
-        """What may surprise a caller that finds this stored position."""
+        """The warning to log for a call that finds this stored position, or None."""
         position = self.position(raw)
         job = BuildPosition.decode(raw).selection
         assert job
@@ -92,7 +92,11 @@ class JobCall:
 
 
 class Window:
-    """The lowest distinct primary keys above a position, out of keys that arrive in any order."""
+    """The primary keys that a job handles next.
+
+    Keys are added in any order. The window keeps the lowest distinct keys above the job's position that fit into
+    WINDOW_BYTES_MAX.
+    """
 
     def __init__(self, begin: BuildPosition) -> None:
         self.last = END
@@ -120,7 +124,7 @@ class Window:
         return primary < self.last
 
     def has(self, position: BuildPosition) -> bool:
-        """Whether it has the next keys of a position, which another program may have moved."""
+        """Whether the window has the keys that follow a position. Another program may have moved the position."""
         return position.selection == self._begin.selection and self._begin.last <= position.last < self.last
 
     def batch_after(self, position: bytes, size: int) -> tuple[list[bytes], bytes]:

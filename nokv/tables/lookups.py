@@ -28,7 +28,8 @@ _DIGEST_BYTES: Final = 6
 def page_token(selected: Selected, key: bytes, *, reverse: bool) -> str:
     """The token for the page that follows a key."""
     order = selected.order
-    name = str(order.name).encode() if order.index.local else b""  # `base` may be that of the records
+    # Local indexes may have the same `base` as the records, so the token includes the name of the index.
+    name = str(order.name).encode() if order.index.local else b""
     text = b"%s%d %d %s" % (name, reverse, len(selected.base), key)
     digest = hashlib.sha256(text).digest()[:_DIGEST_BYTES]
     return base64.urlsafe_b64encode(digest + key[len(selected.base) :]).rstrip(b"=").decode()
@@ -47,7 +48,11 @@ def key_in_token(selected: Selected, token: str, *, reverse: bool) -> bytes:
 
 
 def narrowed(earlier: Filter[R] | None, function: Callable[[R], object]) -> Filter[R]:
-    """The filter for the records that pass an `earlier` filter and a function. Both raise UsageError for async code."""
+    """The filter for the records that pass an `earlier` filter and a function.
+
+    Raises UsageError if the function is async. The filter raises UsageError if the function returns an awaitable or a
+    generator.
+    """
     if not callable(function) or inspect.iscoroutinefunction(function):
         raise UsageError(f"filter takes a plain function of the record, not {function!r:.80}")
 

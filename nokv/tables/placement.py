@@ -36,7 +36,10 @@ class Place:
         return key[len(self.prefix) :]
 
     def gap(self, key: bytes) -> KeyRange | None:
-        """For a key in `range` that is not one of these keys: a range around it that has none of them."""
+        """If a key in `range` does not belong to this place, return a range around it that a scan can skip.
+
+        Returns None if the key belongs to this place.
+        """
         return None
 
     def range_for(self, primary: bytes) -> KeyRange:

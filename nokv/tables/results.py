@@ -24,15 +24,21 @@ UNCHANGED: Final = Unchanged.UNCHANGED
 
 
 class Page(NamedTuple, Generic[R]):
-    """One page of `records`. Pass the URL-safe `next_token` as `after` for the next page. None: this is the last."""
+    """One page of `records`.
+
+    Pass the URL-safe `next_token` as `after` for the next page. `next_token` is None on the last page.
+    """
 
     records: list[R]
     next_token: str | None
 
 
 class BuildProgress(Struct, frozen=True):
-    """`done` records have their entries in `index`, or are migrated if `index` is "". `total` is an estimate, because
-    records come and go. For `update` and `delete` of a selection, `done` records are changed."""
+    """The progress of a build, a migration, or an `update` or `delete` of a selection.
+
+    `done` is the number of records that were indexed, migrated or changed so far. `index` is "" for a migration.
+    `total` is an estimate, because records come and go.
+    """
 
     index: str
     done: int
@@ -40,8 +46,11 @@ class BuildProgress(Struct, frozen=True):
 
 
 class TableJob(Struct, frozen=True):
-    """A named `update` or `delete` (`method`) of a selection in `index`, or with None in the primary key. It has
-    changed this number of `records`. It `is_complete` if it has handled its whole range."""
+    """A named `update` or `delete` of a selection, as `method` says.
+
+    `index` is the index of the selection, or None for the primary key. `records` is the number of records that the job
+    has changed. `is_complete` is true if the job has handled its whole range.
+    """
 
     method: Literal["update", "delete"]
     index: str | None
@@ -86,9 +95,9 @@ class CheckReport(Struct, frozen=True):
     entries: dict[str, int]
     """The number of entries of each index that was checked."""
     differences: tuple[Difference, ...]
-    """At most 100."""
+    """Up to 100 of the differences that were found."""
     unchecked: dict[str, str]
-    """Index ("": the records) -> what was not checked, and why."""
+    """For each index, what was not checked, and why. The key "" stands for the records."""
 
     @property
     def ok(self) -> bool:

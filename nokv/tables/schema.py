@@ -54,7 +54,7 @@ class Schema(Generic[K, R]):
         version: int | None = None,
         unknown_fields: UnknownFields = "keep",
     ) -> None:
-        """`version`: see Versions. Raises UsageError or TypeError if the declaration is invalid."""
+        """`Versions` explains `version`. Raises UsageError or TypeError if the declaration is invalid."""
         if not hasattr(codec, "encode") or isinstance(codec, type):
             raise TypeError(f"the records need a codec such as nokv.Json(...), not {codec!r:.80}")
         if not isinstance(indexes, Mapping) or not all(isinstance(index, Index) for index in indexes.values()):
@@ -161,7 +161,10 @@ class Schema(Generic[K, R]):
         raise TableError(text, table=table, index=name)
 
     def ready_index(self, definition: Definition, name: str | None) -> IndexDefinition:
-        """An index for a lookup, or with None the primary key. Raises IndexNotReadyError, or as `index` does."""
+        """The definition of an index for a lookup, or of the primary key if `name` is None.
+
+        Raises IndexNotReadyError if the index is being built, and the errors of `index`.
+        """
         index = self.key.index if name is None else self.index(definition, name)
         if index.state == "building":
             text = "is not complete: wait for its build, or continue the build with create()"
@@ -169,9 +172,12 @@ class Schema(Generic[K, R]):
         return index
 
     def replaced(self, definition: Definition) -> dict[str, str]:
-        """The new name of each stored index that is declared under another name, beside a reversible migration.
+        """Map the old name of each replaced index to its new name.
 
-        The stored index keeps the values of the table's version, until `migrate` builds the new index and drops it.
+        A program replaces an index by declaring it under another name, together with a reversible migration.
+
+        The stored index keeps the values of the table's version, until `migrate` builds the new index and drops the old
+        index.
         """
         versions = self.versions
         if versions.only_rename(definition.oldest) or not versions.is_reversible(definition.version):
@@ -194,7 +200,11 @@ class Schema(Generic[K, R]):
         return found
 
     def restored(self, *, everything: bool = False, unique: bool = True) -> set[str]:
-        """The dropped indexes that `create` adds again. A function would stop the writers that do not declare it."""
+        """The dropped indexes that `create` adds again.
+
+        By default, these are the indexes that this object has dropped, and the unique indexes without a function. An
+        index with a function would stop the writers that do not declare it.
+        """
         safe = {
             name for name, one in self.indexes.items() if one.definition.unique and not one.definition.needs_function
         }
@@ -260,7 +270,11 @@ class Schema(Generic[K, R]):
 
     @cached_property
     def key_order(self) -> Order:
-        """The order of the records. Annotations may name classes that do not exist yet when the table is declared."""
+        """The order of the records.
+
+        It is computed at its first use, because annotations may name classes that do not exist yet when the table is
+        declared.
+        """
         return self.order(None, self.key.index)
 
     def stored_field(self, field: str, each: str | bool = False) -> StoredField:
@@ -276,7 +290,7 @@ class Schema(Generic[K, R]):
 
     @cached_property
     def code_digest(self) -> str:
-        """A hash of these migrations, the validators and the index functions."""
+        """A hash of the migrations without `changes`, the validators and the index functions."""
         functions = [(index.function, index.condition) for _, index in sorted(self.indexes.items())]
         return inference.code_digest(self.versions, list(self.records.description.classes), functions)
 

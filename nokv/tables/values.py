@@ -91,7 +91,7 @@ def value_of(columns: tuple[object, ...]) -> object:
 
 
 def encode(columns: Iterable[object], descending: Container[int] = ()) -> bytes:
-    """The bytes of a row. `descending`: the positions of such columns.
+    """The bytes of a row. `descending` has the positions of the descending columns.
 
     Raises:
         TypeError: a column has a type without an order, or a type that is not supported.
@@ -110,7 +110,10 @@ def inverted(column: bytes) -> bytes:
 
 
 def are_same(rows: Sequence[Iterable[object]], others: Sequence[Iterable[object]]) -> bool:
-    """Whether two lists have the same rows. An unsupported value is left to the error of its encoding."""
+    """Whether two lists have the same rows.
+
+    Returns True if a value cannot be encoded, because the caller raises that error when it encodes the value.
+    """
     try:
         return rows == others or set(map(encode, rows)) == set(map(encode, others))
     except (TypeError, CodecError):
@@ -126,7 +129,7 @@ def shown(encoded: bytes) -> object:
 
 
 def encode_prefix(prefix: str | bytes) -> bytes:
-    """The bytes with which exactly the columns begin that begin with this text or these bytes."""
+    """Encode a prefix. An encoded column begins with the result exactly if its value begins with `prefix`."""
     if not isinstance(prefix, str | bytes):
         raise TypeError(f"a prefix must be str or bytes, not {type(prefix).__name__}")
     return encode((prefix,))[:-2]
@@ -145,8 +148,10 @@ def type_range(column: object) -> tuple[bytes, bytes]:
 
 
 def bound_columns(columns: Iterable[object], before: bytes = b"") -> Iterator[tuple[bytes, object]]:
-    """Each column of a bound that is not None, also within tuples, after the bytes that precede it. The column decides
-    the order of exactly the rows that begin with these bytes."""
+    """Yield (preceding bytes, column) for each column of a bound that is not None, also within tuples.
+
+    A column decides the order of exactly the rows that begin with its preceding bytes.
+    """
     for column in columns:
         if column is not None:
             yield before, column
@@ -219,7 +224,10 @@ def _number(number: Decimal) -> bytes:
 
 
 def _magnitude(digits: bytes, exponent: int) -> bytes:
-    """The number d.ddd times 10 ** exponent: the exponent, 4 bits for each digit plus 1, and at least 4 zero bits."""
+    """Encode the number d.ddd * 10 ** exponent.
+
+    The result has the exponent, then digit + 1 in 4 bits for each digit, and then at least 4 zero bits.
+    """
     nibbles = digits.rstrip(b"0").translate(_TO_NIBBLES)
     return (exponent + _EXPONENT_BIAS).to_bytes(2) + unhexlify(nibbles + (b"0" if len(nibbles) % 2 else b"00"))
 
@@ -228,7 +236,7 @@ _ENCODERS: Final[dict[type, Callable[[Any], bytes]]] = {
     str: _text,
     int: _integer,
     Decimal: _number,
-    # By its shortest digits, because the exact value of 0.1 has 55.
+    # A float is encoded by its shortest decimal form, because the exact value of 0.1 has 55 digits.
     float: lambda value: _number(Decimal(value if value.is_integer() else float.__repr__(value))),
     NoneType: lambda _value: _NONE,
     bytes: lambda value: _BYTES + escaped(bytes(value)),

@@ -33,9 +33,9 @@ class NestedWrites:
 
     def __init__(self) -> None:
         self.objects: Final[dict[bytes, object]] = {}
-        """The last object that it has passed for each record."""
+        """The last object that the function has passed for each record."""
         self.updated: Final[set[bytes]] = set()
-        """The records for which it has called `update` too."""
+        """The records for which the function has called `update` too."""
 
 
 nested_writes: Final[ContextVar[NestedWrites | None]] = ContextVar("nokv_nested_writes", default=None)
@@ -54,7 +54,7 @@ class Iteration:
         """In an index with `each`: the transaction's write of each record when the loop first met the record."""
 
     def current(self, entry: bytes, primary: bytes, raw: bytes | None) -> bytes | None:
-        """The record of an entry after the writes of the transaction. None: the loop leaves it out."""
+        """The record of an entry after the writes of the transaction. Returns None if the loop skips the record."""
         order = self._selected.order
         written = self.tx.writes.written
         key = self._schema.layout.records + primary
@@ -70,7 +70,11 @@ class Iteration:
 
 
 class PageSeries:
-    """A series of pages in a transaction. Each page is a new lookup, without the records that have moved into it."""
+    """A series of pages in a transaction.
+
+    Each page is a new lookup. It leaves out the records that an earlier page has returned, and that the transaction's
+    writes have moved into this page.
+    """
 
     _open: ClassVar[WeakKeyDictionary[AnyTxn, dict[object, "PageSeries"]]] = WeakKeyDictionary()
     """For each transaction, the series by their lookup and last key. A program may ask a new selection for each
@@ -182,7 +186,8 @@ def _check_own_write(
 def _undoes(before: object, written: object, result: object, is_update: bool) -> bool:
     """Whether a document `result` loses a change that leads from `before` to `written`.
 
-    A third value may replace that of a put, as any later put does. But two updates of the same value lose one of them.
+    If `written` comes from a put, `result` may replace a value by a third value, as any later put may. If `written`
+    comes from an update (`is_update`), a third value counts as a lost update.
     """
     if isinstance(before, dict) and isinstance(written, dict) and isinstance(result, dict):
         return any(

@@ -53,7 +53,11 @@ class Build(RecordJob[R]):
 async def find_duplicates(
     db: AsyncClient, schema: Schema[Any, R], indexer: Indexer[R], seen: SeenEntries | None = None
 ) -> UniqueError | None:
-    """The error with the values that several records have in a unique index. `seen`: the result of a first pass."""
+    """Search a unique index for duplicate values.
+
+    Returns an error that lists them, or None if there are no duplicates. The search takes two passes over the records;
+    a caller that has done the first pass gives its result as `seen`.
+    """
     search = Duplicates(schema, indexer, seen)
     async with db.snapshot() as snapshot:
         if seen is None:

@@ -17,7 +17,10 @@ PAGE: Final = 4000
 """Pairs in one request of a scan."""
 CHUNK_RECORDS: Final = 1000
 CHUNK_BYTES: Final = 4 << 20
-"""Records that are fetched together for their entries. The last chunk predicts their bytes."""
+"""Limits for the records that one request fetches to verify their entries.
+
+The size of the previous chunk is used to estimate how many records fit into CHUNK_BYTES.
+"""
 
 
 async def check(snapshot: AsyncSnapshot, layout: Layout, schema: Schema[Any, R] | None = None) -> CheckReport:

@@ -15,8 +15,9 @@
 
 `create`, `plan`, `migrate`, `check` and the drops work on the definition itself, so each of their steps reads it.
 
-The definition is the *stable* key of these queries. A worker may answer for it from a lease, but a change of the key
-waits for all leases. So every read returns the definition of its snapshot.
+These queries mark the key of the definition as *stable*. A worker that holds a lease on a stable key may return its
+value without a new read, and a write of the key waits until all leases have ended. So every read returns the definition
+of its snapshot.
 
 The annex and the history are read once for each definition: by the first write, and while a migration is pending, by
 the first lookup in each index. A write that would erase unknown fields reads the history again.
@@ -79,7 +80,11 @@ async def lookup_range(
 
 
 async def read_with_position(tx: AsyncTxn, schema: Schema[Any, R], key: bytes) -> tuple[Accepted[R], bytes | None]:
-    """Read the definition and the position of a build or migration. It takes no lease, which would delay its end."""
+    """Read the definition and the position of a build or migration.
+
+    This read takes no lease on the definition. The last batch of the job writes the definition, and would have to wait
+    for the lease.
+    """
     found = await tx.get_many([schema.layout.definition, key], isolation="serializable")
     return schema.accept(found.get(schema.layout.definition)), found.get(key)
 
@@ -109,12 +114,12 @@ async def read_records(
 
 
 def unchanged(schema: Schema[Any, R], accepted: Accepted[R]) -> Condition:
-    """The condition for a commit that has not read the definition."""
+    """The condition that the definition still has its cached bytes, for a commit that has not read the definition."""
     return Condition(schema.layout.definition, accepted.raw)
 
 
 async def read_history(tx: AsyncTxn, schema: Schema[Any, R]) -> History:
-    """Read the current history, which also changes while the definition stays."""
+    """Read the current history. The history can change even if the definition does not."""
     return schema.layout.decoded_history(await tx.get(schema.layout.history, isolation="snapshot"))
 
 
@@ -129,7 +134,10 @@ async def _read_annex(view: Target, schema: Schema[Any, R], accepted: Accepted[R
 
 
 async def order_of(view: Target, schema: Schema[Any, R], accepted: Accepted[R], name: str | None) -> Order:
-    """The order of an index for a lookup, or with None that of the primary key. Raises IndexNotReadyError too."""
+    """The `Order` for a lookup in the index `name`, or in the primary key if `name` is None.
+
+    Raises IndexNotReadyError if the index is not built yet.
+    """
     if name not in accepted.orders:
         accepted.orders[name] = schema.key_order if name is None else await _index_order(view, schema, accepted, name)
     return accepted.orders[name]
@@ -147,7 +155,8 @@ async def _index_order(view: Target, schema: Schema[Any, R], accepted: Accepted[
         return SearchedOrder(order, indexers.of(name), schema.key.fields)
     try:
         indexer = indexers.of(name)
-    except TableError:  # a lookup needs no function, so this program can only trust the entries
+    # This program cannot compute the entries. A lookup is still allowed, and trusts the stored entries.
+    except TableError:
         return order
     await samples.check_suspects(view, schema, indexer, history.suspects)
     accepted.unsampled[name] = indexer
@@ -169,11 +178,13 @@ async def check_empty_lookup(target: Target, schema: Schema[Any, R], accepted: A
 async def prepare(
     tx: AsyncTxn, schema: Schema[Any, R], accepted: Accepted[R], written: Collection[bytes] | None = None
 ) -> Prepared[R]:
-    """The indexers for a write that puts the records with the primary keys `written`, or with None any records.
+    """Get the indexers for a write.
 
-    A program may write without `create`, or run while an index is replaced. So it first compares a sample of each
-    doubtful index. A write that only deletes needs no sample, and the written records are not part of it. So a damaged
-    record can always be deleted or corrected.
+    `written` has the primary keys of the records that the write puts. It is None if they are not known.
+
+    A program may write without `create`, or run while an index is replaced. So before its first write, it compares some
+    entries of each doubtful index with the entries that it computes. A write that only deletes skips this check, and
+    the sample leaves out the records in `written`. So a damaged record can always be deleted or corrected.
     """
     if accepted.verified is not None:
         return accepted.verified
@@ -188,14 +199,18 @@ async def prepare(
         for indexer in prepared.doubtful:
             await samples.check_entries(tx, schema, indexer, ignored)
             await samples.check_suspects(tx, schema, indexer, suspects)
-        if suspects == prepared.suspects:  # this write may fail, and leave an ignored suspect as it is
+        # If a suspect was skipped, the next write must check again, because this write may fail to replace its record.
+        if suspects == prepared.suspects:
             accepted.verified = prepared
             schema.cache.unprepared_writes = 0
     return prepared
 
 
 async def share_preparation(db: AsyncClient, schema: Schema[Any, R]) -> None:
-    """Let the writes that begin beside the first write wait for one `prepare`. Each write reports its own errors."""
+    """Let concurrent first writes share one call of `prepare`.
+
+    Errors are ignored here, because each write then repeats `prepare` and raises the error itself.
+    """
     cache = schema.cache
     if cache.accepted is not None and cache.accepted.verified is not None:
         return

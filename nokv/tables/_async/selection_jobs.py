@@ -30,11 +30,14 @@ from nokv.tables.visits import changed, is_selected
 R = TypeVar("R")
 
 FUNCTION_S_MAX: Final = 0.5
-"""A slow function gets smaller batches, because other writers of their records wait for a repeated batch."""
+"""The time that the user's function should take for one batch.
+
+A slow function gets smaller batches, because other writers of these records must wait while a batch is retried.
+"""
 
 
 async def change_selection(target: Target, change: "Change[R]", name: str | None, on_progress: OnProgress) -> int:
-    """Apply a change to the selected records, and return their number. `name`: that of the job."""
+    """Apply a change to the selected records, and return their number. `name` is the name of the job."""
     report = _checked_callback(on_progress)
     if isinstance(target, AsyncTxn) and name is None:
         count = await change.apply_to_all(target)
@@ -78,8 +81,11 @@ async def list_jobs(target: Target, layout: Layout) -> dict[str, TableJob]:
 
 @dataclass
 class Forget(BatchJob[bool]):
-    """Removes a job. Its position goes last, so a new job inherits no skipped records. The cursor: whether it
-    existed."""
+    """Removes a stored job.
+
+    The position is deleted last, so that a new job of the same name inherits no skipped records. The cursor says
+    whether the job existed.
+    """
 
     layout: Layout
     name: str
@@ -102,7 +108,10 @@ class _Applied(NamedTuple):
 
 
 class Change(Generic[R]):
-    """Updates records in a transaction, or without a function deletes them. It measures what they cost."""
+    """Updates records in a transaction, or deletes them if `function` is None.
+
+    It measures the bytes and the time per record, to choose the size of the next batch.
+    """
 
     def __init__(
         self,
@@ -232,11 +241,11 @@ class _Cursor(NamedTuple):
     records: int = 0
     """The records that all calls of the job have changed."""
     window: Window | None = None
-    """None: the next primary keys must be collected."""
+    """The next primary keys to handle. It is None if `prepare` has to collect them."""
     last_skipped: bytes = b""
     """The key up to which this call has tried the skipped records."""
     progress: BuildProgress | None = None
-    """None: the batch has had nothing to do."""
+    """The progress to report. It is None if the batch had nothing to do."""
 
 
 class _SelectionJob(BatchJob[_Cursor], Generic[R]):
@@ -331,7 +340,7 @@ class _SelectionJob(BatchJob[_Cursor], Generic[R]):
     async def _try_skipped(
         self, tx: AsyncTxn, cursor: _Cursor, position: BuildPosition, size: int
     ) -> tuple[_Cursor, bool]:
-        """Change those of the next skipped records that this call selects."""
+        """Read the next records that earlier calls have skipped, and change the records that this call selects."""
         start = successor(cursor.last_skipped or self._skipped)
         skipped = {key: primary async for key, primary in tx.scan(start, prefix_end(self._skipped), limit=size + 1)}
         if not skipped:

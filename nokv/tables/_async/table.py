@@ -48,7 +48,7 @@ K = TypeVar("K")
 R = TypeVar("R")
 
 CONTAINERS: Final[tuple[type, ...]] = (list, tuple, frozenset, MutableSequence, MutableSet, ValuesView)
-"""Sources that hold their records."""
+"""Iterables that already hold all their records, in contrast to generators."""
 
 
 @observed(
@@ -80,7 +80,8 @@ class AsyncTable(AsyncView, Generic[K, R]):
         indexes: the indexes by their names. They take effect with `create`.
         migrations: for each version from 2, the function or `Migration` that converts a stored record of the version
             before it. Old records are converted when they are read. See `migrate`.
-        version: needed only when all migrations have been removed. None: that of the last migration, or 1.
+        version: needed only when all migrations have been removed. The default is the version of the last migration, or
+            1.
         unknown_fields: what a write does with stored fields that the record type lacks. "keep": keep them, and log
             their names once. "drop": replace the whole record.
 
@@ -139,8 +140,9 @@ class AsyncTable(AsyncView, Generic[K, R]):
             on_progress: called after each batch of a build.
             restore_dropped: also add the declared indexes that another `Table` object has dropped.
             require_unique: return only if all declared unique indexes are enforced. A dropped unique index without a
-                function is built again. False: such an index may stay dropped, or wait for `migrate`.
-                None: like True, but an index may wait for `migrate`, and a user who may only read starts without it.
+                function is built again. With False, a unique index may stay dropped, or wait for `migrate`. None is
+                like True, except that an index may wait for `migrate`, and that a read-only user may start without the
+                index.
             require_compatible: refuse a new release if its `plan` has failed records, or an obstacle that stops the
                 release that has called `create` last.
 
@@ -183,11 +185,12 @@ class AsyncTable(AsyncView, Generic[K, R]):
     async def migrate(self, *, on_progress: Callable[[BuildProgress], object] | None = None) -> None:
         """Raise the version of the table to that of the last migration, and write all older records again.
 
-        Call it when no older program runs any more, because these cannot use the table afterwards. Programs of this
-        version may use the table meanwhile. After an error or a crash, call it again to continue.
+        Call it when no older program runs any more, because older programs cannot use the table afterwards. Programs of
+        this version may use the table meanwhile. After an error or a crash, call it again to continue.
 
         Args:
-            on_progress: called after each batch, also of the indexes that have waited for this version.
+            on_progress: called after each batch, including the batches that build indexes which have waited for this
+                version.
 
         Raises:
             RecordError: a record cannot be converted. Correct the migration, or replace or delete the record.
@@ -283,7 +286,9 @@ class AsyncTable(AsyncView, Generic[K, R]):
         return records
 
     async def ttl(self, key: K) -> float | None:
-        """Seconds until a record expires. None: never. 0.0: there is no such record. Raises as `get` does.
+        """Seconds until a record expires.
+
+        Returns None if the record never expires, and 0.0 if there is no such record. Raises as `get` does.
 
         A transaction or a snapshot counts from its timestamp.
         """
@@ -424,8 +429,8 @@ class AsyncTable(AsyncView, Generic[K, R]):
         Records and entries together must not exceed the limits of a transaction (`limits.commit_keys_max`).
 
         Args:
-            pauses: whether other tasks of the event loop also run while the call reads a generator or a wrapper. They
-                must not change the data behind it meanwhile.
+            pauses: whether other tasks of the event loop also run while the call reads a generator or a wrapper. These
+                tasks must not change the data that `records` reads meanwhile.
         """
         await self._write(records, (), ttl, pauses=pauses)
 
@@ -482,7 +487,9 @@ class AsyncTable(AsyncView, Generic[K, R]):
         return await list_jobs(self._target, self._schema.layout)
 
     async def forget_job(self, name: str) -> bool:
-        """Remove a job, so that its name begins new work. Returns whether it existed. After an error, call it again.
+        """Remove a job, so that its name can be used for new work.
+
+        Returns whether it existed. After an error, call it again.
 
         Raises:
             UsageError: the name is invalid, or this is a table on a transaction or a snapshot.
@@ -523,8 +530,9 @@ class AsyncTable(AsyncView, Generic[K, R]):
     async def _encoded(self, records: Iterable[R], *, pauses: bool) -> dict[bytes, NewRecord[R]]:
         """The records by their encoded primary keys.
 
-        Other tasks may change the source during a pause, so it is read first. Only a container can simply be copied:
-        another source may refill one object.
+        This method lets other tasks run, and they may change `records`. So it reads all records first, unless `pauses`
+        is set. For a container, a shallow copy is enough. Any other iterable may yield one object repeatedly with new
+        contents, so each of its records is encoded at once.
         """
         codec = self._schema.records
         captured: Iterable[Captured[R]]

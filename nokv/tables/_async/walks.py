@@ -1,7 +1,8 @@
 """Reads the records of a table, or the entries of an index, from a range that may also have other keys (placement.py).
 
-A walk reads pages. If a page ends in a gap, the next page begins after the gap. The size of a page follows the number
-of keys that the last page could not have skipped. So small partitions share requests, and a large gap costs one page.
+A walk reads pages. A *gap* is a run of such other keys. If a page ends in a gap, the next page begins after the gap.
+Each page asks for twice as many keys as the previous page had before its final gap. So small partitions share requests,
+and a large gap costs one page.
 """
 
 from collections.abc import AsyncIterator
@@ -21,7 +22,7 @@ from nokv.tables.placement import Place
 Target = AsyncClient | AsyncTxn | AsyncSnapshot
 
 PAGE_MIN: Final = 32
-"""Keys in a page after a gap. They cost less than a further request."""
+"""The smallest page after a gap. Reading this many keys costs less than a further request."""
 SAMPLE_PAGES: Final = 4
 """Pages that a sample reads at most, because a local index may have no entry in many partitions."""
 

@@ -32,11 +32,14 @@ BATCH_RECORDS: Final = 200
 BATCH_BYTES: Final = 256 << 10
 """Size of a batch: large enough to share its round trips, small enough not to delay other requests."""
 STEP_TIMEOUT_S: Final = 60.0
-"""Time for one step with all its attempts. A long job should outlast the failure of a node."""
+"""The timeout for one step, including all its attempts. It is long so that a job survives the failure of a node."""
 FAILED_READS_MAX: Final = 12
-"""Timeouts in a row that a change of a selection outlasts. With the client's default, they take about a minute."""
+"""The consecutive timeouts that an `update` or `delete` of a selection tolerates.
+
+With the client's default timeout, they take about a minute in total.
+"""
 UNKNOWN_COMMITS_MAX: Final = 3
-"""Batches in a row whose commit may stay without an answer."""
+"""The consecutive commits with an unknown outcome that a job tolerates."""
 
 
 def run_step(
@@ -53,7 +56,7 @@ class BatchJob(ABC, Generic[C]):
     """
 
     timeouts_max: ClassVar[int] = 0
-    """Timeouts in a row that the job outlasts."""
+    """The consecutive timeouts that the job tolerates."""
     has_low_priority: ClassVar[bool] = True
 
     def prepare(self, db: Client, cursor: C) -> C:
@@ -100,7 +103,11 @@ class BatchJob(ABC, Generic[C]):
 
 
 class RecordJob(BatchJob[int], Generic[R]):
-    """A job for all records: the build of an index, or with "" a migration. Its cursor counts the passed records."""
+    """A job that visits all records.
+
+    It builds the index `index`, or migrates the records if `index` is "". Its cursor is the number of records that it
+    has visited.
+    """
 
     def __init__(self, schema: Schema[Any, R], index: str, on_progress: OnProgress) -> None:
         self.schema: Final = schema

@@ -48,7 +48,10 @@ R = TypeVar("R")
 TABLES_END: Final = prefix_end(TABLES)
 DROP_KEYS: Final = 500
 DROP_PAGES: Final = 16
-"""Keys that one step of a drop deletes, and pages in which it searches for those of a local index."""
+"""One step of a drop deletes at most DROP_KEYS keys.
+
+It scans at most DROP_PAGES pages to find them, because the entries of a local index lie between other keys.
+"""
 
 
 def definitions(view: Readable, start: bytes = TABLES, end: bytes = TABLES_END) -> dict[str, Definition]:
@@ -70,7 +73,10 @@ def may_write(db: Client, layout: Layout) -> bool:
 def create(
     db: Client, schema: Schema[Any, R], on_progress: OnProgress, restored: set[str], *, is_strict: bool
 ) -> None:
-    """Try the release, and then `define_and_build`. `is_strict`: see `Trial.admit`."""
+    """Check that this release may use the table, and then call `define_and_build`.
+
+    `Trial.admit` describes `is_strict`.
+    """
     trial = try_release(db, schema, restored, in_full=False, is_strict=is_strict)
     trial.admit(is_strict=is_strict)
     define_and_build(db, trial, on_progress, restored)
@@ -104,7 +110,7 @@ def define_and_build(
 
 
 def drop(db: Client, layout: Layout, index: str | None) -> bool:
-    """Remove an index, or with None the table. Returns whether it existed."""
+    """Remove an index, or the whole table if `index` is None. Returns whether it existed."""
     existed = run_step(db, _begin_drop, layout, index)
     _finish_drop(db, layout, index)
     return existed
@@ -113,14 +119,18 @@ def drop(db: Client, layout: Layout, index: str | None) -> bool:
 def _define(
     tx: Txn, schema: Schema[Any, R], restored: Container[str], cleared: Container[str | None]
 ) -> tuple[Definition, Annex]:
-    """Add what the stored definition lacks, unless a drop has to be finished first. `cleared`: the finished drops."""
+    """Add what the stored definition lacks, unless a drop has to be finished first.
+
+    `cleared` names the indexes whose drop the caller has already finished.
+    """
     layout = schema.layout
     found = tx.get_many([layout.definition, layout.annex])
     if (raw := found.get(layout.definition)) is not None and unfinished_drops(schema, stored := layout.decoded(raw)):
         return stored, Annex()
     before, annex, _history = stored_or_new(schema, found)
     added = missing_indexes(schema, before, annex, restored, warns=True)
-    reads = raw is not None and (added or not schema.versions.has_declarations)  # or else the first write checks this
+    # If this step reads no records, the first write does the same checks.
+    reads = raw is not None and (added or not schema.versions.has_declarations)
     if reads and schema.key_order.types_of(0).is_declared:  # a program without a type may only want to read
         check_key_types(tx, schema)
     definition, annex = with_indexes(schema, before, annex, added, "ready" if raw is None else "building")
@@ -139,7 +149,8 @@ def _define(
                 return definition, annex
     if raw is None or added:
         definition = structs.replace(definition, created_ts=tx.start_ts)
-        # A full disk accepts a definition, but no position. So no build begins that could not continue.
+        # A full disk accepts a write of the definition, but refuses a build position. Writing both together ensures
+        # that no build begins which could not continue.
         positions = {layout.build_position(name): BuildPosition().encode() for name in added if raw is not None}
         tx.write_many({layout.definition: definition.encode(), layout.annex: annex.encode(), **positions})
     return definition, annex
@@ -171,7 +182,7 @@ def _build_all(
 
 
 def _begin_rollback(tx: Txn, layout: Layout, names: list[str], created_ts: int) -> list[str]:
-    """Begin to drop the indexes of a failed call. A ready index stays if it may be that of a later call."""
+    """Begin to drop the indexes of a failed call. A ready index stays if a later call may have created it."""
     definition = layout.usable(tx.get(layout.definition))
     states = ("building", "ready") if definition.created_ts == created_ts else ("building",)
     undone = [name for name in names if name in definition.indexes and definition.indexes[name].state in states]
@@ -210,7 +221,10 @@ class _DropCursor(NamedTuple):
 
 @dataclass
 class _Drop(BatchJob[_DropCursor]):
-    """Deletes the keys of an index, or with None of the table. It stores no position, so it works on a full disk."""
+    """Deletes the keys of an index, or of the whole table if `index` is None.
+
+    The job stores no position, so it also works on a full disk.
+    """
 
     layout: Layout
     index: str | None

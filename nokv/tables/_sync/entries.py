@@ -33,11 +33,11 @@ R = TypeVar("R")
 
 COUNT_PAGE: Final = 10_000
 VISIT_PAGE: Final = 2000
-"""Entries in one request, if they are only counted, and if the caller works on each of them."""
+"""The entries that one request reads: COUNT_PAGE if they are only counted, and VISIT_PAGE if a visitor handles each."""
 
 
 class EntryReader(Generic[R]):
-    """The entries of an index, or with None of the primary key, within some bounds.
+    """Reads the entries of an index within some bounds. If `index` is None, it reads by primary key.
 
     Raises:
         UsageError, TypeError, CodecError: a bound is invalid.
@@ -54,7 +54,10 @@ class EntryReader(Generic[R]):
         """The selected keys under the last definition."""
 
     def follow(self, view: Target, accepted: Accepted[R]) -> None:
-        """Select the keys by a definition that was just read. Raises an error unless it allows the lookup."""
+        """Update `selected` for a definition that was just read.
+
+        Raises an error if the definition does not allow the lookup.
+        """
         order = accepted.orders.get(self.index) or definitions.order_of(view, self.schema, accepted, self.index)
         fields = order.index.fields
         used = len(self.bounds.equal) + self.selected.rows[0].is_bound
@@ -67,7 +70,10 @@ class EntryReader(Generic[R]):
     def read(
         self, view: Target, after: bytes | None, limit: int, *, reverse: bool, inclusive: bool = False
     ) -> list[Hit]:
-        """The entries that follow the key `after`, with their records. `inclusive`: also the entry with this key."""
+        """The entries that follow the key `after`, with their records.
+
+        With `inclusive`, the result also has the entry at `after`.
+        """
         schema = self.schema
         used = self.selected
         if self.index is not None and isinstance(view, Txn) and view.assumptions:
@@ -80,7 +86,7 @@ class EntryReader(Generic[R]):
         fetch = self._fetch_around_gaps if skips_gaps else self._fetch
         pairs, records, accepted = fetch(view, ranges, limit, reverse=reverse)
 
-        # The request has preceded the definition, so it may have read the wrong keys.
+        # The ranges were chosen before the current definition was known, so the request may have read the wrong keys.
         self.follow(view, accepted)
         if used.has_gaps and not skips_gaps and any(used.order.place.gap(pair.key) for pair in pairs):
             schema.cache.has_local_entries = True
@@ -105,14 +111,15 @@ class EntryReader(Generic[R]):
         return EntryCursor(self, view, after, reverse)
 
     def key_of(self, hit: Hit) -> bytes:
-        """The `after` of a read that continues after an entry."""
+        """The key to pass as `after` so that a read continues after this entry."""
         return hit[0]
 
     def visit(self, target: Target, visitor: Callable[[bytes], bool] | None, above: bytes = b"") -> int:
         """Count the entries in one snapshot, and pass their encoded primary keys to a `visitor`.
 
-        The visitor returns whether it wants higher primary keys too. Where the entries come in the order of these keys,
-        the visit then ends early, and it begins `above` a primary key.
+        The visitor returns whether it wants higher primary keys too. If the entries come in the order of their primary
+        keys, the visit begins after the primary key `above`, and ends when the visitor returns False. Otherwise it
+        covers all selected entries.
         """
         if self.index is not None and isinstance(target, Txn):
             target.confirm(self.schema.layout.prefix)
@@ -208,7 +215,7 @@ class EntryCursor:
     reverse: bool
 
     def take(self, limit: int) -> list[Hit]:
-        """The next entries. If they are fewer than `limit`, they are the last."""
+        """Read the next entries. A result with fewer than `limit` entries is the end of the lookup."""
         hits = self.reader.read(self.view, self.after, limit, reverse=self.reverse)
         if hits:
             self.after = hits[-1][0]

@@ -26,7 +26,7 @@ COUNT_CHUNK: Final = 512
 
 
 class MergedReader(Generic[R]):
-    """Like an EntryReader, which describes the methods, for bounds with `AnyOf`."""
+    """The reader for bounds that contain `AnyOf`. Its methods are documented in EntryReader."""
 
     def __init__(
         self, schema: Schema[Any, R], index: str | None, bounds: Bounds, on_error: Callable[[RecordError], object]
@@ -39,7 +39,7 @@ class MergedReader(Generic[R]):
         self.combine(schema.key_order if index is None else schema.probable_order(index))
 
     def combine(self, order: Order) -> None:
-        """Select the keys of all branches, after these have followed a definition."""
+        """Set `selected` to the keys of all branches. Call it whenever the branches have seen a new definition."""
         self.selected = combined(order, [branch.selected for branch in self.branches])
 
     def follow(self, view: Target, accepted: Accepted[R]) -> None:
@@ -140,7 +140,7 @@ class MergedCursor:
         key = None
         if self._position is not None:
             key = self._position.key_in(reader.selected)
-            limit += 1  # the entry with this key may have been passed
+            limit += 1  # the read includes the entry at `key`, which the cursor may have returned already
         hits = reader.read(self._view, key, limit, reverse=self._reverse, inclusive=True)
         for hit in hits:
             entry, primary, _raw = hit

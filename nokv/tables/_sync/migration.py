@@ -66,7 +66,8 @@ class _Conversion(RecordJob[R]):
             return max(cursor, self.total), True
         batch = next_batch(tx, layout, position, size)
         old = {primary: raw for primary, (_key, raw) in batch.records.items() if schema.versions.of(raw)[0] < newest}
-        if batch.is_last and not old:  # only this batch may wait for a lease on the definition
+        # Writing the definition may wait for leases, so it is done by a batch that writes no records.
+        if batch.is_last and not old:
             complete = structs.replace(definition, oldest=newest)
             tx.write_many({layout.definition: complete.encode(), self.position_key: None})
             return batch.position.records, True

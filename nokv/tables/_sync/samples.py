@@ -25,11 +25,17 @@ R = TypeVar("R")
 SAMPLE_ENTRIES: Final = 16
 """Entries of each doubtful index that a program computes again before its first write."""
 SAMPLE_RECORDS: Final = 32
-"""Records from each end of the table whose entries the first empty lookup checks while a migration is pending."""
+"""The records that `check_records` reads from each end of the table.
+
+It runs after the first lookup without a result while a migration is pending.
+"""
 
 
 def check_entries(tx: Txn, schema: Schema[Any, R], indexer: Indexer[R], ignored: Container[bytes]) -> None:
-    """Raises TableError unless the program computes the first entries of an index. `ignored` has primary keys."""
+    """Check that this program computes the same first entries as the index stores.
+
+    Raises TableError otherwise. Records whose primary keys are in `ignored` are skipped.
+    """
     prefix = schema.layout.records
     pairs = sample(tx, indexer.place, SAMPLE_ENTRIES)
     entries = {prefix + value[1:]: entry for entry, value in pairs if value[1:] not in ignored}
@@ -82,7 +88,10 @@ def _check_entry(
     *,
     is_stored: bool,
 ) -> None:
-    """Raises TableError unless the program computes an entry of a record exactly if the index has it."""
+    """Raises TableError if the program and the index disagree about whether a record has this entry.
+
+    `is_stored` says whether the index has the entry.
+    """
     try:
         computed = indexer.entries(schema.records.decoded(primary, raw))
     except BAD_RECORD:  # such a record must not stop the calls for other records
@@ -102,7 +111,9 @@ def check_key_types(tx: Txn, schema: Schema[Any, R]) -> None:
 
 
 def check_types(view: Target, order: Order, rows: Iterable[Row], *, is_empty: bool) -> None:
-    """Compare the types of a lookup with the stored keys, and if it `is_empty`, once also those of the record type.
+    """Compare the types of a lookup's arguments with the types in the stored keys.
+
+    The first lookup without a result (`is_empty`) also compares the declared types of the fields with the stored keys.
 
     Raises:
         TypeError: a value or bound has a type that its field does not have. bounds.py has the rules.
@@ -121,7 +132,7 @@ def check_types(view: Target, order: Order, rows: Iterable[Row], *, is_empty: bo
 
 
 def _compare_stored_types(view: Target, order: Order) -> None:
-    # None comes first, and says nothing about the type.
+    # Read the highest value, because None sorts first and says nothing about the type.
     walk = sample(view, order.place, 1, reverse=0 not in order.index.descending, keys_only=True)
     if sampled := [key for key, _ in walk]:
         order.compare_key(sampled[0])

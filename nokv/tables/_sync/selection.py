@@ -65,7 +65,10 @@ class Selection(Generic[R]):
         reverse: bool,
         errors: OnCodecError = "strict",
     ) -> None:
-        """`index` None: the primary key. Raises UsageError, TypeError or CodecError if an argument is invalid."""
+        """If `index` is None, the selection uses the primary key.
+
+        Raises UsageError, TypeError or CodecError if an argument is invalid.
+        """
         self._target = cast("Target", target)
         self._schema = schema
         self._index = index
@@ -81,7 +84,10 @@ class Selection(Generic[R]):
 
     @across_loops
     def __iter__(self) -> Iterator[R]:
-        """The records, from one snapshot, however long the iteration takes. A transaction's writes add none to them."""
+        """The records, from one snapshot, however long the iteration takes.
+
+        Records that a transaction adds during the iteration are not returned.
+        """
         entries = self._entries
         size = FIRST_CHUNK
         loop: Iteration | None = None
@@ -227,7 +233,10 @@ class Selection(Generic[R]):
         return change_selection(self._target, change, job, on_progress)
 
     def delete(self, *, job: str | None = None, on_progress: OnProgress = None) -> int:
-        """Remove the records, and return their number. See `update`. A `job` with a wider range begins again."""
+        """Remove the records, and return their number.
+
+        See `update`. A `job` starts over from the first record if it is called with a wider range than before.
+        """
         with draining():  # a full disk would refuse the position
             return change_selection(self._target, Change(self._entries, self._filter, None), job, on_progress)
 
@@ -250,7 +259,7 @@ class Selection(Generic[R]):
     def _filtered_page(
         self, matches: Filter[R], after: bytes | None, size: int
     ) -> tuple[list[Hit], bytes | None]:
-        """The entries of a page, and the key after which the next page begins. None: this page is the last."""
+        """The entries of a page, and the key after which the next page begins. The key is None for the last page."""
         entries = self._entries
         kept: list[Hit] = []
         rejections_left = max(REJECTED_MIN, REJECTED_PER_RECORD * size)
@@ -278,7 +287,7 @@ class Selection(Generic[R]):
         try:
             record = self._schema.records.typed(primary, raw)
         except RecordError:
-            return False  # it takes a place in one page, and only that page reports it
+            return False  # An unreadable record counts as a match, so that exactly one page reports its error.
         return not matches(record)
 
     def _records(

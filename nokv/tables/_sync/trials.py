@@ -30,7 +30,7 @@ R = TypeVar("R")
 
 
 SUSPECTS_PER_INDEX: Final = 16
-"""Entries that a start notes for each index. Further entries add little evidence."""
+"""The suspects that one trial notes for each index. Further suspects add little evidence."""
 
 
 def try_release(

@@ -5,9 +5,10 @@
 
 A write depends on the definition, the old records and their entries.
 
-- In a program's transaction, it reads all these keys. It changes the transaction only after all checks, in one step.
-  So a caller that catches an error can still commit. A write that takes no new unique value *assumes* its entries
-  instead, if they lie in the region of the record. If they are damaged, the commit repairs them and is sent again.
+- In a program's transaction, it reads all these keys. It changes the transaction only after all checks, in one step. So
+  a caller that catches an error can still commit. A write that takes no new unique value does not read its entries if
+  they lie in the region of the record. It *assumes* that they are correct. If they are damaged, the commit repairs them
+  and is sent again.
 - On a client, the first attempt reads only old records, so an insert reads nothing. The expected values of the other
   keys are conditions of the commit. If one fails, the next attempt reads all keys, and reports the reason.
 """
@@ -42,9 +43,12 @@ R = TypeVar("R")
 SEARCH_PAGE: Final = 4000
 """Entries in one request of the search for the entry of an unreadable record."""
 CONDITIONS_MAX: Final = 256
-"""A larger write reads its entries, because a failed condition would repeat much work."""
+"""The most entries that a write checks through conditions of its commit.
+
+A larger write reads its entries, because a failed condition would repeat much work.
+"""
 PART_RECORDS: Final = 500
-"""Records in one plan. It takes some MB, and less than 0.1 s of CPU time."""
+"""The most records in one `Plan`. Such a plan takes a few MB, and less than 0.1 s of CPU time."""
 
 
 def try_insert(
@@ -76,7 +80,7 @@ def write(
 ) -> int:
     """Put and delete records. Returns the number of those that existed.
 
-    `puts` has the records by their encoded primary keys. `postponed`: see `write_in_parts`.
+    `puts` has the records by their encoded primary keys. `write_in_parts` explains `postponed`.
 
     Raises:
         UniqueError, TableError, CodecError, LimitError: the transaction has not changed.
@@ -150,7 +154,10 @@ def _plan(
     puts: Mapping[bytes, NewRecord[R]],
     old: Mapping[bytes, bytes],
 ) -> Plan[R]:
-    """The plan of a write. If it would erase unknown fields, the current history decides."""
+    """The plan of a write.
+
+    If the write would erase unknown fields, the current history decides whether it may do so.
+    """
     try:
         return changes.planned(schema, prepared, puts, old)
     except RecordError as error:
@@ -163,7 +170,10 @@ def _plan(
 def _entry_values(
     tx: Txn, layout: Layout, plan: Plan[R], expiring: Container[bytes], guess: Guess
 ) -> tuple[Values, Guess]:
-    """The values of the entries of a plan, and the guess that was possible. With "never", they were read."""
+    """Guess or read the stored values of the entries of a plan.
+
+    Also returns the kind of guess that was used, which is "never" if the values were read.
+    """
     if guess != "never" and changes.is_predictable(plan):
         probable = plan.expected(expiring)
         if guess == "expect" and len(probable) <= CONDITIONS_MAX:
@@ -189,12 +199,12 @@ def write_in_parts(
 ) -> int:
     """Write any number of distinct records, all or none, and return the sum of the results of `write_part`.
 
-    A later part may release a unique value. So a part *postpones* the entries that other records still hold.
-    `has_other_writes`: a part may write before it fails, so even a single part must be taken back.
+    A later part may release a unique value. So a part *postpones* the entries that other records still hold. Set
+    `has_other_writes` if `write_part` may write before it fails. Then even a single part is undone after an error.
     """
     if len(primaries) <= PART_RECORDS and not has_other_writes:
         return write_part(primaries, None)
-    tx.confirm()  # an error must not take a repair back
+    tx.confirm()  # Confirm earlier assumptions now, so that an error below does not undo their repairs.
     postponed: Entries[R] = {}
     count = 0
     with _all_or_none(tx):
@@ -217,7 +227,7 @@ def _all_or_none(tx: Txn) -> Iterator[None]:
         with tx.writes.all_or_none():
             yield
     except BaseException:
-        tx.assumptions = []  # their repair would bring the writes back
+        tx.assumptions = []  # repairing an assumption would restore the undone writes
         raise
 
 
@@ -231,12 +241,13 @@ def _repair(
 
 
 def _read_entries(tx: Txn, plan: Plan[R]) -> Values:
-    """The stored values of the entries of a plan, which is corrected if the old records have other entries."""
+    """Read the stored entries of a plan. Correct the plan if the old records have other entries than it expects."""
     unknown = plan.unknown
     while True:
         for indexer, primaries in unknown.items():
             _correct(tx, plan, indexer, dict.fromkeys(primaries).keys())
-        # The commit needs no refresh of these reads: it writes an entry, or else the record that the entry belongs to.
+        # The commit need not validate these reads. It writes either the entry or the entry's record, so it conflicts
+        # with a concurrent change anyway.
         keys = list(plan.expected())
         stored = (tx.lookup(Query(keys), isolation="snapshot")).values if keys else {}
         if not (unknown := plan.missing(stored, searched=unknown)):
@@ -261,7 +272,7 @@ def _correct(tx: Txn, plan: Plan[R], indexer: Indexer[R], primaries: Set[bytes])
 
 
 def expiry_of(view: Readable, key: bytes) -> Expiry | None:
-    """The expiry of the record with this stored key. None: there is no record."""
+    """The expiry of the record with this stored key. Returns None if there is no record."""
     for pair in view.scan(key, successor(key), limit=1, keys_only=True):
         return kept_expiry(view, key, pair.expire_ms) if isinstance(view, Txn) else Expiry(at_ms=pair.expire_ms)
     return None
@@ -270,7 +281,12 @@ def expiry_of(view: Readable, key: bytes) -> Expiry | None:
 def _write_with(
     tx: Txn, writes: Values, records: Mapping[bytes, bytes], expiries: Mapping[bytes, Expiry]
 ) -> None:
-    """Write all keys or none. `records` has the primary keys of the records among them, and `expiries` uses these."""
+    """Write all keys or none, each with the expiry of its record.
+
+    Args:
+        records: maps the stored key of each record to its primary key. All other keys in `writes` are entries.
+        expiries: the expiry for each primary key.
+    """
     tx.write_many(writes)
     if not expiries:
         return

@@ -1,10 +1,12 @@
-"""Derives from the code of a program what the program does not declare. It exists so that programs of 0.5 keep their
-results, and it gets no further features. Other modules import only this one.
+"""Derives from the code of a program what the program does not declare.
+
+It exists so that programs of 0.5 keep their results, and it gets no further features. Other modules import only from
+this file.
 
 - `Inference` runs before the trial of a release, which sees only its result `Inferred`.
 - A migration with `changes` is never inspected.
-- A migration counts as edited only if both its code and its results differ. Results to which it adds a time are not
-  compared, because they may come from the clock.
+- A migration counts as edited only if both its code and its results differ. A result in which the migration has added a
+  date or time is not compared, because that value may come from the clock.
 
 code      a summary of the bytecode of functions
 made_up   calls of migrations with made-up records
@@ -44,17 +46,20 @@ class IndexedField(NamedTuple):
 
 
 class Inferred(NamedTuple):
-    """The migrations of a release as if all had `changes`, and the findings about them."""
+    """What `Inference` has found out about the migrations of a release, including the `changes` they do not declare."""
 
     paths: Mapping[int, Set[str]]
     """For each migration that has converted a record, the fields that it has changed."""
     changed_indexes: dict[str, str]
     """The indexes in which an older program may write a value that a migration changes, each with an example."""
     renamed_values: dict[str, str]
-    """Those of them in which the migration exchanges two constants."""
+    """The part of `changed_indexes` in which the migration replaces one constant by another."""
     edited: set[int]
     reconfigured: set[int]
-    """The versions whose migrations give other results than before: with other code, or with other variables."""
+    """The versions whose migrations give other results than before.
+
+    In `edited`, the code has changed. In `reconfigured`, only the values of variables have changed.
+    """
     identities: dict[int, MigrationIdentity]
     """The new identities for the history."""
 
@@ -82,7 +87,7 @@ def migrations_digest(versions: Versions) -> str:
 
 
 def code_digest(versions: Versions, classes: Sequence[type], functions: object) -> str:
-    """A hash of these migrations, of the validators of the record's classes, and of index functions."""
+    """A hash of the migrations without `changes`, of the validators of the record's classes, and of index functions."""
     return digest(_codes(versions), _validator_codes(classes), instructions(functions, next(iter(classes), object)))
 
 
@@ -117,7 +122,8 @@ class Inference:
         self._edited: Final[set[int]] = set()
         self._reconfigured: Final[set[int]] = set()
         for to, former in self._former.items():
-            is_done = to <= definition.oldest  # such a migration may fail, do nothing, or see other variables
+            # A completed migration does not count as edited if it now fails, does nothing, or sees other variables.
+            is_done = to <= definition.oldest
             if is_done and former.logic == logic[to]:
                 continue
             for body, result in former.examples:

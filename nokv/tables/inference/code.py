@@ -98,7 +98,7 @@ def is_self_contained(one: Any, seen: tuple[object, ...] = (), pure: Set[str] = 
 
 def _only_looks_up(code: CodeType, name: str) -> bool:
     """Whether each use of a variable has the form `name[...]`, `name.get(...)` or `... in name`."""
-    depths: list[int] = []  # of the stack above each loaded value
+    depths: list[int] = []  # the depth of the stack above each loaded value of the variable
     for step in dis.get_instructions(code):
         if depths[-1:] == [0] and step.opname in ("LOAD_METHOD", "LOAD_ATTR"):
             if step.argval != "get":

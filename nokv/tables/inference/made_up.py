@@ -21,11 +21,14 @@ _MATCHED_CHARACTERS_MAX: Final = 18
 
 
 class _TooLong(BaseException):
-    """Passes the `except Exception` of a migration."""
+    """Stops a migration that runs too long. It is a BaseException so that `except Exception` does not catch it."""
 
 
 def converted(versions: Versions, to: int, body: bytes) -> bytes | None:
-    """The result of one migration for a made-up record. None: it has failed, or may not get such records."""
+    """The result of one migration for a made-up record.
+
+    Returns None if the migration fails or may have side effects.
+    """
     if _is_pure(versions.migrations[to]):
         with suppress(CodecError, _TooLong), _limited():
             return versions.step(to, body)
@@ -35,8 +38,12 @@ def converted(versions: Versions, to: int, body: bytes) -> bytes | None:
 def changed_values(
     versions: Versions, version: int, body: bytes, field: str, now: str
 ) -> Iterator[tuple[object, object, bool]]:
-    """Tries `_PROBES` and the constants of the migrations in a field of a record, which is called `now` afterwards.
-    Returns each changed value, its result, and whether they are two constants that a downgrade exchanges again."""
+    """Find values of a field that the migrations change.
+
+    This puts each of `_PROBES` and each constant of the migrations into `field` of the record `body`, and converts the
+    record. `now` is the name of the field after the migrations. For each changed value, it yields the old value, the
+    new value, and whether the new value is a constant that the downgrade turns back into the old value.
+    """
     form = versions.format
     steps = [one for to, one in versions.migrations.items() if to > version]
     if not all(map(_is_pure, steps)):
@@ -72,7 +79,7 @@ def masked(document: object) -> object:
 
 
 def _is_pure(step: Migration, modules: set[str] = PURE_MODULES) -> bool:
-    """A migration with side effects sees only stored records."""
+    """Whether a migration has no side effects. Only such a migration may be called with made-up records."""
     return step.renamed is not None or is_self_contained((step.upgrade, step.downgrade), pure=modules)
 
 

@@ -168,14 +168,14 @@ class RecordCodec(Generic[K, R]):
         return self.completed(self.captured(record))
 
     def captured(self, record: R) -> Captured[R]:
-        """The part of `encoded` after which the program may change its object."""
+        """The first step of `encoded`, which serializes the record. Afterwards the program may change its object."""
         body, stored = self._round_trip(record)
         # A codec may accept another type, such as a dict for a Struct, whose fields cannot be compared.
         given = record if isinstance(record, type(stored)) else stored
         return given, self.key_of(given), body, stored
 
     def completed(self, captured: Captured[R]) -> NewRecord[R]:
-        """The rest of `encoded`."""
+        """The second step of `encoded`, which checks and encodes the primary key."""
         given, given_key, body, stored = captured
         key = self.key_of(stored)
         if not values.are_same([(given_key,)], [(key,)]):
@@ -183,7 +183,7 @@ class RecordCodec(Generic[K, R]):
         return NewRecord(self._key.encode(key), body, stored, given, body)
 
     def was_reused(self, record: NewRecord[R]) -> bool:
-        """Whether the program has changed its object since `encoded`, as a source does that refills one object."""
+        """Whether the program has changed its object since `encoded`, as a generator does that reuses one object."""
         try:
             body, stored = self._round_trip(record.given)
         except (CodecError, TypeError):

@@ -35,7 +35,7 @@ class FieldTypes(NamedTuple):
 
     names: frozenset[str]
     is_declared: bool
-    """False: the record type does not restrict the field, so these are the types that the codec can decode."""
+    """Whether the record type restricts the field. If it does not, `names` has the types that the codec can decode."""
     tuple_depth: int = 0
     """How many tuples a value can begin with, one inside the other."""
     is_always_tuple: bool = False
@@ -66,7 +66,7 @@ class _Leaf(NamedTuple):
 
     hint: Any
     defaults: Mapping[int, object] | None
-    """See StoredField. None: only the record type can read the field."""
+    """See StoredField. It is None if only the record type can read the field."""
     path: tuple[str, ...] = ()
     """The stored names of the steps."""
 
@@ -200,7 +200,7 @@ def _declared(kind: Any) -> dict[str, Any]:
 
 
 def _stored_name(name: str, field: Any) -> str:
-    """Empty if the field is read and written under different names."""
+    """The name under which a field is stored. It is empty if the field is read and written under different names."""
     read, written = (getattr(field, alias, None) or name for alias in ("validation_alias", "serialization_alias"))
     return getattr(field, "encode_name", written if read == written else "")
 

@@ -25,12 +25,19 @@ class MissingFieldError(Exception):
 
 
 class Fields:
-    """Reads fields of a record. A missing key of a dict, and a field of None, are None. A tag is a field."""
+    """Reads fields of a record.
+
+    A missing key of a dict reads as None, and so does any field inside a value that is None. The tag of a Struct can be
+    read like a field.
+    """
 
     def __init__(
         self, names: Iterable[str], stored: Mapping[str, StoredField] | None = None, each: str | bool = False
     ) -> None:
-        """`stored`: read documents instead of records. `each`: see IndexDefinition."""
+        """If `stored` describes the fields, this reads untyped documents instead of typed records.
+
+        IndexDefinition explains `each`.
+        """
         self._paths = []
         for name in names:
             steps = list(enumerate(stored_steps(name, each, stored.get(name) if stored else None)))
@@ -90,7 +97,11 @@ def elements_of(found: object) -> Iterable[object]:
 
 
 def rows_reader(index: IndexDefinition, stored: Mapping[str, StoredField]) -> Callable[[Any], Rows]:
-    """The reader of the fields of an index. `stored` is empty, or has all fields for reading documents."""
+    """The reader of the fields of an index.
+
+    If `stored` is empty, the reader takes typed records. Otherwise `stored` describes all fields, and the reader takes
+    untyped documents.
+    """
     read = Fields(index.fields, stored, index.each).read
     if index.is_flat:
         return lambda record: [values.columns_of(read(record)[0])]
@@ -105,7 +116,7 @@ def rows_reader(index: IndexDefinition, stored: Mapping[str, StoredField]) -> Ca
 
 
 def where_reader(where: Mapping[str, object], stored: Mapping[str, StoredField]) -> Callable[[Any], bool]:
-    """Tells whether a record has the values of a partial index. `stored`: as for `rows_reader`."""
+    """Make a function that tests whether a record matches `where`. `rows_reader` explains `stored`."""
     fields = Fields(where, stored)
     wanted = values.encode(where.values())
     return lambda record: values.encode(fields.read(record)) == wanted

@@ -28,7 +28,7 @@ def kinds_of(record_type: Any) -> dict[Tag, type[Struct]]:
 
 
 def tag_field_of(kind: object) -> str | None:
-    """The name under which a class stores its tag. None: it is not a tagged Struct."""
+    """The name under which a class stores its tag. Returns None if the class is not a tagged Struct."""
     if isinstance(kind, type) and issubclass(kind, Struct):
         return kind.__struct_config__.tag_field
     return None

@@ -22,7 +22,7 @@ _LIMITS: Final = (
     *("tz", "tz_constraint", "now_op", "allow_inf_nan", "version", "allowed_schemes"),
     *("str_min_length", "str_max_length", "val_json_bytes", "ser_json_bytes"),
 )
-"""The attributes of both libraries that hold the types of elements, and those that restrict values."""
+"""Names of attributes in msgspec and pydantic. `_PARTS` hold the types of elements, and `_LIMITS` restrict values."""
 
 
 class _Field(NamedTuple):
@@ -88,7 +88,7 @@ class Description:
                 hasattr(factory, one) for one in ("__struct_fields__", "__dataclass_fields__", "model_fields")
             )
             types = {text + label for text in self._texts(node, f"{prefix}{name}.", outer)}
-            if (twin := self.fields.get(prefix + name)) is not None:  # of another member of a union
+            if (twin := self.fields.get(prefix + name)) is not None:  # another member of a union has this field too
                 types = types.union(twin.types)
                 default = default if default == twin.default else default and None
             self.fields[prefix + name] = TypeField(

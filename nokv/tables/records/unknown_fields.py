@@ -1,7 +1,7 @@
 """Keeps the stored fields that the record type of a writer lacks, so that an older program does not erase them.
 
 Three documents are compared: the stored record, the same record after decoding and encoding it with the type (`known`),
-and the new record. A field that only the first one has is unknown.
+and the new record. A field that only the stored record has is unknown.
 """
 
 from collections import Counter
@@ -58,8 +58,10 @@ def canonical(document: object) -> str:
 
 
 def with_unknown_fields(stored: Any, known: Any, new: Any, typed: tuple[object, object], may_erase: MayErase) -> Any:
-    """The new document with the unknown fields of the stored one. `typed`: the objects of `known` and `new`, as far as
-    they are known. An object of another class, such as another member of a union, inherits nothing.
+    """The new document with the unknown fields of the stored document.
+
+    `typed` has the decoded objects of `known` and `new`, or None where decoding has failed. An object of another class,
+    such as another member of a union, inherits nothing.
 
     Raises:
         ErasingError: an object has unknown fields, and was moved, or cannot be recognised in its list.
@@ -124,7 +126,11 @@ def _essential(document: Any, path: str, may_erase: MayErase) -> Any:
 
 
 def _elements(stored: list[Any], known: list[Any], new: list[Any], path: str, may_erase: MayErase) -> list[Any]:
-    """Elements have no identity, so only an unchanged element keeps its unknown fields. None counts as no field."""
+    """Merge the unknown fields into the elements of a list.
+
+    Elements have no identity, so only an unchanged element keeps its unknown fields. A field whose value is None counts
+    as absent.
+    """
     whole = [_merged(old, seen, seen, (None, None), path, may_erase) for old, seen in zip(stored, known, strict=True)]
     if whole == known:
         return new

@@ -38,7 +38,7 @@ class Migration:
         upgrade: converts a record of the previous version to this version.
         downgrade: reverses `upgrade`, so that programs of both versions can use the table at the same time.
         changes: the stored names of all fields that `upgrade` adds, removes or changes, such as "lines.price". "*"
-            stands for any name. None: the first `create` reads all records, and infers them.
+            stands for any name. If it is None, the first `create` reads all records and infers the fields.
 
     Raises:
         TypeError: an argument has the wrong type.
@@ -57,7 +57,7 @@ class Migration:
         self.downgrade: Final = downgrade
         self.changes: Final = None if changes is None else cast("tuple[str, ...]", names)
         self.renamed: Mapping[str, str] | None = {} if upgrade is None and downgrade is None else None
-        """The new name of each renamed field. None: the migration may do more than that."""
+        """The new name of each renamed field. It is None if the migration may do more than rename fields."""
 
 
 class Rename(Migration):
@@ -95,7 +95,7 @@ class Versions:
     """The migrations of one program."""
 
     def __init__(self, migrations: Migrations, codec: CodecName, *, version: int | None = None) -> None:
-        """`version` None: that of the last migration, or 1. Raises TypeError or UsageError."""
+        """`version` defaults to the version of the last migration, or 1. Raises TypeError or UsageError."""
         if version is not None and (type(version) is not int or version < 1):
             raise UsageError(f"the version of a table must be an int from 1, not {version!r:.80}")
         if not isinstance(migrations, Mapping) or not all(type(number) is int for number in migrations):
@@ -159,8 +159,11 @@ class Versions:
         return all(step.is_reversible for to, step in self.steps.items() if to > version)
 
     def stored(self, body: bytes, table_version: int, decode: Convert = bytes, *, is_exact: bool = True) -> bytes:
-        """The bytes to store for those of the program's codec. Raises CodecError if a downgrade loses data.
-        `decode` reads a stored record. Unless `is_exact`, a declared Decimal may lose or gain trailing zeros."""
+        """Convert the output of the program's codec to the bytes to store.
+
+        Raises CodecError if a downgrade loses data. `decode` reads a stored record. Unless `is_exact`, a declared
+        Decimal may lose or gain trailing zeros.
+        """
         version = self.newest
         while version > table_version and self.steps[version].is_reversible:
             older = self._converted(body, self.migrations[version].downgrade, f"the downgrade from version {version}")

@@ -22,11 +22,11 @@ class Severity(IntEnum):
     """How an obstacle is reported. Each level includes those before it."""
 
     RISK = 0
-    """By `plan`. Only some records or writes suffer, or the other release has probably ended."""
+    """`plan` reports it. Only some records or writes are affected, or the other release has probably ended."""
     WARNING = 1
-    """By the log of `create`."""
+    """`create` also logs a warning."""
     STOPS = 2
-    """By an error of `create(require_compatible=True)`."""
+    """`create(require_compatible=True)` also raises an error."""
 
 
 class Rule(NamedTuple):
@@ -36,7 +36,7 @@ class Rule(NamedTuple):
     applies: Callable[[Any], object]
     change: str
     remedy: str = ""
-    """What makes the change safe. Empty: it is safe."""
+    """What makes the change safe. It is empty if the change is always safe."""
     obstacle: str = ""
     """The text in a plan. `{0}` is the subject."""
     severity: Severity = Severity.STOPS
@@ -51,7 +51,7 @@ class KeptField(NamedTuple):
 
 
 class SingleField(NamedTuple):
-    """A field that is added or removed. `siblings`: the fields of its object in the release that lacks it."""
+    """A field that is added or removed. `siblings` are the fields of its object in the release that lacks it."""
 
     path: str
     field: TypeField
@@ -213,7 +213,7 @@ _WORDS_OF_0_5: Final = {
 def obstacles(
     older: StoredType, newer: StoredType, steps: Sequence[Step], indexes: Sequence[IndexChange] = ()
 ) -> dict[str, Severity]:
-    """The reasons why two releases cannot run side by side. `steps`: the migrations between."""
+    """The reasons why two releases cannot run side by side. `steps` are the migrations from `older` to `newer`."""
     before = older.fields
     for step in steps:
         before = {renamed(path, step.renamed): field for path, field in before.items()}
@@ -270,8 +270,11 @@ def _fields(
 
 
 def _may_be_alike(*fields: TypeField) -> bool:
-    """Whether two fields may have the same type, of which 0.5 has described one: in another order, without limits, with
-    the names of unusual classes, and by only one member of a union of objects."""
+    """Whether two fields may have the same type, if NoKV 0.5 has described one of them.
+
+    The comparison is loose, because 0.5 used another order, left out limits, included the names of unusual classes, and
+    described only one member of a union of objects.
+    """
     texts = [" ".join(field.types) for field in fields]
     first, second = ({*re.findall(r"'[^']*'|\w+", _without_limits(one))} - {"Any", "object"} for one in texts)
     is_unusual = any(word[0].isalpha() and word not in _WORDS_OF_0_5 for word in first ^ second)

@@ -98,7 +98,8 @@ class DryRun(Generic[R]):
                 body, document = self._upgraded(primary, to, body)
             record = Record(primary, header_of(versions.newest) + body, call_program(schema.codec.decode, body))
             is_plain = self._is_plainly_written(record, document)
-            if not (is_plain and self._is_reversible):  # or else the downgrade has shown that the result is repeatable
+            # In the other case, the downgrade has already shown that the result is repeatable.
+            if not (is_plain and self._is_reversible):
                 self.unstable += body != versions.upgraded(header_of(version) + stored)
         except CodecError as error:
             raise schema.layout.record_error(primary, str(error)) from error

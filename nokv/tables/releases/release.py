@@ -1,5 +1,4 @@
-"""A release of a program beside one state of its table. It decides what `create` must read before the release may
-start.
+"""Compares a release of a program with its stored table, and decides what `create` must read before the release starts.
 
 `create` reads records at the first start of a release, in these cases:
 
@@ -32,7 +31,11 @@ R = TypeVar("R")
 
 
 class Release(Generic[R]):
-    """Raises TableError or UsageError if the declaration does not fit. `restored`: dropped indexes to add again."""
+    """A release of a program, together with one stored state of its table.
+
+    `restored` names the dropped indexes to add again. The constructor raises TableError or UsageError if the
+    declaration does not fit the table.
+    """
 
     def __init__(
         self, schema: Schema[Any, R], definition: Definition, annex: Annex, history: History, restored: set[str]
@@ -108,7 +111,8 @@ class Release(Generic[R]):
         """The doubtful indexes that this release may compute in another way than the previous release."""
         names = set() if self._has_started else self.changed_defaults.copy()
         for name in self.doubtful & self.schema.index_codes.keys():
-            stored = self.history.index_codes.get(name)  # None: it had plain fields, or clients of 0.6
+            # No hash is stored if the index had plain fields, or if a client of 0.6 has written the history.
+            stored = self.history.index_codes.get(name)
             if stored != self.schema.index_codes[name] and (stored is not None or not self._has_started):
                 names.add(name)
         return names & self.doubtful & self.schema.indexes.keys()

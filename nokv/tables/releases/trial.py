@@ -50,7 +50,11 @@ class Trial(Generic[R]):
         return is_building or bool(self.wrong_indexes())
 
     def admit(self, *, is_strict: bool) -> None:
-        """Judge a call of `create`. Failed records and obstacles are logged, or with `is_strict` refused."""
+        """Decide whether `create` may continue.
+
+        Failed records and obstacles are logged. With `is_strict`, a failed record or an obstacle of the severity STOPS
+        raises an error.
+        """
         failures = list(self.dry_run.failures.values())
         if refusals := self._refusals():
             raise refusals[0]
@@ -109,7 +113,7 @@ class Trial(Generic[R]):
         return after.after_start(release.schema.records.stored_type), definition
 
     def _as_passed(self, history: History, definition: Definition) -> History:
-        """The history that spares the next start of this release the reading of the records."""
+        """Add to the history that this release has passed, so that its next start need not read the records."""
         release = self.release
         passed = [] if self.inferred.edited else history.passed.copy()
         passed.append(release.fingerprint(definition))

@@ -27,6 +27,10 @@ release      one version of a user's program. The stored *history* lists the rel
 pending      a migration, until `migrate` has converted all records
 doubtful     an index whose values depend on code or defaults, so that this program may compute other entries
 searched     an index whose entries a pending migration changes, so that lookups compute them from the records
+trial        the check whether a release may use the table. `create`, `plan` and `migrate` run it
+suspect      an entry that a trial could not verify without the migrations, so that writers and lookups check it
+document     a record that was decoded without its record type, usually a dict
+partition    the records whose primary keys have the same first field, with their entries in local indexes
 
 Modules
 -------

@@ -34,6 +34,15 @@ The layers, from the lowest to the highest. Each imports only those before it:
     listener.py        accepts connections: their number, keepalive, TLS handshakes
     server.py          one connection: bytes and their limits
 
+Terms
+
+- A *name* is a key of Redis. Its value is stored under one or more keys of the store (data/layout.py).
+- A *collection* is a hash, list, set, sorted set or stream. Each of its elements has a *subkey*.
+- A *job* is what one connection executes at a time. A *batch* is a group of jobs that share a transaction.
+- A *sweep* removes the elements of a deleted, expired or trimmed collection in the background.
+- A *note* is a value that nodes keep in memory, so that other gateways can read it (notes.py).
+- A *stall* is a time in which the gateway was paused, or cut off from the cluster (clients/stalls.py).
+
 Guarantees
 - NoKV clients and Redis clients see the same strings, counters and expiry times.
 - A connection gets one reply per request, in order. At the time of the reply, the effect is durable on a

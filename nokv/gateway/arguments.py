@@ -45,8 +45,8 @@ def subcommand_syntax_error(request: Sequence[bytes]) -> CommandError:
 class SetOptions(Struct, frozen=True):
     """The options of SET and GETEX.
 
-    `ttl_ms`: milliseconds until the value expires. None: the value does not expire. 0 or less: the value has already
-    expired. `is_time`: the option was a time since 1970.
+    `ttl_ms` is the time until the value expires. It is None if the value does not expire, and 0 or less if the value
+    has already expired. `is_time` is true if the option gave a time since 1970 instead of a duration.
     """
 
     ttl_ms: int | None = None
@@ -98,7 +98,7 @@ def timeout_in(text: bytes) -> float:
 def ttl_ms_of(number: int, unit_ms: int, command: str, *, since_ms: int = 0) -> int:
     """A time to live in milliseconds. A time in the past gives a time to live of zero or less.
 
-    `since_ms`: the current time if `number` is a time since 1970, and otherwise 0.
+    `since_ms` is the current time if `number` is a time since 1970, and otherwise 0.
 
     Raises:
         CommandError: the time to live is above the maximum, or the number is out of range.

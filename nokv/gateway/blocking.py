@@ -28,7 +28,7 @@ KEY_BYTES: Final = 1024
 """About the memory for waiting on one key."""
 RETRY_S_MIN: Final = 0.05
 RETRY_S_MAX: Final = 2.0
-"""The pause after a failure of the cluster doubles between these."""
+"""The pause after a failure of the cluster begins at RETRY_S_MIN, and doubles up to RETRY_S_MAX."""
 _OPTION_WORDS: Final = {b"GROUP": 3, b"COUNT": 2, b"BLOCK": 2, b"NOACK": 1}
 
 
@@ -131,7 +131,10 @@ async def _block(
 
 
 async def _wait(session: SessionState, event: asyncio.Event, due_s: float) -> bool:
-    """Wait for an event or a time, and begin the deadline of the next request. Returns whether the event is set."""
+    """Wait until the event is set or `due_s` is reached, and restart the request timer.
+
+    Returns whether the event is set.
+    """
     session.presence.check_start()
     with suppress(TimeoutError):
         async with asyncio.timeout_at(None if due_s == inf else due_s):
@@ -151,14 +154,14 @@ def _want_of(request: Request) -> Want:
 
 
 def _timeout_s_of(request: Request) -> float | None:
-    """The timeout of a request that has not run yet. None: it does not block."""
+    """The timeout of a request that has not run yet. Returns None if the request does not block."""
     name = request[0].upper()
     try:
         if name.startswith(b"X"):
             return float(word) / 1000 if (word := _option(request, b"BLOCK")) else None
         return float(request[1 if name.endswith(b"MPOP") else -1])
     except (ValueError, IndexError):
-        return -1.0  # the command itself judges the word
+        return -1.0  # the command parses the timeout again, and reports an invalid value
 
 
 def _option(request: Request, name: bytes) -> bytes:

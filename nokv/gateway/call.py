@@ -36,7 +36,7 @@ class SessionState:
 
     Args:
         timer: limits the time of requests.
-        sessions: all connections by their id, for CLIENT LIST. None: this is the only connection.
+        sessions: all connections by their id, for CLIENT LIST. It is None if this is the only connection.
     """
 
     def __init__(
@@ -69,9 +69,9 @@ class SessionState:
         self.job_keys: Sequence[bytes] = ()
         """Some keys of the last job, for progress.py."""
         self.script_growths: Final[set[int]] = set()
-        """The `growth_of` the commands that the scripts of the current job have called."""
+        """The results of `growth_of` for the commands that the scripts of the current job have called."""
         self.unblock: Callable[[Reply], None] | None = None
-        """While a command is blocked: ends it with this reply."""
+        """A function that ends the blocked command with a given reply. It is None while no command is blocked."""
 
         # The client sets these attributes
         self.protocol = 2
@@ -112,7 +112,7 @@ class SessionState:
         return self.library.skips_pushes and self.protocol == 3 and not self.has_subscribed
 
     def extend_time(self) -> None:
-        """Begin the time of the request again, unless the client has closed the connection."""
+        """Restart the timer of the request, unless the client has closed the connection."""
         if self.presence.state in CONNECTED:
             self.timer.resumed()
 
@@ -188,7 +188,7 @@ class Call(NamedTuple):
     """The execution of one command. It may be repeated after a conflict."""
 
     keyspace: Keyspace | None
-    """None outside a transaction, which only commands with another scope than Scope.KEYS can be."""
+    """The transaction of the command. It may be None only if the command's scope is not Scope.KEYS."""
     session: SessionState
     database: Database
     services: Services
@@ -204,7 +204,10 @@ class Call(NamedTuple):
         return self.keyspace
 
     def keys_to_try(self, request: Request, keys: Sequence[bytes], kind: Kind) -> Sequence[bytes]:
-        """The keys of a request, without those that got another type while it was blocked."""
+        """The keys that a blocking command should try.
+
+        After the command has blocked, only keys of the type `kind` count.
+        """
         return [key for key in keys if self.store.kind(key) is kind] if isinstance(request, Resumed) else keys
 
 
@@ -213,8 +216,11 @@ class Resumed(list[bytes]):
 
 
 class Blocked(NoList):
-    """The result of a blocking command that has found nothing. The session waits until one of the keys changes, and
-    then executes `request`. After `timeout_s` (0: never), the reply is a missing array."""
+    """The result of a blocking command that has found nothing.
+
+    The session waits until one of the keys changes, and then executes `request`. After `timeout_s`, the reply is a
+    missing array. A timeout of 0 means no limit.
+    """
 
     def __init__(self, keys: Sequence[bytes], timeout_s: float, request: Request) -> None:
         self.keys: Final = keys
@@ -236,8 +242,11 @@ class Command(NamedTuple):
     """How to execute a command. COMMAND_INFO has the number of its words and the positions of its keys."""
 
     run: Callable[[Call, Request], Awaitable[Reply]]
-    """Raises CommandError before its first change, if at all."""
+    """Executes the command. It may raise CommandError only before it has changed anything."""
     prefetch: Callable[[Collection, Sequence[Request]], Iterable[bytes]] | None = None
-    """Returns the subkeys that these requests will probably read from a collection that they name. All of a batch are
-    read in one round trip. The collection may have any type, and the arguments may be invalid."""
+    """Returns the subkeys that these requests will probably read from a collection that they name.
+
+    The subkeys for a whole batch are read in one round trip. The collection may have any type, and the arguments may be
+    invalid.
+    """
     scope: Scope = Scope.KEYS

@@ -25,8 +25,12 @@ _SUBCOMMAND_WORDS: Final = {
 class KeySpec:
     """Where a request has keys, from a text "BEGIN KEYS FLAG...".
 
-    BEGIN is a position, or "WORD@N": after the first such word from position N on. KEYS is "LAST/STEP" (LAST counts
-    from the beginning, or from the end if it is negative), "counted" after their number, or "half" of the rest.
+    BEGIN is the position at which the keys begin. "WORD@N" means that they begin after the first WORD from position N
+    on.
+
+    KEYS has one of three forms. In "LAST/STEP", LAST is the position of the last key, counted from BEGIN, or from the
+    end if it is negative. "counted" means that the number of keys precedes them. "half" means that the first half of
+    the remaining words are keys.
     """
 
     def __init__(self, text: str) -> None:
@@ -72,7 +76,7 @@ class Info:
         self.words: Final = int(words)
         """The number of words in a request. A negative number is a minimum."""
         self.subcommands: Final = _SUBCOMMAND_WORDS.get(self.name, {})
-        """The same for each subcommand, unless the command checks its subcommands itself."""
+        """The number of words for each subcommand, unless the command checks its subcommands itself."""
         self.flags: Final = flags.split()
         self.categories: Final = categories.split()
         self.specs: Final = [KeySpec(spec) for spec in specs.split(";") if spec.strip()]

@@ -19,7 +19,10 @@ PREFIX: Final = b"\xff\xffdb"
 """Prefix of the keys of all databases except database 0. No UTF-8 text contains the bytes of this prefix."""
 PREFIX_END: Final = b"\xff\xffdc"
 CURSORS_MAX: Final = 65_536
-"""Maximum number of stored SCAN cursors. A cursor takes up to 0.5 KB. The user with the most loses its oldest."""
+"""Maximum number of stored SCAN cursors.
+
+A cursor takes up to 0.5 KB. Beyond the limit, the user with the most cursors loses the oldest cursor.
+"""
 CURSOR_TTL_S: Final = 24 * 3600
 CURSOR_BITS: Final = 52
 """Number of bits of a cursor. JavaScript clients read a cursor as a float, which cannot hold more bits exactly."""

@@ -38,8 +38,11 @@ from nokv.gateway.waiting.channels import Channels
 from nokv.gateway.waiting.waiters import Waiters
 
 CLOCK_SKEW_MS_MAX: Final = 5000
-"""Times since 1970 refer to the oracle's clock, by which values expire. If it differs from the wall clock by more than
-it jumps after a crash, they refer to the wall clock."""
+"""The largest tolerated difference between the oracle's clock and the wall clock.
+
+Times since 1970 in commands usually refer to the oracle's clock, by which values expire. That clock may jump by this
+much after a crash. If the difference is larger, the times refer to the wall clock.
+"""
 REPLY_BYTES_MAX: Final = 128 << 20
 """Maximum size of the replies of one job, in addition to the values that it has read."""
 
@@ -55,7 +58,7 @@ _COUNTERS: Final = frozenset({b"INCR", b"DECR", b"INCRBY", b"DECRBY"})
 _GET: Final = frozenset({b"GET"})
 
 Check = Callable[[], None]
-"""See Job."""
+"""A function that raises an error if a job must not start any more. `Job` takes it as `check`."""
 
 
 class Commands:
@@ -103,7 +106,8 @@ class Commands:
     async def execute(self, session: SessionState, requests: Sequence[Request], check: Check) -> list[Reply] | None:
         """Execute valid requests of Scope.KEYS together. Returns their replies.
 
-        None: several requests had no effect, and must be executed one by one, so that each gets its own error.
+        Returns None if several requests have failed together without an effect. The caller must then execute them one
+        by one, so that each request gets its own error.
         """
         run = partial(self._run_all, session, requests, None)
         keys, access = _needs(session, requests)
@@ -123,7 +127,7 @@ class Commands:
         return (await self._queues.submit(job))[0]
 
     async def execute_directly(self, session: SessionState, request: Request) -> Reply:
-        """Execute a request of another scope, or refuse an invalid one."""
+        """Execute a request whose scope is not Scope.KEYS, or refuse an invalid one."""
         try:
             check_words(request)
             call = Call(None, session, session.database, self.services, self.now_ms())
@@ -143,7 +147,8 @@ class Commands:
     ) -> Reply:
         """Execute a MULTI block. Returns its replies, or the error if no request had an effect.
 
-        `watched`: key -> the state that it must still have. If a key has changed, the reply is NO_LIST.
+        `watched` maps each watched key to the state that it must still have. If a key has changed, the reply is
+        NO_LIST.
         """
         requests = [request for request, _ in queue]
         databases = [database for _, database in queue]
@@ -184,7 +189,7 @@ class Commands:
     async def _run_all(
         self, session: SessionState, requests: Sequence[Request], databases: Sequence[Database] | None, store: Keyspace
     ) -> list[Reply]:
-        """Run the requests of a job. `databases`: those of the requests of a MULTI block.
+        """Run the requests of a job. For a MULTI block, `databases` has the database of each request.
 
         Raises:
             NokvError: the transaction exceeds a limit or its deadline.
@@ -211,7 +216,8 @@ class Commands:
             if isinstance(reply, Blocked):
                 await store.start()
                 reply.read_ts = store.tx.start_ts
-            if not isinstance(reply, (int, str)) and name not in (b"GET", b"MGET"):  # these refer to the values
+            # The replies of GET and MGET share their memory with the values that were read.
+            if not isinstance(reply, (int, str)) and name not in (b"GET", b"MGET"):
                 reply_bytes += size_of(reply)
                 if reply_bytes > REPLY_BYTES_MAX + store.read_bytes:
                     raise nokv.LimitError("exec_reply_bytes_max", REPLY_BYTES_MAX + store.read_bytes, reply_bytes)

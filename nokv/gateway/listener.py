@@ -32,8 +32,8 @@ class Listener:
     """Gives each connection to a new protocol object, which closes its share when it has ended.
 
     Args:
-        admit: returns the share for a new connection from a host. None: there are too many connections.
-        tls: None: connections are not encrypted.
+        admit: returns the share for a new connection from a host, or None if there are too many connections.
+        tls: the TLS context, or None if connections are not encrypted.
     """
 
     def __init__(

@@ -15,7 +15,10 @@ NOTE_BYTES_MAX: Final = NOTES_BYTES_MAX // 4
 
 
 class Notes:
-    """One author. Its values begin with a rising number, because a node may have missed the latest value."""
+    """Writes and reads notes as one author.
+
+    Each value begins with a rising number, so that a reader can find the latest value even if a node has missed it.
+    """
 
     def __init__(self, db: AsyncClient) -> None:
         self._db: Final = db

@@ -2,7 +2,8 @@
 names itself as the master, and learns from notes which other gateways are alive.
 
 - Only a gateway whose notes have been seen can be announced as silent. Version 0.5 writes none.
-- Silence is counted in reads of a gateway with a quorum, so its own outage or pause announces nothing.
+- A gateway measures the silence of another gateway by counting its own reads of the notes, and reads only while it
+  reaches a quorum. So its own outage or pause causes no announcement.
 - Events go only to the subscribers of this gateway, because every other gateway sends its own.
 """
 
@@ -20,7 +21,10 @@ SUBJECT: Final = b"gateways"
 ROUND_S: Final = 1.0
 NOTE_TTL_S: Final = 3.0
 SILENT_ROUNDS: Final = 7
-"""Reads without a gateway's note until it is announced. They take longer than noticing the loss of the quorum."""
+"""A gateway is announced as silent after this many reads have missed its note.
+
+These reads take longer than the reader needs to notice that it has itself lost the quorum.
+"""
 
 
 class Peer(msgspec.Struct, array_like=True, frozen=True):
@@ -29,7 +33,10 @@ class Peer(msgspec.Struct, array_like=True, frozen=True):
     run_id: str
     address: tuple[str, int]
     names: list[str]
-    """The masters as which clients may use it. Without any, its silence must not make ioredis reconnect."""
+    """The master names under which clients may use this gateway.
+
+    If the list is empty, its silence causes no +switch-master event, which would make ioredis reconnect.
+    """
     has_stopped: bool = False
 
 
@@ -46,7 +53,7 @@ class Peers:
         self._address = services.identity.address or address
         self._notes: Final = Notes(services.channels.db)
         self._known: dict[str, tuple[Peer, int]] = {}
-        """By run id, with the number of reads that have missed the note."""
+        """The other gateways by run id, each with the number of consecutive reads that have missed its note."""
 
     async def follow(self) -> None:
         """Exchange notes until the task is cancelled. The clients of a stopped gateway need no event."""

@@ -25,7 +25,8 @@ class Progress:
     def probe(self, keys: Iterable[bytes]) -> "asyncio.Task[bool]":
         """The running probe or a new probe. Its result says whether the cluster has answered."""
         if len(self._keys) < PROBED_KEYS_MAX:
-            # A neighbour lies in the same region, and does not have the lock of the command's own commit.
+            # Probe the successor of each key. It lies in the same region, but the command's own commit does not lock
+            # it.
             self._keys.update(key[: KEY_BYTES_MAX - 1] + b"\0" for key in keys)
         if self._probe is None or self._probe.done():
             self._probe = asyncio.create_task(self._ask(), context=Context())

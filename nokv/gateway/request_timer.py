@@ -30,7 +30,7 @@ _COLLECTION_AND_CHANNEL_COMMANDS: Final = frozenset(
 
 
 class RequestTimer:
-    """The timer of one connection. `now`: the clock of the event loop, in seconds."""
+    """The timer of one connection. `now` is the clock of the event loop, in seconds."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now: Final = now
@@ -72,7 +72,7 @@ class RequestTimer:
         return self.left_s() > REQUEST_S + CLOSED_S
 
     def left_s(self) -> float:
-        """Seconds that the next request may take. 0: the request must not start."""
+        """Seconds that the next request may take. 0 means that the request must not start."""
         due_s = self._active_s + self.limit_s
         left_s = (due_s if due_s > self.prolonged_s else self.prolonged_s) - self._now()
         return left_s if left_s > 0 else 0.0

@@ -40,7 +40,7 @@ def with_prefix(request: Request, database: Database) -> Request:
         keys = spec.positions(request)
         words[keys] = [database.prefix + key for key in words[keys]]
     if is_copy:
-        with suppress(CommandError):  # the command reports it
+        with suppress(CommandError):  # COPY reports an invalid option when it runs
             words[2] = copy_options(request[3:], database)[0].prefix + request[2]
     return words
 

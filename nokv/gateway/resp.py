@@ -56,7 +56,7 @@ class Requests:
         self._left = 0
         """Number of missing arguments of the current array."""
         self._length = -1
-        """Length of the current argument. -1: the header of the argument has not arrived."""
+        """Length of the current argument. It is -1 while the header of the argument has not arrived."""
         self._excess = ""
         """The limit that the current request exceeds, if any."""
 
@@ -279,7 +279,10 @@ def encode(reply: Reply, protocol: int) -> bytes:
 
 
 def encode_short(replies: Iterable[Reply]) -> bytes | None:
-    """Format the most frequent replies, which are the same in both versions. None: there is another reply."""
+    """Format the most frequent replies, which are the same in both versions.
+
+    Returns None if any reply is of another kind.
+    """
     parts = []
     for reply in replies:
         if type(reply) is int:

@@ -69,7 +69,10 @@ PIPELINE_MAX: Final = 256
 STEPS: Final = 128
 """Number of arguments that are parsed between two checks of the time slice."""
 READ_AHEAD_BYTES: Final = REQUEST_BYTES_MAX
-"""More received data of one connection waits for execution only while its user has spare memory."""
+"""The received bytes of one connection that may wait for execution.
+
+Beyond this size, the gateway continues to read only while the user has spare memory.
+"""
 READ_AHEAD_BYTES_BEFORE_LOGIN: Final = 2 * LINE_BYTES_MAX
 LOGIN_S: Final = 60.0
 """Time for a login. Without a limit, clients without a password could keep all connections."""
@@ -85,7 +88,7 @@ MESSAGES_BYTES_MAX: Final = 32 << 20
 GRACE_S: Final = 0.1
 """The first write of a connection after a stall waits this long, because the close of its client may be on its way."""
 _TCP_LAST_DATA_SENT: Final = struct.Struct("44xI")
-"""The field of Linux's `tcp_info` that has the milliseconds since the handshake, until data are sent."""
+"""A field of Linux's `tcp_info`. Until the first data are sent, it has the milliseconds since the handshake."""
 CLOSE_S: Final = 15.0
 """Time for started requests and their replies at a stop. Only an outage or a client that does not read needs it all."""
 
@@ -94,10 +97,10 @@ class Server:
     """A server for one address on one event loop.
 
     Args:
-        idle_s: close connections that are silent for this long. None: never.
-        tls: None: connections are not encrypted.
-        users: None: there are no users.
-        finishes_abandoned: see Presence.
+        idle_s: close connections that are silent for this long. With None, silent connections stay open.
+        tls: the TLS context, or None if connections are not encrypted.
+        users: the users of the cluster, or None if there are no users.
+        finishes_abandoned: requests that have arrived run even if their client gives up.
         fails_fast: clients get no signs of life while the cluster makes no progress.
     """
 
@@ -152,7 +155,10 @@ class Server:
         await self._commands.services.channels.close()
 
     async def notice_pauses(self) -> NoReturn:
-        """Run this beside the server, and report the answers of the cluster to `stalls`."""
+        """Tell `stalls` regularly that the event loop runs.
+
+        The caller runs this task beside the server, and also reports the answers of the cluster to `stalls`.
+        """
         while True:
             self.stalls.ticked()
             await asyncio.sleep(TICK_S)
@@ -167,7 +173,11 @@ class Server:
             hosts.clear()
 
     def _admit(self, host: str) -> Share | None:
-        """Until its login, a connection counts for its host. No name of a user contains a space."""
+        """The share of a new connection, or None if there are too many connections.
+
+        Until its login, a connection counts for the owner "host ADDRESS". This cannot be a user, because names of users
+        contain no space.
+        """
         share = Share(self._resources)
         return share if share.assign(f"host {host}" if self._logins.users.login_required else EVERYBODY) else None
 
@@ -233,7 +243,7 @@ class Connection(asyncio.Protocol):
         self._probe: asyncio.Task[bool] | None = None
         self._sign_timer: asyncio.TimerHandle | None = None
         self._login_due_s: float | None = None
-        """When the connection is closed unless it logs in. None: it does not have to."""
+        """When the connection is closed unless it logs in. It is None if no login is needed."""
 
     # ---- events -----------------------------------------------------------------------------------------------------
 
@@ -342,7 +352,10 @@ class Connection(asyncio.Protocol):
         return last is None or (last.done() and last.result())
 
     def _left_in_stall(self) -> bool:
-        """See Presence. The kernel knows of a close even before the data in front of it are read."""
+        """Whether a stall may have delayed the current request, and the client has closed the connection.
+
+        This asks the kernel, which knows of a close even before the preceding data are read.
+        """
         if not self._stalls.may_have_delayed(self._opened_s, self._received_s):
             return False
         if self._presence.state not in CONNECTED or self._transport.is_closing():
@@ -426,8 +439,7 @@ class Connection(asyncio.Protocol):
             self._changed.set_result(None)
 
     async def _answer_batch(self, batch: list[list[bytes]]) -> bool:
-        """Answer these requests and the next complete ones. Returns whether the bytes that were received with them
-        have more."""
+        """Answer these requests and the next complete ones. Returns whether unparsed bytes remain after the batch."""
         fault = await self._take(batch)
         self._has_received = False
         has_more = bool(batch and self._requests.pending_bytes)
@@ -458,7 +470,7 @@ class Connection(asyncio.Protocol):
             self._transmit(encode(ErrorReply(error), self._session.protocol))
 
     def _patience_s(self) -> float | None:
-        """How long the client may stay silent. None: for ever.
+        """How long the client may stay silent, or None if there is no limit.
 
         Raises:
             TimeoutError: the time for its login has passed.
@@ -484,7 +496,7 @@ class Connection(asyncio.Protocol):
             ConnectionError: the client has disconnected.
             TimeoutError: the client has neither read nor sent any data for WRITE_S.
         """
-        if self._messages:  # they must precede the confirmation of UNSUBSCRIBE
+        if self._messages:  # waiting messages must precede the confirmation of UNSUBSCRIBE
             self._send_messages()
         if (short := encode_short(replies)) is not None:
             await self._write([short])
@@ -611,5 +623,5 @@ def _age_s(transport: asyncio.BaseTransport) -> float:
 
 
 def _address(address: tuple[str, int] | None) -> str:
-    """None: the client has already reset the connection."""
+    """Format a socket address. `address` is None if the client has already reset the connection."""
     return "" if address is None else f"{address[0]}:{address[1]}"

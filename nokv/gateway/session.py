@@ -40,7 +40,7 @@ from nokv.gateway.security.users import RETRY_S, Users
 from nokv.gateway.waiting.channels import NO_OUTLET, Outlet
 
 QUEUE_BYTES_MAX: Final = 256 << 20
-"""Enough for 250,000 commands of a dozen short words."""
+"""The memory for the requests of one MULTI block. It is enough for 250,000 commands of a dozen short words."""
 QUEUED: Final = Status("QUEUED")
 TOO_LATE: Final = ClusterError("TRYAGAIN earlier requests of this connection took too long: this one was not executed")
 NO_PASSWORD: Final = (

@@ -1,8 +1,9 @@
 """Decides which commands may use the reserve of a full quota or disk (nokv.access.draining).
 
-These are the commands that Redis accepts with full memory, moves, and the records that the workers of job queues keep
-about their jobs. Such a worker loses its job or exits if a record is refused. It writes the records on other
-connections than its pops, and also before its first pop, so only their names identify them (`redis.worker_keys`).
+Three kinds of commands may use it: commands that Redis accepts when its memory is full, commands that move elements,
+and writes of the records that the workers of job queues keep about their jobs. Such a worker loses its job or exits if
+a record is refused. It writes the records on other connections than its pops, and also before its first pop, so the
+gateway can recognise these records only by their key names (`redis.worker_keys`).
 """
 
 import re
@@ -18,7 +19,10 @@ _TAKING: Final = frozenset(
 
 
 def records_popped_task(request: Sequence[bytes]) -> bool:
-    """Whether a valid request stores a task that a Celery worker has popped, and so has its only copy."""
+    """Whether a valid request stores a task that a Celery worker has popped.
+
+    Such a request holds the only copy of the task.
+    """
     return request[0].upper() == b"HSET" and request[1].endswith(b"unacked")
 
 

@@ -59,7 +59,7 @@ class Job:
         self.run: Final = run
         self.is_block: Final = is_block
         self.is_large = False
-        """Whether its transaction has reported progress."""
+        """Whether the job's transaction is large enough to have reported progress (see `Keyspace.advance`)."""
         self.refused_s = 0.0
         """When a full disk has first refused the job, on the monotonic clock."""
         self.result: Final[asyncio.Future[list[Reply]]] = asyncio.Future()

@@ -2,10 +2,10 @@
 transactions (data/keyspace.py).
 
 - A job waits while a batch of its user writes one of its keys. Reads wait only for reads of the same keys.
-- Under load, jobs with different keys share a transaction too. If its first read is slow, for example because of a lock
-  or a region without a leader, they continue separately.
-- A large write keeps its keys until it ends, because each other write would make it begin again. The time of the jobs
-  that wait for it does not count.
+- Under load, jobs with different keys share a transaction too. If the first read of this transaction is slow, for
+  example because of a lock or a region without a leader, the jobs continue separately.
+- A large write keeps its keys until it ends, because each other write would make it begin again. The deadlines of the
+  jobs that wait for it are extended meanwhile.
 - A batch is cancelled when all its clients have given up. This rolls back a commit that is not decided yet.
 - A job that a full disk has refused waits outside the queues, so that it delays no pop.
 """
@@ -24,17 +24,23 @@ from nokv.gateway.resp import Reply
 
 BATCH_COMMANDS_MAX: Final = 1024
 BATCH_JOBS_MAX: Final = 128
-"""A batch takes no further job beyond one of these, or beyond BATCH_KEYS_MAX."""
+"""A batch takes no further job once it has reached one of these two limits, or BATCH_KEYS_MAX."""
 UNRELATED_MIN: Final = 4
-"""Fewer jobs with different keys run separately, because a commit in several regions takes two phases."""
+"""Batches with different keys share a transaction only if there are at least this many.
+
+Fewer batches run separately, because a commit in several regions takes two phases.
+"""
 PATIENCE_S: Final = 2.0
-"""Longest wait for a batch. It may hang because of another key, and may have a later deadline."""
+"""The longest time that jobs wait behind a batch, unless the batch is a large write.
+
+The batch may hang on a key that the waiting jobs do not need, and its deadline may be later than theirs.
+"""
 REQUEST_ITERATIONS: Final = 5
 """Iterations of the event loop from a result until the next request of a fast client has become a job."""
 
 
 class _Batch:
-    """Jobs that share keys, and the jobs that wait for their end."""
+    """Jobs that share keys, and the jobs that wait for this batch to end."""
 
     __slots__ = ("commands", "is_large", "is_open", "jobs", "keys", "queues", "waiting")
 
@@ -93,8 +99,10 @@ class Queues:
                 self._start(batches[at : at + count])
 
     def _form(self, jobs: Iterable[Job]) -> list[_Batch]:
-        """Put each job into a new batch, or behind a batch that has one of its keys. That batch also gets the other
-        keys of the job, so that later jobs cannot pass it for ever."""
+        """Put each job into a new batch, or behind a batch that has one of its keys.
+
+        That batch also takes over the other keys of the waiting job, so that later jobs cannot starve the job.
+        """
         owners = self._owners
         formed = []
         for job in jobs:

@@ -33,9 +33,9 @@ from nokv.gateway.resp import Reply
 from nokv.proto.formats import EXPIRY_FORMAT
 
 BATCH_KEYS_MAX: Final = 256
-"""Nodes take a request with more keys for bulk work."""
+"""The number of keys at which a batch is full. Nodes treat a request with more keys as bulk work."""
 SMALL_JOBS_MAX: Final = 8
-"""More jobs on one key are bulk work. They get their replies in turns of this many."""
+"""A batch with more jobs than this counts as bulk work. Its replies are sent in groups of this size."""
 SHARED_READ_S: Final = 0.25
 """Time for the first read of jobs with different keys."""
 RETRY_S: Final = 0.05
@@ -49,7 +49,10 @@ FULL_DISK_S: Final = 30.0
 
 
 class _SeparateError(Exception):
-    """A transaction ends without an effect, because of only some of its jobs or because the limits have changed."""
+    """Aborts a transaction without an effect, so that its remaining jobs run again.
+
+    It is raised if a problem concerns only some of the jobs, or if the cluster's limits have changed.
+    """
 
 
 class Transactions:
@@ -58,7 +61,7 @@ class Transactions:
     Args:
         bulk_db: the client for large transactions. Nodes then let the small ones of `db` go first.
         prefetch: reads what these requests will need from their loaded keys.
-        committed: is called after each transaction like its `after_commit`, before its jobs get their results.
+        committed: is called after each successful transaction, before its jobs get their results.
     """
 
     def __init__(
@@ -80,7 +83,7 @@ class Transactions:
         self._refused_s = -inf
 
     async def execute(self, jobs: list[Job], *, drains: bool = False) -> list[Job]:
-        """Give each job its result or its own error, or return it if it should be repeated after DISK_RETRY_S."""
+        """Give each job its result or its own error. Returns the jobs that should be repeated after DISK_RETRY_S."""
         postponed: list[Job] = []
         while jobs := [job for job in jobs if not job.result.done() and job not in postponed]:
             try:
@@ -123,7 +126,10 @@ class Transactions:
         return []
 
     async def try_unrelated(self, jobs: list[Job]) -> bool:
-        """Run jobs with different keys once. False: this had no effect, and they must run separately."""
+        """Try once to run jobs with different keys in one transaction.
+
+        Returns False if the attempt had no effect, so that the jobs must run separately.
+        """
         try:
             await self._commit(jobs, are_unrelated=True)
         except (_SeparateError, nokv.NokvError):
@@ -181,7 +187,8 @@ class Transactions:
                 job.is_large = True
                 job.session.timer.prolong(extra_s)
             move_deadline(min(job.session.timer.left_s() for job in jobs))
-            if all(task.done() for task in renewals):  # or writers of other gateways would win every conflict
+            # Renew the reservations of the keys. Otherwise writers on other gateways would win every conflict.
+            if all(task.done() for task in renewals):
                 renewals[:] = [asyncio.create_task(attempts.keep_reserved())]
 
         def announce_commit() -> None:
@@ -191,7 +198,10 @@ class Transactions:
                 function()
 
         def reply_early() -> None:
-            """A client that times out during the removal of many locks would repeat a committed command."""
+            """Reply as soon as the commit is decided, before its locks are removed.
+
+            Removing many locks takes long, and a client that timed out meanwhile would repeat a committed command.
+            """
             announce_commit()
             for job, replies in results:
                 if not job.result.done():
@@ -286,7 +296,11 @@ def _may_start(job: Job) -> bool:
 
 
 async def _run_job(job: Job, store: Keyspace, *, is_alone: bool) -> list[Reply]:
-    """Run a job. If it exceeds a limit of its own, its changes cannot be undone, so the others must run again."""
+    """Run a job.
+
+    If the job exceeds a limit of its own, its changes cannot be undone separately. So the job fails, and the other jobs
+    of the batch run again.
+    """
     job.session.script_growths.clear()
     try:
         return await job.run(store)

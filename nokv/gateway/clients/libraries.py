@@ -1,4 +1,7 @@
-"""Everything that the name in CLIENT SETINFO selects. The protection after a stall does not depend on it."""
+"""The behaviour of known client libraries, which the gateway looks up by the name in CLIENT SETINFO.
+
+The protection after a stall (stalls.py) does not depend on the library.
+"""
 
 import re
 from typing import Final, NamedTuple
@@ -8,13 +11,15 @@ class Library(NamedTuple):
     """What the gateway knows about a client library. The defaults are for unknown libraries."""
 
     may_half_close: bool = True
-    """Whether it ever closes only its sending side. Otherwise each close means that it has given up."""
+    """Whether the library may close only its sending side. If it never does, a close means that it has given up."""
     skips_pushes: bool = False
-    """Whether it ignores unknown push messages, so that these can be signs of life."""
+    """Whether the library ignores unknown push messages, so that the gateway can send them as signs of life."""
     repeats_pipelines: bool = True
-    """Whether an error of one command may make it repeat all commands that it has sent together."""
+    """Whether an error of one command may make the library repeat all commands that it has sent together."""
     checks_role: bool = False
-    """Whether it refuses a server whose first INFO has another role than it has asked a sentinel for."""
+    """Whether the library refuses a server if the role in its first INFO is not the role that was requested from a
+    sentinel.
+    """
 
 
 LIBRARIES: Final = {
@@ -23,7 +28,7 @@ LIBRARIES: Final = {
     rb"ioredis": Library(repeats_pipelines=False, checks_role=True),
     rb"node-redis": Library(repeats_pipelines=False),
 }
-"""By a pattern for the beginning of "NAME VERSION". The first match counts."""
+"""The known libraries. Each key is a pattern for the beginning of "NAME VERSION", and the first match counts."""
 
 
 def library_of(name: bytes, version: bytes) -> Library:

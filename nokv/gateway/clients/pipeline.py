@@ -1,10 +1,11 @@
-"""Keeps a library from applying a part of a pipeline twice. After TRYAGAIN or CLUSTERDOWN for one command, a library
-may repeat all commands of the pipeline. So if a repetition would do harm, a pipeline gets such a reply or commits, but
-never both.
+"""Keeps a library from applying a part of a pipeline twice.
 
-The protocol does not mark the end of a pipeline. It has ended when all its requests have replies, unless it is so long
-that the library or the network may have divided it. Then the next requests count as its next part: a needless error
-does less harm than a write that is applied twice.
+After TRYAGAIN or CLUSTERDOWN for one command, a library may repeat all commands of the pipeline. So if a repetition
+would do harm, the gateway either sends such an error or commits writes of the pipeline, but never both.
+
+The protocol does not mark the end of a pipeline. The gateway considers a pipeline ended when all received requests have
+replies. But the library or the network may divide a long pipeline. So the requests that follow a long pipeline count as
+its next part, because a needless error does less harm than a write that is applied twice.
 """
 
 from collections.abc import Sequence
@@ -25,7 +26,7 @@ AWAITED: Final = 4
 PART_GAP_S_MAX: Final = 30.0
 """After a longer silence, requests begin a new pipeline."""
 PART_BYTES_MIN: Final = 1024
-"""Fewer bytes fit into one TCP segment, and into the send buffer of a library."""
+"""A pipeline below this size is not divided, because it fits into one TCP segment and a library's send buffer."""
 _REPEATABLE: Final = frozenset({b"SETEX", b"PSETEX", b"MSET", b"FLUSHDB", b"FLUSHALL"})
 _EXPIRIES: Final = frozenset({b"EXPIRE", b"PEXPIRE", b"EXPIREAT", b"PEXPIREAT"})
 _EFFECTS: Final = {
@@ -51,7 +52,7 @@ class Pipeline:
     def __init__(self) -> None:
         self.stage = Stage.UNAPPLIED
         self.effects = 0
-        """The `effects_of` all its received requests."""
+        """The combined results of `effects_of` for all received requests of the pipeline."""
         self._received_bytes = 0
         self._commands = 0
         """The answered commands. A MULTI block counts as one."""

@@ -1,15 +1,16 @@
 """Decides whether a command may start or commit, from what the gateway has seen of its client.
 
 A client that times out closes its connection, and repeats its command elsewhere. But `cat commands | nc` also closes
-its sending side, and still reads the replies. TCP does not tell them apart, so the circumstances do:
+its sending side, and still reads the replies. TCP does not tell them apart, so the gateway decides by the
+circumstances:
 
 - A close right after a request is a half close. A later close means that the client has given up.
 - After a stall (stalls.py), the gateway does not know when the client has closed. Then every close means that the
   client has given up, whatever its library.
 - A client that has given up never returns, and none of its commands starts or commits.
 
-The commit asks `may_commit` as its fence (nokv.client._async.transactions.commits), which covers a pause after the
-answer.
+A commit calls `may_commit` as its *fence*, which is its last check before it takes effect
+(nokv.client._async.transactions.commits). That module also handles a pause of the gateway after the check.
 """
 
 from collections.abc import Callable, Iterator
@@ -18,9 +19,12 @@ from enum import Enum
 from typing import Final
 
 CLOSED_S: Final = 0.25
-"""The longest silence before and after a half close."""
+"""A close counts as a half close only within this time after the last request or reply.
+
+After a half close, further commands start only while the connection has not been silent for longer.
+"""
 OVERDUE_S: Final = 3.0
-"""For this long after a half close, the running command outlasts a stall or a late commit, such as in an election."""
+"""For this long after a half close, the running command may commit despite a stall or a delay, such as an election."""
 
 
 class State(Enum):
@@ -74,7 +78,7 @@ class Presence:
     Args:
         quiet_s: the time since the last request or reply.
         left_in_stall: whether a stall concerns the current request, and the client has closed the connection. The event
-        loop may not have reported that close yet.
+            loop may not have reported that close yet.
         finishes_abandoned: the requests that have arrived run even if their client gives up.
     """
 
@@ -96,7 +100,7 @@ class Presence:
     # ---- events -----------------------------------------------------------------------------------------------------
 
     def closed(self, *, may_half_close: bool = False, is_lost: bool = False) -> None:
-        """Record the end of the client's data. `is_lost`: no reply can be sent either."""
+        """Record the end of the client's data. `is_lost` means that no reply can be sent either."""
         is_half = may_half_close and self._quiet_s() <= CLOSED_S and not self._left_in_stall()
         self._move(Event.HALF_CLOSE if is_half else Event.CLOSE)
         if is_lost:
@@ -110,7 +114,7 @@ class Presence:
 
     @contextmanager
     def working(self, work: Work) -> Iterator[None]:
-        """The time of a command of another kind."""
+        """Mark the current command as being of the kind `work` during the `with` block."""
         self._work = work
         try:
             yield
@@ -119,7 +123,7 @@ class Presence:
 
     @contextmanager
     def blocked(self, wake: Callable[[], None]) -> Iterator[None]:
-        """The time of a blocking command, which `wake` lets check the state again."""
+        """Mark the current command as blocking during the `with` block. `wake` is called when the state changes."""
         self.on_change.append(wake)
         try:
             with self.working(Work.BLOCKING):
@@ -133,7 +137,8 @@ class Presence:
         """Raises ConnectionError unless the next command, or the next attempt of a command, may start."""
         if self._work is Work.BLOCKING:
             may_start = self.state is State.OPEN and not self._left_in_stall()
-        elif self.state in CONNECTED:  # only a commit has an effect, and it asks the kernel
+        # Starting is harmless. Only the commit has an effect, and `may_commit` asks the kernel for an unreported close.
+        elif self.state in CONNECTED:
             return
         elif self.finishes_abandoned or self._work is Work.FLUSHING:
             may_start = self.may_commit()
@@ -143,7 +148,7 @@ class Presence:
             raise ConnectionError("the client has disconnected, or the gateway stops")
 
     def may_commit(self, *, is_late: bool = False) -> bool:
-        """Whether the current command may take effect. `is_late`: the command has waited for long."""
+        """Whether the current command may take effect. `is_late` means that the command has waited for long."""
         if self.finishes_abandoned:
             return True
         has_stalled = self._left_in_stall()

@@ -1,5 +1,9 @@
-"""The signs of life of one connection. A client's timeout begins again with each reply, or with each byte. So a waiting
-client gets a QUEUED that was held back, or else one more byte of a push message that it ignores."""
+"""Produces *signs of life*, which are bytes that keep a waiting client from timing out.
+
+A client restarts its timeout with each reply, or with each byte. So the gateway holds back the QUEUED replies of a
+MULTI block and sends them one by one. If no reply is held, it sends one more byte of a push message that the client
+ignores.
+"""
 
 from typing import Final
 
@@ -8,9 +12,12 @@ from nokv.gateway.resp import Reply, encode
 SIGN_S: Final = 0.05
 """Time between two signs of life."""
 HELD_REPLIES_MAX: Final = 8192
-"""Enough signs of life for the longest EXEC."""
+"""The most QUEUED replies that are held back. They provide enough signs of life for the longest EXEC."""
 WORKING: Final = b">3\r\n$7\r\nworking\r\n$0\r\n\r\n+"
-"""A push message without its end. Many messages could exhaust the stack of a recursive parser."""
+"""The beginning of a push message, which each further sign extends by one byte.
+
+Separate messages could exhaust the stack of a client's recursive parser.
+"""
 
 
 class Signs:
@@ -19,7 +26,7 @@ class Signs:
     def __init__(self) -> None:
         self.held: Final[list[Reply]] = []
         self.quiet_ticks = 0
-        """How often SIGN_S has ended since bytes were last received, or a reply was sent."""
+        """The number of SIGN_S intervals since bytes were last received, or a reply was sent."""
         self._push_end = b""
 
     def release(self, kept: int) -> list[Reply]:
@@ -36,7 +43,7 @@ class Signs:
         return end
 
     def next_sign(self, protocol: int, *, may_push: bool) -> bytes:
-        """The bytes of a sign of life. Empty: the client cannot get one."""
+        """The bytes of a sign of life. The result is empty if no sign can be sent to this client."""
         if self.held:
             return self.before_reply() + encode(self.held.pop(0), protocol)
         if not may_push:

@@ -9,14 +9,20 @@ TICK_S: Final = 0.25
 """How often the event loop reports that it runs."""
 PAUSE_S: Final = 0.75
 CUT_OFF_S: Final = 2.0
-"""A longer time between two ticks, or between two answers of the cluster, is a stall. The gateway asks every second."""
+"""A stall is a gap of more than PAUSE_S between two ticks, or of more than CUT_OFF_S between two answers of the
+cluster.
+
+The gateway sends a request to the cluster every second.
+"""
 RETRANSMISSION_S_MAX: Final = 120.0
-"""TCP doubles its pauses up to this limit. So data that a stall has held up may arrive as much later as the stall has
-lasted."""
+"""TCP doubles the pause between retransmissions up to this limit.
+
+So after a stall has ended, the data that it has held up may be delayed once more by the duration of the stall.
+"""
 
 
 class Stalls:
-    """The stalls of one gateway. `now`: a clock that continues while the machine sleeps, in seconds."""
+    """The stalls of one gateway. `now` is a clock that continues while the machine sleeps, in seconds."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self.now: Final = now
@@ -39,7 +45,7 @@ class Stalls:
 
     def may_have_delayed(self, since_s: float, received_s: float) -> bool:
         """Whether a stall may have held up a request that was sent after `since_s`, and received at `received_s`."""
-        # The clock comes first, because a woken process continues its work before the next tick.
+        # Check the clock first, because a process that resumes continues its work before a tick records the stall.
         return self.now() > self._due_s or (since_s <= self._ended_s and received_s < self._delays_until_s)
 
     def _end_gap(self, last_s: float, limit_s: float) -> float:

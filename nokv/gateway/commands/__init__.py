@@ -4,6 +4,7 @@
     keys         deletion, renaming, expiry, inspection and listing of keys
     connection   commands about the connection and the server
     scripts      EVAL and SCRIPT
+    read_ahead   predicts the commands of a script, so that their reads share round trips
     bits         strings as bitmaps
     sort         the command SORT
     publish      PUBLISH and PUBSUB

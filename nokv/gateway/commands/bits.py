@@ -114,7 +114,7 @@ async def bitcount(call: Call, request: Request) -> Reply:
 
 
 async def bitpos(call: Call, request: Request) -> Reply:
-    """Without an end of the range, the value counts as followed by zeros."""
+    """BITPOS. If the request gives no end of the range, the value is treated as if zeros followed it."""
     if (bit := number_in(request[2])) not in (0, 1):
         raise CommandError("ERR The bit argument must be 1 or 0.")
     if (value := await call.store.get(request[1])) is None:

@@ -361,8 +361,10 @@ async def sentinel(call: Call, request: Request) -> Reply:
     if is_up and len(identity.sentinel_hosts) < SENTINEL_HOSTS_MAX:
         identity.sentinel_hosts.add(call.session.client_host)
     host, port = identity.address_for(call.session)
-    replicas = (identity.replicas or [(host, port)]) if is_up else []  # some clients never read from a master
-    nodes = len(call.services.channels.db.cluster.known_nodes())  # they vote, as sentinels do
+    # Without other gateways, this gateway lists itself as a replica, because some clients never read from a master.
+    replicas = (identity.replicas or [(host, port)]) if is_up else []
+    # The nodes are reported as sentinels, because they form the quorum.
+    nodes = len(call.services.channels.db.cluster.known_nodes())
     fields = {"ip": host, "port": port, "runid": identity.run_id, "flags": "master" if is_up else "s_down,master"}
     fields |= {"num-slaves": len(replicas), "num-other-sentinels": max(0, nodes - 1), "quorum": nodes // 2 + 1}
     state = {name.encode(): str(value).encode() for name, value in fields.items()}

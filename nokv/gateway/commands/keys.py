@@ -107,7 +107,9 @@ async def move(call: Call, request: Request) -> Reply:
 
 async def ttl(call: Call, request: Request) -> Reply:
     """TTL and EXPIRETIME return seconds, from now or since 1970, and PTTL and PEXPIRETIME milliseconds.
-    -1: the key does not expire. -2: there is no such key."""
+
+    The reply is -1 if the key does not expire, and -2 if there is no such key.
+    """
     if not (expire_ms := call.store.expire_ms(request[1])):
         return -2 if call.store.kind(request[1]) is None else -1
     name = request[0].upper()
@@ -221,7 +223,9 @@ async def scan(call: Call, request: Request) -> Reply:
     last_key = b""
     async with aclosing(_keys_of(call, literal_prefix(options.pattern), start=next_key, expected=limit + 1)) as listed:
         async for key, stored_name, kind, _expire_ms in listed:
-            head = stored_name[: layout.HEAD_BYTES]  # a value that changes its form moves among the keys with this head
+            # A long name moves among the stored keys with the same head when its stored form changes. So a page should
+            # end only between two heads.
+            head = stored_name[: layout.HEAD_BYTES]
             if count >= limit and (head > last_key or count == limit + SCAN_EXTRA_KEYS_MAX):
                 cursor = await call.services.cursors.add(head if head > last_key else key, call.session.share.user)
                 break
@@ -261,7 +265,10 @@ async def _flush(call: Call, databases: Iterable[Database]) -> None:
 
 
 async def _delete_page(call: Call, page: list[Listed]) -> None:
-    """Deleting a range of stored keys instead would tear a collection apart that is written meanwhile."""
+    """Delete the listed keys by name.
+
+    Deleting a range of stored keys instead could remove only a part of a collection that is written meanwhile.
+    """
     if call.keyspace is not None:
         await call.services.run(call, [b"DEL", *(one.name for one in page)])
         return

@@ -60,8 +60,10 @@ async def pubsub(call: Call, request: Request) -> Reply:
 
 
 async def answer_subscriber(session: SessionState, channels: Channels, request: Request) -> AsyncIterator[Reply]:
-    """The replies to a checked request of SUBSCRIBING, or to any request in the subscribed mode of RESP2. The caller
-    must pass each reply on without waiting, so that no message passes its confirmation.
+    """The replies to a checked request of SUBSCRIBING, or to any request in the subscribed mode of RESP2.
+
+    The caller must pass each reply on without waiting, so that no message arrives before the confirmation of its
+    subscription.
 
     Raises:
         CommandError: the request is refused. NokvError: the gateway cannot begin to read messages.

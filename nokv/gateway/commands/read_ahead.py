@@ -1,8 +1,8 @@
 """Predicts the commands of a script that walks through a collection or counts, so that their reads share round trips.
 
-A word of a command often contains an element of an earlier reply, or a number, as `job:17:logs` does. If the same
-command has needed the store before with another element there, it will probably be called for the next elements too.
-A wrong prediction costs only reads.
+A word of a command often contains an element of an earlier reply, or a number, as `job:17:logs` does. If the script has
+run the same command with another element in that place, and had to read from the cluster, it will probably run the
+command for the next elements too. A wrong prediction costs only reads.
 """
 
 import re
@@ -28,7 +28,7 @@ _SORTED_POPS: Final = {b"ZPOPMIN": b"ZRANGE", b"ZPOPMAX": b"ZREVRANGE"}
 
 
 class ReadAhead:
-    """The walks of one run of a script."""
+    """The predictions for one run of a script."""
 
     def __init__(self) -> None:
         self._elements: Final[list[bytes]] = []
@@ -36,7 +36,11 @@ class ReadAhead:
         self._lengths: Final[set[int]] = set()
         self._pops: Final[Counter[bytes]] = Counter()
         self._patterns: Final[dict[tuple[bytes, bytes, bytes, bool], tuple[int, int]]] = {}
-        """A command, the text around an element, and whether it is a number -> its last position and step."""
+        """Maps a pattern to the position of its last element, and to the step that led there.
+
+        A pattern consists of the command, the text before the element, the text after it, and whether the element is a
+        number.
+        """
 
     async def learn(self, call: Call, request: Request, reply: Reply) -> None:
         """Keep the elements of a reply. After repeated pops, read and keep those that the next pops will return."""
@@ -62,7 +66,7 @@ class ReadAhead:
                     self._lengths.add(len(one))
 
     def after(self, request: Request) -> list[Request]:
-        """The probable repetitions of a request that has needed the store."""
+        """Predict the next requests after a request that had to read from the cluster."""
         if len(self._patterns) > PATTERNS_MAX:
             self._patterns.clear()
         columns = [self._next_words(request[0], word) for word in request] if len(request) <= WORDS_MAX else []
@@ -79,7 +83,7 @@ class ReadAhead:
                 before = word[:start]
                 after = word[end:]
                 last, step = self._patterns.get(pattern := (command, before, after, is_number), (at, 0))
-                if at != last:  # a jump beyond the last prediction is no walk
+                if at != last:  # a jump beyond the last prediction means that the script does not iterate
                     step = at - last if abs(at - last) <= min(READ_AHEAD_FACTOR * (abs(step) + 1), PATTERNS_MAX) else 0
                 self._patterns[pattern] = at, step
                 if step and not words:
@@ -89,7 +93,10 @@ class ReadAhead:
         return words
 
     def _parts(self, word: bytes) -> Iterator[tuple[int, int, int, bool]]:
-        """Start, end and position of the elements in a word, the longest first, and then of its numbers."""
+        """Yield (start, end, position, is_number) for the known elements in a word, and then for its numbers.
+
+        Longer elements come first. The position of a number is its value.
+        """
         for length in sorted(self._lengths, reverse=True):
             for start in range(len(word) - length + 1):
                 if (at := self._positions.get(word[start : start + length])) is not None:

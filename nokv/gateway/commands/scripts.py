@@ -25,7 +25,7 @@ from nokv.gateway.security.commands import PermissionRefusedError
 TRACED_WORDS_MAX: Final = 64
 """Number of words of an EVAL request that a trace can refer to."""
 PLAIN_READS: Final = 8
-"""Commands of a script that need the store before it reads ahead. Most scripts end sooner."""
+"""Reading ahead begins after this many commands of a script have read from the cluster. Most scripts end sooner."""
 
 _FORBIDDEN: Final = {b"ACL", b"CLIENT", b"CONFIG", b"FUNCTION", b"SCRIPT"} | {
     name for name, info in COMMAND_INFO.items() if "noscript" in info.flags
@@ -213,7 +213,7 @@ class _Run:
             raise CommandError("ERR Write commands are not allowed from read-only scripts.")
         if name in (b"XREAD", b"XREADGROUP") and _has_block_option(request):
             raise CommandError(f"ERR {sent_name.decode()} command is not allowed with BLOCK option from scripts")
-        if name == b"SELECT":  # it does not change the database of the connection
+        if name == b"SELECT":  # a SELECT in a script does not change the database of the connection
             self._call = call._replace(database=database_of(request[1]))
             return OK
         read_keys = call.store.read_keys
@@ -276,7 +276,8 @@ async def evaluate(call: Call, request: Request) -> Reply:
             raise CommandError("ERR wrong number of keys or arguments for this script")
         if _is_read_only(request):
             raise CommandError("ERR Write commands are not allowed from read-only scripts.")
-        call.session.login.check((b"GETDEL", request[3]), call.database)  # all of them read and write their key
+        # All built-in scripts read and write their key, so they need the same rights as GETDEL.
+        call.session.login.check((b"GETDEL", request[3]), call.database)
         return await builtin.run(call, request[3], request[4:])
     cache = call.services.scripts
     user = call.session.login.name

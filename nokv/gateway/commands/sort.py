@@ -19,7 +19,10 @@ from nokv.gateway.types.counts import chunks
 from nokv.gateway.types.strings import float_in
 
 LOOKUPS_MAX: Final = 1 << 18
-"""Elements times GET patterns. Without a limit, a short request could build a reply of any length."""
+"""The limit for the number of elements times the number of GET patterns.
+
+Without a limit, a short request could build a reply of any length.
+"""
 NO_SCORE: Final = "ERR One or more scores can't be converted into double"
 
 

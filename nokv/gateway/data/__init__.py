@@ -6,4 +6,5 @@ collection       the elements of one collection, as an ordered map
 chunks           stores large elements as several values
 guesses          lets a transaction skip its reads
 listing          the names of all keys of a range
+key_counts       counts the keys of each database for INFO
 """

@@ -3,7 +3,7 @@
     prefix subkey                               POINTER generation size chunk_size
     prefix CHUNKS hex(subkey) "." digest at     the bytes from the offset `at` on
 
-- The generation is random and no command shows it, so no other element begins like a pointer.
+- The generation is random and no command shows it, so a client cannot write an element that looks like a pointer.
 - Chunks have the order of their elements. So a range of elements has one range of chunks, which a sweep can remove.
 - A change of an element that was read writes only the chunks that differ.
 """
@@ -25,7 +25,7 @@ CHUNK_BYTES: Final = 64 << 10
 PAGE_CHUNKS: Final = 16
 """Chunks in one read. Other connections wait while the gateway handles them."""
 ORDERED_BYTES: Final = 48
-"""This much of a subkey orders its chunks. The bounds of discarded ranges are shorter."""
+"""The bytes of a subkey that decide the order of its chunks. The bounds of discarded ranges are shorter."""
 
 
 def fits(size_bytes: int, limits: Limits) -> bool:
@@ -44,7 +44,10 @@ def before_chunks(end: bytes) -> bytes:
 
 
 def chunks_of(key: bytes, stored: bytes | None) -> dict[bytes, slice]:
-    """The keys of the chunks of an element, with their parts of it. Empty if the stored value is no pointer."""
+    """Map the key of each chunk of an element to its slice of the element.
+
+    The result is empty if the stored value is not a pointer to chunks.
+    """
     if not stored or not stored.startswith(POINTER) or stored[:-8] != _pointer_head(key):
         return {}
     prefix = _prefix(key)

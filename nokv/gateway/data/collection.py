@@ -43,7 +43,10 @@ class Collection:
         self.discarded: Final[list[tuple[bytes, bytes]]] = []
 
         self._present: dict[bytes, bytes] = {}
-        """The first scan makes it a SortedDict, whose changes take ten times as long."""
+        """The elements that are known to exist.
+
+        This becomes a SortedDict only at the first scan, because changes of a SortedDict take ten times as long.
+        """
         self._is_stored: Final[dict[bytes, bool]] = {}  # for the subkeys that were read
         self._scanned: Final[list[tuple[bytes, bytes]]] = [] if metadata.version else [(b"", END)]
         self._scanned_pairs = 0
@@ -137,7 +140,7 @@ class Collection:
     # ---- changes ----------------------------------------------------------------------------------------------------
 
     def put(self, subkey: bytes, value: bytes, *, is_new: bool = False) -> None:
-        """Set an element. `is_new`: the caller knows without a read that the collection has no such element.
+        """Set an element. Set `is_new` if the caller knows without a read that the collection has no such element.
 
         Raises:
             LimitError: the value or the transaction is too large.

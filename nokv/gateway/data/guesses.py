@@ -1,8 +1,9 @@
 """The stored values that this gateway has last seen in its writing transactions. With them, a push, a pop or a busy
 counter takes one round trip (ops/bench/compare_redis.py). Each guess becomes a condition of the client's `Write`.
 
-- A wrong guess wastes a commit. So a name that others also write must first be right several times in a row.
-- The guesses of a name belong to one state, on which commands can run: one wrong value invalidates all of them.
+- A wrong guess wastes a commit. So the guesses for a name that other clients also write are used only after they have
+  been right several times in a row.
+- Commands need a consistent state of a name. So one wrong value invalidates all guesses for that name.
 - Values that expire are not guessed, because a transaction without a read does not know the time.
 """
 
@@ -17,18 +18,27 @@ from nokv.proto.kv import Mutation, MutationOp
 
 KEYS_MAX: Final = 16_384
 VALUE_BYTES_MAX: Final = 1536
-"""With these two, the guesses take less than 40 MiB. A Celery task with short arguments has about 1,000 bytes."""
+"""With these two limits, the guesses take less than 40 MiB.
+
+A Celery task with short arguments has about 1,000 bytes.
+"""
 MUTATIONS_MAX: Final = 2048
-"""Learning a larger commit would delay other connections."""
+"""Commits with more mutations are not recorded, because that would delay other connections."""
 ELEMENTS_MAX: Final = 16
-"""After a commit with more keys, the elements of its names are forgotten. A large batch shares the cost of a read."""
+"""After a commit with more keys than this, no elements of its collections are guessed.
+
+A large batch gains little from guesses, because its commands share one read.
+"""
 HITS_NEEDED_AT_FIRST: Final = 1
 HITS_NEEDED_AFTER_MISS: Final = 4
 
 
 @dataclass(slots=True)
 class _Streak:
-    """Transactions that have each found a name as the previous transaction left it."""
+    """A series of transactions that have each found a name as the previous transaction left it.
+
+    The guesses for the name are used once `hits_needed` has fallen to 0.
+    """
 
     hits_needed: int
 
@@ -40,7 +50,10 @@ class Guesses:
         self._entries: Final[OrderedDict[bytes, tuple[_Streak, bytes | None]]] = OrderedDict()
 
     def of(self, keys: Sequence[bytes]) -> dict[bytes, bytes | None]:
-        """The probable values of all keys. Empty if one of them must be read, because that read can include all."""
+        """The probable values of all keys.
+
+        The result is empty if any key must be read, because the same request can then read all keys.
+        """
         is_known = all((entry := self._valid(key)) and entry[0].hits_needed <= 0 for key in keys)
         return {key: self._entries[key][1] for key in keys} if is_known else {}
 

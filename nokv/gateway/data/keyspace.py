@@ -35,16 +35,25 @@ from nokv.proto.kv import Condition, WithExpiry
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 NEEDS_FORMAT: Final = f"needs data format {LARGE_ENTRIES_FORMAT} ({RAISE_COMMAND})"
 MANY_KEYS: Final = 2000
-"""This many keys are read in larger pages, because all round trips must fit into one deadline."""
+"""A read of at least this many keys uses larger pages, because all round trips must fit into one deadline."""
 ASSUMED_KEYS_MAX: Final = 256
 GUESSED_KEYS_MAX: Final = 64
-"""A larger transaction reads instead, because a wrong assumption would repeat much work."""
+"""The most keys whose values a transaction assumes or guesses.
+
+A larger transaction reads its keys, because a wrong assumption would repeat much work.
+"""
 SMALL_LENGTH_MAX: Final = 32
 SMALL_DROPS_MAX: Final = 4
-"""A transaction deletes the elements of this many short collections itself, with one read for each. A sweep would take
-a second region and three more requests."""
+"""A transaction itself deletes the elements of up to SMALL_DROPS_MAX collections that have at most SMALL_LENGTH_MAX
+elements, with one read for each collection.
+
+A sweep would take a second region and three more requests.
+"""
 PROGRESS_STEPS: Final = 4096
-"""A transaction is large, and reports its progress, after this many keys, changed KiB and commands of scripts."""
+"""A transaction counts as large, and reports its progress, after this many steps.
+
+A step is a key, a changed KiB, or a command of a script.
+"""
 COMMIT_KEY_S: Final = 0.0005
 """Time that a commit may take for each key or KiB: about ten times what an idle cluster needs."""
 KEY_MEMORY_BYTES: Final = 400
@@ -99,9 +108,10 @@ class Keyspace:
     short commands can build large values.
 
     Args:
-        now_ms: the time until the first read tells the time of the snapshot, by the oracle's clock.
+        now_ms: the current time. The first read replaces it by the time of the snapshot, on the oracle's clock.
         share: holds the memory for all that is read and changed.
-        guesses: answer reads until they lack a key. The commands must then not depend on `now_ms`.
+        guesses: values to use instead of reads, until a key has no guess. The commands must then not depend on
+            `now_ms`.
         progress: is called while a large transaction advances, with the further time that its next step needs.
         lacks_space: a full quota or disk has refused an earlier attempt.
     """
@@ -177,7 +187,10 @@ class Keyspace:
         self._unused.update(missing)
 
     async def load_to_overwrite(self, names: Sequence[bytes], *, assumes: bool) -> None:
-        """Like `load`, for a transaction that only calls `put`. `assumes`: the names are probably no collections."""
+        """Like `load`, for a transaction that only calls `put`.
+
+        With `assumes`, a small transaction reads nothing, and its commit checks that no name is a collection.
+        """
         keys = [stored_keys(_checked_name(name))[1] for name in names]
         if assumes and len(keys) <= ASSUMED_KEYS_MAX:
             self.tx.expect(records := dict.fromkeys(keys), isolation="snapshot")
@@ -264,7 +277,7 @@ class Keyspace:
         return self._slots[name].live
 
     def kind(self, name: bytes) -> Kind | None:
-        """The type of a name. None: it has no value."""
+        """The type of a name's value, or None if it has no value."""
         value = self._slots[name].live
         return None if value is None else Kind.STRING if isinstance(value, bytes) else value.kind
 
@@ -280,14 +293,17 @@ class Keyspace:
         return KeyState(value, self.expire_ms(name))
 
     def expire_ms(self, name: bytes) -> int:
-        """When the value expires, on the clock of `now_ms`. 0: never, or there is no value."""
+        """When the value expires, on the clock of `now_ms`. Returns 0 if it never expires, or if there is no value."""
         slot = self._slots[name]
         value = slot.live
         return 0 if value is None else slot.expire_ms if isinstance(value, bytes) else value.expire_ms
 
     def set_expiry(self, name: bytes, ttl_ms: int | None, *, is_time: bool = False) -> None:
-        """Let an existing value expire `ttl_ms` after `now_ms` (`is_time`) or the commit. None: never. 0 or less
-        deletes the value."""
+        """Let an existing value expire after `ttl_ms`.
+
+        A `ttl_ms` of None removes the expiry, and 0 or less deletes the value. A plain string counts the time from the
+        commit, unless `is_time` is set. In all other cases, the time counts from `now_ms`.
+        """
         value = self._slots[name].live
         expire_ms = 0 if ttl_ms is None else self.now_ms + ttl_ms
         if ttl_ms is not None and ttl_ms <= 0:
@@ -433,7 +449,8 @@ class Keyspace:
     async def write(self, *, locks_reads: bool = False) -> None:
         """Pass the changes to the client's transaction.
 
-        `locks_reads`: lock the names that were only read, because the cluster has no serializable commits (format 1).
+        With `locks_reads`, the names that were only read are locked. Data format 1 needs this, because it has no
+        serializable commits.
         """
         tx = self.tx
         only_read = list[bytes]()
@@ -473,7 +490,7 @@ class Keyspace:
             await (tx.lock(*only_read) if locks_reads else tx.expect_unchanged(only_read))
 
     def _expect_assumed(self) -> list[bytes]:
-        """Let the commit check the assumptions. Returns the unchanged names, on which it now depends."""
+        """Let the commit check the assumptions. Returns the unchanged names, on which the commit now depends."""
         unchanged = [name for name, slot in self._slots.items() if not slot.is_changed]
         keys = [key for name in unchanged for key in stored_keys(name)]
         self.tx.expect({key: self._assumed.pop(key) for key in keys}, isolation="serializable")
@@ -487,7 +504,10 @@ class Keyspace:
         return is_near and len(name) <= layout.KEY_BYTES_MAX and chunks.fits(size_bytes, self.limits)
 
     async def _box(self, name: bytes, slot: _Slot, value: bytes) -> Collection:
-        """Turn a string into a collection. It keeps the generation of a former box, and so its unchanged chunks."""
+        """Turn a string into a *box*, which is a collection with one element (layout.py).
+
+        If the string was boxed before, the box keeps its generation, so unchanged chunks need not be written again.
+        """
         if self._is_blind:  # the expiry needs the oracle's time, and a failed condition would waste a large commit
             raise ConditionError(name)
         metadata = self._new_metadata(name, Kind.STRING)
@@ -498,11 +518,12 @@ class Keyspace:
         box.length, box.state, box.expire_ms = 1, len(value).to_bytes(4), slot.expire_ms
         self.count_write(0, -len(value))
         box.put(BOXED, value)
-        await self.tx.delete(stored_keys(name)[0])  # `load_to_overwrite` has not read it
+        # The name may hold a plain string, which `load_to_overwrite` has not read.
+        await self.tx.delete(stored_keys(name)[0])
         return box
 
     async def _unbox(self, box: Collection) -> bytes | Collection | None:
-        """Return a string to its name, if only its former expiry time needed the box."""
+        """Store a boxed string under its name again, if it was boxed only because of its former expiry time."""
         if self._fits(box.name, int.from_bytes(box.state), box.expire_ms):
             self._set(box.name, await box.get(BOXED), box.expire_ms, _Expiry.TIME)
         return self.value(box.name)
@@ -525,7 +546,8 @@ class Keyspace:
         if not collection.is_changed:
             return
         sweep = Sweep(stored.stem(name := collection.name), stored.generation)
-        if expire_ms and not 0 < sweep_ms <= expire_ms:  # an earlier sweep finds a prolonged life by itself
+        # A sweep that is due before the new expiry can stay, because it then postpones itself.
+        if expire_ms and not 0 < sweep_ms <= expire_ms:
             if sweep_ms:
                 self.write_record(sweep.key(sweep_ms), None)
             self._plan(sweep, sweep_ms := expire_ms)
@@ -579,8 +601,11 @@ class Keyspace:
 
 
 async def read_strings(db: AsyncClient, names: Iterable[bytes], share: Share) -> dict[bytes, bytes | None] | None:
-    """Read strings without a transaction, and usually without a timestamp (ops/bench/compare_redis.py, GET). None: one
-    of the names may be a collection. Long names without a value are left out. Raises as `Keyspace.load`."""
+    """Read strings without a transaction, and usually without a timestamp (ops/bench/compare_redis.py, GET).
+
+    Returns None if one of the names may be a collection. Long names without a value are left out. Raises as
+    `Keyspace.load`.
+    """
     values = (await db.lookup(Query([key for name in names for key in stored_keys(_checked_name(name))]))).values
     share.hold(Buffer.VALUES, sum([len(value) for value in values.values() if value]))
     return None if any(value and key.endswith(MARK) for key, value in values.items()) else values

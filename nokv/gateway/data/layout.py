@@ -36,13 +36,16 @@ from nokv.proto.gateway_keys import SWEEPS as SWEEPS
 from nokv.proto.region import KEY_BYTES_MAX as KEY_BYTES_MAX
 
 SUBKEY_BYTES_MAX: Final = 129
-"""With a stem, MARK and a generation, this fills the longest key of the store."""
+"""The longest subkey. Together with a stem, MARK and a generation, it fills the longest key of the store."""
 HEAD_BYTES: Final = NAME_BYTES_MAX + 1 - len(STEM) - STEM_DIGEST_BYTES
 """All stored keys of a name begin with this many of its bytes."""
 LONG_NAME_BYTES_MAX: Final = (8 << 10) + 8
-"""8 KiB and the prefix of a database. Each change of a collection writes the name again."""
+"""The longest name, which is 8 KiB plus the prefix of a database. Each change of a collection writes the name again."""
 LARGE_VALUE_BYTES_MAX: Final = 17 << 20
-"""The longest argument, and space for the names of its fields. Commands hold whole values in memory."""
+"""The largest value, which has space for the longest argument and the names of its fields.
+
+Commands hold whole values in memory.
+"""
 BOXED: Final = b"v"
 """The subkey of the value of a boxed string. The state is the size of the value."""
 PLACEHOLDER_TAG: Final = b"\3"
@@ -75,7 +78,7 @@ class Metadata(Struct, array_like=True, frozen=True):
     state: bytes = b""
     """Whatever else the type needs, such as the position of the first element of a list."""
     expire_ms: int = 0
-    """The record itself has no TTL, which would move with each write."""
+    """When the collection expires. The stored record has no TTL, because a TTL would start again with each write."""
     sweep_ms: int = 0
     """The time of the collection's Sweep. It is never after `expire_ms`."""
     rest: bytes = b""
@@ -97,8 +100,12 @@ class Metadata(Struct, array_like=True, frozen=True):
         return MARK + b" Redis string " + self.generation if self.generation.startswith(PLACEHOLDER_TAG) else None
 
     def record(self) -> bytes:
-        """The stored form. The fields of format 5 are inside the state of a Kind.STRING. So a gateway of version 0.4
-        keeps them, and replies WRONGTYPE instead of returning pointers to chunks."""
+        """The stored form.
+
+        A collection that needs the fields of format 5 is stored as Kind.STRING, with its real kind and these fields
+        inside `state`. So a gateway of version 0.4 keeps them, and replies WRONGTYPE instead of returning pointers to
+        chunks.
+        """
         kind = self.kind
         state = self.state
         if self.rest or self.has_chunks or kind is Kind.STRING:
@@ -143,7 +150,10 @@ def sweeps_at(due_ms: int) -> bytes:
 
 
 def stored_keys(name: bytes) -> tuple[bytes, bytes]:
-    """The keys of the string and of the metadata of a name. If the name is no valid key, the first has no value."""
+    """The keys of the string and of the metadata of a name.
+
+    If the name is too long for a key, the first result is a key that never has a value.
+    """
     if len(name) <= NAME_BYTES_MAX:
         return name, name + MARK
     key = _stem(name, name[HEAD_BYTES:]) + MARK

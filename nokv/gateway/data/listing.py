@@ -15,7 +15,11 @@ OVERDUE_MS: Final = 60_000
 
 
 class Listed(NamedTuple):
-    """A name with its stored key, which gives the order. `kind` None: expired, hidden or listed as a placeholder."""
+    """A name with its stored key, which gives the order.
+
+    `kind` is None for a collection that has expired, is hidden by a string, or is already listed through its
+    placeholder.
+    """
 
     key: bytes
     name: bytes
@@ -64,7 +68,11 @@ async def stored_names(
 
 
 async def _plan_overdue_sweeps(db: AsyncClient, records: Mapping[bytes, bytes], now_ms: int) -> None:
-    """A backup of a prefix contains its collections, but not their sweeps. A Sweep that exists is only overwritten."""
+    """Write a Sweep for each collection that has expired long ago.
+
+    The Sweep may be missing after a restore, because a backup of a prefix contains collections but not their sweeps.
+    Writing an existing Sweep again is harmless.
+    """
     sweeps = {}
     for key, record in records.items():
         if (metadata := decode_metadata(record)).has_expired(now_ms - OVERDUE_MS):

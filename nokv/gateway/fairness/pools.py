@@ -46,7 +46,10 @@ class Holding:
         self.amount = 0
 
     def change(self, owner: str, amount: int) -> bool:
-        """Hold another amount, or hold it for another owner. False: this exceeds the limit, and nothing has changed."""
+        """Hold another amount, or hold it for another owner.
+
+        Returns False, and changes nothing, if this exceeds the owner's limit.
+        """
         pool = self._pool
         pool.add(self._owner, -self.amount)
         if not amount or (owner == self._owner and amount <= self.amount):

@@ -36,7 +36,7 @@ PAGE_KEYS: Final = 256
 ACTIVE_S: Final = 1.0
 """A user or a key counts as active for this long after a command."""
 USER_SMALL_MAX: Final = 32
-"""Further transactions of one user are bulk work while another user is active."""
+"""A user's concurrent transactions beyond this number are bulk work while another user is active."""
 EXECUTION_S: Final = 0.25
 """A command leaves a queue this long before its deadline. A write that starts later risks an unknown outcome."""
 TOO_MANY_CONNECTIONS: Final = "ERR max number of clients reached"
@@ -166,7 +166,7 @@ class Share:
         self._bytes = 0
 
     def assign(self, user: str) -> bool:
-        """Count the connection for this user. False: the user has too many connections."""
+        """Count the connection for this user. Returns False if the user has too many connections."""
         if not self._connection.change(user, 1):
             return False
         self.user = user

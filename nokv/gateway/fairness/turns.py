@@ -55,7 +55,8 @@ class Turns:
 
     async def wait(self, user: str, cost_s: float) -> float:
         """Wait for a turn of at least `cost_s` seconds. Returns its length."""
-        self._small_commands.discard(_command.get())  # it has become bulk work, and must not wait for itself
+        # The calling command has become bulk work, and must not wait for itself.
+        self._small_commands.discard(_command.get())
         turn: asyncio.Future[float] = asyncio.get_running_loop().create_future()
         self._waiting.setdefault(user, deque()).append((cost_s, turn))
         if not self._is_planned:
@@ -88,7 +89,10 @@ class Turns:
 
 
 class TimeSlice:
-    """The time that one loop has used since its last pause. The clock of uvloop would not advance meanwhile."""
+    """The time that one loop has used since its last pause.
+
+    It uses `perf_counter`, because the clock of uvloop does not advance while a task runs.
+    """
 
     __slots__ = ("_end_s", "_turns", "_user")
 

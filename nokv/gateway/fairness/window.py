@@ -12,7 +12,10 @@ WINDOW_KEYS: Final = 512
 """Further commands wait while this many keys are in progress."""
 STALLED_S: Final = 0.1
 STALLED_S_PER_KEY: Final = 0.0001
-"""A command that takes longer stops counting. It probably waits for a lock or a leader, which costs nothing."""
+"""A command leaves the window after STALLED_S, plus STALLED_S_PER_KEY for each key, even if it still runs.
+
+It probably waits for a lock or a leader, which costs nothing.
+"""
 
 
 class Window:

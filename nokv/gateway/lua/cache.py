@@ -1,4 +1,6 @@
-"""Keeps scripts for EVALSHA. Each user has its own, so SCRIPT EXISTS and SCRIPT FLUSH do not concern other users.
+"""Keeps scripts for EVALSHA.
+
+Each user has separate scripts, so SCRIPT EXISTS and SCRIPT FLUSH do not concern other users.
 
 SCRIPT LOAD also leaves a note for the other gateways. Its subject contains the user's number of flushes, so SCRIPT
 FLUSH hides all earlier notes. EVAL leaves no note, because its clients send the text again after NOSCRIPT.
@@ -14,13 +16,19 @@ from nokv.gateway.notes import Notes
 
 SCRIPT_BYTES_MAX: Final = 4 << 20
 CACHE_BYTES_MAX: Final = 64 << 20
-"""Beyond this size, the user with the most loses its least recently used script. Clients load it after NOSCRIPT."""
+"""Beyond this size, the user with the most bytes loses its least recently used script.
+
+Clients load it after NOSCRIPT.
+"""
 TRACE_BYTES_MAX: Final = 8 << 10
-"""Memory for `Script.trace`. Each script counts with it."""
+"""Memory for `Script.trace`. It is added to the size of each cached script."""
 SHARED_BYTES_MAX: Final = 256 << 10
 """A larger script gets no note, because it would displace many cursors."""
 SHARED_TTL_S: Final = 365 * 86_400.0
-"""Programs load their scripts once. Nodes drop the oldest notes when they need the memory."""
+"""The notes of scripts live long, because programs load their scripts only once.
+
+Nodes drop the oldest notes when they need the memory.
+"""
 
 _FLAGS: Final = frozenset({b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"})
 
@@ -41,7 +49,7 @@ class Script:
         self.source: Final = text if self.flags is None else text[text.index(b"\n") :]
         self.size_bytes: Final = len(text) + TRACE_BYTES_MAX
         self.trace: list[tuple[bytes | int, ...]] = []
-        """The first commands of the last run. A number stands for that word of the EVAL request."""
+        """The first commands of the last run. A number N stands for word N of the EVAL request."""
 
 
 def _flags_of(text: bytes) -> frozenset[bytes]:
@@ -68,7 +76,10 @@ class ScriptCache:
     def __init__(self, db: nokv.AsyncClient) -> None:
         self._notes: Final = Notes(db)
         self._all_notes: Final = Notes(db)
-        """It writes nothing, so it also reads the notes of this gateway."""
+        """A `Notes` object reads only the notes of other authors.
+
+        This second author also sees what `_notes` has written.
+        """
         self._scripts: Final[defaultdict[str, OrderedDict[bytes, Script]]] = defaultdict(OrderedDict)
         self._bytes: Final[Counter[str]] = Counter()
 

@@ -28,11 +28,18 @@ from nokv.gateway.lua.cache import Script, sha_of
 from nokv.gateway.resp import ErrorReply, Members, Reply, Status, Text, encode_parts
 
 PROCESSES_MAX: Final = 16
-"""A user gets a further process only while more are free than it uses, so it takes at most half of them."""
+"""The most Lua processes of a gateway.
+
+A user gets a further process only while more processes are free than the user already has. So one user takes at most
+half of them.
+"""
 MEMORY_BYTES_MAX: Final = 64 << 20
 """Memory for Lua in one process, and so the maximum size of a message."""
 SCRIPT_MS_MAX: Final = 1500
-"""CPU time of the Lua process. It is half the time of a request, so that commands outlast an endless script."""
+"""The CPU time that one script may use.
+
+It is half the time limit of a request, so that commands which wait behind an endless script can still succeed.
+"""
 KEY_S: Final = 0.0005
 """Further CPU time for each stored key that the transaction reads or changes. Passing a command takes up to 0.1 ms."""
 CHECK_S: Final = 0.05
@@ -94,7 +101,8 @@ class _Process:
     def kill(self, error: Exception) -> None:
         self._end_error = error
         self.child.kill()
-        self.child.wait()  # its result may be on the way, and the next script must not take this process
+        # Wait until the child is dead. Its result may still arrive, and the next script must not take this process.
+        self.child.wait()
 
     def _cpu_s(self) -> float:
         with suppress(OSError):  # the child has ended
@@ -195,8 +203,10 @@ class LuaPool:
         answer: Answer | None = None,
         used_keys: Callable[[], int] = int,
     ) -> Reply:
-        """Run a script with `inputs`, which are KEYS, ARGV and a random seed. Without them, only compile it.
-        `left_s` limits each wait for the process. `used_keys`: see KEY_S.
+        """Run a script with `inputs`, which are KEYS, ARGV and a random seed.
+
+        Without them, only compile it. `left_s` limits each wait for the process. `used_keys` returns the number of keys
+        that the transaction has used. Each key gives the script KEY_S more CPU time.
 
         Raises:
             CommandError: lupa is not installed.

@@ -1,6 +1,7 @@
 """Who may use the gateway, and for what.
 
     tls         the TLS context, which follows its files
+    validity    reads the dates between which certificates are valid
     passwords   hashes of passwords, and their verification within limits
     users       the gateway's copy of the cluster's users and their rights
     login       the user of one connection

@@ -40,7 +40,7 @@ def check_rights(rights: Rights, request: Sequence[bytes], database: Database) -
     REQUIRES: the command exists, has a valid number of words, and its keys contain the prefix of their database.
 
     Raises:
-        PermissionRefusedError: they do not.
+        PermissionRefusedError: the rights do not allow the request.
     """
     name = request[0].upper()
     entry = COMMAND_INFO[name]
@@ -64,7 +64,7 @@ def check_keys(allowed: KeySet, keys: Iterable[bytes], what: str = "keys") -> No
     """Check that all keys, or channels, are allowed.
 
     Raises:
-        PermissionRefusedError: a key is not.
+        PermissionRefusedError: a key is not allowed.
     """
     if (key := allowed.first_missing(keys)) is not None:
         text = f"NOPERM this user has no permissions to access one of the {what} used as arguments"

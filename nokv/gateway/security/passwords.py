@@ -73,7 +73,10 @@ class PasswordChecker:
     def __init__(self) -> None:
         self._secret: Final = secrets.token_bytes(_KEY_BYTES)
         self._results: Final[OrderedDict[bytes, bool]] = OrderedDict()
-        """By a keyed digest of the attempt, so that no password stays in memory."""
+        """The results of earlier attempts.
+
+        Each is stored under an HMAC of the attempt, so no password stays in memory.
+        """
         self._queues: Final[WeakValueDictionary[Hashable, asyncio.Lock]] = WeakValueDictionary()
         self._hashing: Final = asyncio.Lock()
 

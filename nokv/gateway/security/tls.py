@@ -35,7 +35,7 @@ class TlsFiles(NamedTuple):
     """The certificate of the gateway, followed by its intermediate certificates."""
     key: str
     client_ca: str = ""
-    """The authorities whose certificates clients need. "": clients need no certificate."""
+    """The authorities whose certificates clients need. If it is "", clients need no certificate."""
 
 
 class _Version(NamedTuple):
@@ -44,7 +44,10 @@ class _Version(NamedTuple):
     context: ssl.SSLContext
     own: Validity
     others: list[Validity]
-    """Those of intermediate certificates and authorities. Clients may not need them, so they only cause warnings."""
+    """The validity periods of intermediate certificates and authorities.
+
+    Clients may not need them, so they only cause warnings.
+    """
 
 
 class Tls:

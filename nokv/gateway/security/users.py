@@ -34,7 +34,7 @@ class Account(NamedTuple):
     password_hash: str
     rights: Rights
     rates: tuple[TokenBucket, ...] = ()
-    """The limits of its roles. Nodes cannot apply them, because they see only the gateway's user."""
+    """The rate limits of the user's roles. Nodes cannot apply them, because they see only the gateway's user."""
 
 
 class Users:
@@ -57,7 +57,10 @@ class Users:
 
     @property
     def has_logins(self) -> bool:
-        """Whether AUTH checks passwords. It does so before it is required, so that programs can be changed first."""
+        """Whether AUTH checks passwords.
+
+        AUTH does so even before a login is required, so that programs can be changed first.
+        """
         return self.login_required or bool(self.accounts)
 
     @property

@@ -3,8 +3,9 @@ their cost does not depend on the size of the collection.
 
 - A Sweep only says where to look, because a restore may have brought the elements back. Each step is a transaction
   that reads the collection and deletes only elements that it does not use.
-- A restore writes no element before its metadata, and the fence makes a step fail that has read earlier metadata
-  (nokv.backup.restore_order). A command cannot use an element again without writing it, which is a conflict too.
+- A restore writes the metadata of a collection before its elements. The restore and each step also write the
+  collection's *fence* key, so a step that has read older metadata fails with a conflict (nokv.backup.restore_order). A
+  command cannot use an element again without writing it, which is a conflict too.
 - Each step stores its position in the Sweep. So any gateway finishes the work of one that has crashed.
 """
 
@@ -43,7 +44,10 @@ STEP_KEYS: Final = 1024
 """Keys in one commit. Connections wait while the gateway handles them."""
 SWEEP_KEYS_MIN: Final = 16
 OTHER_KEYS: Final = 5
-"""The keys of one sweep in a shared commit, and those among them for the fence, the metadata and the Sweep."""
+"""Each sweep in a shared commit gets at least SWEEP_KEYS_MIN keys.
+
+OTHER_KEYS of them are reserved for the fence, the metadata and the Sweep record.
+"""
 STEP_TIMEOUT_S: Final = 60.0
 """A step may have to pass many deleted elements."""
 
@@ -120,7 +124,10 @@ async def _step(tx: AsyncTxn, db: AsyncClient, keys: list[bytes], now_ms: int, l
 
 
 async def _spared(tx: AsyncTxn, planned: Sweep, now_ms: int) -> list[tuple[bytes, bytes]] | None:
-    """The ranges that a sweep must not delete. None: it is invalid, or postponed because its collection lives on."""
+    """The ranges that a sweep must not delete.
+
+    Returns None if the sweep is invalid, or postponed because its collection lives on.
+    """
     if len(planned.generation) != GENERATION_BYTES:
         return None  # no gateway has written it, and its range could include any collection
     name = planned.name

@@ -19,12 +19,16 @@ class Bounds(Struct, array_like=True):
     low: bytes = END
     high: bytes = b""
     gap: tuple[bytes, bytes] | None = None
-    """A range without elements. It separates urgent elements from the rest of a queue, across the earlier pops."""
+    """A range between the bounds that has no elements.
+
+    When an urgent element is added in front of a queue, the keys that earlier pops have deleted lie between it and the
+    other elements. Scans skip these keys.
+    """
     removals: int = 0
     slack: int = 0
     """Removals since an element at a bound was removed without moving the bound."""
     pops_high: bool = False
-    """The end of the last pop, which is the urgent end."""
+    """Whether the last pop was at the high end. Urgent elements are expected at the end of the last pop."""
 
     def include(self, subkey: bytes) -> None:
         """Record a new element."""

@@ -36,7 +36,10 @@ FIELD: Final = b"f"
 CURSOR_BYTES: Final = 6
 """JavaScript clients read a cursor as a float, which cannot hold more bytes exactly."""
 SAMPLE_FIELDS: Final = 64
-"""HRANDFIELD chooses among this many more neighbours than it returns, which evens out the gaps between digests."""
+"""HRANDFIELD reads this many more consecutive fields than it returns, and chooses among them.
+
+This evens out the unequal gaps between digests.
+"""
 
 
 class _Field(NamedTuple):

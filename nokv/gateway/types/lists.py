@@ -5,7 +5,7 @@ of each index.
     prefix position             an element; a prefix is "l" and 8 random bytes, a position has 8 bytes
 
 - A push reads no element. A pop reads only its own elements, and never scans those that earlier pops have deleted.
-- Near an end, LREM and LINSERT move the elements before that end. Elsewhere they split a run.
+- Near an end, LREM and LINSERT shift the elements between the change and that end. Elsewhere they split a run.
 - The runs of one prefix are in the order of their positions, so the positions beyond the ends of the list are free.
 """
 
@@ -30,11 +30,14 @@ ORIGIN: Final = 1 << 63
 NEAR_ELEMENTS: Final = 16
 """Elements that a search reads first."""
 MOVES_MAX: Final = 256
-"""Elements that a command moves to avoid a further run."""
+"""The most elements that LREM or LINSERT shifts to avoid splitting a run."""
 DELETES_MAX: Final = 2048
-"""Elements that a command deletes from the ends itself. It leaves more to a sweep."""
+"""The most elements that a command itself deletes from the ends of a list. A sweep removes a larger number."""
 RUNS_MAX: Final = 512
-"""Each change writes about 25 bytes for each run. Beyond this number, commands move any number of elements instead."""
+"""The most runs of a list, because each change writes about 25 bytes for each run.
+
+At this limit, commands shift any number of elements instead of splitting a run.
+"""
 
 # ---- positions ------------------------------------------------------------------------------------------------------
 
@@ -175,7 +178,7 @@ async def _pages(call: Call, indexes: range) -> AsyncIterator[Sequence[int]]:
 
 
 async def _search(call: Call, items: Collection, indexes: range, wanted: bytes, count: int) -> list[int]:
-    """The first `count` of the indexes that have this element. 0: all of them."""
+    """The first `count` of the indexes that have this element. A count of 0 returns all of them."""
     found: list[int] = []
     async for page in _pages(call, indexes):
         values = await items.get_many(_subkeys(items, page))
@@ -402,7 +405,8 @@ def _indexed(items: Collection, requests: Sequence[Request]) -> Iterator[bytes]:
 
 def _searched(items: Collection, requests: Sequence[Request]) -> Iterator[bytes]:
     if items.kind is Kind.LIST:
-        for left in {not any(word.startswith(b"-") for word in request[2::2]) for request in requests}:  # count or RANK
+        # A negative count or RANK searches from the right end.
+        for left in {not any(word.startswith(b"-") for word in request[2::2]) for request in requests}:
             yield from _subkeys(items, _from_end(items, left=left)[: NEAR_ELEMENTS + len(requests) - 1])
 
 

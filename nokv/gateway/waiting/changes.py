@@ -17,7 +17,10 @@ from nokv import AsyncClient, NokvError
 from nokv.gateway.data.layout import Kind, decode_metadata, stored_keys
 
 WATCHES_MAX: Final = 512
-"""A small part of the waiting requests that a worker accepts from all clients."""
+"""The most watches of a gateway.
+
+This is a small part of the waiting requests that a worker accepts from all clients.
+"""
 LINGER_S: Final = 5.0
 """How long an unused watch is kept. Workers of task queues block on the same keys again and again."""
 POLL_KEYS: Final = 256
@@ -26,7 +29,7 @@ POLL_PAUSE_S: Final = 0.1
 
 
 class Content(NamedTuple):
-    """What a name holds. `kind` None: no collection."""
+    """What a name holds. `kind` is None if the name holds no collection."""
 
     kind: Kind | None = None
     length: int = 0
@@ -40,7 +43,7 @@ class Followed:
     def __init__(self, ts: int) -> None:
         self.ts = ts
         self.content: Content | None = None
-        """None: unknown."""
+        """The content at `ts`, or None if it is not known."""
         self.polled: bytes | None = b""
         """The record that the last poll has found."""
 

@@ -38,9 +38,15 @@ from nokv.proto.gateway_keys import MESSAGES
 log = logging.getLogger("nokv.gateway")
 
 MESSAGE_TTL_S: Final = 5.0
-"""It only frees the space. A watch that is behind also returns records that have expired."""
+"""The TTL of a stored message, which only serves to free its space.
+
+A watch that is behind also returns records that have expired.
+"""
 CONTINUED: Final = b"\xc1"
-"""Begins each further record of a large message, whose key also has its offset. No MessagePack value begins so."""
+"""The first byte of each further record of a message that needs several records.
+
+The key of such a record ends with its offset in the message. No MessagePack value begins with this byte.
+"""
 CHANNEL_BYTES_MAX: Final = 4096
 """Maximum length of a channel or a pattern, which bounds the time of a match."""
 SUBSCRIPTION_BYTES: Final = 512
@@ -52,7 +58,7 @@ SUBJECT: Final = b"subscriptions"
 COUNTS_PAUSE_S: Final = 0.5
 """Time between two notes, and between two reads for PUBLISH. Celery subscribes and publishes for each task."""
 BYTES_PER_S: Final = 256 << 10
-"""Large notes are written and read less often."""
+"""Limits the traffic for large notes. The pause between writes or reads grows by one second per this many bytes."""
 RENEWAL_S: Final = 3.0
 COUNTS_TTL_S: Final = 10.0
 """For this long, the subscribers of a gateway that has crashed still count."""
@@ -73,7 +79,11 @@ class Topic(NamedTuple):
 
 
 class Counts(NamedTuple):
-    """The subscribers of a gateway. Those of a pattern are listed by user, whose rights decide what it matches."""
+    """The subscribers of a gateway.
+
+    The subscribers of a pattern are listed by user, because the user's rights decide which channels the pattern
+    matches.
+    """
 
     channels: dict[bytes, int]
     patterns: dict[bytes, list[str]]
@@ -123,7 +133,7 @@ class Channels:
         self._delivered: Final = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self._begun: asyncio.Future[nokv.NokvError | None] | None = None
-        """The result of beginning the current watch. None: there is no watch."""
+        """The result of beginning the current watch. It is None while there is no watch."""
         self._linger: asyncio.TimerHandle | None = None
 
     async def publish(self, store: Keyspace, channel: bytes, message: bytes, time_slice: TimeSlice) -> int:
@@ -273,7 +283,10 @@ class Channels:
     async def deliver(
         self, channel: bytes, message: bytes, ts: int = 1 << 64, only: Container[Subscriber] | None = None
     ) -> None:
-        """Send a message to the subscribers of this gateway that are older than `ts`, or `only` to some of them."""
+        """Send a message to the connections of this gateway that have subscribed before `ts`.
+
+        If `only` is given, other subscribers get nothing.
+        """
         if not self.subscribers:
             return
         first = next(iter(next(iter(self.subscribers.values()))))

@@ -13,7 +13,10 @@ from typing import Final
 from nokv.gateway.request_timer import REQUEST_S
 
 HANDOVER_S: Final = 2.0
-"""A busy worker asks for no further job, so the gateway cannot see that it has recorded the last one."""
+"""The time after which a handover counts as complete.
+
+A busy worker asks for no further job, so the gateway cannot see that the worker has recorded its last job.
+"""
 
 
 class Handovers:

@@ -1,4 +1,6 @@
-"""The blocked commands of each key, in the order of their arrival. A change wakes only as many as it can serve.
+"""The blocked commands of each key, in the order of their arrival.
+
+A change wakes only as many commands as it can serve.
 
 - Commands that want the same from a key share a queue: if one of them finds nothing, so would the others.
 - The first commands of a queue are awake as long as the key has changed after the last read that found nothing. This is
@@ -27,7 +29,10 @@ AWAKE_MAX: Final = 64
 """Commands of one queue that run at the same time. They fit into one batch."""
 ROUNDS_MAX: Final = 3
 READ_DELAY_S_MAX: Final = 0.5
-"""A read waits this often and this long for woken commands. On a busy key, some are always awake."""
+"""A read waits for woken commands for at most ROUNDS_MAX rounds and READ_DELAY_S_MAX.
+
+The limits are needed because a busy key always has woken commands.
+"""
 
 
 class Want(NamedTuple):
@@ -41,7 +46,7 @@ class Want(NamedTuple):
 
 
 class Waiter:
-    """One blocked command. `destinations`: the keys that it writes without waiting on them."""
+    """One blocked command. `destinations` are the keys that it writes without waiting on them."""
 
     __slots__ = ("awake", "changing", "destinations", "has_tried", "keys", "want")
 
@@ -63,7 +68,11 @@ class _Queue:
         self.empty_ts = 0
         """The timestamp of the latest read that found nothing."""
         self.served = 0
-        """Commands that have got a result since then. If no length tells how many to wake, each round doubles."""
+        """The commands that have got a result since `empty_ts`.
+
+        If the number of available elements is unknown, `served` + 1 commands are woken, so their number doubles with
+        each round.
+        """
 
 
 class Waiters:

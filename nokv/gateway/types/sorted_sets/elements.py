@@ -36,7 +36,10 @@ SMALL_LENGTH_MAX: Final = 128
 CURSOR_BYTES: Final = 6
 """A cursor is the beginning of a digest. JavaScript clients read it as a float, which cannot hold another byte."""
 SAMPLE_MEMBERS: Final = 64
-"""ZRANDMEMBER draws from this many additional members after a random digest, which evens out their distances."""
+"""ZRANDMEMBER reads this many more members than it returns, beginning at a random digest, and chooses among them.
+
+This evens out the unequal gaps between digests.
+"""
 
 
 async def zadd(call: Call, request: Request) -> Reply:
@@ -89,7 +92,7 @@ def _check_add(options: set[bytes], words: Sequence[bytes]) -> None:
 
 
 def _new_score(current: float | None, score: float, options: set[bytes]) -> float | None:
-    """None: an option forbids the change."""
+    """The score of a member after ZADD, or None if an option forbids the change."""
     if current is None:
         return None if b"XX" in options else score
     if b"NX" in options:

@@ -36,7 +36,7 @@ class _Range(ABC):
 
     @abstractmethod
     async def ranks(self, zset: SortedSet) -> range | None:
-        """The ranks of the items. None: other items may lie between them."""
+        """The ranks of the items. Returns None if other items may lie between them."""
 
     async def page(self, zset: SortedSet, offset: int, limit: int, *, reverse: bool) -> list[Item]:
         """The first items after `offset` others."""

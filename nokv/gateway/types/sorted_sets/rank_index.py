@@ -29,9 +29,15 @@ from nokv.proto.gateway_keys import COUNTS, NODE_NUMBER_BYTES
 
 CHILDREN: Final = b"$"
 BUCKET_POSITIONS_MAX: Final = 256
-"""One page of a scan. A set gets a tree above this length, and loses the tree at half of it."""
+"""The most positions in a bucket, which is one page of a scan.
+
+A set gets a tree above this length, and loses the tree at half of it.
+"""
 NODE_CHILDREN_MAX: Final = 256
-"""Two levels then hold at least four million positions, and the counts of a node fit into GATEWAY_RECORD_BYTES_MAX."""
+"""The most children of a node.
+
+Two levels then hold at least four million positions, and the counts of a node fit into GATEWAY_RECORD_BYTES_MAX.
+"""
 
 Change = tuple[bytes, int]
 """A position, and 1 if it was added or -1 if it was removed."""
@@ -41,7 +47,7 @@ class Tree(Struct, array_like=True):
     """The part of the index that is stored in the metadata."""
 
     height: int = 0
-    """The levels of nodes. 0: there is no tree."""
+    """The levels of nodes. It is 0 if there is no tree."""
     root: int = 0
     last_number: int = 0
 
@@ -180,7 +186,7 @@ class RankIndex:
             siblings = self._write_nodes(tree.root, tree.height, [first, *siblings])
 
     async def _update_node(self, node: _Node, low: bytes, high: bytes, changes: Sequence[Change]) -> list[_Entry]:
-        """Returns the nodes that were split off, which the caller adds to the parent."""
+        """Apply changes to a node. Returns the nodes that were split off, which the caller adds to the parent."""
         groups: dict[int, list[Change]] = {}
         for change in changes:
             groups.setdefault(bisect_right(node.separators, change[0]) - 1, []).append(change)
@@ -214,7 +220,7 @@ class RankIndex:
         return []
 
     async def _split_bucket(self, low: bytes, high: bytes, size: int) -> list[_Entry]:
-        """Returns the parts of the bucket after the first."""
+        """Split a bucket into equal parts. Returns the entries for all parts except the first."""
         parts = _even_parts(size, BUCKET_POSITIONS_MAX)
         entries = []
         pairs = await self._bounds.scan(self._collection, low, high, parts[-1][0] + 1)

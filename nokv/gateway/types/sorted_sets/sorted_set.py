@@ -1,12 +1,12 @@
-"""A sorted set as two indexes, by member and by score. rank_index.py counts the positions of the second.
+"""A sorted set as two indexes, by member and by score. rank_index.py counts the positions in the index by score.
 
     "m" digest(member)          the position of the member, which is its subkey in the other index
     "s" score head [tail]       the member without its head
 
-The head is the first HEAD_BYTES of the member. The tail abbreviates the rest: it tells where the rest leaves
-`State.reference` and in which direction, and has the next TAIL_BYTES and, if there are more, a digest. So messages with
-a long common envelope are stored in their order. Positions that differ only in the digest are a tie, which a scan reads
-completely and sorts.
+The head is the first HEAD_BYTES of the member. The tail abbreviates the rest of the member. It has the offset at which
+the rest first differs from `State.reference`, and whether the rest is lower or higher. The next TAIL_BYTES follow, and
+then a digest if the member is even longer. So messages with a long common envelope are stored in their order. Positions
+that differ only in the digest are a tie, which a scan reads completely and sorts.
 """
 
 from bisect import bisect_left
@@ -31,9 +31,9 @@ SCORES_END: Final = b"t"
 HEAD_BYTES: Final = 48
 TAIL_BYTES: Final = 50
 REFERENCE_BYTES_MAX: Final = 1024
-"""Each change of the set writes the reference again."""
+"""The limit for `State.reference`. It is small because each change of the set writes the reference again."""
 SKIPPED_ITEMS_MAX: Final = 64
-"""A scan passes this many items sooner than the rank index finds the item after them."""
+"""Up to this many items are skipped with a scan, which is faster than a search in the rank index."""
 _HEAD_AT: Final = len(SCORES) + SCORE_BYTES
 _BRANCH_BYTES: Final = 2
 _DIGEST_AT: Final = _HEAD_AT + HEAD_BYTES + _BRANCH_BYTES + TAIL_BYTES
@@ -44,7 +44,7 @@ class State(Struct, array_like=True):
 
     bounds: Bounds = field(default_factory=Bounds)
     reference: bytes = b""
-    """The bytes after the head of the first member that had any."""
+    """The bytes after the head of the first added member that was longer than HEAD_BYTES."""
     tree: Tree = field(default_factory=Tree)
 
 
@@ -104,13 +104,13 @@ class SortedSet:
         return [None if position is None else _score_at(position) for position in positions]
 
     async def items_at(self, positions: Sequence[bytes]) -> list[Item]:
-        """The items of values of the index by member."""
+        """The items at these positions, which were read from the index by member."""
         long = [position for position in positions if len(position) > _HEAD_AT + HEAD_BYTES]
         rests = dict(zip(long, await self.collection.get_many(long), strict=True))
         return [Item.stored(position, rests.get(position) or b"") for position in positions]
 
     def score_bounds(self) -> tuple[float, float]:
-        """No item has a lower or a higher score."""
+        """A lower and an upper bound for the scores of all items."""
         return _score_at(self._bounds.low), _score_at(self._bounds.high)
 
     def is_within(self, start: bytes, end: bytes) -> bool:
@@ -120,7 +120,7 @@ class SortedSet:
     async def pages(
         self, start: bytes = SCORES, end: bytes = SCORES_END, wanted: int = PAGE_PAIRS_MAX, *, reverse: bool = False
     ) -> AsyncIterator[list[Item]]:
-        """The items of a range that splits no tie. `wanted`: the number that the caller probably needs."""
+        """The items of a range that splits no tie. `wanted` is the number that the caller probably needs."""
         limit, tie = wanted + 1, list[tuple[bytes, bytes]]()  # one more shows whether a tie continues
         while True:
             limit = min(limit, PAGE_PAIRS_MAX)
@@ -216,9 +216,10 @@ class SortedSet:
         return items
 
     async def _delete(self, call: Call, items: Sequence[Item]) -> bool:
-        """Returns whether this collection has changed and is still in use."""
-        # A new set of the other items takes fewer writes, but needs space. Without space, deletes (two for each item)
-        # may take half of a commit.
+        """Delete items. Returns whether this collection has changed and is still in use."""
+        # If most items are removed, building a new set from the remaining items takes fewer writes, but needs space. So
+        # on a full disk or quota, items are deleted in place while their deletes (two for each item) fit into half of a
+        # commit.
         deleted_max = min(self.length - 1, call.store.limits.commit_keys_max // 4) if call.store.lacks_space else 0
         if len(items) > max(PAGE_PAIRS_MAX, self.length // 2, deleted_max):
             removed = set(items)
@@ -251,7 +252,7 @@ def root_subkeys(collection: Collection) -> Sequence[bytes]:
 
 
 def tie_of(position: bytes) -> tuple[bytes, bytes]:
-    """The range of the positions that do not tell their order relative to this position."""
+    """The range of the positions that differ from this position only in the digest, so that their order is unknown."""
     if len(position) <= _DIGEST_AT:
         return position, position + b"\0"
     return position[:_DIGEST_AT] + b"\0", position[:_DIGEST_AT] + b"\xff" * (DIGEST_BYTES + 1)

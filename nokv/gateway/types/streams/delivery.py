@@ -69,7 +69,8 @@ def _read_in(request: Request) -> _Read:
         at += {b"GROUP": 3, b"NOACK": 1}.get(word, 2)
     if read.keys and has_group and read.group is None:
         raise CommandError("ERR Missing GROUP option for XREADGROUP")
-    if not read.keys or read.keys != COMMAND_INFO[request[0].upper()].keys_of(request):  # rights cover only these
+    # The rights were checked only for the keys that COMMAND_INFO finds.
+    if not read.keys or read.keys != COMMAND_INFO[request[0].upper()].keys_of(request):
         raise CommandError(SYNTAX_ERROR)
     return read
 
@@ -144,7 +145,11 @@ async def _deliver_again(call: Call, group: Group, read: _Read, after: int) -> l
 
 
 class _RepeatedName(bytes):
-    """A key that a map has once more. Replacing its earlier value would drop entries that count as delivered."""
+    """The name of a stream that occurs again in a reply.
+
+    It is unequal to all other keys, because replacing the earlier value in the map would drop entries that count as
+    delivered.
+    """
 
     def __eq__(self, other: object) -> bool:
         return self is other

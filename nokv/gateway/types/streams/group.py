@@ -122,7 +122,7 @@ class Group:
         self.state.last = entry_id
 
     def lag(self) -> int | None:
-        """The number of entries that the group has not read. None: deletions make it unknown."""
+        """The number of entries that the group has not read. Returns None if deletions make the number unknown."""
         read = self.state.read
         added = self.stream.state.added
         if not added or read == UNKNOWN or self.stream.has_deletions_from(self.state.last):

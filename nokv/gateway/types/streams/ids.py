@@ -14,7 +14,7 @@ _ID: Final = re.compile(rb"\s*\+?(\d+)(?:-\s*\+?(\d+))?")
 
 
 def id_of(text: bytes, default_sequence: int = 0) -> int | None:
-    """Parse an id. None: the text is invalid."""
+    """Parse an id. Returns None if the text is invalid."""
     if len(text) > TEXT_BYTES_MAX or (match := _ID.fullmatch(text)) is None:
         return None
     time_ms = int(match[1])

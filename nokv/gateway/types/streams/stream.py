@@ -22,14 +22,14 @@ BLOCK_ENTRIES: Final = 100
 DELETED_ENTRIES_MAX: Final = 2 * BLOCK_ENTRIES
 """A larger trim leaves its entries to a sweep."""
 UNKNOWN: Final = -1
-"""In place of the number of entries that a group has read."""
+"""Marks that the number of entries which a group has read is not known."""
 
 
 class State(Struct, array_like=True):
     """The state of a stream. It is stored as JSON, because MessagePack has no numbers as large as an id."""
 
     first: int = 0
-    """The id of the first entry. 0: the stream is empty."""
+    """The id of the first entry, or 0 if the stream is empty."""
     last: int = 0
     """The highest id that was given to an entry."""
     deleted_max: int = 0
@@ -37,7 +37,10 @@ class State(Struct, array_like=True):
     block_last: int = 0
     """The first block does not end before this id, so MINID ~ with a lower id needs no read."""
     epoch: int = 0
-    """Changes when XSETID allows ids again that a sweep may still remove."""
+    """A part of each entry's subkey.
+
+    It changes when XSETID allows old ids again, so that a pending sweep cannot remove new entries with these ids.
+    """
     groups: int = 0
     destroyed_groups: int = 0
 

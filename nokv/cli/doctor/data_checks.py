@@ -129,7 +129,7 @@ def _locks(facts: DataFacts, part: PartFacts) -> list[Finding]:
         )
         found.append(warn("locks", text, f"nokv get --hex {lock.key.hex()}   # any read resolves the lock"))
     if len(abandoned) > LOCK_SHOWN or part.locks_more:
-        more = len(abandoned) - LOCK_SHOWN + part.locks_more
+        more = len(abandoned[LOCK_SHOWN:]) + part.locks_more
         found.append(warn("locks", f"{facts.path}/{part.name}: {more} more locks", "nokv scan   # reads resolve locks"))
     return found
 

@@ -42,7 +42,7 @@ def drain(url: str, topology: str, store_id: int | None, timeout: float, as_json
         send_signal(node, signal.SIGTERM)
         while node.supervisor.is_running() and node.supervisor.status() != psutil.STATUS_ZOMBIE:
             if time.monotonic() - began >= timeout:
-                left = "the node does not answer" if leaders >= 0 else "it does not answer"
+                left = f"its last answer had {leaders} leaderships" if leaders >= 0 else "it does not answer"
                 raise CommandError(f"node {node.store_id} still runs after {timeout:g} s, {left}", EXIT_UNREACHABLE)
             now = led_by(reach, node.store_id)
             if now != leaders and now >= 0:

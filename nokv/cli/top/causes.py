@@ -172,7 +172,7 @@ def _indivisible(row: WorkerRow, workers: Sequence[WorkerRow], regions: Sequence
 
 def _skew(row: WorkerRow, workers: Sequence[WorkerRow], regions: Sequence[RegionRow]) -> str:
     total = sum(other.ops_per_s for other in workers)
-    if len(workers) < 2 or row.loop_share < SKEW_LOOP_SHARE or row.ops_per_s < SKEW_SHARE * total:
+    if len(workers) < 2 or not total or row.loop_share < SKEW_LOOP_SHARE or row.ops_per_s < SKEW_SHARE * total:
         return ""
     own = [r for r in regions if r.leader_store == row.store_id and r.worker_id == row.worker_id and r.entries_per_s]
     hot = max(own, key=lambda region: region.entries_per_s, default=None)

@@ -248,6 +248,14 @@ def test_a_busy_worker_says_why_its_region_is_not_split(skew: Skew, words: str, 
     assert "region 1 cannot be split" in text and words in text
 
 
+def test_a_worker_that_is_busy_without_requests_has_no_share_of_them() -> None:
+    def at(second: int) -> ClusterSample:
+        busy = worker(0, loop_busy_us_total=second * 700_000, cpu_us_total=second * 700_000)
+        return sample(second, node(1, busy, worker(1, pid=101)))
+
+    assert causes(compare(at(0), at(1))) == {}
+
+
 def test_an_idle_worker_is_not_called_slow() -> None:
     board = compare(sample(0.0, node(1)), sample(1.0, node(1)))
     assert causes(board) == {}

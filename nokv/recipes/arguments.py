@@ -9,7 +9,7 @@ from nokv.client.limits import VALUE_TTL_MS_MAX, checked_seconds
 from nokv.recipes.queue_layout import NOW, Due
 
 NAME_CHARACTERS_MAX: Final = 1000
-"""Of the key of a job and the name of a schedule. Workers read many names in one request."""
+"""The longest key of a job or name of a schedule. The limit exists because workers read many names in one request."""
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 CLASS_HINT: Final = "with asyncio, use the classes that begin with Async, and otherwise none of them"

@@ -22,7 +22,8 @@ _READS: Final = (
     *("copy", "get"),
 )
 _PLACEHOLDER: Final[Any] = "<not started>"
-"""The only key of a copy that must not be read. Code in C, as in `json`, calls no method of an empty dict."""
+"""The only key of a copy that must not be read. The dict must not be empty, because C code such as `json` would read an
+empty dict without calling the methods that raise the error."""
 
 
 class LocalCopy(dict[K, V]):

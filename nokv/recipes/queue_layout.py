@@ -40,7 +40,7 @@ TS_DIGITS: Final = 16
 KEYED: Final = b"fe"
 SCHEDULED: Final = b"ff"
 KIND: Final = slice(TS_DIGITS, TS_DIGITS + 2)
-"""The part of an ID that may be KEYED or SCHEDULED. Such a job need not have a label."""
+"""The part of an ID that may be KEYED or SCHEDULED. A job with such an ID may still have no label."""
 HASH_DIGITS: Final = 7
 """Keys with the same hash only cost a longer scan, because each label has the whole key."""
 SCHEDULE_DIGITS: Final = 16
@@ -70,7 +70,8 @@ class QueueKeys:
         self._receipts = prefix + b"intake:"
 
     def new_receipt(self, beside: bytes = b"") -> bytes:
-        """A key that no other request uses. `beside`: the ID of a job, in the region of whose claim the key lies.
+        """A key that no other request uses. If `beside` is a job ID, the key lies next to that job's claim, so that
+        both are in one region.
 
         The time only keeps the receipts in order, so that checkpoints and garbage collection touch few pages.
         """
@@ -99,14 +100,14 @@ class QueueKeys:
         return self.label(job_id), self.label_times + job_id
 
     def of_job(self, job_id: bytes) -> tuple[bytes, ...]:
-        """The keys that end with a job, except for its claim. The label of a schedule outlives the job."""
+        """The keys to delete when a job ends, except for its claim. The label of a schedule outlives the job."""
         keys = (self.jobs + job_id, self.claims + job_id + ATTEMPT)
         return keys + self.of_label(job_id) if job_id[KIND] == KEYED else keys
 
 
 def new_suffix() -> bytes:
-    """The end of the key of a job or ticket. Its number orders the keys of a process that have the same timestamp, and
-    random bytes tell apart those of several processes."""
+    """A unique ending for the key of a job or ticket. A counter orders the keys of one process that have the same
+    timestamp. Random bytes distinguish the keys of different processes."""
     return b"%08x%s" % (next(_numbers) & 0x7FFFFFFF, os.urandom(8).hex().encode())
 
 
@@ -154,7 +155,7 @@ class Label(Struct, frozen=True, omit_defaults=True):
     name: str
     job_id: bytes = b""
     was_taken: bool = False
-    """The job waits for a further attempt. The count of attempts does not show this after `postpone`."""
+    """Whether a worker has taken the job before. The count of attempts does not show this after `postpone`."""
     cron: str = ""
     zone: str = ""
     value: bytes = b""
@@ -196,9 +197,9 @@ class DeadJob(NamedTuple, Generic[V]):
     """A job that has reached `max_attempts` or cannot be decoded, with its number of `attempts` and last `error`."""
 
     id: str
-    """For `requeue` and `discard`."""
+    """The id to pass to `requeue` and `discard`."""
     value: V | None
-    """None if the codec cannot decode it."""
+    """The decoded value, or None if the codec cannot decode it."""
     raw: bytes
     """The stored bytes of the value."""
     attempts: int
@@ -206,5 +207,5 @@ class DeadJob(NamedTuple, Generic[V]):
 
     @property
     def job_id(self) -> str:
-        """What `put` has returned."""
+        """The id that `put` has returned."""
         return self.id[TS_DIGITS:]

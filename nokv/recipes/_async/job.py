@@ -36,8 +36,8 @@ def _is_shutdown(error: BaseException) -> bool:
 
 @observed("_db", lambda self, call: ("queue", self._key.rpartition(b"job:")[0], call), __aexit__="end_job")
 class AsyncJob(Generic[V]):
-    """A job that this program has claimed, for a `with` block. The job is finished at the end of the block, which waits
-    for the end of an outage.
+    """A job that this program has claimed, for a `with` block. The job is finished at the end of the block. During an
+    outage, the end of the block waits until the cluster is back.
 
     If the block raises, the job moves to the end of the queue and is tried again after a pause, or becomes a dead job.
     After KeyboardInterrupt, SystemExit or a cancellation, the job is free at once and the attempt does not count.
@@ -55,7 +55,8 @@ class AsyncJob(Generic[V]):
         policy: RetryPolicy = DEFAULT_POLICY,
         raises_if_lost: bool = True,
     ) -> None:
-        """Get jobs from a queue. `raises_if_lost`: whether the end of the block reports a lost claim as an error."""
+        """Programs get jobs from a queue. With `raises_if_lost`, the end of the block raises an error if the claim was
+        lost."""
         # Constant
         self._db = db
         prefix, _, self._id = key.rpartition(b"job:")
@@ -67,9 +68,9 @@ class AsyncJob(Generic[V]):
         self._raises_if_lost = raises_if_lost
         self._attempts = b"%d" % attempt
         self.id = self._id[TS_DIGITS:].decode("latin-1")
-        """What `put` has returned."""
+        """The id that `put` has returned."""
         self.value = value
-        """What was put into the queue."""
+        """The value that was put into the queue."""
         self.attempt = attempt
         """How often the job was taken, from 1."""
 
@@ -79,8 +80,11 @@ class AsyncJob(Generic[V]):
         """Whether this object has sent a commit that removes the job."""
         self._is_given_back = False
         self._is_postponed = False
-        """Whether the program has called `postpone`. If that call fails, the work is not done. If only its
-        transaction is rolled back, the next attempt of the transaction may have done the work."""
+        """Whether the program has called `postpone`.
+
+        If that call fails, the job counts as not done. If the call succeeds but its transaction is rolled back, the job
+        counts as done, because the next attempt of that transaction may have done the work.
+        """
         self._entered_pid = 0
 
     @property
@@ -101,7 +105,8 @@ class AsyncJob(Generic[V]):
                 raise self._lease.lost()
             self._is_finished = True
         elif await self._is_ours(checked_kind("tx", tx, AsyncTxn), needs_claim=True):
-            # Renewals write the claim, so it is removed later. A worker that takes the job conflicts on the count.
+            # Deleting the claim here would conflict with its renewals, so the claim is removed later. If another worker
+            # takes the job, this transaction still conflicts on the job's count of attempts.
             await tx.delete_many(self._keys.of_job(self._id))
             self._lease.ends_with = tx
             self._is_postponed = False
@@ -165,7 +170,8 @@ class AsyncJob(Generic[V]):
             await self._end_unfinished("the transaction that finishes the job has not committed", None)
 
     async def _finish_block(self) -> None:
-        """The work is done. After an outage, it counts as long as no other worker has taken the job."""
+        """Finish the job after its block has succeeded. After an outage, this works even with an expired claim, unless
+        another worker has taken the job."""
         retries = Retries(f"finishing the job {printable(self._key)}")
 
         async def finish() -> bool:
@@ -225,7 +231,8 @@ class AsyncJob(Generic[V]):
         return {self._keys.attempts(self._id): self._attempts, **claim}
 
     async def _is_ours(self, tx: AsyncTxn, *, needs_claim: bool) -> bool:
-        # A serializable read would conflict with renewals. Callers write the count, which conflicts with other workers.
+        # A serializable read would conflict with renewals. The read needs no protection, because all callers write the
+        # count of attempts, and so conflict with a worker that takes the job.
         values = self._ownership(needs_claim=needs_claim)
         return await tx.get_many(values, isolation="snapshot") == values
 
@@ -246,9 +253,12 @@ class AsyncJob(Generic[V]):
 
 
 class AsyncJobs(list[AsyncJob[V]]):
-    """The list of jobs from `get_many`. The end of a `with` block frees those that the program has not begun, and their
-    attempt does not count. An error before the first job is a failure of all jobs, or the same batch would return for
-    ever. With `max_attempts=1` it is not, because the good jobs of the batch would become dead too."""
+    """The list of jobs from `get_many`. The end of a `with` block frees the jobs that the program has not begun, and
+    their attempt does not count.
+
+    An error before the first job counts as a failed attempt of all jobs, because the same batch would otherwise return
+    for ever. This rule does not apply with `max_attempts=1`, because the good jobs of the batch would become dead too.
+    """
 
     _error_fails_all = True
 

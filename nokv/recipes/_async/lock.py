@@ -88,12 +88,14 @@ class AsyncLock:
 
         # Volatile
         self._turns: dict[int, LocalLine] = {}
-        """The calls of `acquire` and the holder, by process id. Only the first one uses the store."""
+        """For each process id, the line of the holder and the waiting calls of `acquire`. Only the first in line sends
+        requests."""
         self._holding: Holding | None = None
         self._replaced: WeakKeyDictionary[object, Holding] = WeakKeyDictionary()
         """Threads or tasks that have lost the lock to another user of this object, and have not released it yet."""
         self._leftover: tuple[int, TriedLease | None] = 0, None
-        """A process id, and the last lease of that process while it may be stored. The next turn removes it."""
+        """A process id, and the last lease of that process if the lease may still be stored. The next `acquire` removes
+        it."""
 
     @property
     def is_held(self) -> bool:
@@ -118,7 +120,8 @@ class AsyncLock:
     # ---- taking and releasing ---------------------------------------------------------------------------------------
 
     async def acquire(self, timeout: float | None = None) -> bool:
-        """Take the lock. Returns False if it is not free within `timeout` seconds. None: wait as long as necessary.
+        """Take the lock. Returns False if it is not free within `timeout` seconds. Without a timeout, wait as long as
+        necessary.
 
         If the call is cancelled or raises an error, the lock is given back in the background.
 
@@ -243,8 +246,9 @@ class AsyncLock:
         async def check() -> None:
             if await lease.lock_in(tx):
                 return
-            # The key has changed since the transaction began, because of a renewal. The fence conflicts only with new
-            # holders. The read finds a release, and holders of older versions, which do not lock the fence.
+            # A renewal has written the lock's key since the transaction began, so locking that key would conflict. Lock
+            # the fence key instead, which renewals do not touch but new holders lock. The read below detects a release,
+            # and also holders of older versions, which do not lock the fence.
             await tx.lock(keys.fence)
             if await self._db.get(keys.lock) != lease.terms.value:
                 raise ConflictError(f"{lease.lost()} during the transaction", key=keys.lock)
@@ -311,7 +315,11 @@ class _FreeLock:
         self.tried: TriedLease | None = None
 
     async def take_at_once(self, *, may_wait: bool) -> tuple[TriedLease, Written] | None:
-        """The deleted markers of a short lease would soon be too many for the condition, so it is taken by `take`."""
+        """Try to take the lock with one conditional write.
+
+        A short lease uses `take` instead. Its deleted markers would soon be too many for the condition that no marker
+        exists.
+        """
         db = self._db
         keys = self._keys
         terms = self._new_terms()
@@ -327,10 +335,10 @@ class _FreeLock:
         return None
 
     async def take_in_turn(self, ticket: bytes, turns: Turns) -> None:
-        """Leaders do not know the rules of locks."""
+        """Do nothing, because leaders do not know the rules of locks and cannot wait for them."""
 
     async def repair(self) -> bool:
-        """All keys of a lock expire by themselves."""
+        """Nothing needs repair, because all keys of a lock expire by themselves."""
         return False
 
     async def take(self, tx: AsyncTxn, *, has_turn: bool) -> TriedLease | Blocked:
@@ -372,7 +380,8 @@ class _FreeLock:
         return self._db.watch(self._keys.lock, since=since)
 
     def may_free(self, change: Change[bytes, bytes]) -> bool:
-        """A waiter that has seen the last renewal of a marker does not have to wait after the lease has expired."""
+        """Try again when the lock ends. For a lease with a marker, also try after each renewal: a waiter that has seen
+        the last renewal need not wait for the marker after the lease has expired."""
         return change.kind != "put" or self._has_markers
 
 
@@ -385,7 +394,7 @@ class AsyncElection(AsyncLock):
     """
 
     def leaders(self) -> AsyncIterator[str | None]:
-        """The name of the current leader, and then of each new one, as they change. None: there is no leader.
+        """The name of the current leader, and then of each new one, as they change. None means that there is no leader.
 
         The iterator waits during an outage, and remains usable after a TimeoutError. After a very long pause it
         continues with the current leader.

@@ -46,7 +46,7 @@ async def transact(
 
 
 async def transact_first(db: AsyncClient, function: Callable[[AsyncTxn], Awaitable[R]]) -> R:
-    """As `transact`, ahead of the transactions that have reserved its keys."""
+    """Like `transact`, but the transaction goes ahead of other transactions that have reserved its keys."""
     with Flagged(DRAINS_TRACE):
         attempts = db.attempts(isolation=ISOLATION, lazy=True)
         attempts.goes_first = True
@@ -72,18 +72,19 @@ async def add_to(tx: AsyncTxn, mutations: Iterable[Mutation]) -> None:
 
 
 class Gate(Protocol):
-    """Lets a call wait for a resource that its caller cannot use at all times. Both methods may raise DeclinedError,
-    which ends the call."""
+    """Lets the caller decide when a waiting call may take its resource. For example, `work` needs a free slot for each
+    job. Both methods may raise DeclinedError, which ends the call."""
 
     @property
     def may_take(self) -> bool:
         """Whether the call may take the resource without `before_take`."""
 
     def before_wait(self, ticket: bytes) -> None:
-        """The call waits, and takes nothing until `before_take`. `ticket` is empty unless it may have changed."""
+        """Called before the call waits. The call then takes nothing until `before_take`. `ticket` is the key of its
+        ticket, or empty if the ticket is unchanged."""
 
     def before_take(self) -> None:
-        """The resource is free, and the call takes it next."""
+        """Called when the resource is free, just before the call takes it."""
 
 
 class Retries:

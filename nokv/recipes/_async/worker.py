@@ -121,7 +121,7 @@ class Worker(Generic[V]):
         """The first error that has ended a runner."""
         self._alive: set[Runner] = set()
         self._overdue_at: dict[str, float] = {}
-        """For the running attempts, by their names."""
+        """When each running attempt exceeds its timeout, by the name of the attempt."""
 
     def _is_stopping(self) -> bool:
         if self._sigterm.has_arrived or (self._stop is not None and self._stop.is_set()):
@@ -163,7 +163,8 @@ class Worker(Generic[V]):
             self._has_stopped = True
             tickets = [(runner.source.index, runner.ticket) for runner in self._runners if runner.ticket]
         log.info("the worker takes no further job, and running jobs have %g s to finish", grace_s)
-        # Nothing interrupts a thread that waits at the leader. It claims no job, but its ticket would delay others.
+        # A thread that waits at the leader cannot be interrupted. It will claim no job, but its ticket would delay
+        # other workers, so delete the ticket here.
         with suppress(NokvError), deadline(LEAVE_S):
             for index, ticket in tickets:
                 await self._queues[index]._db.delete(ticket)

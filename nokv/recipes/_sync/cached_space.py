@@ -67,7 +67,7 @@ class CachedSpace(LocalCopy[K, V]):
     """
 
     def __init__(self, space: Space[K, V], *, prefix: bytes = b"") -> None:
-        """`prefix`: copy only keys whose encoding begins with these bytes (see `Tuple.prefix`).
+        """With `prefix`, copy only keys whose encoding begins with these bytes (see `Tuple.prefix`).
 
         Raises:
             UsageError: this is a space on a transaction or a snapshot.
@@ -89,7 +89,7 @@ class CachedSpace(LocalCopy[K, V]):
 
         # Volatile
         self._position = 0
-        """All changes up to this timestamp are in the copy. 0: it must be read from the beginning."""
+        """All changes up to this timestamp are in the copy. 0 means that the copy must be loaded anew."""
         self._complete_at = -math.inf
         """Everything that was committed before this time is in the copy, on the helper's clock."""
         self._measured_ts = 0
@@ -97,14 +97,15 @@ class CachedSpace(LocalCopy[K, V]):
         """When `_measured_ts` was requested."""
         self._changes: Watch[tuple[Change[bytes, bytes], ...]] | None = None
         self._failure: NokvError | None = None
-        """Why the copy is never updated again."""
+        """The error that has ended the updates for good."""
         self._denial: NokvError | None = None
         """The latest refusal for lack of rights. The right may have returned since."""
         self._is_awaited = False
-        """Whether a `refresh` has begun since that refusal."""
+        """Whether a `refresh` has begun since the refusal in `_denial`."""
 
     def _forked(self) -> None:
-        """The helper belongs to the parent, so nothing would update the content."""
+        """Forbid reads in the child of a fork. The helper runs only in the parent, so nothing would update the
+        content."""
         if self._helper is not None and not self._helper.is_ending:
             leave_to_parent(self._helper, self._changes)
             self._reset()
@@ -162,8 +163,8 @@ class CachedSpace(LocalCopy[K, V]):
         return math.inf if self._helper is None else self._helper.now() - self._complete_at
 
     def refresh(self, max_age: float = 0.0) -> None:
-        """Wait until the copy is at most `max_age` seconds old. 0: it has everything that was committed before this
-        call, also by this program.
+        """Wait until the copy is at most `max_age` seconds old. With 0, the copy then has everything that was committed
+        before this call, including the writes of this program.
 
         Raises:
             TimeoutError: the changes did not arrive within the client's timeout.

@@ -91,12 +91,14 @@ class Lock:
 
         # Volatile
         self._turns: dict[int, LocalLine] = {}
-        """The calls of `acquire` and the holder, by process id. Only the first one uses the store."""
+        """For each process id, the line of the holder and the waiting calls of `acquire`. Only the first in line sends
+        requests."""
         self._holding: Holding | None = None
         self._replaced: WeakKeyDictionary[object, Holding] = WeakKeyDictionary()
         """Threads or tasks that have lost the lock to another user of this object, and have not released it yet."""
         self._leftover: tuple[int, TriedLease | None] = 0, None
-        """A process id, and the last lease of that process while it may be stored. The next turn removes it."""
+        """A process id, and the last lease of that process if the lease may still be stored. The next `acquire` removes
+        it."""
 
     @property
     def is_held(self) -> bool:
@@ -121,7 +123,8 @@ class Lock:
     # ---- taking and releasing ---------------------------------------------------------------------------------------
 
     def acquire(self, timeout: float | None = None) -> bool:
-        """Take the lock. Returns False if it is not free within `timeout` seconds. None: wait as long as necessary.
+        """Take the lock. Returns False if it is not free within `timeout` seconds. Without a timeout, wait as long as
+        necessary.
 
         If the call is cancelled or raises an error, the lock is given back in the background.
 
@@ -246,8 +249,9 @@ class Lock:
         def check() -> None:
             if lease.lock_in(tx):
                 return
-            # The key has changed since the transaction began, because of a renewal. The fence conflicts only with new
-            # holders. The read finds a release, and holders of older versions, which do not lock the fence.
+            # A renewal has written the lock's key since the transaction began, so locking that key would conflict. Lock
+            # the fence key instead, which renewals do not touch but new holders lock. The read below detects a release,
+            # and also holders of older versions, which do not lock the fence.
             tx.lock(keys.fence)
             if self._db.get(keys.lock) != lease.terms.value:
                 raise ConflictError(f"{lease.lost()} during the transaction", key=keys.lock)
@@ -314,7 +318,11 @@ class _FreeLock:
         self.tried: TriedLease | None = None
 
     def take_at_once(self, *, may_wait: bool) -> tuple[TriedLease, Written] | None:
-        """The deleted markers of a short lease would soon be too many for the condition, so it is taken by `take`."""
+        """Try to take the lock with one conditional write.
+
+        A short lease uses `take` instead. Its deleted markers would soon be too many for the condition that no marker
+        exists.
+        """
         db = self._db
         keys = self._keys
         terms = self._new_terms()
@@ -330,10 +338,10 @@ class _FreeLock:
         return None
 
     def take_in_turn(self, ticket: bytes, turns: Turns) -> None:
-        """Leaders do not know the rules of locks."""
+        """Do nothing, because leaders do not know the rules of locks and cannot wait for them."""
 
     def repair(self) -> bool:
-        """All keys of a lock expire by themselves."""
+        """Nothing needs repair, because all keys of a lock expire by themselves."""
         return False
 
     def take(self, tx: Txn, *, has_turn: bool) -> TriedLease | Blocked:
@@ -375,7 +383,8 @@ class _FreeLock:
         return self._db.watch(self._keys.lock, since=since)
 
     def may_free(self, change: Change[bytes, bytes]) -> bool:
-        """A waiter that has seen the last renewal of a marker does not have to wait after the lease has expired."""
+        """Try again when the lock ends. For a lease with a marker, also try after each renewal: a waiter that has seen
+        the last renewal need not wait for the marker after the lease has expired."""
         return change.kind != "put" or self._has_markers
 
 
@@ -388,7 +397,7 @@ class Election(Lock):
     """
 
     def leaders(self) -> Iterator[str | None]:
-        """The name of the current leader, and then of each new one, as they change. None: there is no leader.
+        """The name of the current leader, and then of each new one, as they change. None means that there is no leader.
 
         The iterator waits during an outage, and remains usable after a TimeoutError. After a very long pause it
         continues with the current leader.

@@ -89,8 +89,8 @@ class Queue(Iterator[Job[V]]):
             prefix: the prefix of all keys of the queue. Nobody else may write these keys.
             value: the codec of the jobs.
             ttl: seconds after which others can take the job of a worker that has died.
-            backoff: seconds before a job that has failed is tried again. None: `ttl`. The pause doubles with each
-                further attempt, up to 10 minutes.
+            backoff: seconds before a job that has failed is tried again. The default is `ttl`. The pause doubles with
+                each further attempt, up to 10 minutes.
             max_attempts: how often the workers of this object try a job before it is dead. None: no limit.
 
         Raises:
@@ -221,7 +221,7 @@ class Queue(Iterator[Job[V]]):
 
     def cancel(self, key: str, *, tx: Txn | None = None) -> bool:
         """Remove the waiting jobs with this key, including retries, and return whether there were any. A job that a
-        worker has continues. With `tx` the jobs are removed when that transaction commits.
+        worker has already claimed keeps running. With `tx` the jobs are removed when that transaction commits.
 
         Raises:
             NokvError: the request has failed.
@@ -231,8 +231,11 @@ class Queue(Iterator[Job[V]]):
     def schedule(
         self, name: str, value: V, *, cron: str, zone: str | tzinfo = "UTC", tx: Txn | None = None
     ) -> None:
-        """Store a schedule that gives a job with this value at each of its times, unless its previous job was not
-        taken yet. A call with the same arguments changes nothing, and other arguments replace the schedule.
+        """Store a schedule that adds a job with this value at each scheduled time. A time is skipped if the previous
+        job was not taken yet.
+
+        Calling this again with the same arguments changes nothing. A call with the same name and other arguments
+        replaces the schedule.
 
         Args:
             cron: minute, hour, day, month and weekday, such as "0 7 * * MON-FRI". A sixth field in front is the second.
@@ -275,7 +278,7 @@ class Queue(Iterator[Job[V]]):
         return add(checked_kind("tx", tx, Txn))
 
     def _remove_labelled(self, tx: Txn | None, remove: Callable[[Txn], R]) -> R:
-        """Unlike an addition, this may use the reserve of a full quota or disk."""
+        """Run a removal. Unlike an addition, a removal may use the reserve of a full quota or disk."""
         if tx is None:
             return transact(self._db, remove)
         return remove(checked_kind("tx", tx, Txn))
@@ -296,7 +299,8 @@ class Queue(Iterator[Job[V]]):
         """Claim the next job, and wait until there is one, also during an outage. Use the result in a `with` block.
 
         Raises:
-            TimeoutError: no job was available within `timeout` seconds. None: wait as long as necessary.
+            TimeoutError: no job was available within `timeout` seconds. Without a timeout, the call waits as long as
+                necessary.
             CodecError: the codec cannot read the job. The attempt has failed; without `max_attempts` the job is dead.
             NokvError: the cluster has not answered within the timeout, or a retry cannot help.
         """
@@ -305,13 +309,13 @@ class Queue(Iterator[Job[V]]):
     def get_many(self, limit: int, timeout: float | None = None, *, error_fails_all: bool = True) -> Jobs[V]:
         """Claim the next jobs that are free: at least one, and at most `limit` or 256. See `get`.
 
-        Use the list and each job in `with` blocks. A job that is tried again comes alone, so a job that kills its
-        worker costs the others at most one attempt. A job that cannot be decoded is logged. It raises CodecError
-        only if there is no other job.
+        Use the list and each job in `with` blocks. A job that is tried again is returned in a list of its own, so a job
+        that kills its worker costs the others at most one attempt. A job that cannot be decoded is logged. It raises
+        CodecError only if there is no other job.
 
         Args:
-            error_fails_all: an error in the list's block before its first job uses an attempt of all jobs. False: the
-                jobs are free again, and their attempts do not count.
+            error_fails_all: an error in the list's block before its first job uses an attempt of all jobs. With False,
+                the jobs are free again, and their attempts do not count.
 
         Raises:
             UsageError: `limit` is not an int above 0.
@@ -440,7 +444,7 @@ class Queue(Iterator[Job[V]]):
         return transact(self._db, self._remove_dead, job) is not None
 
     def _remove_dead(self, tx: Txn, job: DeadJob[V] | str) -> tuple[bytes, bytes] | None:
-        """Returns the id from `put` and the value."""
+        """Delete a dead job. Returns its id from `put` and its value, or None if there is no such dead job."""
         if not isinstance(job, DeadJob | str):
             raise TypeError(f"a dead job must be a result of dead() or its id, not {type(job).__name__}")
         prefix = self._keys.dead_jobs

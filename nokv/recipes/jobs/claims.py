@@ -17,7 +17,7 @@ from nokv.recipes.leases.lease_terms import Terms, new_token, seconds_until
 from nokv.recipes.queue_layout import ATTEMPT, DELAYED, KEYED, KIND, SCHEDULED, QueueKeys, due_ms
 
 PAGE: Final = 256
-"""Keys in one request."""
+"""The most keys in one request."""
 SPARE_CLAIMS: Final = 16
 """In a queue with delayed jobs, a worker reads this many keys beyond those that it needed the last time."""
 
@@ -27,12 +27,12 @@ V = TypeVar("V")
 
 
 class Claims(NamedTuple):
-    """The claims of the jobs before `end` (None: of all further jobs)."""
+    """The claims of the jobs whose IDs are below `end`. If `end` is None, they cover all remaining jobs."""
 
     taken: set[bytes]
     attempts: dict[bytes, int]
     retry_s: float
-    """When the first claim expires or the next job is due."""
+    """Seconds until the first claim expires or the next job is due."""
     end: bytes | None
     is_last: bool
     """Whether no job from `end` on is due."""
@@ -67,13 +67,15 @@ class LastCall(Enum):
 
 
 class Hints(Struct):
-    """What the earlier calls of a queue object have found. It only chooses between requests with the same result."""
+    """What the earlier calls of a queue object have found. The hints only affect which requests a call sends, not its
+    result."""
 
     last_call: LastCall | None = None
     met_repeated: bool = False
     may_write_tickets: bool = True
     listed: int = 0
-    """How many IDs to list beyond the limit. 0: the region of the claims has the first jobs too."""
+    """How many job IDs to list beyond the call's limit. It is 0 if the first jobs lie in the region of their claims, so
+    that no listing is needed."""
     job_bytes: int = 0
     claims_page: int = PAGE
 
@@ -88,7 +90,7 @@ class Claimed(Struct, Generic[V], frozen=True):
 
 
 class Undecodable(NamedTuple):
-    """A job that was moved to the end of the queue or to the dead jobs instead."""
+    """A job that could not be decoded, and was moved to the end of the queue or to the dead jobs."""
 
     job_id: bytes
     error: Exception
@@ -102,11 +104,11 @@ class Taken(NamedTuple, Generic[V]):
     receipt: bytes
     jobs: list[Claimed[V] | Undecodable]
     joins: bytes = b""
-    """The end of the key of the ticket that it may add instead."""
+    """The key suffix of the ticket that the request adds if no job is free."""
 
     @staticmethod
     def new(keys: QueueKeys, beside: bytes = b"", joins: bytes = b"") -> "Taken[V]":
-        """A try without jobs. `beside`: see `QueueKeys.new_receipt`."""
+        """Begin a try that has no jobs yet. See `QueueKeys.new_receipt` for `beside`."""
         return Taken(b"%d" % new_token(), keys.new_receipt(beside), [], joins)
 
 
@@ -130,9 +132,11 @@ def claims_in(pairs: Sequence[KV], prefix: bytes, ts: int, size: int) -> Claims:
 
 
 def claim_request(keys: QueueKeys, terms: Terms, limit: int, listed_ts: int = 0, line: Line | None = None) -> Claim:
-    """Asks the leader to write what a transaction writes to claim a new job. `terms`: those for an empty ID.
+    """Build the request with which the leader claims new jobs. It writes the same keys as a claim by a transaction.
+    `terms` describes the lease for an empty job ID. The leader inserts the ID of each job.
 
-    The markers may lie in another region than listed claims, see `NextJobs._move`.
+    If the worker lists the jobs, the markers may lie in another region than the claims. So the leader checks markers
+    only if the new lease has a marker too. Otherwise `NextJobs._move` checks them.
     """
     puts = map(astuple, terms.puts())
     markers = (keys.markers,) if terms.marker or not listed_ts else ()

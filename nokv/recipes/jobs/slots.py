@@ -37,11 +37,12 @@ class Source:
     index: int
     asking: int = 0
     streak: int = 0
-    """Jobs that were free at once since the queue was empty. As many runners may ask together, so that a single job
-    does not cause a request of each idle runner."""
+    """The number of jobs that were claimed without waiting since the queue was last empty. Up to this many runners may
+    ask at the same time, so a single job does not cause a request from every idle runner."""
     has_waiter: bool = False
     empty_after: int | None = None
-    """The number of ended jobs when a call that does not wait has found no job. Each further job may add jobs."""
+    """The value of `Slots.ended_jobs` when the queue was last found empty, for `until_idle`. A job that has ended since
+    then may have added jobs, so the queue must be asked again."""
 
 
 class Slots:
@@ -102,7 +103,7 @@ class Runner:
         self.state = State.IDLE
         self.source = slots.sources[0]
         self.ticket = b""
-        """The key of its place among the idle workers of the queue, if it has such a place."""
+        """The key of the runner's ticket in the queue's line of idle workers. Empty if the runner has no ticket."""
         self._asked_after = 0
         slots.idle.append(self)
 
@@ -155,7 +156,7 @@ class Runner:
             self.source.empty_after = self._asked_after
 
     def rest(self) -> None:
-        """Record that the job has ended, or the call that has returned no job."""
+        """Make the runner idle, after its job has ended or its call has returned no job."""
         with self._slots.lock:
             if self.state is State.RUNNING:
                 self._slots.ended_jobs += 1

@@ -18,8 +18,9 @@ RENEWALS: Final = 3
 """Renewals per TTL."""
 SAFE_PART: Final = 0.8
 OVERDUE_PART: Final = 0.45
-"""The part of its TTL after which an entry is taken over. Its writer renews it after a third. The others read it that
-often, too, so they take over before SAFE_PART has passed."""
+"""The fraction of the TTL after which another registration takes over an entry. The last writer renews the entry after
+a third of the TTL. The other registrations read it at the same interval, so they take over before SAFE_PART has passed.
+"""
 ROUNDING_S: Final = 0.002
 """The oracle rounds its clock and its windows to milliseconds."""
 
@@ -40,7 +41,8 @@ class Terms(NamedTuple):
         return b"%d" % math.ceil(SAFE_PART * self.ttl * 1000)
 
     def exclusive(self, marker: bytes, jump_s: float) -> "Terms":
-        """The same with a marker, unless the TTL covers a jump of the oracle's clock by `jump_s`."""
+        """These terms with a marker added, unless the TTL is long enough to cover a jump of the oracle's clock by
+        `jump_s`."""
         marker_ttl = SAFE_PART * self.ttl + jump_s
         return self._replace(marker=marker, marker_ttl=marker_ttl) if marker_ttl > self.ttl else self
 
@@ -60,9 +62,9 @@ class Written(NamedTuple):
     """When a transaction has committed."""
 
     since: float
-    """Before it began, on the expiry clock."""
+    """A time just before the transaction began, on the expiry clock."""
     ts: float
-    """Its commit timestamp. Infinite if it is not known."""
+    """The commit timestamp, or infinity if it is unknown."""
 
 
 class Renewer:
@@ -97,10 +99,12 @@ class Predecessors:
     def __init__(self, clock: ExpiryClock) -> None:
         self._now = clock.now
         self._seen: dict[bytes, tuple[int, float]] = {}
-        """For each marker: its expiry, and when that version was first read. Its renewal began before that time."""
+        """For each marker, its expiry and the time at which this expiry was first read. The renewal that wrote the
+        marker began before that time."""
 
     def wait_s(self, markers: Iterable[KV], read_ts: int) -> float:
-        """The seconds to wait for markers that were just read at `read_ts`. 0: none of their owners is left."""
+        """The seconds to wait for markers that were just read at `read_ts`. Returns 0 if no earlier owner can still
+        rely on its lease."""
         now = self._now()
         wait_s = 0.0
         for marker in markers:

@@ -18,7 +18,8 @@ class Blocked(NamedTuple):
     retry_s: float = math.inf
     """Seconds after `read_ts` at which the resource may be free without a write."""
     is_soon: bool = False
-    """Whether nobody has the resource, so that the caller waits `retry_s` even beyond its timeout."""
+    """Whether the resource is blocked only by the marker of an expired lease. The caller then waits `retry_s` even
+    beyond its timeout."""
     is_reserved: bool = False
     """Whether the resource is free, but others wait for it."""
 
@@ -43,7 +44,7 @@ class LocalLine:
     def __init__(self) -> None:
         self._places: list[Place] = []
         self.lock = Guard()
-        """Also for state that must change together with the line."""
+        """Protects the line, and also the callers' state that must change together with the line."""
 
     def add(self, place: Place) -> None:
         """Add a waiter."""

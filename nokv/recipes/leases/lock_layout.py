@@ -20,7 +20,8 @@ from nokv.recipes.leases.lease_terms import Terms, new_token
 
 SUFFIX: Final = b"\0nokv:"
 PLAIN_KEY_BYTES_MAX: Final = KEY_BYTES_MAX - 32
-"""The further keys of a longer key end with its hash, so that they do not exceed the limit."""
+"""A longer lock key is shortened and followed by its hash in the further keys, so that these keys stay within the
+limit."""
 
 
 class LockKeys:

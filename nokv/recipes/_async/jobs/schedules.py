@@ -2,7 +2,7 @@
 workers need no timers or requests for schedules that are not due.
 
 - A worker that takes the job *continues* the schedule before its program gets the job: one transaction adds the next
-  job, and moves the label to it. So each time gives at most one job.
+  job, and moves the label to it. So each scheduled time gives at most one job.
 - The next time is the first one after the job was taken. So the times that pass while a job waits give no further job.
 - The label stays if the worker dies first or has an older version. `sweeping` then continues the schedule.
 """
@@ -36,7 +36,7 @@ from nokv.recipes.queue_layout import (
 )
 
 CHECKED_SCHEDULES: Final = 128
-"""The schedules that one call of `revive` reads. A worker does this between two jobs."""
+"""The number of schedules that one call of `revive` reads. A worker calls `revive` between two jobs."""
 
 
 async def set_schedule(tx: AsyncTxn, keys: QueueKeys, wanted: Label) -> None:
@@ -75,8 +75,8 @@ async def remove_schedule(tx: AsyncTxn, keys: QueueKeys, name: str) -> bool:
 
 
 def following_ms(schedule: Label, taken_ms: int) -> int | None:
-    """The time of the job that follows the label's job. None: this process cannot evaluate the schedule, for example
-    because its list of time zones is older. The label then stays for other workers."""
+    """The time of the job that follows the label's job. Returns None if this process cannot evaluate the schedule, for
+    example because its list of time zones is older. The label then stays for other workers."""
     try:
         return next_time_ms(schedule.cron, schedule.zone, max(taken_ms, due_ms(schedule.job_id)))
     except UsageError as error:
@@ -149,7 +149,7 @@ async def _add_next_job(tx: AsyncTxn, keys: QueueKeys, schedule: Label, time_ms:
 
 
 async def _remove_next_job(tx: AsyncTxn, keys: QueueKeys, job_id: bytes) -> None:
-    """A job that is due stays as an ordinary job."""
+    """Remove the next job of a schedule. If the job is already due, it stays as an ordinary job."""
     await tx.delete(keys.label_times + job_id)
     if due_ms(job_id) > now_ms(tx):
         await remove_job(tx, keys, job_id)

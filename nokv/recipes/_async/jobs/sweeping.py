@@ -1,8 +1,8 @@
 """Finds labels that were left behind, by workers of older versions or by a worker that died just after its claim. A
 sweep removes the labels of finished jobs, and continues schedules.
 
-Jobs are taken in order, so such labels come before the label of the first waiting job, where a sweep ends. The periods
-decide only how soon a label is found. No job is lost or repeated if a sweep comes late.
+Jobs are taken in order, so such labels come before the label of the first waiting job. A sweep therefore ends at that
+job. The periods decide only how soon a label is found. No job is lost or repeated if a sweep comes late.
 """
 
 import math
@@ -22,13 +22,13 @@ from nokv.recipes.queue_layout import KIND, SCHEDULED, Label, QueueKeys, due_ms
 PERIOD_S: Final = 3.0
 """The time between the sweeps of busy workers."""
 PLAIN_PERIOD_S: Final = 30.0
-"""The same for a queue that had no labels."""
+"""The time between sweeps if the last sweep has found no labels."""
 DENIED_PERIOD_S: Final = 600.0
-"""The same for a user whose rights cover only the other keys of the queue."""
+"""The time between sweeps if the user has no right for the keys of the labels."""
 REVIVE_PERIOD_S: Final = 30.0
 """How often a sweep also checks a page of the schedules that are not due."""
 PAGE_SIZES: Final = (4, 32, *[128] * 16)
-"""The labels that the transactions of one sweep read. Their number limits how long a sweep delays a worker."""
+"""How many labels each transaction of a sweep reads. The total limits how long a sweep delays a worker."""
 
 
 class Page(NamedTuple):
@@ -37,7 +37,7 @@ class Page(NamedTuple):
     ts: int
     has_added_job: bool
     resume: bytes | None
-    """None: the sweep is complete."""
+    """The key at which the sweep continues, or None if the sweep is complete."""
 
 
 class Sweeper:
@@ -68,7 +68,8 @@ class Sweeper:
         self.due_at = min(self.due_at, self._db.expiry_clock().now() + PERIOD_S)
 
     async def sweep_in_passing(self) -> None:
-        """Sweep before a claim. A new object skips this, because a program may create an object for each job."""
+        """Sweep before a claim. The first call does not sweep, because a program may create a new queue object for each
+        job."""
         if self.due_at:
             await self.sweep()
         else:
@@ -82,7 +83,7 @@ class Sweeper:
         return swept is not None and swept.has_added_job
 
     async def sweep(self) -> Page | None:
-        """Sweep now. This takes one read if no label is due. None: the user has no right for the labels."""
+        """Sweep now. This takes one read if no label is due. Returns None if the user has no right for the labels."""
         now = self._db.expiry_clock().now()
         if now < self._allowed_at:
             return None
@@ -151,8 +152,11 @@ class Sweeper:
         return False
 
     async def _overdue_claim_ms(self, tx: AsyncTxn, schedule: Label) -> int | None:
-        """When the job was claimed, if the next time has come since. Until then a sweep leaves the schedule to the
-        job's worker, with which it would conflict."""
+        """When the schedule's job was claimed, or None if the following scheduled time has not come yet.
+
+        Until that time, a sweep lets the job's worker continue the schedule, because the sweep would conflict with the
+        worker.
+        """
 
         def has_further_time(after_ms: int) -> bool:
             time_ms = following_ms(schedule, after_ms)

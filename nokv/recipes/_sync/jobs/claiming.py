@@ -71,9 +71,10 @@ from nokv.recipes.queue_layout import (
 CHOICE: Final = 32
 """After a conflict with another worker, a transaction picks at random among this many further jobs."""
 SPARE_IDS: Final = 8
-"""A worker lists this many IDs more than the leader had to pass the last time."""
+"""A worker lists this many spare IDs, in addition to the number of IDs that the leader had to skip last time."""
 LISTED_BYTES_MAX: Final = 256 << 10
-"""A listing includes the values up to about this size, which costs less than two further requests."""
+"""A listing also fetches the values of the jobs if they total at most about this size. That costs less than two further
+requests."""
 NO_RESULT: Final = "the claim has expired: the worker has died, was cut off, or has dropped the job"
 
 
@@ -95,7 +96,8 @@ class NextJobs(Generic[V]):
     was_empty: bool = False
     """Whether the call has found no free job at some time."""
     met_repeated: bool = False
-    """Whether a batch has ended at a job that is tried again. The leader would claim too many of the next jobs."""
+    """Whether the last batch was cut short by a job that is being retried. The next call then uses a transaction,
+    because the leader would again claim more jobs than the worker can keep."""
     skips_leader: bool = False
     """Whether only a transaction can choose the next jobs."""
     tried: Taken[V] | None = None
@@ -105,8 +107,8 @@ class NextJobs(Generic[V]):
         return Predecessors(self.db.expiry_clock())
 
     def _batch_of(self, jobs: list[Free]) -> list[Free]:
-        """The first of the jobs that a worker gets together. A job that is tried again may have killed its last worker,
-        so it comes alone."""
+        """The leading jobs that a worker gets as one batch. A job that is being retried may have killed its last
+        worker, so it forms a batch of its own."""
         if self.limit == 1:
             return jobs[:1]
         self.met_repeated = any(job.attempts for job in jobs)
@@ -203,7 +205,8 @@ class NextJobs(Generic[V]):
             return None
 
     def _claim_first(self, line: Line | None = None) -> SequenceReply | None:
-        """Let the leader choose the jobs. None: that is not possible."""
+        """Let the leader choose and claim the jobs. Returns None if the keys span regions or the data format is too
+        old."""
         taken = self.tried = Taken[V].new(self.keys, joins=b"" if line is None else line.joins)
         request = claim_request(self.keys, self._terms(taken, b""), self.limit, line=line)
         reply = self.db.claim(self.keys.jobs, request, receipt=taken.receipt)
@@ -238,7 +241,7 @@ class NextJobs(Generic[V]):
         return (taken, written) if taken.jobs else None
 
     def _claim_listed(self) -> SequenceReply | None:
-        """Claim jobs that lie in another region than their claims. None: that is not necessary, or not possible."""
+        """Claim jobs that lie in another region than their claims. Returns None if no listing is needed or possible."""
         db = self.db
         keys = self.keys
         hints = self.hints
@@ -270,7 +273,8 @@ class NextJobs(Generic[V]):
         return None
 
     def _list(self, tx: Txn, size: int) -> tuple[int, dict[bytes, bytes | None]]:
-        """The timestamp, and the first jobs that are due by their IDs. Their values are None unless they are short."""
+        """Return the snapshot's timestamp, and a dict from ID to value for the first due jobs. The values are None
+        unless they are expected to be short."""
         prefix = self.keys.jobs
         pairs = list[tuple[bytes, bytes | None]]()
         if 0 < size * self.hints.job_bytes <= LISTED_BYTES_MAX:
@@ -282,7 +286,8 @@ class NextJobs(Generic[V]):
         return tx.start_ts, {key.removeprefix(prefix): raw for key, raw in pairs if key < due}
 
     def take(self, tx: Txn, *, has_turn: bool) -> Taken[V] | Blocked:
-        """A worker that is awake takes a free job even without its turn, because waking another one costs more."""
+        """Claim free jobs in a transaction. `has_turn` is ignored, because it costs less to serve a worker that is
+        awake than to wake the first worker of the line."""
         free, blocked = self._find(tx, self.limit + (0 if tx.attempt == 1 else CHOICE - 1))
         if not free:
             self.was_empty = True
@@ -294,7 +299,7 @@ class NextJobs(Generic[V]):
         return taken if taken.jobs else Blocked(tx.start_ts, retry_s=0.0)
 
     def give_back(self, tx: Txn, tried: Taken[V]) -> None:
-        """The attempts do not count."""
+        """Undo the claims and the ticket of `tried`. The attempts of these jobs do not count."""
         keys = self.keys
         tx.lock(tried.receipt)
         if tried.joins:
@@ -309,8 +314,13 @@ class NextJobs(Generic[V]):
     def _move(
         self, tx: Txn, taken: Taken[V], jobs: list[Free], surplus: list[Free]
     ) -> list[Claimed[V] | Undecodable]:
-        """Correct the claims of the leader: `jobs` must first move to the end or to the dead jobs, or continue
-        their schedules. The `surplus` does not belong to the batch."""
+        """Correct the claims that the leader has made.
+
+        Args:
+            jobs: jobs that must first move to the end of the queue or to the dead jobs, or whose schedule needs its
+                next job.
+            surplus: jobs that do not belong to the batch. They are given back.
+        """
         keys = self.keys
         moved = list[Claimed[V] | Undecodable]()
         read = [prefix + job.job_id for job in (*jobs, *surplus) for prefix in (keys.claims, keys.jobs)]

@@ -38,12 +38,16 @@ class Waiting(NamedTuple):
 
 
 def put_keyed(tx: Txn, keys: QueueKeys, key: str, value: bytes, due: Due, *, replaces: bool) -> bytes:
-    """Add a job unless the key has a job that was never taken, or replace that job. Returns the suffix that stays."""
+    """Add a job with a key, and return the ID suffix of the job that then waits.
+
+    If the key already has a job that was never taken, that job stays and no job is added. With `replaces`, the new job
+    replaces that job.
+    """
     labels = [label for label in _find_labels(tx, keys, key) if not label.was_taken]
     untaken = [job.job_id for job in _waiting_jobs(tx, keys, labels) if not job.was_taken]
     if untaken and not replaces:
         kept = max(untaken)
-        # Not locks, because transactions that keep the same job need not conflict with each other.
+        # Check these keys instead of locking them, so that transactions that keep the same job do not conflict.
         tx.expect_unchanged((keys.attempts(kept), keys.label(kept)))
         tx.lock(keys.new_receipt())  # a transaction without writes would skip the check
         return kept[TS_DIGITS:]

@@ -28,7 +28,7 @@ from nokv.recipes.queue_layout import (
 )
 
 ERROR_CHARACTERS_MAX: Final = 1000
-"""Of the error that is stored with a dead job."""
+"""The longest error text that is stored with a dead job."""
 
 
 def add_job(
@@ -103,7 +103,8 @@ def fail_job(
 def give_back_job(tx: Txn, keys: QueueKeys, job_id: bytes, claim: Terms, attempt: int) -> None:
     """Undo a claim, so that the job is free at once and the attempt does not count.
 
-    This needs the claim: without it, the count may belong to the next worker, whose attempt has the same number.
+    Nothing happens to the job if the claim is gone. The count of attempts may then belong to the next worker, whose
+    attempt has the same number.
     """
     if not remove_lease(tx, claim) or (value := tx.get(keys.jobs + job_id)) is None:
         return

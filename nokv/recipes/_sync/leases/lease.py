@@ -6,9 +6,10 @@
 The store decides whether a lease has expired, by the oracle's clock. The owner only estimates the expiry: it considers
 the lease valid for SAFE_PART of the TTL, counted from the start of the last renewal.
 
-- After a crash of the control plane's leader, the oracle's clock may jump forward. The rest of a long TTL covers the
-  jump. A short lease also has a *marker*: a second key that outlives the estimate even after a jump. An owner that ends
-  its lease removes the marker. The next owner waits for markers (`Predecessors`), so two estimates never overlap.
+- After a crash of the control plane's leader, the oracle's clock may jump forward. With a long TTL, the margin after
+  SAFE_PART covers the jump. A short lease also has a *marker*: a second key that outlives the estimate even after a
+  jump. An owner that ends its lease removes the marker. The next owner waits for markers (`Predecessors`), so two
+  estimates never overlap.
 - Leases that were taken together are renewed together (`Keeper`).
 - A repeated transaction may reserve the key of a lease for longer than its TTL. So a renewal goes ahead of reservations
   if the lease guards transactions, or if the previous renewal has waited in vain. Other renewals wait, because they
@@ -47,17 +48,20 @@ from nokv.recipes.errors import LeaseLostError, as_timeout
 from nokv.recipes.leases.lease_terms import OVERDUE_PART, RENEWALS, ROUNDING_S, SAFE_PART, Renewer, Terms, Written
 
 RENEWED_TOGETHER_MAX: Final = 32
-"""Leases in one transaction. It conflicts with the end of each of them, so a larger one would seldom commit."""
+"""The most leases that one transaction renews. The transaction conflicts whenever one of its leases ends, so a larger
+transaction would seldom commit."""
 COMMIT_POLL_S: Final = 0.002
 """How often a renewal checks whether the commits that lock its key have ended."""
 QUEUING_S: Final = 4 * TICK_S
-"""The least time for a renewal that goes first. A call with much less time cannot ask for a reservation."""
+"""The shortest deadline for a renewal that goes ahead of reservations. A call with much less time cannot ask for a
+reservation."""
 
 R = TypeVar("R")
 
 
 def remove_lease(tx: Txn, terms: Terms) -> bool:
-    """Remove the lease, and return whether it existed. A write of it that is still in flight fails afterwards."""
+    """Remove the lease, and return whether it existed. A write of the lease that is still in flight fails
+    afterwards."""
     if (found := tx.get(terms.key)) is None:
         tx.lock(terms.key)
     add_to(tx, [delete for delete in terms.removal() if delete.key != terms.key or found == terms.value])
@@ -67,7 +71,7 @@ def remove_lease(tx: Txn, terms: Terms) -> bool:
 def run_timed(
     db: Client, work: Callable[[Txn], R], *, goes_first: bool = False
 ) -> tuple[R, Written]:
-    """As `db.run`, and also return when the last attempt ran. `goes_first`: see `transact_first`."""
+    """Like `transact`, but also returns when the last attempt ran. With `goes_first`, it uses `transact_first`."""
     now = db.expiry_clock().now
 
     def timed(tx: Txn) -> tuple[float, R, Txn]:
@@ -119,11 +123,11 @@ class Lease:
         self._committing: list[Txn] = []
         """Transactions that have locked the key and begun to commit."""
         self._denial = ""
-        """Why renewals were refused for lack of rights since the last one that has succeeded."""
+        """The error text if a renewal was refused for lack of rights. A successful renewal clears the text."""
         self.is_guard = False
-        """Whether the lease has guarded a transaction, which reserves the key after a conflict."""
+        """Whether the lease has guarded a transaction. Such a transaction reserves the lease's key after a conflict."""
         self._was_blocked = False
-        """Whether a renewal has failed because of other transactions since the last one that has succeeded."""
+        """Whether a renewal has failed because of other transactions. A successful renewal clears this flag."""
 
         keeper.leases[terms.key] = weakref.ref(self)
 
@@ -210,7 +214,8 @@ class Lease:
         return ages.count(None)
 
     def _write(self, tx: Txn, found: bytes | None) -> float | None:
-        """Returns the part of the TTL that has passed since the last write, or None if the lease is lost."""
+        """Renew the lease in `tx`, unless another registration renews it. Returns the fraction of the TTL that has
+        passed since the last write, or None if the lease is lost."""
         is_ours = found == self.terms.value or (found is None and self._renewer is not None)
         if not is_ours or self._is_stopped:
             return None
@@ -220,9 +225,9 @@ class Lease:
         return 0.0
 
     def _foreign_age(self, tx: Txn, renewer: Renewer) -> float | None:
-        """The part of its TTL that has passed since another registration has written the entry.
+        """The fraction of the entry's TTL that has passed since another registration wrote the entry.
 
-        None: the caller must renew the entry in `tx`.
+        Returns None if the caller must renew the entry in `tx`.
         """
         key = self.terms.key
         if renewer.is_foreign(written_ts := tx.written_at(key)):
@@ -281,7 +286,8 @@ class Lease:
                 self._db, Write(terms.removal(), [Condition(terms.key, terms.value)])
             ):
                 return True
-            # A lost lease may have left a marker or a renewal in flight, and a shared value does not show its owner.
+            # Two cases need a transaction. A lost lease may have left a marker or a renewal in flight. And
+            # registrations may share a value, so a condition on the value does not identify the owner.
             return transact(self._db, self._remove)
         except BaseException as error:
             clean_up(partial(transact, self._db, self._remove), after=error, within_s=self.terms.ttl)

@@ -7,7 +7,7 @@ does not depend on the number of waiters.
 Each waiter stores a *ticket*: a key that ends with a timestamp. The first waiter watches the resource, and every other
 one watches the ticket before its own. Of the waiters that share a client, only the first one sends requests.
 
-- If the leader knows the resource, it does this watching for the waiter (`turns`).
+- For the jobs of a queue, the region's leader can watch on behalf of the waiter (`turns`).
 - The line decides only the order. Exclusion comes from the transaction that takes the resource. So a program that
   ignores the line, as a call with `timeout=0` does, is safe.
 - Tickets are not leases, because renewing them would cost more than the turns. Instead, waiters check now and then
@@ -37,13 +37,14 @@ from nokv.recipes.leases.local_line import Blocked, Joined, LocalLine, Place, li
 
 FAR_PLACES: Final = 12
 FAR_CHECK_S: Final = 8.0
-"""Replaces CHECK_S with FAR_PLACES or more waiters before it. One of those probably lives and checks sooner."""
+"""A waiter with FAR_PLACES or more waiters ahead checks at this interval instead of CHECK_S. One of the waiters ahead
+is probably alive and checks sooner."""
 GRACE_S: Final = 1.0
-"""How long the first waiter may leave a free resource before it counts as dead."""
+"""How long a resource may stay free before the first waiter counts as dead."""
 RETURN_S: Final = 0.25
 """The time that living waiters get to write their tickets again."""
 TICKET_TTL_S: Final = 600.0
-"""Removes the tickets of dead waiters from lines that nobody uses any more."""
+"""Tickets expire after this time, so that dead waiters leave nothing behind in a line that nobody uses any more."""
 REWRITE_S: Final = TICKET_TTL_S / 3
 OVERTIME_S: Final = 1.0
 """How long the requests of a waiter may continue after its timeout."""
@@ -66,7 +67,8 @@ class Resource(Protocol[T]):
         """Wait at the leader, take the resource and remove the ticket, if that is possible."""
 
     def take(self, tx: Txn, *, has_turn: bool) -> T | Blocked:
-        """Take the resource if it is free. Without `has_turn`, it may be left to those who wait."""
+        """Take the resource if it is free. If `has_turn` is False, a free resource may be left to the waiters in the
+        line."""
 
     def give_back(self, tx: Txn, tried: T) -> None:
         """Undo `take` if it has committed, and make sure that it does not commit later."""
@@ -88,7 +90,7 @@ class Waiter(Generic[T]):
     """One call that takes a resource."""
 
     def __init__(self, db: Client, prefix: bytes, resource: Resource[T], retries: Retries) -> None:
-        """`prefix` is that of the tickets."""
+        """`prefix` is the key prefix of the tickets."""
         # Constant
         self._db = db
         self._prefix = prefix
@@ -114,7 +116,7 @@ class Waiter(Generic[T]):
         return Turns(self._db, self._retries)
 
     def take(self) -> tuple[T, Written] | None:
-        """Wait for the resource and take it. None: it was not free within the timeout.
+        """Wait for the resource and take it. Returns None if the resource was not free within the timeout.
 
         Raises:
             NokvError: a retry cannot help, or the cluster has not answered within the timeout.
@@ -175,7 +177,8 @@ class Waiter(Generic[T]):
         return self._resource.tried is not None
 
     def _try_in_order(self, *, is_last: bool) -> tuple[T | Blocked, Written]:
-        """Calls of one client that have no ticket try one at a time, because they would all take the same thing."""
+        """Try to take the resource in a transaction. Calls of one client that have no ticket try one at a time, because
+        they would all choose the same lock or job."""
         place = Place(b"", self._retries.helper.notify)
         try:
             if self._ticket is None and not is_last:
@@ -196,7 +199,8 @@ class Waiter(Generic[T]):
         return found
 
     def _wait(self, blocked: Blocked, written: Written) -> None:
-        """Join the line. If this waiter is its first one, wait until the resource may be free or time is up."""
+        """Join the line if this waiter has no ticket. Otherwise the waiter is first in line, and waits until the
+        resource may be free or the time is up."""
         if self._ticket is None:
             self._join(blocked)
             return
@@ -219,12 +223,12 @@ class Waiter(Generic[T]):
         key = b"%s%016x" % (self._prefix, blocked.read_ts)
         self._enter(key, blocked.read_ts)
         self._was_reserved = blocked.is_reserved
-        # Not a blind write: that could arrive after the removal of the ticket.
+        # Use a transaction, because a delayed blind write could restore the ticket after its removal.
         transact(self._db, lambda tx: tx.put(key, b"", ttl=TICKET_TTL_S))
         self._rewrite_at = self._now() + REWRITE_S
 
     def _rewrite(self) -> None:
-        """Write the tickets of all waiters of this client. The others send no requests."""
+        """Write the tickets of all waiters of this client, because only the first of these waiters sends requests."""
         transact(
             self._db, lambda tx: tx.put_many(dict.fromkeys(self._local.keys_of_waiters(), b""), ttl=TICKET_TTL_S)
         )
@@ -256,7 +260,7 @@ class Waiter(Generic[T]):
         return self._resource.take_in_turn(ticket.key, self._turns)
 
     def _is_first(self, ticket: Place) -> bool:
-        """Whether this waiter is the first one. If it is not, this waits until the line may have moved."""
+        """Return whether this waiter is first in line. Before returning False, wait until the line may have moved."""
         self._retries.before_wait()
         end = ticket.key + b"\0"
         with self._db.begin(isolation=ISOLATION) as tx:
@@ -301,7 +305,7 @@ class Waiter(Generic[T]):
     def _has_changed(
         self, changes: Watch[Change[bytes, bytes]], seconds: float, counts: Callable[[Change[bytes, bytes]], bool]
     ) -> bool:
-        """Wait up to `seconds` for a change that counts.
+        """Wait up to `seconds` for a change for which `counts` is true. Returns whether such a change has arrived.
 
         Raises:
             NokvError: the watch has failed, or the program's `deadline` has passed.

@@ -39,7 +39,8 @@ class Turns:
         self._ts_at = 0.0
         self._end_at = 0.0
         self._free_item: int | None = None
-        """That of the last turn. If the leader names it again, a claim cannot get it, and only a read shows why."""
+        """The free item that the leader has reported for the last turn. If the leader reports the same item again, a
+        claim cannot get this item, and the caller must read the keys to find out why."""
         self.has_checked = False
         """Whether the last request has asked if the line is stuck."""
 
@@ -49,12 +50,13 @@ class Turns:
         self._ts_at = self._now()
 
     def begin(self, seconds: float) -> None:
-        """Let the next waits take this long together."""
+        """Limit the total time of the following waits to `seconds`."""
         self._end_at = self._now() + seconds
         self.has_checked = False
 
     def wait(self, items: bytes, line: Line, claims: bytes, read_ts: Callable[[], int]) -> bool:
-        """Whether the ticket `line.leaves` has its turn. False: time is up, or the caller must read the keys.
+        """Wait until the ticket `line.leaves` has its turn. Returns False if the time is up, or if the caller must read
+        the keys itself.
 
         Args:
             read_ts: reads from the region at a new timestamp. That also finds the new leader if the old one is cut off.

@@ -30,7 +30,8 @@ def _prefixes(argument: str, prefixes: Iterable[BytesLike]) -> tuple[bytes, ...]
 
 
 def as_public_keys(argument: str, keys: Iterable[str]) -> tuple[str, ...]:
-    """The client checks this, because a secret key must not reach the nodes, which store and log the keys of users."""
+    """Check that the keys are public keys. A secret key must not reach the nodes, because they store and log users'
+    keys."""
     texts = as_texts(argument, keys)
     if any(map(is_secret_or_mistyped, texts)):
         raise UsageError(NOT_PUBLIC)

@@ -58,7 +58,7 @@ class ClientConfig(Struct, frozen=True, kw_only=True):
     client_name: str = ""
     """Name of the client in the nodes' lists."""
     cluster_id: int = 0
-    """Refuse nodes of other clusters. 0: the first node determines the cluster."""
+    """Refuse nodes of other clusters. With 0, the first node determines the cluster."""
     read: str = "leader"
     """Who answers reads. "leader" is the only value. For a single read, see `get(read_mode=)`."""
     server_key: str = ""
@@ -74,11 +74,14 @@ class ClientConfig(Struct, frozen=True, kw_only=True):
     seed_keys: tuple[str, ...] = ()
     """CURVE public key of each seed, if their keys differ."""
     reserve_timeout: float | None = None
-    """Seconds for which one attempt of a transaction may make writers of its keys wait. None: until it ends."""
+    """Seconds for which one attempt of a transaction may make writers of its keys wait. With None, they may wait until
+    the attempt ends."""
     call_window: int = CALL_WINDOW_DEFAULT
-    """Calls of an asynchronous client that begin at once. Further ones wait while these are slow. 0: none waits."""
+    """How many calls of an asynchronous client begin at once. Further calls wait while the running calls are slow. With
+    0, no call waits."""
     keeps_call_window: bool = False
-    """Whether the default `call_window` applies also while calls time out, as every other value does."""
+    """Whether the window stays at least `call_window` while calls time out. This matters only for the default size,
+    because any other size is always kept."""
     discover: bool = True
     """Whether the client asks for new nodes in the background, also while it makes no calls."""
 
@@ -156,7 +159,7 @@ def config_of(
 
 
 def _with_kept_window(fields: dict[str, object]) -> dict[str, object]:
-    """Distinguish an explicit `call_window` from the equal default."""
+    """Set `keeps_call_window` if the program has passed the default `call_window` explicitly."""
     if fields.get("call_window") == CALL_WINDOW_DEFAULT:
         return fields | {"keeps_call_window": True}
     return fields

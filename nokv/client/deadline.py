@@ -17,7 +17,7 @@ class Block:
     """A `deadline` block. The tasks that it starts share this object, so they see when the block has ended."""
 
     until: float
-    """Infinite after the block has ended."""
+    """The deadline of the block. It becomes infinite when the block ends."""
     outer: "Block | None"
 
 

@@ -225,7 +225,7 @@ class ConflictError(TransientError):
         self.other_ts = other_ts
 
     def in_range(self, start: bytes, end: bytes) -> None:
-        """Complete the error with the scanned range that contains the key. b"" as end: no bound."""
+        """Complete the error with the scanned range that contains the key. An empty `end` means no bound."""
         self.range = start, end or None
         bounds = f"[{printable(start)}, {printable(end) if end else 'the end'})"
         self.args = (f"{self}; the transaction has scanned the range {bounds}", *self.args[1:])
@@ -407,8 +407,8 @@ class WatchCompactedError(NokvError):
     """Garbage collection has removed changes that a watch has not read yet, because the watch fell behind by
     `gc.lifetime_ms` (10 minutes) or starts too far in the past.
 
-    `position`: every change up to this timestamp was read. `earliest`: the earliest timestamp at which a watch can
-    begin now. To continue without a gap, read a new snapshot, and watch from its `ts`.
+    The watch has read every change up to the timestamp `position`. `earliest` is the earliest timestamp at which a
+    watch can begin now. To continue without a gap, read a new snapshot, and watch from its `ts`.
     """
 
     default_code = "watch_compacted"
@@ -423,7 +423,7 @@ class HistoryChangedError(WatchCompactedError):
     """The position of a watch is not from the history of this cluster, e.g. because the cluster was founded again and
     filled from a backup. The store may differ from what the program has seen, so read a new snapshot.
 
-    `earliest`: the store's time.
+    `earliest` is the store's current timestamp.
     """
 
     default_code = "history_changed"

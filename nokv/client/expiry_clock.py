@@ -26,5 +26,6 @@ def elapsed_s() -> float:
 
 @cache
 def local_clock(tso_window_ms: int) -> ExpiryClock:
-    """The clock of this machine for a cluster with this setting. Each job of a queue needs it several times."""
+    """The clock of this machine for a cluster with this setting. The result is cached, because each job of a queue
+    needs it several times."""
     return ExpiryClock(elapsed_s, tso_window_ms / 1000)

@@ -67,7 +67,8 @@ class Call(NamedTuple):
 
 
 _running_call: Final[ContextVar[Sequence[Call]]] = ContextVar("nokv_call", default=())
-"""At most one call. Its end empties the list, because tasks that were started meanwhile have inherited it."""
+"""A list with the running call, if there is one. Tasks that are started during the call inherit the list, so the end of
+the call empties the list for them too."""
 
 
 class Observer(Hooks):
@@ -85,8 +86,8 @@ class Observer(Hooks):
         """The call has ended, with all its operations and attempts."""
 
     def around_transaction(self) -> AbstractContextManager[object]:
-        """A block around a transaction outside such a call: all attempts of `run`, or else one `with` block. A
-        framework may end that block in another thread or context."""
+        """A context manager around each transaction that is not part of a table or queue call. It covers all attempts
+        of `run`, or else one `with` block. A framework may end that block in another thread or context."""
         return nullcontext()
 
     def for_server(self, address: str) -> "Observer":
@@ -131,8 +132,11 @@ def client_hooks(hooks: Iterable[Hooks], address: str) -> tuple[Hooks, ...]:
 
 
 def _for_server(hook: Hooks, address: str) -> tuple[Hooks, ...]:
-    """The hooks that take the place of `hook`. A mock or a proxy, which only poses as an Observer, is not replaced by
-    the object that it wraps or by a made-up result."""
+    """The hooks that take the place of `hook` after `for_server`.
+
+    A mock or a proxy may only pose as an Observer. It stays in use if its `for_server` returns the wrapped object or
+    another mock.
+    """
     if not address or not isinstance(hook, Observer):
         return (hook,)
     result: Hooks = hook.for_server(address)

@@ -54,7 +54,7 @@ class Limits(Struct, frozen=True):
         return cls(**{name.replace("txn_", "commit_"): value for name, value in known.items()} | known)
 
     def check_commit(self, keys: int, size_bytes: int) -> None:
-        """Raise LimitError if a transaction is too large. A limit that follows `txn_*_max` has that name."""
+        """Raise LimitError if a transaction is too large. If the limit equals `txn_*_max`, the error uses that name."""
         if keys > (limit := self.commit_keys_max):
             raise LimitError("txn_keys_max" if limit == self.txn_keys_max else "commit_keys_max", limit, keys)
         if size_bytes > (limit := self.commit_bytes_max):
@@ -66,7 +66,7 @@ COMMIT_LIMITS: Final = ("commit_keys_max", "commit_bytes_max", "txn_keys_max", "
 VALUE_TTL_MS_MAX: Final = 1 << 40
 """Longest TTL of a value: 34 years, as in every store (nokv.mvcc.validate)."""
 BATCH_KEYS_MAX: Final = 1024
-"""Keys of one prewrite, commit or rollback request."""
+"""The most keys in one prewrite, commit or rollback request."""
 EXPIRY_TS_AGE_S_MAX: Final = 0.1
 """Regions may count a value's TTL from the timestamp in the request. An older timestamp is renewed before sending."""
 

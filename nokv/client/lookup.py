@@ -35,7 +35,7 @@ class Query(NamedTuple):
 
     @property
     def page(self) -> Page:
-        """Its page, as one of several in a request."""
+        """The query's page, for a request that reads several pages."""
         return Page(self.range.start, self.range.end, self.limit, self.reverse)
 
     def shares_request(self, other: "Query", region: Region) -> bool:
@@ -48,20 +48,22 @@ class Found(NamedTuple):
     """The result of a query."""
 
     ts: Ts
-    """The timestamp of the snapshot, or LATEST if the result has needed none."""
+    """The timestamp of the snapshot, or LATEST if the lookup has needed no timestamp."""
     pairs: list[KV]
     values: dict[bytes, bytes | None]
-    """The keys of the query and those that the pairs name. None: the key has no value."""
+    """The values of the query's keys and of the keys that the pairs name. A key without a value maps to None."""
     expiries: dict[bytes, int | None]
-    """When these values expire, if they do (see `KV.expire_ms`). None: a node of an older version has not said it."""
+    """The expiry times of the values that expire (see `KV.expire_ms`). None means unknown, because older nodes report
+    no expiry."""
 
     def present(self, keys: Iterable[bytes]) -> dict[bytes, bytes]:
-        """The values of those of the keys that have one, in their order."""
+        """The values of `keys`, in their order. Keys without a value are left out."""
         values = self.values
         return {key: value for key in keys if (value := values[key]) is not None}
 
     def part(self, query: Query, pairs: list[KV]) -> "Found | None":
-        """The result of a query whose page is `pairs`, out of a result for several queries. None: a key is missing."""
+        """Extract the result of one query from a shared result. `pairs` is the query's page. Returns None if one of its
+        keys was not read."""
         keys = (*query.keys, *query.follow.keys_of(pairs)) if query.follow is not None else query.keys
         values = {key: self.values[key] for key in keys if key in self.values}
         expiries = {key: self.expiries[key] for key in keys if key in self.expiries} if self.expiries else {}
@@ -79,7 +81,10 @@ class SharedLookup:
 
 
 def are_one_snapshot(first: LookupReply, rest: list[LookupReply]) -> bool:
-    """Whether no value of `rest` can come from a transaction that has locked keys after another reply read them."""
+    """Whether replies that were read at LATEST form one snapshot.
+
+    They do unless a value in `rest` may come from a transaction that has locked keys after another reply read them.
+    """
     untimed = [one for one in (first, *rest) if one.ts == LATEST]
     return all(one.changed_ts <= other.issued_ts for one in rest for other in untimed if other is not one)
 

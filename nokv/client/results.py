@@ -26,8 +26,8 @@ class KV(NamedTuple):
 
     @property
     def expire_ms(self) -> int:
-        """When the value expires, in milliseconds since 1970 by the oracle's clock. 0: never. Tools that copy data use
-        this to preserve the expiry."""
+        """When the value expires, in milliseconds since 1970 by the oracle's clock. It is 0 if the value never expires.
+        Tools that copy data use this to preserve the expiry."""
         return 0
 
 
@@ -52,8 +52,8 @@ class ExpiringKV(KV):
 class Change(NamedTuple, Generic[K, V]):
     """A change of a `key`, as a watch returns it.
 
-    `kind`: "put", "delete", "expire" (the value has expired), or "progress" (every change up to `commit_ts` was
-    returned; it has no key). `value`: only of a put. `previous`: the value before, if the watch was asked for it.
+    `kind` is "put", "delete", "expire" (the value has expired), or "progress" (every change up to `commit_ts` was
+    returned; it has no key). Only a put has a `value`. `previous` is the earlier value, if the watch was asked for it.
     """
 
     kind: Literal["put", "delete", "expire", "progress"]
@@ -65,7 +65,7 @@ class Change(NamedTuple, Generic[K, V]):
 
 
 class CasResult(NamedTuple):
-    """The result of `cas`. `swapped`: whether it has written. `current`: the key's value now, or None."""
+    """The result of `cas`. `swapped` says whether the call has written. `current` is the key's value now, or None."""
 
     swapped: bool
     current: bytes | None
@@ -84,7 +84,8 @@ class TxnStatus(Struct, frozen=True):
 
 
 class SpaceCas(NamedTuple, Generic[V]):
-    """The result of a space's `cas`. `swapped`: whether it has written. `current`: the key's value now, or None."""
+    """The result of a space's `cas`. `swapped` says whether the call has written. `current` is the key's value now, or
+    None."""
 
     swapped: bool
     current: V | None

@@ -1,7 +1,8 @@
 """Reads all commits of the cluster for a continuous backup, with the reader of watches.
 
-A backup needs the expiry time of each value, which a watch does not return, and no events for expired values, for which
-a watch keeps all expiring keys in memory. It also stores the history to which its position belongs.
+An ordinary watch does not suit a backup. A backup needs the expiry time of each value, which a watch does not return.
+It needs no events for expired values, for which a watch keeps all expiring keys in memory. A backup also stores the
+history to which its position belongs.
 """
 
 import asyncio

@@ -18,7 +18,7 @@ from nokv.client.errors import (
 from nokv.proto.ids import LATEST, TS_STEP, Ts, physical_ms, ts_of
 
 BEGINNING: Final = 1
-"""As `since`: all changes that the store has ever had."""
+"""A watch with this `since` returns all changes that the store has ever had."""
 CLOCK_SKEW_MS: Final = 1000
 """A datetime up to this far in the store's future means now, because the program may have read another clock."""
 

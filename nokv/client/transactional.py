@@ -110,9 +110,10 @@ else:
     ) -> Callable[..., Any]:
         """A decorator that runs `function(tx, ...)` as a transaction. Pass a client or an open transaction for `tx`.
 
-        The first parameter may also be a space or a table: the function gets it on the transaction. In a method, it
-        follows `self`. The options are those of `client.attempts`. If the function joins an open transaction,
-        `isolation="serializable"` makes that transaction serializable, and other options have no effect.
+        The first parameter may also be a space or a table: the function gets a copy that is bound to the transaction.
+        In a method, this parameter follows `self`. The options are those of `client.attempts`. If the function joins an
+        open transaction, `isolation="serializable"` makes that transaction serializable, and other options have no
+        effect.
 
         Raises:
             UsageError: when a generator or an async function is decorated.

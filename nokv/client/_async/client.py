@@ -96,14 +96,15 @@ class AsyncClient:
 
     Args:
         url: "nokv://host:port,host2?timeout=2s" or a ClientConfig. None takes $NOKV_URL, else nokv://127.0.0.1:6658.
-            See `ClientConfig` for the options. Arguments given here override those in the URL. Durations and
-            numbers may be strings as in the URL, e.g. "2s".
+            See `ClientConfig` for the options. Arguments given here override those in the URL. Durations and numbers
+            may be strings as in the URL, e.g. "2s".
         timeout: seconds that a call may take, with all retries.
         txn_timeout: seconds that a transaction may take, with all attempts and the commit.
         connect_timeout: seconds within which a first node must answer.
         reserve_timeout: seconds for which one attempt of a transaction may make writers of its keys wait; at least 3.
         max_inflight: requests in flight at the same time. Further ones wait until their deadline.
-        call_window: with asyncio, calls that begin at once. Further ones wait while these are slow. 0: none waits.
+        call_window: with asyncio, how many calls begin at once. Further calls wait while the running calls are slow.
+            With 0, no call waits.
         read: "leader", the only value. For a single read, see `get(read_mode=)`.
         isolation: "snapshot" (the default) or "serializable", for transactions that name no level.
         zone: the zone in which the program runs. Follower reads go to a replica in this zone.
@@ -441,8 +442,9 @@ class AsyncClient:
         """Set a key. When this returns, a majority has stored it. Retries never apply it twice.
 
         Args:
-            ttl: seconds until the value expires, counted from the commit by the oracle's clock. None: it never does.
-                When the leader of the control plane fails, this clock jumps by up to `manifest.tso_window_ms` (3 s).
+            ttl: seconds until the value expires, counted from the commit by the oracle's clock. With None, it never
+                expires. When the leader of the control plane fails, this clock jumps by up to `manifest.tso_window_ms`
+                (3 s).
 
         Raises:
             NokvError: `outcome` says whether the write may have been applied.
@@ -475,7 +477,7 @@ class AsyncClient:
         the client's timeout for each further 10,000 keys. To write more, or faster, use `loader`.
 
         Args:
-            ttl: seconds until all of them expire. None: they never do.
+            ttl: seconds until all of them expire. With None, they never expire.
 
         Raises:
             LimitError: too many bytes.
@@ -521,7 +523,7 @@ class AsyncClient:
             await load.run(on_progress=print)
 
         Args:
-            ttl: seconds until each value expires. None: they never do.
+            ttl: seconds until each value expires. With None, the values never expire.
 
         Raises:
             UsageError: the ttl is invalid. For other errors see `run`.
@@ -676,7 +678,8 @@ class AsyncClient:
         return local_clock(self._session.limits.tso_window_ms)
 
     async def ttl(self, key: BytesLike) -> float | None:
-        """Seconds until a key's value expires, by the oracle's clock. None: never. 0.0: the key has no value.
+        """Seconds until a key's value expires, by the oracle's clock. Returns None if the value never expires, and 0.0
+        if the key has no value.
 
         Raises:
             NokvError: the request has failed.
@@ -782,7 +785,7 @@ class AsyncClient:
     async def commit(self, write: Write, *, timeout: float | None = None) -> int:
         """Commit mutations if their conditions hold, and return the commit timestamp. Tables and recipes use this.
 
-        Within one region it takes one round trip. `timeout` None: the client's.
+        Within one region it takes one round trip. If `timeout` is None, the client's timeout applies.
 
         Raises:
             ConditionError: a condition does not hold, and nothing was written.
@@ -834,7 +837,7 @@ class AsyncClient:
             puts = [Mutation(MutationOp.PUT, start + suffix, value) for suffix, value in items]
             if len(puts) == 1:
                 await self._writes.write(ctx, *puts)
-        if len(puts) > 1:  # with the time and the errors of a transaction
+        if len(puts) > 1:  # several puts get the timeout and the errors of a transaction
             await self.commit(Write(puts), timeout=self.config.txn_timeout)
         return True
 
@@ -843,9 +846,11 @@ class AsyncClient:
     ) -> SequenceReply | None:
         """Mark the first free keys of `enqueue` whose timestamps have passed, and return them, in one round trip.
 
-        Concurrent calls get different keys and do not conflict. A transaction that locks `receipt` conflicts with the
-        request, or else prevents it. Returns None if the keys span regions or the data format is below 4.
-        `names`: see `Claim.listed_ts` and `needs_listing`.
+        Concurrent calls get different keys and do not conflict. This request and a concurrent transaction that locks
+        `receipt` cannot both commit. Returns None if the keys span regions or the data format is below 4.
+
+        `names` lists the candidate items if they lie in another region than their marks. See `needs_listing` and
+        `Claim.listed_ts`.
 
         Raises:
             NokvError: the request has failed.
@@ -855,7 +860,8 @@ class AsyncClient:
         return None if isinstance(reply, Declined) else reply
 
     async def await_turn(self, prefix: bytes, turn: Turn, ts: int, seconds: float) -> AwaitChangeReply:
-        """Wait at the leader, at most `seconds`, until a `claim` has its turn. `ts`: a recent timestamp.
+        """Wait at the leader for at most `seconds` until it is the caller's turn to `claim`. `ts` must be a recent
+        timestamp.
 
         Hooks do not see the request. If the leader cannot decide, the reply has only `changed`. Raises as `claim`.
         """
@@ -873,8 +879,10 @@ class AsyncClient:
         return ctx.decode(decode_await_reply, reply) if code == Kind.OK else AwaitChangeReply(changed=code != NO_ANSWER)
 
     async def needs_listing(self, mark: bytes, item: bytes) -> bool:
-        """Whether a `claim` must name an item, because a key of its marks lies in another region. False if the data
-        format allows no names. Raises as `claim`."""
+        """Whether a `claim` needs `names`, because the keys `item` and `mark` lie in different regions.
+
+        Returns False if the data format does not support `names`. Raises the same errors as `claim`.
+        """
         with self._begin("claim") as ctx:
             if (await self._sender.route_of(ctx, mark)).region.covers(item):
                 return False

@@ -1,12 +1,19 @@
-"""Answers a `Query`. The first request goes to the region of its range or first key, whose worker reads all that it
-leads and takes the timestamp if one is needed. The client reads the rest with one request for each other worker.
+"""Answers a `Query` from one snapshot, usually in one or two steps.
 
-If the first reply has no timestamp, the rest is read at LATEST too. Values whose commit timestamps the oracle had
-passed before all other reads belong to the snapshot of the first read. After other values, the lookup restarts at NEW.
+The first request goes to the region of the query's range or first key. The worker there reads from all regions that it
+leads, and takes a timestamp if the read needs one. In the second step, the client reads the remaining keys with one
+request to each other worker.
+
+If the first request was read at LATEST, the remaining keys are read at LATEST too. The replies form one snapshot if the
+oracle had passed the commit timestamp of each value before the other reads took place (`are_one_snapshot`). Otherwise
+the lookup restarts with a new timestamp.
 
 In a table with several regions, concurrent lookups of short pages share both steps and one timestamp, because the
 worker with an index would otherwise limit the whole table (`python -m ops.bench.scaling`, load `global-find`). A shared
-step is tried once. A lookup that it leaves incomplete is then read separately, so a lock delays no other call.
+step is tried once. If the step leaves a lookup incomplete, that lookup is repeated separately, so a lock delays no
+other call.
+
+A *stable* key seldom changes, such as the definition of a table. Workers cache its value under a lease.
 """
 
 import math
@@ -39,13 +46,14 @@ from nokv.proto.region import Region
 NEW: Final = Ts(0)
 """Asks for a new timestamp that nobody else gets."""
 WIDE_KEYS_MAX: Final = 128
-"""Keys of several regions in one request. With more keys, a request for each region adds little."""
+"""The most keys in a request that covers several regions. With more keys, one request per region costs little extra."""
 
 OFTEN_S: Final = 0.25
-"""Commits at this distance get several uses from one lease."""
+"""If two commits miss a lease within this time, the client requests the lease, because several commits would use it."""
 
 SHARED_PAIRS_MAX: Final = 64
-"""The longest page that shares a request. A request adds little to the cost of a longer page."""
+"""The longest page that shares a request with other lookups. For a longer page, a separate request costs little
+extra."""
 
 Begin = Callable[[], CallContext | nullcontext[CallContext]]
 
@@ -68,19 +76,22 @@ class Lookups:
         self._wanted_leases: dict[bytes, bytes] = {}  # for a stable key, a key whose worker is to be asked
         self._leases_task = AsyncBackgroundTask(sender.net, self._ask_for_leases)
         self._limits_task = AsyncBackgroundTask(sender.net, sender.refresh_limits)
-        self._is_spread: dict[bytes, bool] = {}  # whether the table of a stable key had several regions at last
+        self._is_spread: dict[bytes, bool] = {}  # by stable key: whether its table last spanned several regions
         self._coalescer: AsyncCoalescer[SharedLookup, Found | None] = AsyncCoalescer(
             sender.net, sender.cache, self._read_together, self._read_alone, writes=False
         )
 
     def leased_until(self, stable: Condition) -> Ts:
-        """The end of the lease from which the last lookup has got the expected value of a stable key, or 0."""
+        """When the last known lease on a stable key ends. Returns 0 if no lease is known for the expected value."""
         known, until = self._leases.get(stable.key, (None, Ts(0)))
         return until if known == (stable.value, self._sender.session.new_nodes) else Ts(0)
 
     def miss_lease(self, stable: Condition, primary: bytes, ts: Ts) -> None:
-        """Record a commit at `ts` that has to check a stable key. If that happens often, the worker of the primary is
-        asked for its lease in the background. A transaction that only inserts has no lookup that would do so."""
+        """Record that a commit at `ts` has to check a stable key because it has no lease.
+
+        If this happens often, a background task asks the worker of the primary for a lease. Lookups normally fetch the
+        leases, but a transaction that only inserts makes no lookup.
+        """
         key = stable.key
         now = self._sender.net.now()
         if self.leased_until(stable) <= ts and self._may_combine(2):
@@ -135,7 +146,8 @@ class Lookups:
     async def _read_together(
         self, ctx: CallContext, pending: Callable[[], tuple[SharedLookup, ...]], on_refusal: OnRefusal
     ) -> Mapping[bytes, Found | None]:
-        """Give their results to the lookups that two steps without a repetition answer."""
+        """Read several lookups with shared requests, and set `found` of each lookup that is complete after the two
+        steps."""
         calls = pending()
         sent = list[SharedLookup]()
         first = calls[0].query
@@ -190,7 +202,7 @@ class Lookups:
         return is_known and keys <= min(WIDE_KEYS_MAX, limits.batch_keys_max)
 
     def _are_together(self, query: Query) -> bool:
-        """Whether one request probably reads the keys. Otherwise their regions are better asked all at once."""
+        """Whether one request can probably read all keys. If not, it is faster to ask their regions in parallel."""
         if not 0 < len(query.keys) <= BATCH_KEYS:
             return False
         route = self._cache.lookup(query.keys[0])
@@ -239,10 +251,14 @@ class Lookups:
     async def _ask_workers(
         self, ctx: CallContext, keys: list[bytes], found: Found, stable: bytes = b""
     ) -> list[LookupReply]:
-        """Add keys to `found`, and return the replies. `stable` is first asked of a worker that has other keys.
+        """Read keys into `found`, and return the replies.
+
+        In the first round, the key `stable` is added to a request for other keys, so that the worker can answer from
+        its lease.
 
         Raises:
-            UnsupportedError, NokvError: the latter as RequestSender.call.
+            UnsupportedError: a node is too old for lookups.
+            NokvError: see RequestSender.call.
         """
         replies = list[LookupReply]()
         is_retry = False
@@ -259,7 +275,7 @@ class Lookups:
     async def _ask_workers_once(
         self, ctx: CallContext, keys: list[bytes], found: Found, stable: bytes = b"", *, by_region: bool = False
     ) -> list[Exchange]:
-        """Send one round of `_ask_workers`, with a request for each region or else for each worker."""
+        """Send one round of `_ask_workers`: one request per worker, or with `by_region` one request per region."""
         shares: dict[object, tuple[RegionRoute, list[bytes]]] = {}
         for route, part in await self._sender.group_by_region(ctx, [key for key in keys if key != stable]):
             group = not by_region and self._groups.get(route.region.id)

@@ -26,11 +26,11 @@ from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts
 
 HOLD_MS_MAX: Final = 86_400_000
-"""Longest hold. The settings allow more than a thread can wait."""
+"""The longest TTL of a hold. The settings allow times that exceed the longest timeout of a thread's wait."""
 RELEASE_DELAY_S: Final = 5.0
 """How long a hold stays after the last snapshot has ended, because the next one often follows soon."""
 LIFETIME_CHECK_S: Final = 5.0
-"""Time between two requests for `gc.lifetime_ms`, and the age of a snapshot from which they are sent."""
+"""Time between two requests for `gc.lifetime_ms`. The requests begin when a snapshot has been open for this long."""
 REQUEST_S: Final = 5.0
 """Deadline of one request."""
 RETRY_S: Final = 1.0
@@ -87,7 +87,7 @@ class ProtectedTimestamps(Forkable):
             self._readers.wake()
 
     def release(self, reader: object) -> None:
-        """`reader` has ended."""
+        """Stop protecting the timestamp of `reader`."""
         self._readers.remove(id(reader))
 
     async def _update(self) -> float | None:

@@ -129,7 +129,8 @@ class Reads:
         await self.read_version(own, key, await self.oracle.get_timestamp(own))
 
     async def resolve_lock(self, ctx: CallContext, lock: KeyIsLocked) -> float:
-        """Resolve a lock, and continue a read at LATEST at a new timestamp, which later locks do not block."""
+        """Resolve a lock that a read has met. A read at LATEST switches to a new timestamp, so that later locks cannot
+        block the read."""
         ctx.read_ts = ctx.read_ts or await self.oracle.get_timestamp(ctx)
         return await self._resolver.resolve_one(ctx, lock)
 
@@ -230,7 +231,8 @@ class Reads:
         refuse_before_origin(ts, self.oracle.origin)
 
     async def new_timestamp(self, ctx: CallContext) -> Ts:
-        """A new timestamp. Its reply also names the origin that holds for all connections so far."""
+        """Fetch a new timestamp. The reply also updates the oracle's `origin`, so `check_history` need not ask again
+        until there is a new connection."""
         handshakes = self._session.handshakes
         ts = await self.oracle.get_timestamp(ctx)
         self._checked_handshakes = handshakes
@@ -264,8 +266,11 @@ class Reads:
         return {key: GetReply(value, _NO_TS, at, passed_ts) for key, value, at, passed_ts in found}
 
     async def _fence(self, ctx: CallContext, key: bytes) -> None:
-        """Read nothing at the program's last timestamp, so that the region of the key commits only above it from now
-        on. This needs no oracle, so gets continue while the control plane is down."""
+        """Make the key's region commit only above the last timestamp that the program has received.
+
+        An empty scan at that timestamp has this effect. The scan needs no oracle, so gets continue while the control
+        plane is down.
+        """
         fenced = self.fences.fenced
         ts = self.fences.ts
         asked: list[Region] = []

@@ -14,8 +14,8 @@ S = TypeVar("S")
 class Renewals(AsyncBackgroundTask, Generic[K, S]):
     """A background task whose step renews all objects that are due.
 
-    The step must not sleep for longer than a new object can wait. So `add` need not wake it, and an object that ends
-    soon causes no work.
+    The task must never sleep longer than a new object can wait for its first renewal. So `add` need not wake a sleeping
+    task, and a short-lived object causes no work.
     """
 
     def begin_anew(self) -> None:

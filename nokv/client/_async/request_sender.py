@@ -194,7 +194,10 @@ class RequestSender:
         due: float = 0.0,
         on_send: Callable[[RegionRequest], None] | None = None,
     ) -> list[tuple[RegionRequest, StoreId, Answer]]:
-        """Send requests once, and wait until `due` (0: for the time of an attempt). Raises as `find_leader`."""
+        """Send each request once, and wait for the answers until `due`.
+
+        If `due` is 0, the usual timeout of an attempt applies. Raises the same errors as `find_leader`.
+        """
         leaders = [await self._leader_for(ctx, request.route) for request in requests]
         timeout = self._attempt_timeout
         sent = self.net.now()

@@ -29,7 +29,8 @@ D = TypeVar("D")
 T = TypeVar("T")
 
 BATCH_KEYS: Final = 256
-"""If the client applies the bounds: the keys in a commit of `delete_range`, and in a page of a short scan."""
+"""Keys per commit of `delete_range`, and per page of a scan with a small limit. This size applies only if the client
+has to filter the keys itself (see `Bounds`)."""
 
 
 class AsyncReadable(Protocol):
@@ -118,7 +119,7 @@ class _DecodedScan(AsyncIterator[T]):
     def __init__(
         self, pairs: AsyncIterator[KV], decode: Callable[[KV], T], errors: OnCodecError, limit: int | None
     ) -> None:
-        """`limit`: the highest number of results."""
+        """The scan ends after `limit` results."""
         self._pairs = pairs
         self._decode = decode
         self._on_error = codec_error_handler(errors)
@@ -514,7 +515,8 @@ class AsyncSpaceCalls(AsyncView, SpaceEncoding[K, V]):
         return None
 
     async def ttl(self, key: K) -> float | None:
-        """Seconds until a key's value expires. None: never. 0.0: the key has no value.
+        """Seconds until a key's value expires. Returns None if the value never expires, and 0.0 if the key has no
+        value.
 
         Raises:
             UsageError: this is a space on a transaction or a snapshot.

@@ -3,8 +3,8 @@
 The cluster would split a full region by itself, but must then copy half of it to another worker or node. An empty
 region moves for nearly nothing. The loader and `nokv import` call `before_writing` for each batch.
 
-- Keys in another order cause no split here. The total size is unknown, so a split by size is the earliest one that is
-  certainly needed.
+- Keys in another order cause no split here. The total size of the load is unknown, so an early split might be
+  unnecessary. The cluster splits these regions when they are full.
 - A region begins at the start of a table, a partition or a queue, unless that exceeds the size for one region.
 - The preparation is only an optimisation. Its errors are logged, and the stream waits only briefly.
 """
@@ -39,7 +39,8 @@ class SplitAhead:
         self._fill = RegionFill()
 
     async def before_writing(self, keys: Collection[bytes], size_bytes: int) -> None:
-        """Begin a new region at a batch that does not fit into the current region. `size_bytes`: of keys and values."""
+        """Begin a new region if this batch does not fit into the current region. `size_bytes` counts keys and
+        values."""
         first_key = min(keys)
         self._fill.follow(first_key, max(keys))
         self._bytes_until_asking -= size_bytes

@@ -128,8 +128,13 @@ class TxnScan(Iterator[KV]):
         own_value: Callable[[Mutation], bytes | None],
         reads_of_txn: ReadSet | None,
     ) -> None:
-        """`use` raises an error if the transaction has ended, or another task uses it. `own_value` returns the value
-        after a write of the transaction. The scan adds what it has passed to `reads_of_txn`."""
+        """Create the scan.
+
+        Args:
+            use: raises an error if the transaction has ended, or if another task uses it.
+            own_value: returns the value that a key has after a write of the transaction.
+            reads_of_txn: receives the range that the scan has covered.
+        """
         # Constant
         self._buffer = buffer
         self._use = use

@@ -157,7 +157,8 @@ class Snapshot:
         return self._lookups.read(partial(self._begin, name), query, ts)
 
     def _refuse_future(self, ctx: CallContext) -> None:
-        """Check a timestamp that is used without a block. A read in the future would hide the writes of others."""
+        """Refuse a future timestamp if the snapshot is used without a `with` block. A read in the future would hide the
+        writes of other clients."""
         if not self._is_issued:
             now = self._oracle.get_timestamp(ctx)
             snapshot_ts(self._entered_ts(), origin=self._oracle.origin, now=now)

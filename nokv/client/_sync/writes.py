@@ -49,8 +49,11 @@ _NO_EPOCH: Final = RegionEpoch(0, 0)
 
 
 class _BatchCommit(OnePhaseCommit):
-    """Commits the single writes of concurrent calls. A repetition leaves out the calls that have ended, but never adds
-    one. So every earlier request had the keys of the last one, and the store recognises a repetition by these keys."""
+    """Commits the single writes of concurrent calls in one request.
+
+    A retry leaves out the calls that have ended, but never adds a call. So the keys of a retry were part of every
+    earlier request, and the store recognises the retry by these keys.
+    """
 
     def __init__(
         self, parts: CommitParts, ctx: CallContext, pending: Callable[[], Sequence[Write]], on_refusal: OnRefusal

@@ -20,7 +20,7 @@ CANCEL_S: Final = END_S
 
 
 _running: Final[set["asyncio.Task[None]"]] = set()
-"""A loop keeps only weak references to its tasks."""
+"""Keeps the running tasks alive, because a loop has only weak references to its tasks."""
 
 
 class AsyncHelper:
@@ -50,7 +50,7 @@ class AsyncHelper:
         return threading.current_thread()
 
     def start(self, main: Callable[[], Awaitable[None]], context: Context | None = None) -> None:
-        """Begin the work. Code of the program needs a copy of the program's `context`."""
+        """Begin the work. If `main` calls code of the program, pass a copy of the program's context."""
         if context is None:
             context = background_context()
 

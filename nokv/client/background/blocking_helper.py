@@ -24,7 +24,8 @@ class BlockingHelper:
     def __init__(self, name: str) -> None:
         self._name = name
         self.is_ending = False
-        # By process id, because the child of a fork has neither the threads of its parent nor their locks.
+        # These dicts are keyed by process id, because the child of a fork can use neither the threads nor the locks of
+        # its parent.
         self._threads: dict[int, threading.Thread] = {}
         self._waits: dict[int, tuple[Guard, threading.Condition]] = {}
         """Filled by the first `wait_for`. Most helpers end without a wait."""
@@ -39,7 +40,7 @@ class BlockingHelper:
         return threading.current_thread()
 
     def start(self, main: Callable[[], None], context: Context | None = None) -> None:
-        """Begin the work. Code of the program needs a copy of the program's `context`."""
+        """Begin the work. If `main` calls code of the program, pass a copy of the program's context."""
         if context is None:
             context = background_context()
         thread = threading.Thread(target=context.run, args=(main,), name=self._name, daemon=True)
@@ -73,7 +74,7 @@ class BlockingHelper:
         self.notify()
 
     cancel = end
-    """A thread cannot be interrupted."""
+    """The same as `end`, because a thread cannot be interrupted."""
 
     def is_running(self) -> bool:
         """Whether `main` runs in this process."""
@@ -100,10 +101,10 @@ class _Starter(Forkable):
         self._guard = Guard()
         self._changed = self._guard.condition()
         self._wakes_at: float | None = None
-        """None: there is no thread."""
+        """When the starter's thread wakes next, or None if no such thread runs."""
 
     def add(self, helper: BlockingHelper, due: float, main: Callable[[], None]) -> None:
-        """Start a helper at a time of its clock."""
+        """Start a helper at the time `due` of the monotonic clock."""
         notice_fork()
         with self._guard:
             self.waiting[helper] = due, main

@@ -39,7 +39,8 @@ class BlockingBackgroundTask(Forkable):
     def begin_anew(self) -> None:
         """See Forkable. The parent does the work that it has begun."""
         self._running = threading.Lock()
-        """Held while `step` runs. Taken in one step, because a signal handler may interrupt `wake` and call it, too."""
+        """This lock is held while `step` runs. Unlike a flag, it is tested and set in one step. That matters because a
+        signal handler may interrupt `wake` and call `wake` again."""
 
         # Protected by the guard
         self._guard = Guard()
@@ -62,7 +63,10 @@ class BlockingBackgroundTask(Forkable):
             self._run()
 
     def _wait(self, seconds: float | None) -> bool:
-        """Wait for the next `wake`, up to `seconds`. None: no work is left. Returns False if the thread must end."""
+        """Wait up to `seconds` for the next `wake`. Returns False if the thread must end.
+
+        `seconds` is None if no work is left. The thread then waits for IDLE_S.
+        """
         with self._guard:
             if not self._has_work:
                 self._idle = seconds is None

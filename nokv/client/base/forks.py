@@ -50,7 +50,7 @@ _first_pid: Final = os.getpid()
 _pid = _first_pid
 """The process to which the fields of the watched objects belong."""
 _restarts: Final[dict[int, Guard]] = {}
-"""A lock for each process, because the lock of the parent may be taken."""
+"""A separate lock for each process id, because a thread of the parent may have held its lock during the fork."""
 
 
 def restart_after_fork(owner: Forkable) -> None:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
 
     class _RLock:
-        """The type stubs declare the class final."""
+        """A stand-in for type checkers, whose stubs forbid subclasses of the real RLock."""
 
         def acquire(self) -> bool: ...
         def release(self) -> None: ...

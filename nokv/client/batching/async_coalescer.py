@@ -43,7 +43,7 @@ from nokv.proto.frame import TRACE_MASK
 from nokv.proto.ids import RegionId
 
 BATCH_CALLS_MAX: Final = 256
-"""Calls in one request. A region evaluates them in about a millisecond."""
+"""The most calls in one request. A region evaluates them in about a millisecond."""
 WAIT_CALLS_MIN: Final = 8
 """While this many calls are in progress, new ones wait for the next round."""
 WAIT_LIMIT_S_MIN: Final = 0.01
@@ -67,7 +67,7 @@ class _NoResult(Enum):
 
 
 class _KeyRefusedError(Exception):
-    """One key was refused, for a reason that may last. Nothing was written."""
+    """The store has refused the batch because of one key, and may keep refusing that key. Nothing was written."""
 
     def __init__(self, key: bytes) -> None:
         super().__init__(key)
@@ -186,7 +186,8 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
     """Batches the calls of one client that are of one kind: reads or writes."""
 
     batches: Final = True
-    """Whether calls may share a request. Callers otherwise skip their preparations for that."""
+    """Whether calls may share a request. It is False in the blocking twin, so that callers skip their preparations for
+    a batch."""
 
     def __init__(
         self,
@@ -217,7 +218,8 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
         """Each batch with the timer for the next deadline of its calls."""
 
     async def submit(self, ctx: CallContext, key: bytes, item: T, weight: float = 1 / BATCH_CALLS_MAX) -> R:
-        """Send a call, in a batch if possible, and return its result. `weight`: the part of a batch that it fills.
+        """Send a call, in a batch if possible, and return its result. `weight` is the fraction of a batch that the call
+        fills.
 
         Raises:
             NokvError: the request has failed, the deadline has passed, or the client was closed.
@@ -334,7 +336,7 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
                     batch.remove_key(refused.key)
                 else:
                     batch.succeed(results)
-                    # The callers continue before the next flush. Their next calls need no timer to wait for each other.
+                    # The callers resume before the next flush, so their next calls form a batch without a timer.
                     self._leave_round(batch.calls)
                     return
         except asyncio.CancelledError:

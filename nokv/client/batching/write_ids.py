@@ -6,8 +6,8 @@ leader gets the time of the commit from the oracle. So the write needs one messa
   writes that begin after a new connection use it, because the connection may lead to a cluster that was founded again.
 - The write that reconnects keeps its timestamp, because an earlier attempt may have been applied. So copies of one
   process image share a block until their clocks show its age (docs/reference/client.md).
-- A block comes with the timestamp of a write that has found none. So a client that seldom writes sends no more messages
-  than it would without blocks.
+- A new block is fetched only when a write finds no usable block, and in the same request as that write's timestamp. So
+  a client that seldom writes sends no more messages than it would without blocks.
 """
 
 import time
@@ -45,8 +45,12 @@ class WriteIds(Forkable):
     """The block of one client. Any thread may use it."""
 
     def __init__(self, session: Session, clock: Callable[[], float] | None) -> None:
-        """`clock`: the time of a client without sockets, in seconds. Other clients use the wall clock, because the
-        monotonic clock stops while a machine is suspended, or stored as an image that may be started many times."""
+        """`clock` returns the time in seconds for a client without sockets. Other clients pass None and use the wall
+        clock.
+
+        The monotonic clock would not show the age of a block. It stops while a machine is suspended, or is stored as an
+        image that may be started many times.
+        """
         self._session = session
         self._clock = time.time if clock is None else clock
         self._block = Block(None, 0, 0.0)

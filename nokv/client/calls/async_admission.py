@@ -1,13 +1,16 @@
-"""Lets new calls and transactions of an asynchronous client wait while the begun ones are slow. Otherwise thousands
-would advance together, and all would time out before their ends. ops/bench/overload.py measures it.
+"""Makes new calls and transactions of an asynchronous client wait while the running calls are slow. Otherwise thousands
+of calls would advance together, and all would time out. ops/bench/overload.py measures the effect.
 
-- At most a window of calls is in flight (call_window.py).
-- A transaction counts only while it has a call in flight. So transactions that wait for each other hold no places.
-  Nor does a call that waits for a lock, a leader or a connection.
+- The *window* limits the calls in flight (call_window.py). Its size is counted in *places*: a call takes one place, and
+  a transaction takes TRANSACTION_WEIGHT places.
+- A transaction counts only while it has a call in flight. So transactions that wait for each other hold no places. Nor
+  does a call that waits for a lock, a leader or a connection.
 - Calls inside a transaction, and renewals in the background, never wait.
-- Calls begin in their order, but one with less than the usual time goes ahead by the difference.
-- A call is *late* if its time no longer suffices. It fails without any effect, at the latest at its deadline. So the
-  queue holds at most the calls of one timeout. A refusal on arrival would fail bursts that a growing window can finish.
+- Calls begin in the order of their arrival. A call whose timeout is x seconds shorter than usual is queued as if it had
+  arrived x seconds earlier.
+- A call is *late* if too little of its time is left to finish. It fails without any effect, at the latest at its
+  deadline. So the queue holds only calls that have arrived within one timeout.
+- No call is refused on arrival, because the window may grow fast enough to finish a burst.
 """
 
 import asyncio
@@ -34,13 +37,14 @@ TICK_S: Final = 0.001
 WINDOW_LIFE_S: Final = 1.0
 """How long an adapted window applies after the last wait. Later calls may have another cost."""
 EARLY_REFUSALS_MAX: Final = 8
-"""Late calls that fail in one tick before their deadline. Each error takes CPU time from the begun calls."""
+"""The most late calls that one tick fails before their deadlines. Each error takes CPU time from the running calls."""
 EXPIRY_TICKS: Final = 64
 """If very many deadlines pass in a blocked loop, the errors are spread over this many ticks, so that answers are read
 in between. The number per tick grows with the queue, so errors keep pace with any rate of new calls."""
 
 _LOADS: Final = (type(None), BusyError)
-"""A call loads the cluster if its last failure has one of these types. After other failures, it mostly waits."""
+"""A call puts load on the cluster if it has had no failure, or if its last failure was a BusyError. After other
+failures, the call mostly waits."""
 _enclosing: Final[ContextVar["ref[Enclosing] | None"]] = ContextVar("nokv_transaction", default=None)
 
 
@@ -97,7 +101,7 @@ class AsyncAdmission(Forkable):
             _enclosing.set(ref(tx))
 
     async def wait(self, deadline: float, weight: int) -> float:
-        """Wait for the turn of a new call, and return the time. Raises TimeoutError."""
+        """Wait for the turn of a new call, and return the time of its admission. Raises TimeoutError."""
         loop = self._net.loop
         now = loop.time()
         ahead = len(self._net.calls) + len(self._waiting)
@@ -117,7 +121,8 @@ class AsyncAdmission(Forkable):
         return self._tick_s
 
     def note_success(self, call: CallContext) -> None:
-        """Record the duration of a call. A "begin" asks only the oracle, which is fast beside overloaded workers."""
+        """Record the duration of a call. A "begin" call is ignored: it asks only the oracle, which stays fast while the
+        workers are overloaded."""
         took_s = self._net.now() - call.admitted_s
         if self._congestion.is_quiet and took_s < QUICK_PART * self._usual_s:  # case `get` of the benchmarks
             return
@@ -126,7 +131,7 @@ class AsyncAdmission(Forkable):
             self._congestion.add_answer(took_s / allowed_s, call.weight)
 
     def note_failure(self, call: CallContext, error: NokvError) -> None:
-        """Record the error of a call, and name an overload in it."""
+        """Record the error of a call. If the client is overloaded, add this fact to the error's message."""
         if error.code == "overloaded":
             return
         if self in self._net.calls:
@@ -166,7 +171,8 @@ class AsyncAdmission(Forkable):
         is_blocked = 2 * in_flight < begun
         if is_blocked:
             self._failure = next(filter(None, (call.last for call in calls)), None)
-        # Neither an outage nor the calls from before a restart tell the duration of calls with this window.
+        # Do not measure during an outage, or while many calls from before the window's restart are in flight. These
+        # durations say nothing about the current window.
         is_misleading = in_flight > 2 * window.size if window.is_restarted else is_blocked
         if is_misleading:
             window.begin_round(now)
@@ -179,7 +185,8 @@ class AsyncAdmission(Forkable):
         self._net.loop.call_later(TICK_S, self._tick if self._waiting or self._deadlines else self._leave)
 
     def _held_places(self, calls: list[CallContext], now: float) -> int:
-        """The places of the calls that load the cluster. Under overload, an unanswered call is one of them."""
+        """The places held by calls that put load on the cluster. A call that has long had no answer counts only under
+        overload."""
         if self._window.is_restarted and self._congestion.is_slow:
             return sum([call.weight for call in calls if not _has_met_lock(call)])
         stuck_s = now - max(ATTEMPT_S, self._last_timeout_s / 4)
@@ -219,7 +226,7 @@ class AsyncAdmission(Forkable):
             heappop(self._deadlines)
 
     def _leave(self) -> None:
-        """Runs after the last calls have begun."""
+        """End the ticks after the last waiting calls have begun, unless new calls have arrived meanwhile."""
         if self._waiting:
             self._tick()
         else:

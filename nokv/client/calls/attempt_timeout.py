@@ -17,8 +17,8 @@ ATTEMPT_S: Final = 1.0
 ATTEMPT_DOUBLINGS_MAX: Final = 6
 """Attempts take up to 64 s."""
 ATTEMPT_S_MIN: Final = 0.05
-"""With less time than this left, an attempt gets all of the time. The same holds after two timeouts, or after one if
-answers are known to be slow: ever shorter attempts would all fail."""
+"""With less time than this left, an attempt gets all of the time. It also gets all of the time after two timeouts, or
+after one timeout if answers are known to be slow. Halving the time again and again would make all attempts fail."""
 SLOW_S: Final = 0.3
 """An answer that takes longer comes close to the time limit of a first attempt."""
 SLOW_MEMORY_S: Final = 10.0
@@ -32,7 +32,7 @@ class AttemptTimeout:
 
     def __init__(self) -> None:
         self.extended_s = 0.0
-        """0 while answers are fast."""
+        """The extended time limit of an attempt, or 0 while answers are fast."""
         self._until = 0.0
 
     def due(self, ctx: CallContext, now: float) -> float:
@@ -54,7 +54,8 @@ class AttemptTimeout:
         return now + (limit_s if limit_s < left_s else left_s)
 
     def answered(self, sent: float, now: float) -> None:
-        """Record the times of a successful attempt. Only needed after a timeout of the call, or while `extended_s`."""
+        """Record the times of a successful attempt. Only needed after a timeout of the call, or while `extended_s` is
+        not 0."""
         extended_s = 3 * (now - sent) if now - sent > SLOW_S else 0.0
         if extended_s > self.extended_s or now >= self._until:
             self.extended_s = extended_s

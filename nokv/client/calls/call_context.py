@@ -37,10 +37,11 @@ REDIRECTS_MAX: Final = 16
 CLOCK_S: Final = 0.001
 """Resolution of the clocks of event loops."""
 EARLY_S: Final = 1e-8
-"""asyncio runs a timer up to a nanosecond early. With a virtual clock, a pause for the rest would never pass."""
+"""A deadline this close counts as passed. asyncio runs a timer up to a nanosecond early, and with a virtual clock a
+pause for the remaining time would never reach the deadline."""
 
 TRANSACTION_WEIGHT: Final = 4
-"""Places that a transaction takes in the window of its client. It has about that many round trips."""
+"""The places that a transaction takes in the client's call window. A transaction needs about this many round trips."""
 
 _NO_TS: Final = Ts(0)
 
@@ -101,7 +102,7 @@ class Admission(Protocol):
         """Record the duration of a call."""
 
     def note_failure(self, call: "CallContext", error: NokvError) -> None:
-        """Record the error of a call, and name an overload in it."""
+        """Record the error of a call. If the client is overloaded, add this fact to the error's message."""
 
     def is_open(self, now: float, weight: int) -> bool:
         """Whether a new call may begin without `wait`."""
@@ -110,7 +111,8 @@ class Admission(Protocol):
         """Let the further calls of the current task begin at once, until the transaction ends."""
 
     def wait(self, deadline: float, weight: int) -> Any:
-        """Await the result for the turn of a new call. It returns the time, or raises TimeoutError."""
+        """Return an awaitable that waits for the turn of a new call. It gives the time of admission, or raises
+        TimeoutError."""
 
 
 class SkipReason(Enum):
@@ -259,15 +261,16 @@ class CallContext:
         self.met_leader = False
         self.nodes_seen: dict[int, None] = {}
         self.region_attempts: dict[RegionId, RegionAttempts] | None = None
-        """None until an attempt fails, which is the usual case."""
+        """The failed attempts by region. It is None until an attempt fails, so most calls need no dict."""
         self.reservation: Reservation | None = None
         """None until the call has met a conflict, a lock or a reserved key."""
         self.has_queued_for_keys = False
-        """Whether it has asked for a reservation. It then waits for other writers, and holds no place in the window."""
+        """Whether the call has asked for a reservation. Such a call waits for other writers, so it holds no place in
+        the call window."""
         self.is_in_transaction = False
         """A call of a transaction needs no admission, because the transaction was admitted as a whole."""
         self.weight = 1
-        """The places that it takes in the window."""
+        """The places that the call takes in the call window."""
         self.before_cleanup: Callable[[], None] | None = None
         """See `Txn.before_cleanup`."""
         self._variables: Context | None = None

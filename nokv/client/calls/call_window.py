@@ -5,8 +5,8 @@ The rule is that of a gradient limiter. After each *round*, in which a whole win
     size = size * target duration / measured duration        at most twice the size, and at least the floor
 
 The target is a small part of the timeout, or twice the shortest round, because a distant cluster is slow with any
-window. The floor is `call_window`. If that is too much, the window restarts from a small floor, as in TCP's slow start.
-Its target is then the shortest round plus a small part of the timeout.
+window. The floor is `call_window`. If even this floor overloads the cluster, the window restarts from a small floor, as
+in TCP's slow start. Its target is then the shortest round plus a small part of the timeout.
 """
 
 import math
@@ -15,11 +15,12 @@ from typing import Final
 RESTART_SIZE: Final = 64
 """The floor after a restart, in places."""
 TARGET_PART: Final = 1 / 24
-"""The part of its timeout that a begun call should take."""
+"""The fraction of its timeout that an admitted call should take."""
 SLOW_PART: Final = 2 * TARGET_PART
-"""Answers are slow if they take this part of the time of their calls."""
+"""An answer counts as slow if its call has used more than this fraction of its timeout."""
 QUICK_PART: Final = SLOW_PART / 8
-"""Answers are quick below this part. More quick answers then tell nothing new."""
+"""An answer counts as quick below this fraction. While the recent answers are quick, further quick answers are not
+recorded."""
 SMOOTHING: Final = 1 / 16
 """The weight of one answer in the record of recent calls."""
 
@@ -32,7 +33,7 @@ class CallWindow:
         self.floor: Final = floor
         self.is_restarted: Final = is_restarted
         self.rate = math.inf
-        """The places that have become free in a second of the last round."""
+        """How many places became free per second during the last round."""
         self._call_s: float | None = None
         self._shortest_s = math.inf
         self.begin_round(now)
@@ -58,10 +59,11 @@ class CallWindow:
         self.begin_round(now)
 
     def needed_s(self, timeout_s: float, *, has_backlog: bool) -> float:
-        """The time that a call must have left to begin. `has_backlog`: more calls wait than can finish.
+        """The time that a call must have left to be admitted. `has_backlog` means that more calls wait than can finish
+        in time.
 
-        With a backlog, every call begins with just this time. So it includes a reserve for delays, which would leave
-        the outcomes of writes unknown.
+        With a backlog, every call waits until only this time is left. So the time then includes a larger reserve,
+        because a timeout after a delay would leave the outcome of a write unknown.
         """
         if self._call_s is None:
             return timeout_s / 4
@@ -78,7 +80,7 @@ class Congestion:
 
     def __init__(self) -> None:
         self.is_quiet = True
-        """Whether the recent answers were quick, and no timeout counts."""
+        """Whether the recent answers were quick, and no recent timeout counts towards a restart."""
         self._used_part = 0.0
         self._lost_places = 0.0
 

@@ -33,7 +33,8 @@ LOOPS: Final = "attempts"
 
 
 class Strictness(Enum):
-    """Whether a reservation asks the leaders to refuse callers that do not queue. It only moves down this list."""
+    """Whether a reservation asks the leaders to refuse callers that do not queue. The state of a reservation only
+    changes to later members of this enum."""
 
     NOT_YET = "no attempt has had the reservation"
     NEXT = "the current attempt is the first to have the reservation"
@@ -47,7 +48,8 @@ class Renewal:
 
     deadline: float
     parts_sent: int | None
-    """The parts that were sent since a leader has last lacked the reservation. None: the call still waits for some."""
+    """How many parts of the reservation were sent since a leader last lost it. None while the call still waits for some
+    parts to be granted."""
 
 
 class Reservation:
@@ -76,9 +78,9 @@ class Reservation:
         self.waited_s = waited_s
         """The duration of the last wait in the queue."""
         self.priority = Ts(0)
-        """The first timestamp of the call. 0: the call has none yet."""
+        """The first timestamp of the call, or 0 if the call has none yet. Leaders grant lower values first."""
         self.trace = 0
-        """The trace id by which leaders recognise the writes of the call. 0: no leader was asked yet."""
+        """The trace id by which leaders recognise the writes of the call. It is 0 until a leader is asked."""
         self.contended: set[bytes] = set()
         """The keys that other calls have reserved too."""
         self.strictness = Strictness.NOT_YET
@@ -87,7 +89,8 @@ class Reservation:
         self.is_renewed = False
         """Whether the client renews the reservation during the current attempt, and releases it afterwards."""
         self.is_in_use = False
-        """Whether the program's code runs under this reservation. It also runs if no leader has the reservation."""
+        """Whether the program's code runs under this reservation. This can be true even if no leader has granted the
+        reservation."""
 
     @property
     def hold_ms(self) -> int:
@@ -112,15 +115,19 @@ class Reservation:
     def add_conflict(self, key: bytes, written: Iterable[bytes], start_ts: Ts, attempt_s: float) -> None:
         """Record an attempt that has failed because of `key`. The next attempt probably writes the same keys."""
         written = list(written)
-        # One change of a key that many transactions only read must not make their next attempts take turns.
+        # After the first conflict, do not reserve a key that the transaction has only read. Many transactions may read
+        # that key, and one change would make all their retries run one after the other.
         is_wanted = key and (self.priority or key in written or not written)
         self.add_keys(chain(written, (key,) if is_wanted else ()), self.keys[:RESERVED_KEYS_MAX])
         self.priority = self.priority or start_ts
         self.attempt_s = attempt_s
 
     def add_reads(self, key: bytes, spans: Sequence[Span]) -> None:
-        """Record the reads of an attempt that has failed because of `key`. Reads that have changed are reserved
-        first. If the ranges do not suffice for an attempt that needs its turn, single keys are reserved like writes."""
+        """Reserve the reads of an attempt that has failed because of `key`.
+
+        A reservation has at most RESERVED_RANGES_MAX ranges, and the read that has changed comes first. If there are
+        more reads and the reservation needs renewals, the reads of single keys are reserved like writes.
+        """
         if len(spans) > RESERVED_RANGES_MAX and self.needs_renewal:
             self.add_keys([start for start, end in spans if end is None], self.keys)
             spans = [(start, end) for start, end in spans if end is not None]
@@ -140,7 +147,8 @@ class Reservation:
         return is_large or self.strictness in (Strictness.NEXT, Strictness.STRICT)
 
     def begin_attempt(self, left_s: float) -> None:
-        """Choose the terms for an attempt. It is strict at once if there may be no time for a further attempt."""
+        """Decide whether the next attempt's reservation is strict and renewed. The reservation is strict at once if
+        there may be no time for a further attempt."""
         is_last = self.strictness is Strictness.NOT_YET and self.priority and left_s < 3 * self.attempt_s
         if is_last or self.strictness is Strictness.NEXT:
             self.strictness = Strictness.STRICT
@@ -219,8 +227,11 @@ class HotKeys:
         self._by_function[function] = history
 
     def record_timeout(self, function: Hashable) -> None:
-        """Record a call that has left the queue to keep time for its attempt. The next call keeps less time. Otherwise
-        one slow attempt could make all later calls leave before their turn."""
+        """Record that a call has left the queue because it needed the remaining time for its attempt.
+
+        This halves the expected duration of an attempt, so the next call waits longer. Otherwise one slow attempt could
+        make all later calls leave before their turn.
+        """
         history = self._by_function.get(function)
         if history is not None:
             self._by_function[function] = history._replace(attempt_s=history.attempt_s / 2)

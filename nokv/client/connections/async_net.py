@@ -35,7 +35,7 @@ from nokv.proto.region import Region
 from nokv.proto.replication.memory import LARGE_BYTES, VALUE_KINDS
 
 RenewTimestamp = Callable[[], Awaitable[None]]
-"""Takes a new timestamp for a request that has waited long; see `Writes`."""
+"""Takes a new timestamp for a request that has waited long; see `OnePhaseCommit`."""
 
 S = TypeVar("S")
 T = TypeVar("T")
@@ -62,7 +62,7 @@ class AsyncNet(Forkable):
         self.is_closing = False
         self.is_closed = False
         self._binding = threading.Lock()
-        """Loops in several threads may want the client at the same time."""
+        """Protects the binding to a loop, because loops in several threads may use the client at the same time."""
         self._reset()
         restart_after_fork(self)
 
@@ -462,8 +462,8 @@ def current_owner() -> object:
 
 
 class _AcrossLoops(AsyncGenerator[T, None]):
-    """A generator that no event loop knows. A loop closes its generators when it ends, which would look like the end
-    of the items in the next loop."""
+    """A generator that is not registered with an event loop. A loop closes its registered generators when it ends, so
+    in the next loop the generator would seem to have no more items."""
 
     def __init__(self, steps: AsyncGenerator[T, None]) -> None:
         self._steps = steps

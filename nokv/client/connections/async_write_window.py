@@ -16,7 +16,8 @@ from nokv.proto.frame import Kind
 WINDOW_BYTES: Final = 8 << 20
 """No further write begins while this much is in flight: twice the largest send buffer of TCP on Linux."""
 FIRST_WRITES_BYTES: Final = 4 * WINDOW_BYTES
-"""The same for regions without a write in flight. The writes to a stalled region would otherwise block all others."""
+"""A higher limit for a write to regions that have no write in flight. Without it, the writes to a stalled region would
+block all other regions."""
 WINDOW_IS_FULL: Final[Answer] = Kind.ERROR, encode_error(ServerIsBusy("earlier large writes of this client come first"))
 """The answer to a write that has not got its turn in time. It is handled like the refusal of the node."""
 NODE_IS_SILENT: Final[Answer] = UNSENT, NOT_YET + b": earlier large writes have got no answer"
@@ -47,7 +48,8 @@ class WriteWindow:
         return self._bytes < (WINDOW_BYTES if write.region_ids in self._in_flight else FIRST_WRITES_BYTES)
 
     async def enter(self, write: LargeWrite, due: float) -> Answer | None:
-        """Wait for the turn of a write, which must then call `leave`. Or return why it is not sent."""
+        """Wait for the turn of a write. Returns None if the write may begin, and the caller must then call `leave`.
+        Otherwise returns an answer that says why the write is not sent."""
         if self.is_open(write):
             self._begin(write)
             return None

@@ -41,12 +41,13 @@ from nokv.client.limits import EXPIRY_TS_AGE_S_MAX
 from nokv.proto.region import Region
 
 RenewTimestamp = Callable[[], None]
-"""Takes a new timestamp for a request that has waited long; see `Writes`."""
+"""Takes a new timestamp for a request that has waited long; see `OnePhaseCommit`."""
 
 THREADS_MAX: Final = 32_768
 """A higher `max_inflight` has no effect: a thread waits for one request at a time."""
 SPARE_CONNECTIONS_MAX: Final = 256
-"""Of ended threads, for all clients of a process. Each also takes a descriptor and memory in a node."""
+"""The most connections of ended threads that a process keeps for reuse, over all its clients. Each connection also
+takes a descriptor and memory in a node."""
 OPEN_FILES_PER_SPARE: Final = 32
 """A connection has four descriptors, so spare connections take an eighth of the limit of open files."""
 
@@ -82,8 +83,8 @@ class _ThreadState:
 
 
 class _Pool:
-    """The threads that have connections, and the connections of threads that have ended. Django under ASGI has a new
-    thread for each request."""
+    """The threads that have connections, and the connections of threads that have ended. New threads reuse these
+    connections, because Django under ASGI starts a new thread for each request."""
 
     def __init__(self, closed: Latch) -> None:
         self.closed = closed
@@ -94,7 +95,8 @@ class _Pool:
 
 
 _recent_pools: Final[defaultdict[int, dict["weakref.ref[_Pool]", None]]] = defaultdict(dict)
-"""For each process id: the pools that may have spare connections. The last one has got some most recently."""
+"""For each process id, the pools that may have spare connections. The pool that has received connections most recently
+comes last."""
 
 
 def _pass_on(free: list[tuple[ThreadLoop, Links]], reference: "weakref.ref[_Pool]") -> None:

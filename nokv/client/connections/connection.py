@@ -39,7 +39,7 @@ class Listener(Protocol):
     """Receives the events of a connection."""
 
     def received(self, message: bytes) -> bool | None:
-        """A whole message has arrived. True: no further message is needed before the next `send`."""
+        """A whole message has arrived. Returns True if no further message is needed before the next `send`."""
 
     def writable(self) -> None:
         """After `send` has returned False: sending may work again."""
@@ -51,14 +51,14 @@ class Listener(Protocol):
         """The attempt to connect has begun again with another IP version. The messages sent so far were dropped."""
 
     def lost(self, reason: str, *, refused_key: bool = False) -> None:
-        """The connection has failed or ended. `refused_key`: the other side has not accepted our key."""
+        """The connection has failed or ended. `refused_key` means that the other side has not accepted our key."""
 
 
 class Connection(Protocol):
     """One connection to one node."""
 
     def send(self, message: bytes) -> bool:
-        """Send a message without waiting. False: the send queue is full, and `writable` will be called."""
+        """Send a message without waiting. Returns False if the send queue is full. `writable` is then called later."""
 
     def close(self) -> None:
         """Close the connection. Unsent messages are dropped."""

@@ -104,9 +104,10 @@ class Session:
         self.limits_due = 0.0
         """The time from which the client may ask a node for the limits again."""
         self.handshakes = 0
-        """Connections that nodes have accepted. Each new one may lead to a cluster that was founded again."""
+        """The number of connections that nodes have accepted. Each new one may lead to a cluster that was founded
+        again."""
         self.new_nodes = 0
-        """The `handshakes` whose node had a data directory that the client did not know."""
+        """The number of handshakes with a node whose data directory was new to the client."""
         self._directories: dict[int, bytes] = {}
         self.lost_nodes: dict[int, bytes] = {}
         """The stores that a recovery has given up, with the digests of their directories. If several of them run again,
@@ -143,16 +144,19 @@ class Session:
         return None
 
     def take_limits(self, reply: HelloReply) -> None:
-        """Use the limits of a node. A node that has just started may not know the data format yet, so only a node with
-        an older version or another directory lowers it."""
+        """Use the limits of a node. A node that has just started may not know the cluster's data format yet. So the
+        client lowers its known format only if the node has an older version or another data directory."""
         limits = dict(reply.limits)
         if "data_format" in limits and self._directories.get(reply.store_id, reply.directory) == reply.directory:
             limits["data_format"] = max(limits["data_format"], self.limits.data_format)
         self.limits = Limits.from_hello(limits)
 
     def is_lost(self, store_id: int, directory: bytes) -> bool:
-        """Whether a recovery has given up a node. Only two known digests can prove that the node is another one, of a
-        cluster that was founded again."""
+        """Whether a recovery has given up this node.
+
+        A cluster that was founded again may reuse the store id. The node counts as such a new node only if both
+        directory digests are known and differ.
+        """
         lost = self.lost_nodes.get(store_id)
         return lost is not None and (not lost or not directory or lost == directory)
 
@@ -204,7 +208,8 @@ class Link:
         self.refusal: NokvError | None = None
         """Why the link has ended."""
         self.checked: Endpoint | None = None
-        """The endpoint whose node this open link is known to reach. Each list of stores brings new endpoint objects."""
+        """The endpoint whose node this open link is known to reach. Each new list of stores creates new endpoint
+        objects, which causes a new check."""
         self.replace_at = math.inf
         """When a new link takes the place of this one, because it has reached the wrong node."""
         self.pending: dict[int, tuple[Deliver, float]] = {}

@@ -84,8 +84,9 @@ class NetSettings:
 class Links:
     """The links of one event loop or thread. A link that has ended is replaced after a pause, by the next request.
 
-    So is a link that has reached another node of the cluster than that of its address. Such a link still carries
-    requests: each node refuses what it cannot serve, and a proxy may never lead to another node.
+    A link is also replaced if it has reached a node of the cluster to which its address does not belong. Until then the
+    link still carries requests. This is safe because each node refuses what it cannot serve, and necessary because a
+    proxy may always lead to the same node.
     """
 
     def __init__(self, settings: NetSettings, session: Session, dial: Dial, clock: Callable[[], float]) -> None:

@@ -38,7 +38,8 @@ class ThreadLoop(Forkable):
         self._ready: deque[Callable[[], object]] = deque()
         self._readers: dict[object, Callable[[], object]] = {}
         self._timers: dict[_Timer, float] = {}
-        # libzmq polls twice for each wait. It stands in on Windows, and if gevent or eventlet has replaced `poll`.
+        # Prefer `select.poll`, because libzmq polls twice for each wait. libzmq's poller is the fallback on Windows,
+        # and if gevent or eventlet has replaced `poll`.
         poll = getattr(select, "poll", None)
         self._poller: Any = poll() if isinstance(poll, BuiltinFunctionType) else zmq.Poller()
         self.call_soon = self._ready.append

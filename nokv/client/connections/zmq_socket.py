@@ -36,7 +36,7 @@ from nokv.runtime.socket_events import events_of, has_message
 STALL_MS: Final = 6_000
 """A connection ends when the other machine has acknowledged nothing for this long."""
 SEND_HWM: Final = 4_096
-"""Messages in the socket's queue. `max_inflight` limits requests long before."""
+"""The most messages in the socket's send queue. `max_inflight` normally applies long before this limit."""
 LOOKUP_POLL_S: Final = 0.02
 """Time between two checks of a connection whose host name is not resolved yet."""
 KEEPALIVE_IDLE_S: Final = 2
@@ -136,7 +136,8 @@ class ZmqConnection:
         self._timer = loop.call_later(LOOKUP_POLL_S, self._check_version) if self._looks_up else None
 
     def send(self, message: bytes) -> bool:
-        """Send a message. False: the queue is full, or the connection has ended and the monitor will tell why."""
+        """Send a message. Returns False if the queue is full, or if the connection has ended and the monitor will tell
+        why."""
         try:
             Socket.send(self._dealer, message, NOBLOCK)
             self._wanted_events = POLLIN
@@ -185,7 +186,8 @@ class ZmqConnection:
             self._listener.looks_up(self._looks_up)
 
     def _check_version(self) -> None:
-        """libzmq does not report a failed lookup. While it has found no address, the name may need IPv6."""
+        """Connect again with another IP version if the host name needs it. A timer calls this, because libzmq does not
+        report a failed lookup."""
         self._drain_monitor()
         if self._closed or not self._looks_up:
             return

@@ -38,9 +38,9 @@ from nokv.runtime.socket_events import has_message
 SINGLE_NODE_S: Final = 3
 """Time between two requests if the cluster has one node."""
 SEVERAL_NODES_S: Final = 15
-"""The same for a larger cluster, which a client loses only if all its nodes are replaced."""
+"""Time between two requests for a larger cluster, which a client loses only if all its nodes are replaced."""
 REFUSED_S: Final = 600
-"""The same after a node has refused the client's key. Nodes log and count each refusal."""
+"""Time between two requests after a node has refused the client's key. Nodes log and count each refusal."""
 WAIT_MS: Final = 3000
 """Longest wait for the connection, and for each reply."""
 

@@ -1,8 +1,8 @@
 """Makes the gets of a client consistent with the timestamps that the client has given to the program.
 
-A timestamp of the oracle is not a point in real time for a region until the region was read at or above it: a write
-that began earlier can still commit below the timestamp. Such a read is a *fence*. A get at LATEST is no fence. So with
-`t = now(); get(key); watch(key, since=t)`, a write could commit after the get and below `t`, and neither would show it.
+After the oracle has issued a timestamp, a write that began earlier can still commit below it. A region prevents this
+only once it was read at or above the timestamp. Such a read is a *fence*. A get at LATEST is no fence. So with `t =
+now(); get(key); watch(key, since=t)`, a write could commit after the get and below `t`, and neither would show it.
 
 - After the program has got a timestamp, the first get in each region sends a fence first.
 - A get at LATEST passes the lock on a primary, whose transaction may have its commit timestamp already. If that
@@ -24,10 +24,11 @@ class Fences:
 
     def __init__(self) -> None:
         self.ts = Ts(0)
-        """The highest timestamp that the program has got. 0: none."""
+        """The highest timestamp that the program has got, or 0."""
         self._origin = Ts(0)
         self.fenced: set[tuple[RegionId, RegionEpoch]] = set()
-        """A reader takes this set before it reads `ts`, and adds the region after the reply."""
+        """The regions that are fenced at `ts`. A reader takes a reference to this set before it reads `ts`, and adds
+        its region after the reply. So a fence at an old timestamp never enters a newer set."""
 
     def give_out(self, ts: Ts, origin: Ts) -> Ts:
         """Record that the program gets this timestamp of the history that began at `origin`, and return it."""
@@ -44,6 +45,7 @@ class Fences:
 
 
 def end_if_not_issued(detail: ErrorDetail) -> None:
-    """A timestamp far ahead of the oracle is from a cluster that was replaced, and no watch can begin at it."""
+    """End a fence whose timestamp is refused for being far ahead of the oracle. Such a timestamp comes from a cluster
+    that was replaced. No watch can begin at it, so it needs no fence."""
     if isinstance(detail, InvalidArgument):
         raise SnapshotTooOldError(detail.reason)

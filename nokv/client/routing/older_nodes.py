@@ -24,9 +24,11 @@ from nokv.proto.kv import ORACLE_IS_SILENT, STAMPED_KINDS
 OLD_NODE_S: Final = 60.0
 """How long the client does without a kind after UnknownKind."""
 LOW_FORMAT_S: Final = 5.0
-"""The same after FormatTooLow. It is shorter, because a leader may learn a new format a moment after the others."""
+"""How long the client avoids a kind after FormatTooLow. This time is shorter, because a leader may learn a new format a
+moment after the others."""
 SILENT_ORACLE_S: Final = 2.0
-"""The same after a leader has got no timestamp: about the time that group 0 needs for an election."""
+"""How long the client avoids stamped requests and lookups after a leader has got no timestamp: about the time that
+group 0 needs for an election."""
 
 
 class UnsupportedError(Exception):

@@ -4,8 +4,9 @@ With it a request usually goes directly to the leader. The entries are hints: an
 each refusal corrects it.
 
 - Group 0 is a route like others. Its members are all stores of the newest list.
-- A store that falls silent is suspected, with its widest failure domain if it has labels. Otherwise a client would
-  wait for a timeout in each region that these stores have led. A wrong suspicion costs each region one redirect.
+- A store that falls silent is suspected, and is asked last. If it has labels, all stores in its widest failure domain
+  are suspected too. Otherwise a client would wait for a timeout in each region that these stores have led. A wrong
+  suspicion costs each region one redirect.
 - Addresses are never removed, because a list of stores may be older than what the cache knows.
 - While the route table changes, an empty one takes its place. So a half-changed table is never visible to a signal
   handler, or to the child if another thread forks. Both see the empty table and load the routes again.
@@ -199,7 +200,8 @@ class RegionCache(Forkable):
         self.learn_labels(reply.labels)
         listed = {store.id for store in reply.stores}
         with self._changing() as table:
-            # A cluster that was founded again has lower versions, and no old store may be left to refuse these routes.
+            # Forget routes whose stores are all gone. A cluster that was founded again has lower region versions, so
+            # its routes would not replace the old routes, and no old store may be left to refuse them.
             if listed:
                 for route in tuple(table):
                     if listed.isdisjoint(peer.store_id for peer in route.region.peers):
@@ -295,7 +297,7 @@ def learn_topology(path: str, cache: RegionCache, session: Session) -> None:
 
 
 def is_listed(region: Region, routes: Sequence[RegionRoute]) -> bool:
-    """Whether the routes have this version of the region's first key, or a later one."""
+    """Whether the route for the region's first key has at least the region's version."""
     at = bisect_right(routes, region.start, key=lambda route: route.region.start) - 1
     listed = routes[at].region if at >= 0 else None
     return listed is not None and listed.covers(region.start) and listed.epoch.version >= region.epoch.version

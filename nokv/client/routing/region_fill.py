@@ -20,7 +20,7 @@ class RegionFill:
         self._last_key = b""
         self._batches: deque[_Batch] = deque()
         self._share = 0.0
-        """The sum of their shares."""
+        """The sum of the shares of `_batches`."""
 
     def follow(self, first_key: bytes, last_key: bytes) -> None:
         """Record the keys of the next batch. The count begins again unless they ascend."""
@@ -29,7 +29,7 @@ class RegionFill:
         self._last_key = last_key
 
     def add(self, first_key: bytes, share: float) -> None:
-        """Count a batch that fills this share of a region. 0: the size of regions is not known."""
+        """Count a batch that fills this share of a region. The share is 0 if the size of regions is not known."""
         if share:
             self._batches.append(_Batch(first_key, share))
             self._share += share
@@ -39,8 +39,11 @@ class RegionFill:
         return bool(self._batches) and self._share + next_share > 1
 
     def border_before(self, key: bytes, last_border: bytes, next_share: float, structure_regions: int) -> bytes:
-        """The border before the next batch, which begins at `key`. b"": the region is not full, or a structure fills it
-        and may grow to `structure_regions` times the usual size."""
+        """The key at which a new region should begin for the next batch, whose first key is `key`.
+
+        Returns b"" if the region is not full. A region that one structure fills (a table, partition or queue) may grow
+        to `structure_regions` times the usual size.
+        """
         if not self.is_full(next_share):
             return b""
         for structure in structures_cut_by(key):
@@ -52,7 +55,7 @@ class RegionFill:
         return key
 
     def forget_before(self, border: bytes | None) -> None:
-        """Forget the batches that begin before `border`. None: all batches."""
+        """Forget the batches that begin before `border`, or all batches if `border` is None."""
         while self._batches and (border is None or self._batches[0].first_key < border):
             self._batches.popleft()
         self._share = sum(batch.share for batch in self._batches)

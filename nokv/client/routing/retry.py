@@ -53,7 +53,8 @@ stuck, and the regions of such a worker get new leaders soon."""
 ELECTION_PAUSE_S: Final = 0.25
 """Longest pause while replicas answer but none leads. An election takes a few round trips or an election timeout."""
 RESERVED_PAUSE_S: Final = 0.02
-"""Longest pause of a write that does not queue. Its first repetition is admitted unless the reservation is strict."""
+"""Longest pause of a write that has met a reserved key and does not queue. The leader admits its first retry unless the
+reservation is strict."""
 READ_ONLY_KINDS: Final = READ_KINDS | {Kind.TSO, Kind.STORE_LIST, Kind.OPERATIONS, Kind.ACCESS}
 """Requests that change nothing. SCHEDULERS is missing because it can switch schedulers, too."""
 
@@ -121,7 +122,8 @@ def after_refused_write(
     ctx: CallContext, older: OlderNodes, kind: int, detail: ErrorDetail, *, is_blind: bool
 ) -> WriteStep:
     """Decide how a commit in one request continues."""
-    # After a missing answer, a region that refuses the start timestamp cannot tell the outcome.
+    # After a lost answer, the write must keep even a stale start timestamp: the region's refusal does not tell whether
+    # the earlier request was applied.
     reason = getattr(detail, "reason", "")
     needs_new_start = (is_stale(detail) and not ctx.maybe_applied) or reason == OVERTAKEN
     if kind in STAMPED_KINDS and (older.learn(kind, detail) or (is_blind and needs_new_start) or reason == NO_LEASE):

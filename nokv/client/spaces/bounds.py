@@ -13,7 +13,7 @@ from nokv.client.key_range import EVERYTHING, KeyRange, prefix_end
 from nokv.client.spaces.codecs import Codec, Json, Msgpack, Tuple
 
 _NEGATIVE: Final = b"\xd0"
-"""MessagePack has the other integers in order below this byte."""
+"""MessagePack encodes non-negative integers in ascending order, with a first byte below this byte."""
 _ESCAPED: Final = re.compile(r'[\x00-\x1f"\\]')
 
 
@@ -64,7 +64,11 @@ class Bounds:
 
 
 def _json_texts(start: str, end: str | None) -> list[KeyRange]:
-    """A text below `end` is stored above it if it has a backslash or its closing quote where the two first differ."""
+    """The byte ranges that contain the JSON of all texts from `start` to `end`.
+
+    A text below `end` may be stored above it, if its JSON has a backslash or the closing quote where the two texts
+    first differ. Such texts need additional ranges.
+    """
     low = b'"' + _ESCAPED.split(start)[0].encode()
     if end is None:
         return [KeyRange(low, b"")]

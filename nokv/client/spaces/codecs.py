@@ -261,7 +261,7 @@ class _Typed(Generic[T]):
     """The base of `Json` and `Msgpack`. It reads each value back before it returns the bytes."""
 
     def __init__(self, kind: type[T], encoding: ModuleType, *, strict: bool) -> None:
-        """`encoding`: `msgspec.json` or `msgspec.msgpack`."""
+        """`encoding` is the module `msgspec.json` or `msgspec.msgpack`."""
         self.kind: Final = kind
         self.strict: Final = strict
         self.keeps_order: Final = kind in (date, UUID)  # texts of a fixed width
@@ -327,7 +327,7 @@ class _Typed(Generic[T]):
         )
 
     def _first_kept(self, forms: Sequence[Callable[[T], bytes]], value: T) -> tuple[bytes, T]:
-        """Use the first way to encode a value that keeps the value."""
+        """Encode the value in the first of `forms` from which it is read back without a loss."""
         for form in forms[:-1]:
             try:
                 return self._checked(form, value)
@@ -397,7 +397,8 @@ class Json(_Typed[T]):
             self._round_trip = partial(self._with_warnings, self._round_trip)
 
     def _with_warnings(self, round_trip: Callable[[T], tuple[bytes, T]], value: T) -> tuple[bytes, T]:
-        """Report each kind of loss in a part without a declared type once."""
+        """Run the round trip, and warn if a part without a declared type loses data. Each kind of loss is reported
+        once."""
         data, read = result = round_trip(value)
         losses = set()
         with suppress(*_FAILURES, ArithmeticError, TypeError):
@@ -416,7 +417,7 @@ class Json(_Typed[T]):
 class Msgpack(_Typed[T]):
     """MessagePack of values of the type `kind`, e.g. a msgspec Struct, a dataclass or a pydantic model. Compact.
 
-    `strict`: as for `Json`.
+    See `Json` for `strict`.
     """
 
     def __init__(self, kind: type[T] | UnionType, *, strict: bool = False) -> None:

@@ -1,4 +1,5 @@
-"""The differences between a written and a read value that a codec accepts, as `convert` of `round_trip.difference`.
+"""Decides which differences between a written value and the value read back a codec accepts. The rules are passed to
+`round_trip.difference` as its argument `convert`.
 
 - A strict codec accepts only exact conversions to a declared type, such as a dict for a Struct.
 - Other codecs accept everything but the loss of declared data. Private and derived fields are not data, nor is the
@@ -55,8 +56,11 @@ class Conversions:
         return given, read
 
     def lossless(self, path: Path, given: Any, read: Any) -> tuple[object, object]:
-        """msgspec writes all fields as they are. So it loses only fields that the declared class lacks, numbers, and
-        bytes whose Base64 is read as a declared text."""
+        """The rule of a codec that is not strict.
+
+        msgspec writes all fields as they are. So it can lose only fields that the declared class lacks, the exact
+        values of numbers, and bytes whose Base64 is read back as a declared text.
+        """
         match given, read:
             case bytes() | bytearray(), str() if _is_declared(self._type, path):
                 return given, read
@@ -115,7 +119,8 @@ def has_bytes(value: object) -> bool:
 
 
 def lossless_for_pydantic(path: Path, given: Any, read: Any) -> tuple[object, object]:
-    """A model may write anything for a field. So each part must be read as it is, or as its usual JSON."""
+    """The rule for pydantic if the codec is not strict. A model may serialize a field in any way, so each part must be
+    read back either unchanged or in its usual JSON form."""
     match given, read:
         case tuple() | set() | frozenset() | deque(), list():
             return list(given), read

@@ -113,7 +113,8 @@ class SpaceEncoding(Generic[K, V]):
         return wanted.start, wanted.end or None
 
     def _bounds(self, start: K | None, end: K | None) -> Bounds | None:
-        """The bounds that the client must apply. None: the order of the bytes selects the right keys."""
+        """The bounds by which the client must filter the keys, or None if a range of bytes already selects the right
+        keys."""
         if (start is None and end is None) or keeps_order(self._key):
             return None
         if getattr(self._key, "strict", False):

@@ -2,8 +2,8 @@
 
 pydantic is not a dependency: it is imported only for a type that it has already processed.
 
-A model is stored as its own JSON if it reads that back. Otherwise it is stored in its *input form*, which differs in
-two ways:
+A model is stored in the JSON that it defines itself, if the value can be read back from that JSON. Otherwise it is
+stored in its *input form*, which differs in two ways:
 
 - Each field has the name under which the model validates it, whatever its `serialization_alias`.
 - Bytes are `{"$base64": "..."}`, because pydantic writes them as text and fails unless they are UTF-8. No `bytes` field
@@ -25,7 +25,8 @@ _BYTES: Final = "$base64"
 _PATH: Final = "$path"
 """Begins the temporary name of a field with an `AliasPath`. The JSON of the path follows."""
 _OPTIONS: Final = {"by_alias": True, "round_trip": True, "warnings": False}
-"""Without warnings, because a default such as `price: Decimal = 0` causes one. The codec compares the values."""
+"""Warnings are off, because a default such as `price: Decimal = 0` would cause one. The codec compares the values
+itself."""
 _INNER_SCHEMAS: Final = (
     *("schema", "items_schema", "values_schema", "extras_schema", "definitions", "fields", "choices", "steps"),
     *("lax_schema", "strict_schema", "json_schema", "python_schema", "serialization"),
@@ -70,7 +71,7 @@ class PydanticJson(Generic[T]):
         return data
 
     def input_form(self, value: T) -> bytes:
-        """The JSON for a value that its own form does not keep."""
+        """The JSON for a value that cannot be read back from `own_form`."""
         data: bytes = self._input_serializer.to_json(value, **_OPTIONS)
         if _PATH.encode() in data:
             return json.dumps(json.loads(data, object_hook=_with_paths), separators=(",", ":")).encode()
@@ -90,8 +91,11 @@ class PydanticJson(Generic[T]):
 
     @cached_property
     def _input_serializer(self) -> Any:
-        """pydantic prefers the serializers that the classes already have. New versions have an option against that,
-        and older versions obey the entry "serialization" that `_input_schema` adds to each class."""
+        """The serializer for the input form.
+
+        pydantic would reuse the serializers that the classes already have. New versions have an option that prevents
+        this. Older versions obey the entry "serialization" that `_input_schema` adds to each class.
+        """
         build = import_module("pydantic_core").SchemaSerializer
         schema = _input_schema(self._adapter.core_schema, {})
         config = {"ser_json_bytes": "base64"}  # for bytes in `Any`, so that the codec's comparison names their field
@@ -159,7 +163,8 @@ def _written_bytes(value: object) -> dict[str, str]:
 
 
 def _written_decimal(value: object) -> object:
-    """Also takes a default such as 0. Otherwise a union of models would not recognize the model that has it."""
+    """Serialize a Decimal field. An int or float default such as 0 is accepted too, because a union of models would
+    otherwise not recognize the model with this default."""
     if not isinstance(value, Decimal | int | float):
         raise _unexpected(value)
     return value

@@ -103,13 +103,14 @@ def is_same_flat_model(given: object, read: Any) -> bool:
 
 
 def parts(value: Any) -> Mapping[Any, object] | None:
-    """The items of a mapping, the elements of a sequence by position, or the fields of a record. None: it has none."""
+    """The items of a mapping, the elements of a sequence by position, or the fields of a record. Returns None for any
+    other value."""
     kind: type = type(value)
     return _parts_reader(kind)(value)
 
 
 def leaves(value: object, path: Path = ()) -> Iterator[tuple[Path, object]]:
-    """All keys, and all parts that have no parts, with their paths."""
+    """All keys and all innermost values within a value, with their paths."""
     if isinstance(value, set | frozenset):
         value = list(value)
     if (inner := parts(value)) is None:
@@ -159,7 +160,7 @@ def generic_class(value: object) -> type:
 def _with_given_keys(
     given: Mapping[Any, object], read: Mapping[Any, object], convert: Convert | None, path: Path
 ) -> dict[object, object]:
-    """The items of `read`, in which each key is replaced by the key of `given` that is the same."""
+    """The items of `read`, in which each key is replaced by the key of `given` that corresponds to it."""
     lacking = deque(key for key in given if key not in read)
     renamed = {}
     for key, value in read.items():
@@ -203,7 +204,7 @@ def _are_same_elements(
 
 
 def _equal(given: object, read: object) -> bool | None:
-    """The result of `==`. None: it has no truth value, as for arrays and for a signaling NaN."""
+    """The result of `==`, or None if the comparison has no truth value, as for arrays and for a signaling NaN."""
     try:
         return bool(given == read)
     except (ValueError, ArithmeticError):

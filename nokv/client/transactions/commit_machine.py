@@ -6,8 +6,9 @@ The protocol has two forms:
 - **One phase in the last region.** The keys outside the primary's region are locked. Then the primary's region checks,
   writes and commits its keys in one request (the last agent of Gray's two-phase commit). This needs all updates and
   reads to lie in that region.
-- **Two phases**, as in Percolator: lock all keys, take a timestamp, refresh the reads, and commit the primary. The
-  first form changes to this one if it meets a lock or takes long, because only a locked primary can have heartbeats.
+- **Two phases**, as in Percolator: lock all keys, take a timestamp, refresh the reads, and commit the primary. A commit
+  in the first form changes to two phases if it meets a lock or takes long, because only a locked primary can have
+  heartbeats.
 
 A large write is locked, and later finished, one *window* of keys at a time. This bounds the requests in flight and the
 work of each step.
@@ -52,7 +53,7 @@ LOCK_TTL_MS_MAX: Final = 20_000
 LARGE_TXN_BYTES: Final = 1 << 20
 """Above this size the lifetime grows with the square root of the size, as in TiKV."""
 SIZED_KEYS_MAX: Final = 16_384
-"""Only the bytes of this many keys count for the lifetime, because heartbeats pass between the windows."""
+"""Only the bytes of this many keys count for the lifetime, because heartbeats renew the lock between the windows."""
 HEARTBEAT_MS: Final = LOCK_TTL_MS // 3
 """Heartbeat interval: two heartbeats may be lost."""
 
@@ -126,11 +127,15 @@ def lock_ttl_ms(elapsed_s: float, size_bytes: int) -> int:
 
 
 class CommitMachine:
-    """The commit of one write. The driver sends `requests` and reports each answer. It only reads the attributes."""
+    """The commit of one write. The driver (`Commits`) sends the `requests` and reports each answer. The driver may read
+    the machine's attributes, but does not change them."""
 
     def __init__(self, write: Write, last_region: Region | None, limits: Limits, *, delegates: bool = False) -> None:
-        """`last_region`: the region that commits in one phase. None: two phases. `delegates`: the deciding request
-        names the secondaries, so that the leaders commit them.
+        """Begin a commit.
+
+        Args:
+            last_region: the region that commits in one phase, or None for a commit in two phases.
+            delegates: the request that commits the primary also names the secondaries, so that the leaders commit them.
 
         REQUIRES: the write has a snapshot, and only `last_region` has its remaining conditions.
         """
@@ -160,7 +165,7 @@ class CommitMachine:
         """For each key of the window that may have a lock, the number of requests that may have written it."""
         self._refresh = RefreshProgress(())
         self._expiries: Final[list[tuple[int, bytes]]] = []
-        """When updated values expire, with their keys. The commit must come before."""
+        """The expiry times of updated values, with their keys. The commit timestamp must be below all these times."""
         self._skip_empty_phase()
 
     @property
@@ -170,7 +175,11 @@ class CommitMachine:
 
     @property
     def must_close(self) -> bool:
-        """Whether the driver should close the primary before it takes a commit timestamp, because readers push it."""
+        """Whether the driver should close the primary before it takes a commit timestamp.
+
+        Readers push the `min_commit_ts` of the primary's lock, which forces the commit to take a new timestamp. Readers
+        cannot push a *closed* lock.
+        """
         return self._can_close and (self._was_pushed or bool(self.locked_windows))
 
     @property
@@ -221,7 +230,8 @@ class CommitMachine:
         return lock_ttl_ms(now_s - self.write.begun_s, self._size_bytes)
 
     def heartbeat(self, route: RegionRoute, now_s: float, *, closes: bool = False) -> RegionRequest:
-        """A request that keeps the lock on the primary alive, or else closes it, so that readers cannot push it."""
+        """A request that keeps the lock on the primary alive. With `closes`, the request closes the lock instead (see
+        `must_close`)."""
         lock = self.primary, self.write.snapshot_ts, 1 if closes else min(self.lock_ttl_ms(now_s), self._ttl_ms_max)
         body = kv.TxnHeartbeatRequest(route.region.epoch, *lock, len(self.locked) * self._can_close, closes)
         return RegionRequest(Kind.KV_TXN_HEARTBEAT, route, body)
@@ -231,7 +241,7 @@ class CommitMachine:
         start_ts = self.write.snapshot_ts
         assigns = self.phase is Phase.PREWRITE_OTHERS
         # A reader that meets the lock can push min_commit_ts above its read timestamp instead of waiting. Each push
-        # makes a commit refresh its reads again, so it must be able to close its primary.
+        # makes a commit refresh its reads again, so a commit with reads allows pushes only if it can close its primary.
         min_commit_ts = 0 if self.write.reads.spans and not self._can_close else start_ts + 1
         lock = self.primary, start_ts, ttl_ms, min_commit_ts, len(self.write.mutations)
         return RegionRequest(kind, route, kv.REQUEST_OF[kind](route.region.epoch, tuple(chunk), *lock, assigns))
@@ -284,7 +294,10 @@ class CommitMachine:
         self._move(Event.COMMITTED)
 
     def heartbeat_answered(self, result: kv.KvReply | ErrorDetail) -> None:
-        """Record a limit on the life of locks. A large commit that exceeds it would do so in each attempt."""
+        """Remember if a heartbeat of a large commit has exceeded the limit on the lifetime of locks.
+
+        If the lock then expires, the commit reports this limit, because every further attempt would exceed it too.
+        """
         if isinstance(result, errors.LimitExceeded) and self.locked_windows:
             self._life_limit = result
 
@@ -365,7 +378,8 @@ class CommitMachine:
             self._move(Event.STOPPED)
 
     def _finished(self, keys: Sequence[bytes], result: kv.KvReply | ErrorDetail) -> None:
-        """Handle the end of locks. A refusal means that another client has finished them."""
+        """Handle the answer to a commit or rollback of these keys. A refusal means that another client has resolved
+        their locks."""
         for key in keys:
             self._prewrites.pop(key, None)
         if isinstance(result, kv.CommitReply | errors.AlreadyCommitted) and self.phase not in _SECONDARIES:
@@ -417,7 +431,8 @@ CleanupBatch = list[tuple[CommitMachine, RegionRequest]]
 
 
 def shared_request(batch: CleanupBatch) -> RegionRequest:
-    """All transactions of a shared request are committed, so resolving their locks commits the secondaries."""
+    """Combine a batch into one request. Several commits share a request only if all are committed, so a request that
+    resolves their locks commits their secondaries."""
     first = batch[0][1]
     if len(batch) == 1:
         return first

@@ -29,7 +29,11 @@ class StatusWithheldError(PermissionDeniedError):
 
 
 def raise_if_not_found(detail: ErrorDetail) -> None:
-    """A lock of another transaction on the primary's key also means that this transaction has no lock there."""
+    """Raise an error if a refusal means that the transaction is unknown, or that its status is withheld.
+
+    If another transaction has locked the primary, the transaction that was asked for has no lock there, so it counts as
+    unknown.
+    """
     if isinstance(detail, TxnNotFound) and detail.withheld:
         raise StatusWithheldError("permission denied: the status of a transaction needs the right to write its primary")
     if isinstance(detail, TxnNotFound | KeyIsLocked):

@@ -4,14 +4,15 @@ A transaction takes no lock before its commit, and it is *older* if its start ti
 its caller will queue and try again, as `db.run` does before its last attempt. A *blind* write, such as `db.put`, has no
 snapshot. An *update* is an atomic operation, such as `tx.add`. A commit meets another transaction in three ways:
 
-1. **The other one has committed the key since our snapshot.** The first commit wins, at any age. The region refuses
-   ours, which raises ConflictError. Blind writes and updates do not depend on a snapshot, so they commit afterwards.
-2. **The other one has locked the key, and is still committing.** It keeps the lock until it ends or its client dies.
-   A commit that yields gives up at once. Any other commit waits for an older owner and gives up for a younger one,
-   with LockedError. So two commits without updates never wait for each other.
-3. **The other one has reserved the key.** A transaction that has lost reserves its keys for its next attempt, with the
-   age of its first attempt. Leaders grant the oldest reservation first, so a loser wins in the end. A commit that
-   yields gives up and joins this queue. Any other commit repeats its request until the leader admits it.
+1. **The other transaction has committed the key since our snapshot.** The first commit wins, at any age. The region
+   refuses our commit, which raises ConflictError. Blind writes and updates do not depend on a snapshot, so they commit
+   afterwards.
+2. **The other transaction has locked the key, and is still committing.** It keeps the lock until it ends or its client
+   dies. A commit that yields gives up at once. Any other commit waits for an older owner and gives up for a younger
+   one, with LockedError. So two commits without updates never wait for each other.
+3. **The other transaction has reserved the key.** A transaction that has lost reserves its keys for its next attempt,
+   with the age of its first attempt. Leaders grant the oldest reservation first, so a loser wins in the end. A commit
+   that yields gives up and joins this queue. Any other commit repeats its request until the leader admits it.
 
 For example, A and B both run `db.run` on one key, and B commits first. A gets a conflict, reserves the key, and runs
 again. C begins meanwhile and meets the reservation, so it commits after A.
@@ -20,7 +21,8 @@ A blind write within one region holds no locks, so it always waits and never giv
 
 Updates must not conflict with each other, so they wait for locks of any age. They are locked first and in key order,
 which excludes deadlocks among them. A deadlock with a put or delete remains possible. So a commit that holds locks
-waits at most DEADLOCK_S for a younger owner. If the commit yields, it then waits only for the locks of other updates.
+waits at most DEADLOCK_S for a younger owner. If such a commit also yields, it waits only for the locks of other
+updates.
 """
 
 from collections.abc import Set
@@ -40,7 +42,8 @@ class Precedence:
     """Rules 2 and 3 for the commit of one write with a snapshot."""
 
     def __init__(self, write: Write, locked: Set[bytes]) -> None:
-        """`locked`: the keys that the commit has locked so far. The set may grow."""
+        """`locked` has the keys that the commit has locked so far. The caller adds to this set as the commit
+        proceeds."""
         self.write: Final = write
         self._updates: Final = frozenset(write.updates)
         self._locked: Final = locked
@@ -62,7 +65,8 @@ class Precedence:
     def yields_to(self, answer: object) -> bool:
         """Whether an answer names a reservation for which the commit gives up. Call this for every answer.
 
-        Only a *strict* reservation refuses a repeated request. Its holder may be waiting for a lock of this commit.
+        Only a *strict* reservation refuses a repeated request. The holder of such a reservation may be waiting for a
+        lock of this commit.
         """
         key = reserved_key(answer) if isinstance(answer, ServerIsBusy) else b""
         is_strict = self._was_reserved

@@ -3,7 +3,8 @@ every transaction uses them to find the updates whose keys it has read.
 
 - A key counts whether it had a value or not. A scan counts as far as it has returned pairs.
 - Beyond READS_MAX reads, the set is dropped. A transaction that writes nothing does not need the set, so only a commit
-  that needs it raises the error. A set may keep further keys, because those that are also written do not count.
+  that needs it raises the error. A set with `further_keys` keeps that many more keys, because keys that are also
+  written do not count towards READS_MAX.
 """
 
 from collections.abc import Collection, Container, Iterable, Sequence
@@ -17,9 +18,11 @@ from nokv.proto.kv import SPANS_MAX, Span
 READS_MAX: Final = 100_000
 """Keys and scans that a transaction remembers. They take about 15 MB, and their refresh about a second."""
 WRITTEN_READS_MAX: Final = 1 << 20
-"""Further keys that it remembers of explicitly serializable reads. A table reads each record so before it writes it."""
+"""The additional keys that a transaction remembers for reads with `isolation="serializable"`. A table reads each record
+in this way before it writes the record."""
 ENTRY_PAIRS_MAX: Final = 512
-"""Scanned pairs that the log entry of a commit refreshes. A region reads up to four times as many records for them."""
+"""The most scanned pairs that the log entry of a commit refreshes. A region reads up to four times as many records to
+refresh them."""
 
 
 class ScannedRange:
@@ -55,7 +58,7 @@ class ScannedRange:
 
 
 class ReadSet:
-    """Keys and scans."""
+    """The keys and ranges that a transaction has read."""
 
     __slots__ = ("_further_keys", "dropped", "keys", "scans")
 
@@ -71,7 +74,8 @@ class ReadSet:
         return len(self.keys) + len(self.scans) + self.dropped
 
     def add_key(self, key: bytes, expire_ms: int | None) -> None:
-        """Add a key with the expiry of its value. 0: it has no value that expires. None: the expiry is not known."""
+        """Add a key that was read. `expire_ms` is 0 if the key has no value that expires, and None if the expiry is
+        unknown."""
         self.keys[key] = expire_ms != 0
         if len(self.keys) > READS_MAX + self._further_keys:
             self._drop()
@@ -106,7 +110,7 @@ class ReadSpans(NamedTuple):
         return [(start, end) for start, end in self.spans if end is not None]
 
     def with_keys(self, keys: Collection[bytes]) -> "ReadSpans":
-        """The same with further keys."""
+        """A copy that also includes these keys."""
         if not keys:
             return self
         ranges = self.ranges()
@@ -118,8 +122,10 @@ NO_READS: Final = ReadSpans((), True)
 
 
 def read_spans(sets: Sequence[ReadSet], written: Container[bytes]) -> ReadSpans:
-    """The spans of all sets. A written key is left out unless its value may expire: its write conflicts with every
-    other change.
+    """Combine read sets into the spans that the commit refreshes.
+
+    A written key is left out, because its write already conflicts with every other change. An expiry causes no such
+    conflict, so a key whose value may expire stays in.
 
     Raises:
         LimitError: the transaction has read too many keys and ranges.

@@ -32,7 +32,7 @@ class RefreshProgress:
     def requests(
         self, groups: Sequence[tuple[RegionRoute, Sequence[bytes]]], start_ts: Ts, ts: Ts
     ) -> list[RegionRequest]:
-        """The requests for the part of each span that lies in its first region. `groups`: the `starts` by region."""
+        """The requests for the part of each span that lies in its first region. `groups` has the `starts` by region."""
         requests = []
         for route, starts in groups:
             spans = tuple([(start, _clipped(self._ends[start], route.region)) for start in starts])

@@ -28,11 +28,12 @@ from nokv.runtime.backoff import Backoff
 OnRetry = Callable[[NokvError, int], None]
 """Called before a retry, with the error and the number of the attempt that failed."""
 FIRST_PRIORITY_MAX: Final = 1 << 32
-"""Lower than all timestamps. A priority also identifies its reservation, so calls that go first choose it at random."""
+"""The upper limit of the priorities of calls with `goes_first`. It is below all timestamps. These calls choose a random
+priority, because a priority also identifies its reservation."""
 
 
 class RetryState:
-    """What the failed attempts of one transaction leave for the next attempt."""
+    """The state that one transaction carries from its failed attempts to the next attempt."""
 
     def __init__(
         self,
@@ -57,16 +58,19 @@ class RetryState:
         # Volatile
         self._reservation: Reservation | None = None
         self.reserves = True
-        """False: attempts only pause after a conflict, so that they delay no writer of a key that they read."""
+        """Whether a retry after a conflict reserves its keys. If False, the retry only pauses, so it delays no writer
+        of the keys that it reads."""
         self.goes_first = False
-        """True: after a conflict, the next attempt goes ahead of all reservations, as if this call were the oldest."""
+        """If True, then after a conflict, the next attempt goes ahead of all reservations, as if this call were the
+        oldest."""
         self._count = 0
         self._limits = session.limits
         """The limits with which the current attempt has begun."""
         self._backoff: Backoff[float] | None = None
         self._delay_s = 0.0
         self._is_conflict = False
-        """Whether the last attempt has failed because of another transaction. A reservation replaces its delay."""
+        """Whether the last attempt has failed because of another transaction. The next attempt then waits for its
+        reservation instead of the backoff delay."""
         self._continues = True
         self._suppressed = ""
         """The error of the last attempt, until the next attempt starts. Kept as text: an exception keeps frames

@@ -24,19 +24,19 @@ class AnyTxn(Protocol):
 
     @property
     def start_ts(self) -> int:
-        """The timestamp of its snapshot."""
+        """The timestamp of the transaction's snapshot."""
 
     @property
     def commit_ts(self) -> int | None:
-        """The timestamp of its commit."""
+        """The timestamp of the transaction's commit."""
 
     @property
     def outcome(self) -> TxnState:
-        """Whether it is open, or how it has ended."""
+        """Whether the transaction is open, or how it has ended."""
 
     @property
     def writes(self) -> WriteBuffer:
-        """What it has written so far."""
+        """The writes that the transaction has buffered so far."""
 
     def reading_with(self, earlier: WriteBuffer) -> AbstractContextManager[None]:
         """A block whose reads of ranges see an `earlier` copy of `writes`."""

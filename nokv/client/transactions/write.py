@@ -29,10 +29,10 @@ ONE_PHASE_KEYS_MAX: Final = 4096
 ONE_PHASE_BYTES_MAX: Final = 4 << 20
 """Larger transactions take two phases even inside one region, because one large log entry delays all other writes."""
 BATCH_BYTES_MAX: Final = 1 << 20
-"""Bytes of one prewrite, commit or rollback request."""
+"""The most bytes in one prewrite, commit or rollback request."""
 WINDOW_BATCHES: Final = 8
 WINDOW_KEYS_MAX: Final = WINDOW_BATCHES * BATCH_KEYS_MAX
-"""A commit has this much in flight. A worker admits no more at once."""
+"""The most batches and keys that a commit has in flight. A worker would not admit more at once."""
 
 _SPAN: Final = attrgetter("key", "end")
 
@@ -63,7 +63,8 @@ class Progress(Struct, gc=False):
     outcome: Outcome = Outcome.NOT_APPLIED
     commit_ts: Ts = Ts(0)
     ttl_ts: Ts = Ts(0)
-    """The timestamp at which expiry times were converted to TTLs for an older data format. 0: they were not."""
+    """The timestamp at which expiry times were converted to TTLs for an older data format, or 0 if none were
+    converted."""
 
     @property
     def state(self) -> Literal["committed", "rolled_back", "unknown"]:
@@ -71,13 +72,14 @@ class Progress(Struct, gc=False):
         return "committed" if self.commit_ts else "unknown" if self.outcome is Outcome.UNKNOWN else "rolled_back"
 
     def decide(self, commit_ts: Ts) -> None:
-        """Record the final outcome of the attempt. 0: it is rolled back."""
+        """Record the final outcome of the attempt. A `commit_ts` of 0 means that the attempt is rolled back."""
         self.commit_ts = commit_ts
         self.outcome = Outcome.COMMITTED if commit_ts else Outcome.NOT_APPLIED
 
 
 class Fence(Protocol):
-    """Raises an error if a write must not commit any more. `is_late`: an earlier request has missed its time."""
+    """A function that raises an error if a write must not commit any more. `is_late` is True if an earlier request of
+    the write has missed its time limit."""
 
     def __call__(self, *, is_late: bool) -> None: ...
 
@@ -89,35 +91,41 @@ class Write(Struct, frozen=True):
     """
 
     mutations: Sequence[Mutation]
-    """At least one, of distinct keys. Updates come first, in key order. The first key is the *primary*."""
+    """One or more mutations, each with a different key. Updates come first, in key order. The first key is the
+    *primary*."""
     conditions: Sequence[Condition] = ()
-    """What must hold at the snapshot or at the commit. Only keys in `mutations` and `reads` cannot change between."""
+    """The conditions are checked either at the snapshot or at the commit. Between these two moments, only the keys in
+    `mutations` and `reads` are protected from changes."""
     reads: ReadSpans = NO_READS
     """Keys and ranges that must not change between the snapshot and the commit."""
     stable: Sequence[Condition] = ()
     """Keys that seldom change, with the values that they must have at the commit. A write with a snapshot must have
-    read them there."""
+    read these keys at its snapshot."""
     snapshot_ts: Ts = Ts(0)
     begun_s: float = 0.0
     """When `snapshot_ts` was issued, on the client's clock."""
     yields: bool = False
-    """The caller queues and tries again after a conflict, so the commit does not wait for others (precedence.py)."""
+    """Whether the commit gives way to other transactions instead of waiting, because the caller will queue and try
+    again (precedence.py)."""
     stamp_ts: Ts = Ts(0)
-    """A timestamp that was issued after the commit was called. 0: the leader takes one."""
+    """A timestamp that the oracle has issued after the commit was called. If it is 0, the leader fetches such a
+    timestamp."""
     min_commit_ts: Ts = Ts(0)
     leased: Sequence[Condition] = ()
-    """What the commit has moved out of `stable`, because the leader of the primary can check it by a lease."""
+    """The conditions that the commit has moved out of `stable`, because the primary's leader can check them against
+    leases."""
     leased_until: Ts = Ts(0)
     """The `leased` keys are known to keep their values below this timestamp."""
     secondaries: Secondaries = ()
-    """For the last request of the general protocol: the locks in other regions, which its leader has committed."""
+    """The locks in other regions. The last request of the general protocol names them, so that the primary's leader
+    asks their regions to commit them."""
     operation: kv.AtomicRequest | kv.SequenceRequest | None = None
     """A request whose mutations the region computes. `mutations` then only names its primary and its TTL."""
     progress: Progress = field(default_factory=Progress)
     fence: Fence | None = None
     """Decides whether the write may still commit, even if this process pauses afterwards (commits.py)."""
     commit_before: Ts = Ts(0)
-    """A commit in one request is refused from this timestamp on. 0: never."""
+    """A commit in one request is refused from this timestamp on. 0 means no limit."""
 
     @property
     def size_bytes(self) -> int:
@@ -131,7 +139,8 @@ class Write(Struct, frozen=True):
 
     @property
     def conflicting_keys(self) -> Collection[bytes]:
-        """The keys to reserve after a conflict. Reserving those of updates would make them wait for each other."""
+        """The keys to reserve after a conflict. Keys of updates are left out, so that updates do not wait for each
+        other."""
         return {mutation.key: None for mutation in self.mutations if mutation.op is not MutationOp.UPDATE}
 
     @property
@@ -153,7 +162,7 @@ class Write(Struct, frozen=True):
 
     @property
     def expiry_delay_ms(self) -> int | None:
-        """How much later than their expiry times the committed values expire. None: the write names no such time."""
+        """How much later than their expiry times the committed values expire. None if the write has no expiry times."""
         commit_ts = self.progress.commit_ts
         ttl_ts = self.progress.ttl_ts
         return physical_ms(commit_ts) - physical_ms(ttl_ts or commit_ts) if self.names_expiry else None
@@ -181,8 +190,11 @@ class Write(Struct, frozen=True):
         return self.fits_entry and are_within(spans, region.start, region.end)
 
     def without_reads(self, region: Region) -> "Write | None":
-        """The same write, in which the last request to `region` and the prewrites check all conditions. A prewrite can
-        check that the key of a put has no value. None: other conditions lie outside the region."""
+        """A copy of the write whose conditions need no separate reads, or None if no such copy is possible.
+
+        The last request checks the conditions inside `region`. Outside the region, a prewrite can check only that the
+        key of a put has no value. Any other condition outside the region needs a read.
+        """
         inside = [one for one in self.conditions if are_within((_SPAN(one),), region.start, region.end)]
         absent = {one.key for one in self.conditions if one.value is one.end is None and not region.covers(one.key)}
         inserts = {
@@ -197,7 +209,8 @@ class Write(Struct, frozen=True):
         return replace(self, mutations=[inserts.get(one.key, one) for one in self.mutations], conditions=inside)
 
     def request_kinds(self) -> tuple[int, int]:
-        """The stamped and the plain kind of a commit in one request. 0: no plain request can express the write."""
+        """The kinds of the stamped and of the plain request (see one_phase.py). The plain kind is 0 if no plain request
+        can express the write."""
         if self.operation is not None:
             is_atomic = isinstance(self.operation, kv.AtomicRequest)
             return (Kind.KV_ATOMIC_PREFETCHED, Kind.KV_ATOMIC) if is_atomic else (Kind.KV_SEQUENCE, 0)
@@ -238,7 +251,8 @@ class Write(Struct, frozen=True):
 
 
 def joined(writes: Iterable[Write], region: Region) -> tuple[Write, list[Write]]:
-    """One write `without_reads` that has the effect of several blind writes, and those of them that it includes.
+    """Combine blind writes into one write that needs no reads. Returns the combined write and the writes that it
+    includes.
 
     It leaves out a write that begins in another region, or that could depend on an included write.
     """

@@ -31,7 +31,7 @@ class WriteBuffer:
 
     def __init__(self) -> None:
         self._by_key: dict[bytes, Mutation] = {}
-        # The sorted keys, from the first scan on, or once sorting all of them at the commit would take long.
+        # The sorted keys. The list is built for the first scan, or when sorting all keys at the commit would take long.
         self._in_order: SortedList[bytes] | None = None
         self.has_updates = False
         self.size_bytes = 0
@@ -189,7 +189,7 @@ def updated(key: bytes, value: bytes | None, steps: Sequence[Step]) -> bytes:
 
 
 def _with_step(steps: tuple[Step, ...], step: Step) -> tuple[Step, ...]:
-    """The steps with one more. Steps of the same kind become one if no bound has to be checked between them."""
+    """Append a step. It is merged with a preceding step of the same kind if no bound has to be checked between them."""
     match steps[-1], step:
         case Add(first, None, None), Add(second, low, high) if INTEGER_MIN <= first + second <= INTEGER_MAX:
             return (*steps[:-1], Add(first + second, low, high))

@@ -18,7 +18,7 @@ Batches = bool | Literal["whole"]
 
 
 class Commit(Struct, frozen=True, gc=False):
-    """All changes of a range with the same commit timestamp. `size_bytes`: the memory that they need."""
+    """All changes of a range with the same commit timestamp. `size_bytes` is the memory that they need."""
 
     ts: int
     changes: tuple[Change[bytes, bytes], ...]
@@ -26,7 +26,7 @@ class Commit(Struct, frozen=True, gc=False):
 
 
 Decode = Callable[[Change[bytes, bytes]], Change[Any, Any] | None]
-"""Decodes a change for a space. None leaves it out. May raise CodecError."""
+"""Decodes a change for a space, or returns None to leave the change out. May raise CodecError."""
 
 
 def position_before(commits: Sequence[Commit], read_ts: int) -> int:
@@ -35,18 +35,19 @@ def position_before(commits: Sequence[Commit], read_ts: int) -> int:
 
 
 class Delivery(Generic[T]):
-    """T is the type of the results: Change, or a tuple of them with `batches`."""
+    """Hands out the changes of one watch. T is the type of a result: a `Change`, or with `batches` a tuple of
+    changes."""
 
     def __init__(self, *, batches: Batches, decode: Decode | None = None) -> None:
         self._batches: Final = batches
         self._decode: Final = decode
         self._commits: deque[Commit] = deque()
         self._returned = 0
-        """Number of changes of the first commit that were returned, or with `batches` were tried."""
+        """How many changes of the first commit were returned. With `batches`, how many were passed to the decoder."""
         self._decoded: list[Change[Any, Any] | None] = []
 
     def decoded(self, decode: Decode) -> "Delivery[Any]":
-        """The same for a space."""
+        """A new `Delivery` that decodes its changes for a space."""
         assert not self._commits, "nothing was read yet"
         return Delivery(batches=self._batches, decode=decode)
 
@@ -67,8 +68,8 @@ class Delivery(Generic[T]):
         """The next result, or None if more must be read first.
 
         Raises:
-            CodecError: a change cannot be decoded. The next call continues with the other changes, also of its batch
-                unless batches are "whole".
+            CodecError: a change cannot be decoded. The next call continues with the next change. With
+                `batches="whole"`, it continues with the next batch.
         """
         commits = self._commits
         decode = self._decode

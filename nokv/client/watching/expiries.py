@@ -25,7 +25,7 @@ class Expiries:
     """The values of a range that will expire."""
 
     def __init__(self, values: Iterable[tuple[bytes, int]], ts: Ts) -> None:
-        """`values`: the keys whose values at `ts` have a TTL, each with its expiry in the oracle's milliseconds."""
+        """`values` has the keys whose values at `ts` have a TTL, each with its expiry in the oracle's milliseconds."""
         self._values: Final = {key: (expire_ms, ts) for key, expire_ms in values}
         self._queue: Final = [(expire_ms, key) for key, (expire_ms, _ts) in self._values.items()]
         heapify(self._queue)

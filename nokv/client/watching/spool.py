@@ -18,11 +18,12 @@ from nokv.proto.ids import LATEST, Ts
 from nokv.proto.kv import KeyChange
 
 FILE_BYTES_MAX: Final = 1 << 30
-"""Changes in the file. A larger backlog is read in several windows, and its later part more than once."""
+"""The most bytes of changes in the file. A larger backlog is read in several windows, and its later part more than
+once."""
 MEMORY_BYTES_MAX: Final = 64 << 20
-"""The same limit for a program that cannot write a temporary file."""
+"""The limit that replaces FILE_BYTES_MAX if the program cannot write a temporary file."""
 CHUNK_BYTES: Final = 32 << 10
-"""Changes in one chunk, or one larger change."""
+"""The bytes of changes in one chunk. A larger change gets a chunk of its own."""
 CHANGE_BYTES: Final = 300
 """Memory of a change in addition to its key and values."""
 
@@ -52,7 +53,7 @@ class Spool:
         self._in_memory: Final = in_memory
         self._file: IO[bytes] | None = None
         self._chunks: list[_Chunk] = []
-        """A heap."""
+        """A heap of the chunks, ordered by their first timestamps."""
         self._bytes_max = MEMORY_BYTES_MAX if in_memory else FILE_BYTES_MAX
         self._size_bytes = 0
 
@@ -63,7 +64,7 @@ class Spool:
 
     @property
     def next_ts(self) -> Ts:
-        """The lowest timestamp of all changes. LATEST: there are none."""
+        """The lowest timestamp of all changes, or LATEST if the spool is empty."""
         return self._chunks[0].first_ts if self._chunks else LATEST
 
     def add(self, run: Sequence[KeyChange]) -> None:

@@ -22,7 +22,8 @@ class Window:
     """
 
     def __init__(self, after: Ts, until: Ts, *, bytes_max: int, has_file: bool = True) -> None:
-        """`bytes_max`: changes in memory. Without `has_file`, the spool uses memory, too."""
+        """Changes beyond `bytes_max` move to the spool. If `has_file` is False, the spool uses memory instead of a
+        file."""
         self.after: Final = after
         self.read_ts: Final = until
         """The timestamp at which the reading began."""
@@ -54,13 +55,16 @@ class Window:
                 self.is_shortened |= self.until < until
 
     def finish(self) -> None:
-        """End the adding."""
+        """Prepare for `take`, after all changes were added."""
         if self._spool.next_ts != LATEST:
             self._spill()
 
     def take(self, *, whole: bool = True) -> list[KeyChange]:
-        """The next changes, about `bytes_max` or one larger commit. They are in commit order, and those of one commit
-        are in the order of their keys. Without `whole`, they may end with a part of the commit above `taken_ts`."""
+        """Return the next changes, sorted by commit timestamp and then by key.
+
+        The result has about `bytes_max` bytes, or one larger commit. If `whole` is False, the result may end with a
+        part of the first commit above `taken_ts`.
+        """
         spool = self._spool
         changes = self._changes
         first_ts = spool.next_ts

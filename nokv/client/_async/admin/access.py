@@ -80,7 +80,7 @@ class AsyncAccess:
         return reply.policy.user(reply.user)
 
     async def read(self) -> AccessReply:
-        """The results of `policy` and the name of `whoami`, with one request.
+        """Return the policy and the name of the client's user, with one request.
 
         Raises:
             NokvError: as for a write.
@@ -100,7 +100,7 @@ class AsyncAccess:
     async def disable(self) -> None:
         """Give all rights to the keys in `clients.allow` again, and none to other keys. Users and roles stay stored.
 
-        The list must have the key of an administrator, unless the client's key is that of a node.
+        `clients.allow` must have the key of an administrator, unless the client's key is that of a node.
         """
         await self.change("disable_access", SwitchAccess(False))
 
@@ -227,7 +227,7 @@ class AsyncAccess:
             await self._wait_until_applied(ctx, changed.revision)
 
     async def _wait_until_applied(self, ctx: CallContext, revision: int) -> None:
-        """Wait for the nodes that answer with an older revision. The change is made, so this raises no timeout."""
+        """Wait until no node answers with an older revision. The change is already stored, so a timeout is no error."""
         until = min(ctx.deadline, self._net.now() + APPLIED_S)
         behind = list(self._sender.cache.stores())
         while behind and self._net.now() < until:

@@ -257,7 +257,8 @@ class AsyncCluster(RegionChanges):
         return [] if newest is None else list(newest.gc.holds)
 
     async def release_hold(self, name: str) -> None:
-        """End a hold of `holds`. An owner that still runs takes it again, unless its versions are gone by then.
+        """End a hold that `holds` lists. If its owner still runs, the owner takes the hold again, unless garbage
+        collection has removed the versions by then.
 
         Raises:
             NokvError: as for a write.

@@ -26,9 +26,9 @@ from nokv.proto.frame import TRACE_MASK
 from nokv.proto.kv import CommitRequest
 
 QUEUE_MAX: Final = 4096
-"""Commits that wait for cleanup. Each one keeps its writes in memory."""
+"""The most commits that wait for cleanup. Each one keeps its writes in memory."""
 ROUND_MAX: Final = 256
-"""Commits whose cleanup requests are sent together."""
+"""The most commits whose cleanup requests are sent together."""
 CLEANUP_S: Final = 5.0
 """How long cleanup is retried. After that the locks have expired, or readers have resolved them."""
 HEARTBEAT_S: Final = HEARTBEAT_MS / 1000
@@ -65,8 +65,11 @@ class BackgroundCommits(Forkable):
         return has_space
 
     async def clean_up_now(self, ctx: CallContext, machine: CommitMachine) -> None:
-        """Process the remaining keys of a decided commit, as long as no request has to be repeated. A commit with
-        further windows continues as long as any request succeeds."""
+        """Clean up a decided commit in the caller's task, and stop when a request would have to be repeated.
+
+        A large commit handles its keys in parts, called windows. While further windows are locked, the cleanup stops
+        only if all requests of a round fail.
+        """
         with suppress(NokvError):
             while machine.has_cleanup:
                 batches = await self._batches_of(ctx, [machine])
@@ -97,7 +100,7 @@ class BackgroundCommits(Forkable):
                     self._finishing.discard(machine.write.snapshot_ts)
 
     async def _batches_of(self, ctx: CallContext, machines: list[CommitMachine]) -> list[CleanupBatch]:
-        """The next requests of commits."""
+        """The next cleanup requests of these commits, grouped into batches that can each be sent as one request."""
         batches: list[CleanupBatch] = []
         shared: dict[object, tuple[CleanupBatch, int]] = {}
         keys_max = min(BATCH_KEYS_MAX, self._sender.session.limits.txn_keys_max)
@@ -115,7 +118,7 @@ class BackgroundCommits(Forkable):
         return batches
 
     async def _send(self, ctx: CallContext, batches: list[CleanupBatch]) -> list[Exchange]:
-        """Send one round and report its answers. Returns those after which a request has to be repeated."""
+        """Send one round, and pass the answers to the commit machines. Returns the exchanges that must be repeated."""
         exchanges = await self._sender.send_all(ctx, list(map(shared_request, batches)))
         separate = list[CleanupBatch]()
         for batch, (_request, result, _store_id, _answer) in zip(batches, exchanges, strict=True):

@@ -1,4 +1,4 @@
-"""Resolves locks that other transactions have left behind (Percolator, section 2.2), and is `client.locks`.
+"""Resolves locks that other transactions have left behind (Percolator, section 2.2), and implements `client.locks`.
 
 A client that dies during a commit leaves locks. The client that meets such a lock asks the primary's region for the
 outcome of the transaction, and then commits or rolls back the lock.
@@ -142,9 +142,11 @@ class LockResolver:
                 await self._sender.pause(ctx, delay_s)
 
     async def settle(self, ctx: CallContext, primaries: Iterable[bytes], start_ts: Ts) -> Ts:
-        """The commit timestamp of a write that its client has given up. 0: it was not applied and never will be.
+        """Find the final outcome of a write that its client has given up. Returns the commit timestamp, or 0 if the
+        write was not applied and never will be.
 
-        A batch names a key of each call, because another user may have committed one of them with the same start_ts.
+        For a batch of calls, `primaries` has one key of each call. A single key is no proof, because another user may
+        have committed that key with the same start_ts.
 
         Raises:
             NokvError: as `resolve`.
@@ -181,7 +183,7 @@ class LockResolver:
         return delay_s if await self._await_unlock(ctx, lock, delay_s) is None else 0.0
 
     async def _await_unlock(self, ctx: CallContext, lock: KeyIsLocked, wait_s: float) -> bool | None:
-        """Whether the lock has ended within `wait_s`. None: the leader was not asked, or has refused."""
+        """Whether the lock has ended within `wait_s`. Returns None if the leader was not asked, or has refused."""
         now = self._net.now()
         route = self._cache.lookup(lock.key)
         if route is None or not self._cache.endpoint(route.leader_store) or ctx.deadline - now < TIME_LEFT_S_MIN:
@@ -285,7 +287,8 @@ class LockResolver:
         return count
 
     def remember(self, txn: tuple[Ts, bytes], commit_ts: Ts) -> None:
-        """Record the outcome for a start timestamp and a primary. No call waits or gives up for these locks then."""
+        """Record the outcome of the transaction with this start timestamp and primary. Calls that meet its locks then
+        resolve them at once."""
         self._outcomes[txn] = commit_ts
         if len(self._outcomes) > OUTCOMES_MAX:
             self._outcomes.popitem(last=False)

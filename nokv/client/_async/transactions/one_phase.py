@@ -42,11 +42,11 @@ class CommitParts(NamedTuple):
 
 
 class _Refused(Exception):
-    """Ends the sender's repetitions of a request, because the commit has to take a step."""
+    """Leaves the sender's retry loop after a refusal that `_take_step` has to handle."""
 
 
 class _TooSlowError(Exception):
-    """Ends the sender's repetitions of a request at the commit's `until_s`."""
+    """Leaves the sender's retry loop when the commit's `until_s` has passed."""
 
 
 class OnePhaseCommit:
@@ -64,7 +64,7 @@ class OnePhaseCommit:
         self._kind = self._stamped_kind
         self._min_commit_ts = max(write.min_commit_ts, write.stamp_ts)
         self._refused_outcome = Outcome.NOT_APPLIED
-        """The outcome of the write while all its requests have answers."""
+        """The outcome to report if every request so far was refused, and no answer was lost."""
         self._has_conflicted = False
         self._until_s: float | None = None
         self._region: Region | None = None
@@ -227,7 +227,7 @@ class OnePhaseCommit:
         return self._precedence
 
     async def _settle(self) -> kv.OnePhaseReply | None:
-        """Find the outcome of the requests so far. None: their start timestamp is rolled back now."""
+        """Ask the region for the outcome of the requests sent so far. Returns None if the write is now rolled back."""
         ctx = self._ctx
         progress = self._progress
         self._kind = Kind.KV_CHECK_TXN_STATUS
@@ -240,7 +240,8 @@ class OnePhaseCommit:
     # ---- timestamps -------------------------------------------------------------------------------------------------
 
     async def _start_anew(self, *, refill: bool = False) -> None:
-        """Give a blind write a new start timestamp, after which it needs none from the leader."""
+        """Give a blind write a new start timestamp. This timestamp is issued during the call, so a plain request
+        suffices."""
         self._progress.start_ts = await self._parts.oracle.get_timestamp(self._ctx, refill=refill)
         self._kind = self._plain_kind or self._stamped_kind
 
@@ -254,8 +255,11 @@ class OnePhaseCommit:
         return None
 
     async def _renew_timestamp(self, *, is_needed: bool = False) -> None:
-        """Give a plain request a new timestamp after a delay. A TTL counts from this timestamp, and a write that has
-        had a conflict would conflict again with each commit that it has waited for."""
+        """Give a plain request a new timestamp after a delay, if the old timestamp would do harm.
+
+        A TTL counts from the timestamp, so the value would expire early. And a write that has had a conflict would
+        conflict again with each commit that it has waited for.
+        """
         if self._kind == self._plain_kind and (is_needed or self._has_conflicted or self._write.has_ttl):
             if self._write.snapshot_ts:
                 self._min_commit_ts = max(self._min_commit_ts, await self._parts.oracle.get_timestamp(self._ctx))

@@ -3,7 +3,8 @@ polling. nokv.workers.waiting.wait_queues has the rules of the leaders.
 
 - A transaction waits between two attempts, so it holds no locks while it waits. Only updates wait during the commit.
 - A reservation only avoids conflicts. If a leader does not answer or belongs to an older version, the call continues
-  with its next attempt. A long or large attempt would be wasted, so it waits for a leader that does not answer.
+  with its next attempt. Only a long or large attempt keeps waiting for a silent leader, because a conflict would waste
+  much work.
 - A leader ends a reservation when it has answered the write of the call. Reservations that no write has used are
   released in the background, and expire if the release is lost.
 - The reservation of a long or large attempt is renewed in the background until the attempt ends, and is made again if a
@@ -88,12 +89,13 @@ class Reservations(Forkable):
     # ---- transactions -----------------------------------------------------------------------------------------------
 
     def can_queue(self, allowed_s: float) -> bool:
-        """Whether a call that may take `allowed_s` seconds can wait for a reservation, so that its commit can yield."""
+        """Whether a call that may take `allowed_s` seconds can wait for a reservation. Only then should its commit give
+        way to other transactions."""
         return allowed_s > 2 * TICK_S and self._sender.older_nodes.allows(Kind.KV_RESERVE) and not is_nested()
 
     async def acquire(self, ctx: CallContext, reservation: Reservation) -> bool:
-        """Wait until the keys are reserved. Returns False if they are not, at the latest when the remaining time is
-        needed for the attempt.
+        """Wait until the keys are reserved, and return whether they are. The wait ends early enough to leave time for
+        the attempt.
 
         Raises:
             ConflictError: older transactions have used the keys for all that time.
@@ -109,7 +111,7 @@ class Reservations(Forkable):
         if outcome is WaitOutcome.STILL_QUEUED:
             key = min(reservation.contended)
             raise ConflictError(f"too many older transactions wait for {printable(key)} ({RESERVE_HINT})", key=key)
-        if reservation.is_renewed and reservation.trace:  # a leader that was missing may come in time
+        if reservation.is_renewed and reservation.trace:  # renewals also reach a leader that was missing
             parts_sent = self._parts_of(reservation) if outcome is WaitOutcome.GRANTED else 0
             last_s = self._net.now() + (self._sender.config.reserve_timeout or math.inf) - HOLD_MS_MAX / 1000
             self._renewals.add(reservation, Renewal(min(ctx.deadline, last_s), parts_sent))
@@ -141,7 +143,8 @@ class Reservations(Forkable):
             self._release_task.wake()
 
     async def wait_for_updates(self, ctx: CallContext, keys: Sequence[bytes], start_ts: Ts) -> bool:
-        """Wait until the commit of `ctx` is the next one that may lock these keys. Returns False if it is not, yet.
+        """Wait until the commit of `ctx` is the next one that may lock these keys. Returns False if its turn has not
+        come yet.
 
         Raises:
             NokvError: as `acquire`.
@@ -149,7 +152,8 @@ class Reservations(Forkable):
         if ctx.reservation is not None and not set(keys).isdisjoint(ctx.reservation.keys):
             return False  # it would wait for the reservation of its own call
         reservation = Reservation(keys)
-        # A repeated attempt keeps the age of its call. The priority also identifies a reservation, so it must differ.
+        # A repeated attempt keeps the age of its call. The priority also identifies a reservation, so add 1 to
+        # distinguish this reservation from the call's own reservation.
         reservation.priority = Ts((start_ts if ctx.reservation is None else ctx.reservation.priority or start_ts) + 1)
         until = min(self._net.now() + UPDATE_WAIT_S, ctx.deadline)
         return await self._wait(ctx, reservation, HOLD_MS_MIN, until) is WaitOutcome.GRANTED
@@ -293,13 +297,18 @@ class Reservations(Forkable):
         return FailedRound.REPEAT
 
     def _parts_of(self, reservation: Reservation) -> int:
-        """How many parts to send. Older nodes get only the first part, because each part would replace the last."""
+        """The number of parts in which the reservation's keys are sent. Older nodes get only the first part, because on
+        these nodes each part would replace the previous part."""
         return reservation.parts if self._sender.session.limits.data_format >= LONG_TXN_FORMAT else 1
 
     # ---- renewals and releases --------------------------------------------------------------------------------------
 
     async def _prepare_renewals(self, ctx: CallContext, reservation: Reservation) -> None:
-        """Give a reservation a key in each region of its ranges, and remove parts that would delay its other parts."""
+        """Add a key in each region of the reservation's ranges, so that all these regions get requests.
+
+        If a reservation with several parts is still queued, release it first, because its old parts would delay the new
+        parts.
+        """
         firsts = []
         for start, end in reservation.ranges:
             while not end or start < end:
@@ -371,7 +380,8 @@ class Reservations(Forkable):
         await self._sender.ask_leaders(ctx, known, min(ctx.deadline, self._net.now() + ATTEMPT_S))
 
     def _requests_without_keys(self, reservation: Reservation, hold_ms: int) -> list[RegionRequest]:
-        """A renewal, or with `hold_ms` 0 a release, for each region."""
+        """Build a renewal request for each region of a reservation. If `hold_ms` is 0, the requests release the
+        reservation."""
         keys = reservation.keys
         at = 0
         routes = list[RegionRoute]()

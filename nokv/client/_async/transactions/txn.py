@@ -51,7 +51,7 @@ from nokv.proto.kv import Condition, GetReply, Mutation, MutationOp, Until, With
 from nokv.proto.updates import Add, Append, Max, Min, Step, decode_steps, has_bounds
 
 ASSUMED_KEYS_MAX: Final = 256
-"""Keys whose values a transaction assumes at a time. Their conditions must fit into the log entry of the commit."""
+"""The most keys whose values a transaction assumes at a time. Their conditions must fit into the commit's log entry."""
 
 D = TypeVar("D")
 
@@ -59,7 +59,7 @@ D = TypeVar("D")
 class AsyncTxn:
     """A transaction for a `with` block. It commits at the end of the block, and rolls back if the block raises.
 
-    Several threads or tasks may use it in turn. A call raises WrongThreadError while another one waits for an answer.
+    Several threads or tasks may use it in turn. A call raises WrongThreadError while another call waits for an answer.
 
     This is one attempt. If another transaction writes one of the keys first, the commit raises ConflictError, or
     LockedError if the other transaction is still committing. Both are TransientErrors, after which `client.run` and
@@ -92,9 +92,9 @@ class AsyncTxn:
         self._buffer = WriteBuffer()
         self._earlier: WriteBuffer | None = None
         self._reads = ReadSet()
-        """The reads that have the level of the transaction."""
+        """The reads that use the isolation level of the transaction."""
         self._serializable_reads = ReadSet(WRITTEN_READS_MAX)
-        """The reads that are serializable at every level."""
+        """The reads with `isolation="serializable"`. The commit checks them whatever the level of the transaction."""
         self._locked: set[bytes] = set()
         self._checked_keys: list[bytes] = []
         self._conditions: list[Condition] = []
@@ -109,14 +109,15 @@ class AsyncTxn:
         self._commit_ts = 0
         self._outcome: TxnState = "open"
         self._owner: object = None
-        """The task or thread of its last call."""
+        """The task or thread that has used the transaction last."""
         self._pid = 0
         self._is_committing = False
         self._write_calls = 0
         self._failure: BaseException | None = None
         """The error that has left the writes incomplete."""
         self._observers = parts.hooks
-        """Empty if the observers see all attempts as one transaction."""
+        """The hooks that observe this attempt as a transaction. Empty if they observe all attempts as one
+        transaction."""
         self._observation: ExitStack | None = None
         self._before_commit: list[Callable[[], Awaitable[None]]] = []
 
@@ -128,12 +129,12 @@ class AsyncTxn:
 
     @property
     def was_entered(self) -> bool:
-        """Whether its block was entered."""
+        """Whether the transaction's `with` block was entered."""
         return self._owner is not None
 
     @property
     def start_ts(self) -> int:
-        """The timestamp of the snapshot that it reads.
+        """The timestamp of the snapshot that the transaction reads.
 
         Raises:
             UsageError: the block has not been entered yet, or a lazy transaction has no snapshot yet.
@@ -146,7 +147,8 @@ class AsyncTxn:
 
     @property
     def commit_ts(self) -> int | None:
-        """The timestamp at which its writes become visible. None before the commit, or if it has written nothing."""
+        """The timestamp at which the transaction's writes become visible. None before the commit, or if it has written
+        nothing."""
         return self._commit_ts or None
 
     @property
@@ -171,12 +173,12 @@ class AsyncTxn:
 
     @property
     def mutations(self) -> Sequence[Mutation]:
-        """What its commit has sent."""
+        """The mutations that the commit has sent."""
         return self._write.mutations if self._write else ()
 
     @property
     def writes(self) -> WriteBuffer:
-        """What it has written so far."""
+        """The writes that the transaction has buffered so far."""
         return self._buffer
 
     # ---- begin and end ----------------------------------------------------------------------------------------------
@@ -250,7 +252,7 @@ class AsyncTxn:
         self._outcome = "rolled_back"
 
     async def start(self) -> None:
-        """Take the snapshot of a lazy transaction now. Other transactions have it from their beginning.
+        """Take the snapshot of a lazy transaction now. Other transactions have their snapshot from their beginning.
 
         Raises:
             NokvError: the oracle does not answer.
@@ -296,7 +298,7 @@ class AsyncTxn:
         return default if value is None else value
 
     async def exists(self, key: BytesLike, *, isolation: Isolation | None = None) -> bool:
-        """Whether a key has a value. `isolation`: as for `get`.
+        """Whether a key has a value. See `get` for `isolation`.
 
         Raises:
             NokvError: the request has failed.
@@ -394,7 +396,10 @@ class AsyncTxn:
 
     @contextmanager
     def reading_with(self, earlier: WriteBuffer) -> Iterator[None]:
-        """A block whose reads of ranges see an `earlier` copy of `writes`. They depend on no current assumption."""
+        """Within this block, range reads see `earlier`, an earlier copy of `writes`, instead of the current writes.
+
+        These reads do not depend on the current assumptions, so the assumptions are set aside until the block ends.
+        """
         assumptions = self.assumptions
         self.assumptions = []
         self._earlier = earlier
@@ -560,8 +565,8 @@ class AsyncTxn:
     def expect(self, values: Mapping[bytes, bytes | WithExpiry | None], *, isolation: Isolation | None = None) -> None:
         """Let the commit check that keys have these stored values (None: no value), instead of reading them now.
 
-        Otherwise the commit raises ConditionError, and is not repeated. A lazy transaction that has called this takes
-        no snapshot for its writes. `isolation`: as for `get`.
+        If a value differs, the commit raises ConditionError and is not repeated. After this call, the writes of a lazy
+        transaction do not make it take a snapshot. See `get` for `isolation`.
 
         Raises:
             UsageError: the transaction has ended.
@@ -573,14 +578,18 @@ class AsyncTxn:
                 reads.add_key(key, 0)
 
     def may_assume(self, keys: Collection[bytes]) -> bool:
-        """Whether a new `Assumption` may concern these keys. Only keys without a mutation can be taken back."""
+        """Whether a new `Assumption` may cover these keys.
+
+        The keys must have no buffered mutation yet, because undoing a wrong assumption would discard that mutation too.
+        """
         count = len(keys)
         for assumption in self.assumptions:
             count += len(assumption.values)
         return count <= ASSUMED_KEYS_MAX and not any(map(self._buffer.keys().__contains__, keys))
 
     async def confirm(self, prefix: bytes = b"") -> None:
-        """Read the values of the assumptions if one of their keys has the prefix, and repair the writes if necessary.
+        """If any assumed key has the prefix, check all assumptions by reading their keys. If an assumption is wrong,
+        repair the writes.
 
         Call it before any other use of keys that a repair may change.
 
@@ -637,13 +646,15 @@ class AsyncTxn:
         self._buffer.update(key, step, limits)
 
     def _read_set(self, isolation: Isolation | None) -> ReadSet | None:
-        """The set for a read with this level. None: the commit does not depend on the read."""
+        """The set that records a read with this isolation level. Returns None if the commit does not depend on the
+        read."""
         if isolation is None:
             return self._reads
         return self._serializable_reads if checked_isolation(isolation) == "serializable" else None
 
     async def _lookup(self, name: str, query: Query, reads: ReadSet | None) -> Found:
-        """REQUIRES: the transaction has not written to the range."""
+        """Read a query and apply the transaction's own writes. REQUIRES: the transaction has not written to the query's
+        range."""
         if not len(self._buffer):
             return await self._view.read(name, query, reads)
         written = self._buffer.written
@@ -678,7 +689,8 @@ class AsyncTxn:
         return value
 
     async def _prepare_writes(self, keys: Iterable[bytes]) -> None:
-        """Take the snapshot, unless the transaction depends only on `expect`. Later commits of the keys conflict.
+        """Take the snapshot before a write, so that later commits of the keys cause a conflict. A transaction that has
+        called `expect` relies on its conditions instead.
 
         If a write replaces an update with bounds, read the key to check these bounds.
         """
@@ -746,7 +758,8 @@ class AsyncTxn:
         await self._commit(is_repeated=True)
 
     async def _complete(self) -> Write | None:
-        """Do all that must precede the commit, and return what it sends. None: the transaction has written nothing."""
+        """Run the steps that precede the commit, and build its `Write`. Returns None if the transaction has written
+        nothing."""
         view = self._view
         buffer = self._buffer
         while self._before_commit:
@@ -772,7 +785,8 @@ class AsyncTxn:
         )
 
     def _check_age(self) -> None:
-        """The TTL of locks counts from start_ts, so the locks of a very old transaction would expire at once."""
+        """Refuse to commit a very old transaction. The TTL of locks counts from start_ts, so its locks would expire at
+        once."""
         ttl_ms = lock_ttl_ms(self._net.now() - self._view.begun_s, self._buffer.size_bytes)
         limit_ms = self._session.limits.lock_ttl_ms_max
         if ttl_ms > limit_ms:

@@ -60,13 +60,14 @@ class TxnView:
 
         # Volatile
         self.ts = Ts(0)
-        """0: no snapshot was taken yet."""
+        """The timestamp of the snapshot, or 0 before the snapshot is taken."""
         self.begun_s = 0.0
         """When `ts` was issued."""
         self.is_large = False
-        """Whether its calls may take all of its time. A timeout of one call would waste much work."""
+        """Whether the transaction is large. Each call may then use all the remaining time of the transaction, because a
+        timeout would waste much work."""
         self.stable_reads: dict[tuple[bytes, ReadSet], bytes | None] = {}
-        """The stable keys that were read for each set, with their values."""
+        """The values of the stable keys that were read, by key and by the `ReadSet` to which the read belongs."""
         self._known: dict[bytes, tuple[bytes | None, int | None]] = {}
         """Key -> its value and expiry."""
         self._known_bytes = 0
@@ -95,7 +96,7 @@ class TxnView:
                 self.adopt(await self._parts.oracle.get_timestamp(ctx))
 
     def adopt(self, ts: Ts) -> None:
-        """Use a new timestamp as that of the snapshot, unless there is one."""
+        """Make a newly issued timestamp the snapshot's timestamp, unless the transaction already has a snapshot."""
         if not self.ts:
             self.begun_s = self._net.now()
             self.ts = ts
@@ -105,7 +106,7 @@ class TxnView:
     # ---- reads ------------------------------------------------------------------------------------------------------
 
     async def read(self, name: str, query: Query, reads: ReadSet | None) -> Found:
-        """Read from the snapshot, and add what was read to `reads`. `name`: the name of the call for hooks.
+        """Read from the snapshot, and add what was read to `reads`. Hooks see the call under `name`.
 
         Raises:
             NokvError: a request has failed.

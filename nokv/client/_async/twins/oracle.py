@@ -21,7 +21,7 @@ from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts
 
 BATCH_MAX: Final = 1024
-"""Calls that share one request."""
+"""The most calls that share one request."""
 
 _decode: Final = msgspec.msgpack.Decoder(TsoReply).decode
 
@@ -46,7 +46,7 @@ class AsyncOracle(Forkable):
         self._request: CallContext | None = None
 
     async def get_timestamp(self, ctx: CallContext, *, refill: bool = False) -> Ts:
-        """A timestamp that is issued after this call. `refill`: also fetch a block for `write_ids`.
+        """A timestamp that is issued after this call. With `refill`, also fetch a block for `write_ids`.
 
         Raises:
             NokvError: the oracle did not answer before the deadline.

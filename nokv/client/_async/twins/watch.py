@@ -46,7 +46,7 @@ class ChangeSource:
         # Volatile
         self._since = None if since is None else checked_moment(since)
         self.position = 0
-        """See feed.Reader. 0: not begun yet."""
+        """The watch has taken all changes up to this timestamp. It is 0 until the watch has begun."""
         self._origin = Ts(0)
         """The origin of the history to which `position` belongs."""
         self._feed: Feed | None = None

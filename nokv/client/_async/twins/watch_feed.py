@@ -10,7 +10,8 @@ same range that keep up share one feed, and each change is requested once.
 - A watch that is ahead of a feed joins it only if the feed is about to reach the watch. So no watch waits for the
   backlog of another watch.
 - Transient failures are retried for as long as a watch waits. Any other error ends the feed and reaches all watches
-  that wait. If only changes below its own position were collected, a watch continues in another feed.
+  that wait. If garbage collection has passed the feed but not the position of a watch, that watch continues in another
+  feed.
 """
 
 import asyncio
@@ -36,11 +37,12 @@ from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import KeyChange
 
 BUFFER_BYTES_MAX: Final = 16 << 20
-"""Changes that a feed keeps for slower watches."""
+"""The most bytes of changes that a feed keeps for slower watches."""
 WINDOW_BYTES_MAX: Final = 4 << 20
-"""Changes that a window has in memory and adds to the feed at once, or one transaction if it is larger."""
+"""The bytes of changes that a window keeps in memory and adds to the feed at once. A larger transaction is
+added whole."""
 TAKEN_MAX: Final = 512
-"""Commits that a watch takes at once."""
+"""The most commits that a watch takes at once."""
 TAKEN_BYTES_MAX: Final = 128 << 10
 """Bytes that a watch takes at once, or one larger transaction. A watch that stops reading keeps them in memory."""
 IDLE_S: Final = 5.0
@@ -69,14 +71,14 @@ R = TypeVar("R")
 _ts: Final = attrgetter("ts")
 _size_bytes: Final = attrgetter("size_bytes")
 _new_change: Final[Callable[[type[Change[Any, Any]], tuple[object, ...]], Change[bytes, bytes]]] = tuple.__new__
-"""Takes half the time of calling the class."""
+"""Creates a `Change` in half the time that calling the class takes."""
 
 
 class Reader(Protocol):
     """A watch, as far as its feed knows it."""
 
     position: int
-    """It has taken all changes up to here."""
+    """The watch has taken all changes up to this timestamp."""
 
 
 class Feed:
@@ -112,7 +114,8 @@ class Feed:
         self._waiting: dict[Reader, tuple[asyncio.Future[None], float]] = {}
         """For each watch that waits, its future and how long it wants to wait without a change."""
         self._idle_s = 0.0
-        """The shortest of these times when the current wait for a change began. 0: the feed does not wait."""
+        """The shortest time in `_waiting` when the current wait for a change began. It is 0 while the feed does not
+        wait."""
         self._task: asyncio.Task[None] | None = None
         self._lingering: asyncio.Future[None] | None = None
 
@@ -261,7 +264,8 @@ class Feed:
                 await self._net.sleep(backoff.next_random(self._random))
 
     async def _check_history(self) -> None:
-        """Look for the cause of a refusal: nodes refuse the timestamps of another history whose clock was ahead.
+        """Check whether a refusal means that the cluster was founded again. Nodes refuse timestamps of the previous
+        cluster if its clock was ahead.
 
         Raises:
             HistoryChangedError.
@@ -284,7 +288,8 @@ class Feed:
         return pause_s
 
     def _expired(self, changes: list[KeyChange], until: Ts) -> list[Expiry]:
-        """The values that have expired up to `until`. `changes`: all changes of this time, in commit order."""
+        """The values that have expired up to `until`. `changes` must have all changes of this period, in commit
+        order."""
         expiries = self._expiries
         expired = list[Expiry]()
         assert expiries is not None

@@ -33,7 +33,7 @@ from nokv.proto.region import Region, RegionEpoch
 from nokv.proto.waiting.changes import AwaitChangeRequest, decode_await_reply
 
 PAGE: Final = 4096
-"""Changes in one reply."""
+"""The most changes in one reply."""
 REGIONS_ABREAST: Final = 6
 """Regions of one node that are read at the same time. Each reply has up to 1 MiB, and a router drops replies to a
 client that has 8 MiB of them unread."""
@@ -86,7 +86,7 @@ class RangeReader:
     """Reads one range. Not for concurrent calls."""
 
     def __init__(self, parts: ReaderParts, subject: Subject, call: CallContext | None = None) -> None:
-        """`call`: the call of the program that waits for this reader, if there is one."""
+        """`call` is the program's call that waits for this reader, or None if the reader works in the background."""
         # Constant
         self._call = call
         self._parts = parts
@@ -96,8 +96,8 @@ class RangeReader:
 
         # Volatile
         self._lanes: list[list[KeyRange]] = [[subject.keys]]
-        """The range, divided at the borders of the regions as the cache knew them last. The parts in one lane are read
-        one after the other."""
+        """The range, divided at the borders of the regions as the cache knew them last. A lane is a list of parts that
+        are read one after the other. The lanes are read in parallel."""
         self._asked: set[_WaitKey] = set()
         """The leaders that the last `wait_for_change` has asked."""
         self.has_new_leader = False
@@ -227,13 +227,14 @@ class RangeReader:
         return ts
 
     async def window(self, after: Ts, *, bytes_max: int) -> Window:
-        """The changes above `after`, up to now if they fit into a window. `bytes_max`: see Window.
+        """Read the changes above `after`. The window ends now, or earlier if it is full. See `Window` for `bytes_max`.
 
         Raises:
             SnapshotTooOldError: garbage collection may have removed the data.
             HistoryChangedError: the store has another history. NokvError: a region does not answer.
         """
-        # Copy the ids first: only a timestamp requested after the leader sent an id proves that record complete.
+        # Copy the recorder ids before taking the timestamp. A leader's record of changes is known to be complete only
+        # for a timestamp that was requested after the leader sent the id.
         recorders = dict(self._recorders)
         window = Window(after, await self.now(after), bytes_max=bytes_max, has_file=self._has_file)
         try:
@@ -332,7 +333,7 @@ class RangeReader:
 
 
 async def _together(reads: Sequence[Coroutine[object, object, None]]) -> None:
-    """Await all of them. If one fails, the others are cancelled."""
+    """Run all reads concurrently. If a read fails, cancel the other reads."""
     if len(reads) == 1:
         await reads[0]
         return

@@ -83,7 +83,7 @@ class Access:
         return reply.policy.user(reply.user)
 
     def read(self) -> AccessReply:
-        """The results of `policy` and the name of `whoami`, with one request.
+        """Return the policy and the name of the client's user, with one request.
 
         Raises:
             NokvError: as for a write.
@@ -103,7 +103,7 @@ class Access:
     def disable(self) -> None:
         """Give all rights to the keys in `clients.allow` again, and none to other keys. Users and roles stay stored.
 
-        The list must have the key of an administrator, unless the client's key is that of a node.
+        `clients.allow` must have the key of an administrator, unless the client's key is that of a node.
         """
         self.change("disable_access", SwitchAccess(False))
 
@@ -230,7 +230,7 @@ class Access:
             self._wait_until_applied(ctx, changed.revision)
 
     def _wait_until_applied(self, ctx: CallContext, revision: int) -> None:
-        """Wait for the nodes that answer with an older revision. The change is made, so this raises no timeout."""
+        """Wait until no node answers with an older revision. The change is already stored, so a timeout is no error."""
         until = min(ctx.deadline, self._net.now() + APPLIED_S)
         behind = list(self._sender.cache.stores())
         while behind and self._net.now() < until:

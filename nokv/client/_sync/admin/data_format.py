@@ -34,7 +34,9 @@ _decode_status: Final = msgspec.msgpack.Decoder(StatusReply).decode
 def raise_format(
     sender: RequestSender, ctx: CallContext, data_format: int, *, by_operator: bool = False
 ) -> RaiseFormatReply:
-    """Wait until the cluster has at least this format. `by_operator`: nodes that hold the format do not prevent it.
+    """Wait until the cluster has at least this data format.
+
+    With `by_operator`, the format is raised even if nodes have the setting `node.hold_data_format`.
 
     Raises:
         UpgradeRequiredError: a node prevents the format.
@@ -61,8 +63,9 @@ def call_with_format(
 ) -> T:
     """Send a request for which group 0's leader raises the data format by itself.
 
-    The status of the nodes completes the refusal of an older leader: version 0.2 does not know the request, and version
-    0.3 calls a store that holds the format outdated.
+    The refusal of an older leader does not tell correctly which nodes prevent the format, so this function also reads
+    the status of the nodes. Version 0.2 does not know the request at all. Version 0.3 reports a store as outdated even
+    if the store only has the setting `node.hold_data_format`.
 
     Raises:
         UpgradeRequiredError: a node prevents the format, or the leader's version does not know the request.

@@ -158,7 +158,8 @@ class Attempts(RetryState, Iterator["Attempt"]):
         return bool(write.progress.commit_ts)
 
     def reserve(self, ctx: CallContext, reservation: Reservation) -> None:
-        """Wait until the keys are reserved for the current attempt, or else for the delay after the previous attempt.
+        """Wait until the keys are reserved for the current attempt. If they cannot be reserved, or if the previous
+        failure was no conflict, also wait for the rest of the backoff delay.
 
         Raises:
             NokvError: see Reservations.acquire.
@@ -175,7 +176,8 @@ class Attempts(RetryState, Iterator["Attempt"]):
             self._net.sleep(left_s)
 
     def keep_reserved(self) -> None:
-        """Run this in another task beside attempts that take longer than a reservation lasts."""
+        """Renew the reservation until this call is cancelled. Run it in a separate task if the attempts outlast a
+        reservation."""
         if self._reservation is not None and self._reservation.trace:
             self._parts.reservations.keep(self._reservation)
 
@@ -263,7 +265,7 @@ class Attempt(Txn):
         return self._may_queue and self._parts.reservations.can_queue(until - self._first_begun_s)
 
     def _is_followed(self, error: BaseException, *, at_commit: bool) -> bool:
-        """Whether another attempt follows. None does after the iterator was dropped."""
+        """Whether another attempt follows. Always False after the program has dropped the iterator."""
         attempts = self._attempts()
         if attempts is None:
             return False

@@ -26,15 +26,18 @@ For example, `put_many({b"a": 1, b"z": 2})` with a border at "m" takes a timesta
 Concurrent blind writes with conditions, such as inserts, first try steps b to d as one transaction. They then share its
 requests and locks (`python -m ops.bench.scaling`, load `global`). After a refusal, each write continues by itself.
 
-After a conflict, a write that depends on its snapshot fails, so that the caller reads again. Others are repeated.
+After a conflict, a write that depends on its snapshot fails, so that the caller reads again. The client repeats all
+other writes itself.
 
-A write with a *fence* commits at a timestamp at most FENCE_S after the last call of its fence, however long the client
-pauses. So it never replaces a later write.
+A write may have a *fence*: a function that raises an error if the caller no longer wants the write. The commit
+timestamp is at most FENCE_S after the last call of the fence, however long the client pauses. So a delayed write never
+replaces a later write.
 
 - A commit in one request takes a timestamp, calls the fence, and sets `commit_before`. If it is late, it is repeated in
   two phases, so a slow cluster still commits it.
 - A commit in two phases calls the fence when it has its locks and its commit timestamp. A later writer or snapshot
-  waits for it, rolls it back, or makes it take a new timestamp. Only a plain get of the primary passes the lock.
+  waits for the commit, rolls it back, or forces it to take a new timestamp. Only a plain get of the primary passes the
+  lock.
 """
 
 import math
@@ -85,13 +88,15 @@ from nokv.proto.kv import SECONDARIES_MAX, Condition, OnePhaseReply, OnePhaseReq
 from nokv.proto.region import Region
 
 EXPECTED_DELAY_MS_MAX: Final = 1000
-"""A longer delay of an expiry comes from a failure, and says nothing about the next commit."""
+"""The upper limit of `expected_delay_ms`. A longer delay comes from a failure, and says nothing about the next
+commit."""
 
 RECENT_S: Final = 0.25
-"""The highest age of a prefetched timestamp that serves as a snapshot. Other clients take the age of a lock from its
-timestamp, and an old transaction would pass their reservations."""
+"""The highest age of a prefetched timestamp that serves as a snapshot. Other clients compute the age of a lock from its
+timestamp, and a transaction that looks old would overtake their reservations."""
 FENCE_S: Final = 1.5
-"""Time for a fenced commit in one request. It is below the usual timeouts of those who wait for the caller."""
+"""The time limit of a fenced commit in one request. It is below the usual timeouts of programs that wait for the
+caller."""
 _FENCE_SPAN: Final = ts_of(int(FENCE_S * 1000))
 
 
@@ -117,7 +122,7 @@ class Commits:
             parts.sender.net, parts.sender.cache, self._try_together, self._try_alone, writes=True
         )
         self.expected_delay_ms = 0
-        """The delay of the last expiry times that were converted to TTLs, as an estimate for the next commit."""
+        """How late the values of the last `_commit_with_ttls` expire. It serves as an estimate for the next commit."""
 
     def commit(self, ctx: CallContext, write: Write) -> Ts:
         """Commit a write, and return its commit timestamp. `write.progress` has the outcome, also if this raises.
@@ -202,7 +207,9 @@ class Commits:
             self.commit(ctx, writes[0])
 
     def check(self, ctx: CallContext, conditions: Sequence[Condition], ts: Ts, stable: bytes = b"") -> Ts:
-        """Read the keys of conditions at `ts` (0: a new timestamp), and return the timestamp. `stable`: see Query.
+        """Check conditions by reading their keys at `ts`, and return the timestamp of the read.
+
+        If `ts` is 0, the read takes a new timestamp. `stable` is passed on as `Query.stable`.
 
         Raises:
             ConditionError: a condition does not hold.
@@ -223,8 +230,12 @@ class Commits:
     # ---- the choice of the protocol ---------------------------------------------------------------------------------
 
     def _commit_with_ttls(self, ctx: CallContext, write: Write) -> Ts:
-        """Below data format 5, expiry times become the TTLs that are left at a new timestamp. The commit carries this
-        timestamp, so the client checks its conditions. If a region needs a later timestamp, the values expire late."""
+        """Commit a write with absolute expiry times in a data format below 5, which supports only TTLs.
+
+        The client takes a new timestamp and converts each expiry time to the TTL that remains at this timestamp. The
+        commit has to carry the same timestamp. Such a request cannot have conditions, so the client checks the
+        conditions itself. If a region needs a later commit timestamp, the values expire late.
+        """
         self._sender.refresh_limits(ctx)  # the format may have been raised
         if self._sender.session.limits.data_format >= EXPIRY_FORMAT:
             return self.commit(ctx, write)
@@ -251,7 +262,8 @@ class Commits:
         return replace(write, commit_before=ts + _FENCE_SPAN)
 
     def _with_leases(self, ctx: CallContext, write: Write) -> Write:
-        """Leave the stable keys outside the primary's region to the leases of its leader."""
+        """Move the stable keys outside the primary's region to `leased`, so that the leader checks them against its
+        leases."""
         region = (self._sender.route_of(ctx, write.mutations[0].key)).region
         if write.stamp_ts or region.covers_all([one.key for one in write.stable]):
             return write
@@ -281,7 +293,8 @@ class Commits:
                 machine.give_up()  # the rollback stops duplicate requests
                 self._background.clean_up(machine, ctx.trace)
         if was_split and write.stable and not write.snapshot_ts:
-            # A split may have cut off only the stable keys. Two phases would add to the load that has caused the split.
+            # A split may have moved only the stable keys to another region, so try one request with leases. Two phases
+            # would add to the load that has caused the split.
             write = self._with_leases(ctx, write)
             if not write.stable:
                 self._send(ctx, write)
@@ -322,7 +335,8 @@ class Commits:
                 ctx.reservation = None
 
     def _try_without_reads(self, ctx: CallContext, write: Write) -> None:
-        """Try steps b to d alone, as for an insert. After a refusal, step a of the next attempt finds the cause."""
+        """Try steps b to d without the reads of step a, which suits an insert. After a refusal, step a of the next
+        attempt finds the cause."""
         if not self._sender.older_nodes.allows(Kind.KV_CONDITIONAL_WRITE):
             return
         if not self._coalescer.batches:
@@ -348,8 +362,11 @@ class Commits:
     def _try_together(
         self, ctx: CallContext, pending: Callable[[], tuple[Write, ...]], _on_refusal: OnRefusal
     ) -> Mapping[bytes, None]:
-        """Try concurrent writes as one transaction. The first key of each write is committed by the deciding request,
-        so its status shows the outcome as that of a primary does."""
+        """Try to commit concurrent writes as one transaction.
+
+        The request of step c commits the first key of each write. So each caller can still use its own first key as the
+        primary when it asks for the outcome.
+        """
         keys = [write.mutations[0].key for write in pending()]
         region = (self._sender.route_of(ctx, keys[0])).region
         begun_s, ts = self._recent_snapshot(ctx)
@@ -404,7 +421,7 @@ class Commits:
     def _run_machine(
         self, ctx: CallContext, write: Write, last_region: Region | None, *, is_read: bool = True
     ) -> None:
-        """Steps b to d. `is_read` False: step a was left out, so the commit cannot change to two phases."""
+        """Run steps b to d. If `is_read` is False, step a was skipped, so the commit cannot change to two phases."""
         write.progress.start_ts = write.snapshot_ts
         write.progress.outcome = Outcome.NOT_APPLIED
         limits = self._sender.session.limits
@@ -445,7 +462,8 @@ class Commits:
 
     def _decide(self, ctx: CallContext, machine: CommitMachine, *, is_read: bool) -> None:
         """Drive the machine until the outcome is decided."""
-        # A slow commit changes to two phases. Without step a it would have to begin again and add load, so it waits.
+        # A slow commit changes to two phases. A commit that has skipped step a would have to start again for that
+        # change, which adds load. So such a commit keeps waiting.
         until_s = self._now() + HEARTBEAT_MS / 1000 if is_read else math.inf
         precedence = Precedence(machine.write, machine.locked)
         while machine.is_open:

@@ -30,7 +30,7 @@ class BlockingOracle:
         self.write_ids: Final = WriteIds(sender.session, None if sender.dial is None else sender.net.now)
 
     def get_timestamp(self, ctx: CallContext, *, refill: bool = False) -> Ts:
-        """A timestamp that is issued after this call. `refill`: also fetch a block for `write_ids`.
+        """A timestamp that is issued after this call. With `refill`, also fetch a block for `write_ids`.
 
         Raises:
             NokvError: the oracle did not answer before the deadline.

@@ -63,7 +63,7 @@ class BackgroundLoop:
         """End the client and the thread."""
         if not self._helper.is_running():
             return
-        with suppress(Exception):  # the program does not know this client
+        with suppress(Exception):  # this client is internal, so its errors must not reach the program
             self.submit(self._client.close(0.0)).result(1.0)
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._helper.join(1.0)
@@ -95,7 +95,7 @@ class BackgroundSource:
             raise ClientClosedError("the client was closed") from None
 
     def position(self) -> int:
-        """Up to here, all changes were returned by `take`."""
+        """The timestamp up to which `take` has returned all changes."""
         return self.loop.submit(self._position(self._taking)).result()
 
     async def _position(self, taking: "concurrent.futures.Future[list[Commit]] | None") -> int:

@@ -1,1 +1,10 @@
-"""The requests with which a queue adds, claims, schedules and sweeps its jobs."""
+"""The requests with which a queue adds, claims, schedules and sweeps its jobs.
+
+job_writes   adds, moves and removes one job
+job_keys     puts and cancels jobs by their key
+schedules    stores schedules, and adds their next jobs
+sweeping     repairs the labels that other workers have left
+search       finds free jobs in a transaction
+listing      offers the jobs of another region to the leader
+claiming     chooses among these ways, and claims the jobs
+"""

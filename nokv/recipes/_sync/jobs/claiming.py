@@ -4,14 +4,19 @@
 """Claims the first free jobs of a queue for one call. `queue_layout` describes the keys.
 
 Usually the leader of the queue's region chooses and claims the jobs in one request, so workers do not conflict. If the
-first jobs lie in another region than their claims, the worker lists their IDs, and the leader chooses among these.
+first jobs lie in another region than their claims, the worker lists their IDs for the leader (`listing`).
 
 If no job is free, the same request joins the line of idle workers. The worker then waits at the leader (`turns`), and
 its next claim leaves the line.
 
-In all other cases, a transaction reads the claims and the jobs. It also finds out how long to wait, and it works with
-all data formats. It reads only up to the first job that is not due yet, and the store skips the keys of finished jobs.
-So the time to take a job does not grow with the number of jobs.
+In all other cases, a transaction reads the claims and the jobs (`search`). It also finds out how long to wait.
+
+A request to the leader has one of four results:
+
+    None                    the leader cannot serve the request, and has written nothing
+    reply.claimed == ()     no job was free
+    reply.claimed is None   an earlier attempt was applied, and its reply was lost; `give_back` undoes its claims
+    reply.claimed           the jobs
 """
 
 import math
@@ -23,20 +28,21 @@ from operator import attrgetter
 from random import SystemRandom
 from typing import Final, Generic, TypeVar
 
-from msgspec.structs import astuple, replace
+from msgspec.structs import astuple
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client._sync.twins.watch import Watch
 from nokv.client.errors import PermissionDeniedError
-from nokv.client.key_range import KeyRange, prefix_end
 from nokv.client.lookup import Query
 from nokv.client.results import Change
 from nokv.client.spaces.codecs import Codec
 from nokv.proto.formats import LINE_FORMAT
-from nokv.proto.kv import LISTED_ITEMS_MAX, Line, SequenceReply
+from nokv.proto.kv import Line, SequenceReply
 from nokv.recipes._sync.jobs.job_writes import fail_job, give_back_job, make_dead, move_job, read_label
+from nokv.recipes._sync.jobs.listing import Listing
 from nokv.recipes._sync.jobs.schedules import continue_schedule, now_ms
+from nokv.recipes._sync.jobs.search import JobSearch
 from nokv.recipes._sync.jobs.sweeping import Sweeper
 from nokv.recipes._sync.leases.lease import remove_lease, run_timed
 from nokv.recipes._sync.leases.line import TICKET_TTL_S
@@ -44,16 +50,13 @@ from nokv.recipes._sync.leases.turns import Turns
 from nokv.recipes._sync.retries import add_to, transact
 from nokv.recipes.errors import decoded
 from nokv.recipes.jobs.claims import (
-    PAGE,
     Claimed,
-    Claims,
     Free,
     Hints,
     LastCall,
     Taken,
     Undecodable,
     claim_request,
-    claims_in,
 )
 from nokv.recipes.leases.lease_terms import Predecessors, Terms, Written
 from nokv.recipes.leases.local_line import Blocked, Joined
@@ -70,11 +73,6 @@ from nokv.recipes.queue_layout import (
 
 CHOICE: Final = 32
 """After a conflict with another worker, a transaction picks at random among this many further jobs."""
-SPARE_IDS: Final = 8
-"""A worker lists this many spare IDs, in addition to the number of IDs that the leader had to skip last time."""
-LISTED_BYTES_MAX: Final = 256 << 10
-"""A listing also fetches the values of the jobs if they total at most about this size. That costs less than two further
-requests."""
 NO_RESULT: Final = "the claim has expired: the worker has died, was cut off, or has dropped the job"
 
 
@@ -103,8 +101,8 @@ class NextJobs(Generic[V]):
     tried: Taken[V] | None = None
 
     @cached_property
-    def _predecessors(self) -> Predecessors:
-        return Predecessors(self.db.expiry_clock())
+    def _search(self) -> JobSearch:
+        return JobSearch(self.keys, self.hints, self.sweeper, Predecessors(self.db.expiry_clock()))
 
     def _batch_of(self, jobs: list[Free]) -> list[Free]:
         """The leading jobs that a worker gets as one batch. A job that is being retried may have killed its last
@@ -241,54 +239,21 @@ class NextJobs(Generic[V]):
         return (taken, written) if taken.jobs else None
 
     def _claim_listed(self) -> SequenceReply | None:
-        """Claim jobs that lie in another region than their claims. Returns None if no listing is needed or possible."""
-        db = self.db
-        keys = self.keys
-        hints = self.hints
-        if not hints.listed and db.needs_listing(keys.claims, keys.jobs + b"~"):
-            hints.listed = SPARE_IDS
-        listed = hints.listed
-        while listed:
-            self.tried = None
-            ts, jobs = transact(db, self._list, min(self.limit + listed, LISTED_ITEMS_MAX))
-            if not (ids := list(jobs)):
-                break
-            taken = self.tried = Taken[V].new(keys, ids[0])
-            request = claim_request(keys, self._terms(taken, b""), self.limit, ts)
-            reply = db.claim(keys.jobs, request, receipt=taken.receipt, names=ids)
-            if reply is not None and reply.claimed:
-                first = reply.claimed[0].name
-                unread = [one.name for one in reply.claimed if jobs[one.name] is None]
-                if unread:
-                    values = db.get_many([keys.jobs + job_id for job_id in unread])
-                    jobs |= {key.removeprefix(keys.jobs): raw for key, raw in values.items()}
-                found = [replace(one, value=raw) for one in reply.claimed if (raw := jobs[one.name]) is not None]
-                hints.job_bytes = 1 + max([len(one.value) for one in found], default=0)
-                is_cut = db.needs_listing(keys.claims, keys.jobs + first)
-                hints.listed = max(ids.index(first) + SPARE_IDS, listed * 7 // 8) if is_cut else 0
-                return replace(reply, claimed=tuple(found))
-            if reply is None or reply.claimed is None or len(ids) < self.limit + listed:
-                return reply
-            listed *= 2
-        return None
+        self.tried = None  # an earlier request has claimed nothing
+        return Listing(self.db, self.keys, self.hints, self.limit).claim(self._claim_among)
 
-    def _list(self, tx: Txn, size: int) -> tuple[int, dict[bytes, bytes | None]]:
-        """Return the snapshot's timestamp, and a dict from ID to value for the first due jobs. The values are None
-        unless they are expected to be short."""
-        prefix = self.keys.jobs
-        pairs = list[tuple[bytes, bytes | None]]()
-        if 0 < size * self.hints.job_bytes <= LISTED_BYTES_MAX:
-            found = tx.lookup(Query((), KeyRange(prefix, prefix_end(prefix)), size))
-            pairs += [(pair.key, pair.value) for pair in found.pairs]
-        else:
-            pairs += [(key, None) for key, _ in tx.scan(prefix=prefix, limit=size, keys_only=True)]
-        due = prefix + job_id_at(tx.start_ts, b"~")
-        return tx.start_ts, {key.removeprefix(prefix): raw for key, raw in pairs if key < due}
+    def _claim_among(self, ids: list[bytes], listed_ts: int) -> SequenceReply | None:
+        taken = self.tried = Taken[V].new(self.keys, ids[0])
+        request = claim_request(self.keys, self._terms(taken, b""), self.limit, listed_ts)
+        reply = self.db.claim(self.keys.jobs, request, receipt=taken.receipt, names=ids)
+        if reply is None or reply.claimed == ():
+            self.tried = None
+        return reply
 
     def take(self, tx: Txn, *, has_turn: bool) -> Taken[V] | Blocked:
         """Claim free jobs in a transaction. `has_turn` is ignored, because it costs less to serve a worker that is
         awake than to wake the first worker of the line."""
-        free, blocked = self._find(tx, self.limit + (0 if tx.attempt == 1 else CHOICE - 1))
+        free, blocked = self._search.find(tx, self.limit + (0 if tx.attempt == 1 else CHOICE - 1))
         if not free:
             self.was_empty = True
             return blocked._replace(retry_s=min(blocked.retry_s, self.sweeper.pause_s_max))
@@ -330,7 +295,7 @@ class NextJobs(Generic[V]):
             give_back_job(tx, keys, job_id, self._terms(taken, job_id), attempts + 1)
         for job in jobs:
             terms = self._terms(taken, job.job_id)
-            if taken.receipt.startswith(keys.claims) and not terms.marker and self._wait_s(tx, job.job_id):
+            if taken.receipt.startswith(keys.claims) and not terms.marker and self._search.wait_s(tx, job.job_id):
                 give_back_job(tx, keys, job.job_id, terms, job.attempts + 1)
                 self.skips_leader = True
             elif remove_lease(tx, terms):
@@ -364,50 +329,9 @@ class NextJobs(Generic[V]):
         tx.put(keys.attempts(job_id), b"%d" % (attempts + 1))
         return [Claimed(job_id, value, attempts + 1, claim)]
 
-    def _find(self, tx: Txn, wanted: int) -> tuple[list[Free], Blocked]:
-        """The first free jobs, and how long to wait if there is none."""
-        keys = self.keys
-        start = b"0"  # IDs are hex digits
-        claims = self._read_claims(tx, start)
-        free = list[Free]()
-        blocked = Blocked(tx.start_ts)
-        while True:
-            blocked = blocked._replace(retry_s=min(blocked.retry_s, claims.retry_s))
-            end = None if claims.end is None else keys.jobs + claims.end
-            page = min(len(claims.taken) + wanted, PAGE)
-            for key, raw in tx.scan(keys.jobs + start, end, prefix=keys.jobs, page=page):
-                job_id = key.removeprefix(keys.jobs)
-                if job_id in claims.taken:
-                    continue
-                if job_id in claims.attempts and (wait_s := self._wait_s(tx, job_id)):
-                    blocked = Blocked(tx.start_ts, min(blocked.retry_s, wait_s), is_soon=True)
-                    continue
-                free.append(Free(job_id, raw, claims.attempts.get(job_id, 0)))
-                if len(free) == wanted:
-                    break
-            if free or claims.end is None or claims.is_last:
-                return free, blocked
-            claims = self._read_claims(tx, start := claims.end)
-
-    def _read_claims(self, tx: Txn, start: bytes) -> Claims:
-        """One page of the claims from the job `start` on."""
-        prefix = self.keys.claims
-        size = self.hints.claims_page
-        ts, pairs, _, _ = tx.lookup(Query((), KeyRange(prefix + start, prefix_end(prefix)), size))
-        claims = claims_in(pairs, prefix, ts, size)
-        self.hints.claims_page = claims.next_page
-        if claims.may_have_labels:
-            self.sweeper.note_label()
-        return claims
-
-    def _wait_s(self, tx: Txn, job_id: bytes) -> float:
-        """How long the last worker of a job may still consider its expired claim valid."""
-        markers = [marker for marker in tx.scan(prefix=self.keys.markers + job_id)]
-        return self._predecessors.wait_s(markers, tx.start_ts)
-
     def is_free(self) -> bool:
         self.repair()
-        free, _ = transact(self.db, self._find, 1)
+        free, _ = transact(self.db, self._search.find, 1)
         return bool(free)
 
     def watch(self, since: int) -> Watch[Change[bytes, bytes]]:

@@ -286,8 +286,8 @@ class Lease:
                 self._db, Write(terms.removal(), [Condition(terms.key, terms.value)])
             ):
                 return True
-            # Two cases need a transaction. A lost lease may have left a marker or a renewal in flight. And
-            # registrations may share a value, so a condition on the value does not identify the owner.
+            # Two cases need a transaction. If the lease was lost, its marker may still exist, or a renewal may still
+            # be in flight. And registrations may share a value, so the value does not identify the owner.
             return transact(self._db, self._remove)
         except BaseException as error:
             clean_up(partial(transact, self._db, self._remove), after=error, within_s=self.terms.ttl)

@@ -1,0 +1,75 @@
+"""Finds the first free jobs in a transaction. This works with all data formats, wherever the regions are cut.
+
+The search reads only up to the first job that is not due yet, and the store skips the keys of finished jobs. So its
+time does not grow with the number of jobs.
+"""
+
+from dataclasses import dataclass
+
+from nokv.client._async.transactions.txn import AsyncTxn
+from nokv.client.key_range import KeyRange, prefix_end
+from nokv.client.lookup import Query
+from nokv.recipes._async.jobs.sweeping import Sweeper
+from nokv.recipes.jobs.claims import (
+    PAGE,
+    Claims,
+    Free,
+    Hints,
+    claims_in,
+)
+from nokv.recipes.leases.lease_terms import Predecessors
+from nokv.recipes.leases.local_line import Blocked
+from nokv.recipes.queue_layout import (
+    QueueKeys,
+)
+
+
+@dataclass(eq=False)
+class JobSearch:
+    """The searches of one call for jobs."""
+
+    keys: QueueKeys
+    hints: Hints
+    sweeper: Sweeper
+    predecessors: Predecessors
+
+    async def find(self, tx: AsyncTxn, wanted: int) -> tuple[list[Free], Blocked]:
+        """The first free jobs, and how long to wait if there is none."""
+        keys = self.keys
+        start = b"0"  # IDs are hex digits
+        claims = await self._read_claims(tx, start)
+        free = list[Free]()
+        blocked = Blocked(tx.start_ts)
+        while True:
+            blocked = blocked._replace(retry_s=min(blocked.retry_s, claims.retry_s))
+            end = None if claims.end is None else keys.jobs + claims.end
+            page = min(len(claims.taken) + wanted, PAGE)
+            async for key, raw in tx.scan(keys.jobs + start, end, prefix=keys.jobs, page=page):
+                job_id = key.removeprefix(keys.jobs)
+                if job_id in claims.taken:
+                    continue
+                if job_id in claims.attempts and (wait_s := await self.wait_s(tx, job_id)):
+                    blocked = Blocked(tx.start_ts, min(blocked.retry_s, wait_s), is_soon=True)
+                    continue
+                free.append(Free(job_id, raw, claims.attempts.get(job_id, 0)))
+                if len(free) == wanted:
+                    break
+            if free or claims.end is None or claims.is_last:
+                return free, blocked
+            claims = await self._read_claims(tx, start := claims.end)
+
+    async def wait_s(self, tx: AsyncTxn, job_id: bytes) -> float:
+        """How long the last worker of a job may still consider its expired claim valid."""
+        markers = [marker async for marker in tx.scan(prefix=self.keys.markers + job_id)]
+        return self.predecessors.wait_s(markers, tx.start_ts)
+
+    async def _read_claims(self, tx: AsyncTxn, start: bytes) -> Claims:
+        """One page of the claims from the job `start` on."""
+        prefix = self.keys.claims
+        size = self.hints.claims_page
+        ts, pairs, _, _ = await tx.lookup(Query((), KeyRange(prefix + start, prefix_end(prefix)), size))
+        claims = claims_in(pairs, prefix, ts, size)
+        self.hints.claims_page = claims.next_page
+        if claims.may_have_labels:
+            self.sweeper.note_label()
+        return claims

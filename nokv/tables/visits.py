@@ -34,8 +34,6 @@ class NestedWrites:
     def __init__(self) -> None:
         self.objects: Final[dict[bytes, object]] = {}
         """The last object that the function has passed for each record."""
-        self.updated: Final[set[bytes]] = set()
-        """The records for which the function has called `update` too."""
 
 
 nested_writes: Final[ContextVar[NestedWrites | None]] = ContextVar("nokv_nested_writes", default=None)
@@ -145,8 +143,6 @@ def changed_in(
 ) -> NewRecord[R] | Unchanged:
     """Like `changed`, but calls the function. It may itself write the stored record `raw` in the same transaction."""
     key = schema.layout.records + primary
-    if (outer := nested_writes.get()) is not None:
-        outer.updated.add(key)
     nested = NestedWrites()
     token = nested_writes.set(nested)
     try:
@@ -158,13 +154,11 @@ def changed_in(
     if own is not None and value_of(own) != raw and new is not UNCHANGED:
         continues_write = value_of(own) is not None and nested.objects.get(key) is new.given
         if not continues_write:
-            _check_own_write(schema, raw, value_of(own), new, is_update=key in nested.updated)
+            _check_own_write(schema, raw, value_of(own), new)
     return new
 
 
-def _check_own_write(
-    schema: Schema[Any, R], read: bytes, written: bytes | None, new: NewRecord[R], *, is_update: bool
-) -> None:
+def _check_own_write(schema: Schema[Any, R], read: bytes, written: bytes | None, new: NewRecord[R]) -> None:
     """Judge an `update` whose function has itself replaced the stored record `read` by `written`.
 
     Raises:
@@ -178,20 +172,18 @@ def _check_own_write(
     record = f"{shown(new.primary)!r:.80} of {subject(schema.layout.name)}"
     fault = f"the function of update has itself written the record {record}"
     result = new.body if form is None else form.decode(new.body)
-    if written is None or _undoes(document(read), document(written), result, is_update):
+    if written is None or _undoes(document(read), document(written), result):
         raise UsageError(f"{fault}, and its result would undo that: write it before or after the update")
     log.warning("%s: if both changes are meant to add up, write it before or after the update", fault)
 
 
-def _undoes(before: object, written: object, result: object, is_update: bool) -> bool:
+def _undoes(before: object, written: object, result: object) -> bool:
     """Whether a document `result` loses a change that leads from `before` to `written`.
 
-    If `written` comes from a put, `result` may replace a value by a third value, as any later put may. If `written`
-    comes from an update (`is_update`), a third value counts as a lost update.
+    A third value is no loss, because the function may have computed it from `written`.
     """
     if isinstance(before, dict) and isinstance(written, dict) and isinstance(result, dict):
         return any(
-            _undoes(before.get(key, UNSET), written.get(key, UNSET), result.get(key, UNSET), is_update)
-            for key in before | written
+            _undoes(before.get(key, UNSET), written.get(key, UNSET), result.get(key, UNSET)) for key in before | written
         )
-    return written not in (before, result) and (is_update or result == before)
+    return written != before and result == before

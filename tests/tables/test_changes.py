@@ -219,9 +219,13 @@ def test_the_result_of_an_update_may_replace_a_value_that_its_function_has_put(d
     assert "has itself written" in caplog.text
 
 
-def test_two_nested_updates_of_one_value_do_not_lose_one_of_them(db, users):
-    with db.begin() as tx, pytest.raises(nokv.UsageError, match="would undo"):
-        users.on(tx).update(1, lambda user: users.on(tx).update(1, older) and replace(user, age=user.age + 7))
+def test_an_update_may_change_the_value_of_its_nested_update_again_and_gets_a_warning(db, users, caplog):
+    before = users.get(1).age
+    with db.begin() as tx:
+        users.on(tx).update(1, lambda user: replace(user, age=users.on(tx).update(1, older).age + 7))
+
+    assert users.get(1).age == older(User(1, age=before)).age + 7
+    assert "has itself written" in caplog.text
 
 
 def test_the_function_of_an_update_may_build_on_its_own_write(db, users):

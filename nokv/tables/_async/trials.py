@@ -71,6 +71,8 @@ async def _collect(view: AsyncReadable, release: Release[R], *, with_dry_run: bo
         names = release.doubtful & release.doubtful_by_type.union(indexer.name for indexer in dry_run.tried)
     converts = with_dry_run or release.may_convert
     mismatches = await _find_mismatches(view, release, names) if names and converts else {}
+    if not with_dry_run:
+        mismatches = _without_inherited(release, mismatches)
     suspects = await _find_suspects(view, release, names) if names and not converts else []
     inferred = inference.result(dry_run.paths, release.indexed_fields() if release.is_new or dry_run.older else ())
     return Trial(release, dry_run, inferred, mismatches, suspects, [], has_compared=converts or not release.unproved)
@@ -80,6 +82,19 @@ async def _find_mismatches(view: AsyncReadable, release: Release[R], names: set[
     findings = Findings(release.schema, release.definition, release.annex)
     await compare(view, findings, names)
     return {name: wrong[0][0] for name, wrong in findings.wrong_entries.items()}
+
+
+def _without_inherited(release: Release[R], mismatches: dict[str, Difference]) -> dict[str, Difference]:
+    """Only warn about the differences that a running program may have had before an upgrade of NoKV. A unique index is
+    still refused, because it would accept duplicates."""
+    refused = {}
+    for name, first in mismatches.items():
+        if release.may_have_run_with(name) and not release.definition.indexes[name].unique:
+            text = "%s disagrees with this program about the record %r, so lookups may be wrong: drop and create it"
+            log.warning(text, subject(release.schema.layout.name, name), first.key)
+        else:
+            refused[name] = first
+    return refused
 
 
 async def _find_suspects(view: AsyncReadable, release: Release[R], names: set[str]) -> list[Suspect]:

@@ -117,6 +117,11 @@ class Release(Generic[R]):
                 names.add(name)
         return names & self.doubtful & self.schema.indexes.keys()
 
+    def may_have_run_with(self, name: str) -> bool:
+        """Whether this release may already have used an index with a client of 0.6, which stored no hash of the index's
+        code. An upgrade of NoKV must not stop such a program."""
+        return self._has_started and name in self.schema.index_codes and name not in self.history.index_codes
+
     def fingerprint(self, definition: Definition) -> str:
         """The identity of the release in the history. If it declares `changes`, its code is not a part of it."""
         if self.schema.versions.has_declarations:

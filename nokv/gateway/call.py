@@ -31,6 +31,28 @@ Request: TypeAlias = Sequence[bytes]
 """A request: the name of the command and its arguments."""
 
 
+@dataclass(slots=True)
+class MultiBlock:
+    """The requests that a connection has sent since MULTI, which wait for EXEC."""
+
+    database: Database
+    """The database of the next request. A queued SELECT changes it."""
+    requests: list[tuple[Request, Database]] = field(default_factory=list)
+    size_bytes: int = 0
+    """The size of all valid requests, including those that an aborted block has dropped."""
+    is_aborted: bool = False
+
+    def add(self, request: Request) -> None:
+        """Keep a request, unless the block is aborted."""
+        if not self.is_aborted:
+            self.requests.append((request, self.database))
+
+    def abort(self) -> None:
+        """Drop the requests after a refusal. The block stays open, and its EXEC fails."""
+        self.requests = []
+        self.is_aborted = True
+
+
 class SessionState:
     """The state of one connection: its user, database, name, protocol version and transaction.
 
@@ -86,11 +108,8 @@ class SessionState:
         """Whether the client has sent QUIT. Requests after QUIT are ignored."""
 
         # The state of MULTI and WATCH
-        self.queue: list[tuple[Request, Database]] | None = None
-        """The requests that wait for EXEC. None if the client has not sent MULTI."""
-        self._queue_bytes = 0
-        self._queue_database = DEFAULT
-        self._is_aborted = False
+        self.multi: MultiBlock | None = None
+        """The open block. None if the client has not sent MULTI."""
         self.watched: dict[bytes, KeyState] = {}
         self._watched_bytes = 0
 
@@ -98,7 +117,8 @@ class SessionState:
     def state_bytes(self) -> int:
         """About the memory that the connection keeps between its requests."""
         names_bytes = len(self.name) + len(self.library_name) + len(self.library_version) + self.subscriber.size_bytes
-        return names_bytes + (self._queue_bytes if self.queue else 0) + (self._watched_bytes if self.watched else 0)
+        queued_bytes = self.multi.size_bytes if self.multi is not None and self.multi.requests else 0
+        return names_bytes + queued_bytes + (self._watched_bytes if self.watched else 0)
 
     @property
     def server_address(self) -> tuple[str, int]:
@@ -111,6 +131,11 @@ class SessionState:
         """Whether the client skips unknown push messages. Other libraries may take them for replies."""
         return self.library.skips_pushes and self.protocol == 3 and not self.has_subscribed
 
+    def end_transaction(self) -> None:
+        """Forget the MULTI block and the watched keys."""
+        self.multi = None
+        self.watched = {}
+
     def extend_time(self) -> None:
         """Restart the timer of the request, unless the client has closed the connection."""
         if self.presence.state in CONNECTED:
@@ -118,7 +143,7 @@ class SessionState:
 
     def description(self, now_ms: int) -> bytes:
         """The line of this connection in CLIENT LIST."""
-        queued = -1 if self.queue is None else len(self.queue)
+        queued = -1 if self.multi is None else len(self.multi.requests)
         topics = self.subscriber.topics
         patterns = sum(topic.is_pattern for topic in topics)
         fields: dict[str, object] = {

@@ -11,6 +11,8 @@ from nokv.gateway.resp import Oversized
 
 SHOWN_BYTES_MAX: Final = 128
 """Number of bytes of an unknown command and its arguments that the error repeats."""
+COPY_WITH_DATABASE_WORDS: Final = 5
+"""The length of `COPY source destination DB number`, the shortest request that names the database of a key."""
 
 
 def check_words(request: Request) -> None:
@@ -27,6 +29,11 @@ def check_words(request: Request) -> None:
         if entry.lacks_subcommand(request):
             raise subcommand_error(request)
         raise wrong_number(*request[: 2 if entry.subcommands else 1])
+
+
+def may_name_database(request: Request) -> bool:
+    """Whether a request may need `with_prefix` even in a database without a prefix. Only its length is checked."""
+    return len(request) >= COPY_WITH_DATABASE_WORDS
 
 
 def with_prefix(request: Request, database: Database) -> Request:

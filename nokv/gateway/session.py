@@ -20,7 +20,7 @@ import nokv
 from nokv.client._async.interface import tenant
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError
 from nokv.gateway.blocking import BLOCKING, execute_blocking
-from nokv.gateway.call import Request, Scope, SessionState
+from nokv.gateway.call import MultiBlock, Request, Scope, SessionState
 from nokv.gateway.clients.presence import Presence
 from nokv.gateway.command_info import COMMAND_INFO
 from nokv.gateway.commands.connection import REDIS_VERSION, checked_name
@@ -32,7 +32,7 @@ from nokv.gateway.fairness.share import ALL_KEYS, TOO_MANY_CONNECTIONS, Resource
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.outcomes import error_reply
 from nokv.gateway.request_timer import RequestTimer
-from nokv.gateway.requests import check_words, with_prefix
+from nokv.gateway.requests import check_words, may_name_database, with_prefix
 from nokv.gateway.resp import OBJECT_BYTES, OK, ClusterError, ErrorReply, Reply, Status
 from nokv.gateway.security.commands import PermissionRefusedError, check_keys
 from nokv.gateway.security.login import DEFAULT_USER, OUTDATED, Login, Logins
@@ -106,24 +106,16 @@ class Session(SessionState):
             self.presence.check_start()
             end = at + 1
             name = requests[at][0].upper()
-            if (name in _WAITING and self.queue is None) or (self.subscriber.topics and self._is_restricted(name)):
+            if (name in _WAITING and self.multi is None) or (self.subscriber.topics and self._is_restricted(name)):
                 async for reply in self._answer_waiting(name, requests[at]):
                     yield self._answered(requests[at:end], [reply])
-            elif self.queue is not None or name in _SESSION_COMMANDS:
-                is_queued = self.queue is not None and (name not in _SESSION_COMMANDS or name == b"UNWATCH")
-                block = [self._enqueue(requests[at]) if is_queued else await self._execute(name, requests[at])]
-                while (
-                    self.queue is not None and end < len(requests) and requests[end][0].upper() not in _SESSION_COMMANDS
-                ):
-                    block.append(self._enqueue(requests[end]))
-                    end += 1
-                if is_queued and self.timer.left_s():  # a long block takes seconds to queue
-                    self.extend_time()
+            elif self.multi is not None or name in _SESSION_COMMANDS:
+                block = await self._execute_or_enqueue(name, requests, at)
+                end = at + len(block)
                 yield block  # in one write
             else:
-                if at >= alone_until and end < len(requests) and _can_join(requests[at]):
-                    while end < len(requests) and _can_join(requests[end]):
-                        end += 1
+                if at >= alone_until and end < len(requests):
+                    end = _end_of_group(requests, at)
                 replies = await self._execute_group(name, requests[at:end])
                 if replies is None:
                     alone_until = end
@@ -133,8 +125,8 @@ class Session(SessionState):
 
     def is_plain(self, request: Request) -> bool:
         """Whether a request is a command on keys that needs no login, no prefix, no MULTI and no subscription."""
-        has_state = self.queue is not None or self.subscriber.topics or self.database.prefix
-        return not (has_state or self.login.users.login_required) and len(request) <= 4 and _can_join(request)
+        has_state = self.multi is not None or self.subscriber.topics or self.database.prefix
+        return not (has_state or self.login.users.login_required or may_name_database(request)) and _can_join(request)
 
     async def answer_plain(self, request: Request) -> Sequence[Reply]:
         """Like `answer` for one request that `is_plain`, but faster (ops/bench/compare_redis.py)."""
@@ -185,12 +177,27 @@ class Session(SessionState):
             self.metrics.errors += 1
             yield self.login.shown(error_reply(error))
 
+    async def _execute_or_enqueue(self, name: bytes, requests: Sequence[Request], at: int) -> list[Reply]:
+        """Answer the request at `at`, which is a session command or belongs to a MULTI block.
+
+        If a block is open afterwards, this also queues the following requests up to the next session command. Returns
+        one reply for each request that it has handled.
+        """
+        is_queued = self.multi is not None and (name not in _SESSION_COMMANDS or name == b"UNWATCH")
+        replies = [self._enqueue(requests[at]) if is_queued else await self._execute(name, requests[at])]
+        end = at + 1
+        while self.multi is not None and end < len(requests) and requests[end][0].upper() not in _SESSION_COMMANDS:
+            replies.append(self._enqueue(requests[end]))
+            end += 1
+        if is_queued and self.timer.left_s():  # a long block takes seconds to queue
+            self.extend_time()
+        return replies
+
     async def _execute_group(
         self, name: bytes, requests: Sequence[Request], *, has_prefix: bool = False
     ) -> Sequence[Reply] | None:
         """Execute requests within the time that is left; see `Commands.execute`. `name` is the first command."""
-        # COPY may name a database
-        if not has_prefix and (self.database.prefix or any(len(request) > 4 for request in requests)):
+        if not has_prefix and (self.database.prefix or any(map(may_name_database, requests))):
             requests = [with_prefix(request, self.database) for request in requests]
         is_valid = name in COMMANDS and COMMAND_INFO[name].accepts(requests[0])
         scope = COMMANDS[name].scope if is_valid else Scope.LOCAL
@@ -261,17 +268,15 @@ class Session(SessionState):
         self.commands.count(name)
         try:
             self._check(with_prefix(request, self.database), self.database)
-            if name == b"AUTH" and self.queue is not None:
+            if name == b"AUTH" and self.multi is not None:
                 raise CommandError("ERR Command not allowed inside a transaction")
         except CommandError as error:
             reply = self._refused(name, error)
             if name == b"EXEC":
-                self.queue = None
-                self.watched = {}
+                self.end_transaction()
                 return ErrorReply(f"EXECABORT Transaction discarded because of: {reply.removeprefix('ERR ')}")
-            if self.queue is not None:
-                self.queue = []
-                self._is_aborted = True
+            if self.multi is not None:
+                self.multi.abort()
             return reply
         try:
             return await _SESSION_COMMANDS[name](self, request)
@@ -297,65 +302,58 @@ class Session(SessionState):
 
     def _enqueue(self, request: Request) -> Reply:
         """Keep a request until EXEC."""
-        assert self.queue is not None
-        prefixed = with_prefix(request, self._queue_database)
+        assert self.multi is not None
+        prefixed = with_prefix(request, self.multi.database)
         try:
-            self._check(prefixed, self._queue_database)
-            self._queue_bytes += sum(len(word) + OBJECT_BYTES for word in request)
-            if self._queue_bytes > QUEUE_BYTES_MAX:
+            self._check(prefixed, self.multi.database)
+            self.multi.size_bytes += sum(len(word) + OBJECT_BYTES for word in request)
+            if self.multi.size_bytes > QUEUE_BYTES_MAX:
                 raise CommandError(f"ERR the transaction has more than {QUEUE_BYTES_MAX >> 20} MiB")
         except CommandError as error:
-            self.queue = []
-            self._is_aborted = True
+            self.multi.abort()
             return self._refused(request[0], error)
         if request[0].upper() == b"SELECT":
             with suppress(CommandError):  # EXEC reports it
-                self._queue_database = database_of(request[1])
-        if not self._is_aborted:
-            self.queue.append((prefixed, self._queue_database))
+                self.multi.database = database_of(request[1])
+        self.multi.add(prefixed)
         return QUEUED
 
     # ---- commands ---------------------------------------------------------------------------------------------------
 
     async def _multi(self, _request: Request) -> Reply:
-        if self.queue is not None:
+        if self.multi is not None:
             raise CommandError("ERR MULTI calls can not be nested")
-        self.queue = []
-        self._queue_bytes = 0
-        self._is_aborted = False
-        self._queue_database = self.database
+        self.multi = MultiBlock(self.database)
         return OK
 
     async def _exec(self, _request: Request) -> Reply:
-        queue = self.queue
+        multi = self.multi
         watched = self.watched
-        if queue is None:
+        if multi is None:
             raise CommandError("ERR EXEC without MULTI")
-        self.queue = None
-        self.watched = {}
-        if self._is_aborted:
+        self.end_transaction()
+        if multi.is_aborted:
             raise CommandError("EXECABORT Transaction discarded because of previous errors.")
-        requests = [request for request, _database in queue]
-        check = partial(self._check_start, requests, [database for _request, database in queue], watched)
+        requests = [request for request, _database in multi.requests]
+        check = partial(self._check_start, requests, [database for _request, database in multi.requests], watched)
         reply: Reply = await self._wait_for_rate(requests)
         if reply is None:
             database = self.database
-            reply = await self.commands.transaction(self, queue, watched, check)
+            reply = await self.commands.transaction(self, multi.requests, watched, check)
             if not isinstance(reply, list):  # a SELECT in a failed transaction has no effect
                 self.database = database
             reply = list(map(self.login.shown, reply)) if isinstance(reply, list) else self.login.shown(reply)
         return self._answered(requests, [reply])[0]
 
     async def _discard(self, _request: Request) -> Reply:
-        if self.queue is None:
+        if self.multi is None:
             raise CommandError("ERR DISCARD without MULTI")
-        self.queue = None
-        self.watched = {}
+        self.end_transaction()
         return OK
 
     async def _watch(self, request: Request) -> Reply:
         """Remember the values of keys, which EXEC compares with the current ones."""
-        if self.queue is not None:
+        if self.multi is not None:
             raise CommandError("ERR WATCH inside MULTI is not allowed")
         if (refusal := await self._wait_for_rate([request])) is not None:
             return self._answered((), [refusal])[0]
@@ -436,8 +434,7 @@ class Session(SessionState):
         }
 
     async def _reset(self, _request: Request) -> Reply:
-        self.queue = None
-        self.watched = {}
+        self.end_transaction()
         self.protocol = 2
         self.database = DEFAULT
         self.name = b""
@@ -448,6 +445,15 @@ class Session(SessionState):
     async def _quit(self, _request: Request) -> Reply:
         self.is_closing = True
         return OK
+
+
+def _end_of_group(requests: Sequence[Request], at: int) -> int:
+    """The position after the last request that can be executed together with the request at `at`."""
+    end = at + 1
+    if _can_join(requests[at]):
+        while end < len(requests) and _can_join(requests[end]):
+            end += 1
+    return end
 
 
 def _can_join(request: Request) -> bool:

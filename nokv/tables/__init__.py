@@ -19,6 +19,20 @@ Invariants
 7. The entries of local indexes lie under the prefix of the records. So a range that spans partitions is read with a
    `Walk`, never with a plain scan.
 
+How a unique index is enforced
+------------------------------
+Nodes know nothing about indexes. All records with the same unique value need the same key for their entry, and the
+value of that entry names the record that holds it (`Indexer.entries`). A value that is or contains None is exempt: its
+key includes the primary key.
+
+- Against a committed record: a write reads the entry, and `Plan.changes` raises UniqueError if it names another record.
+  A write on a client may skip the read and commit on the condition that the entry is absent. If the condition fails,
+  the next attempt reads the entry (_async/writes.py).
+- Against a concurrent write: both write the same key, so only one commits. The other's next attempt finds the entry.
+- Within one write: `Plan.changes` releases the old entries first, and checks each new entry against the earlier ones.
+  `write_in_parts` checks the entries that were still held again after its last part.
+- Among records that are older than the index: `changes.missing_entries` raises UniqueError during the build.
+
 Terms
 -----
 definition   the stored description of a table: its key, its indexes and its version

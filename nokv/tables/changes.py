@@ -11,7 +11,7 @@ from nokv.client.transactions.txn_content import AnyTxn
 from nokv.proto.kv import Until
 from nokv.tables import values
 from nokv.tables.cache import Accepted, Prepared
-from nokv.tables.definition import EXPIRING, PERMANENT
+from nokv.tables.definition import EXPIRING, PERMANENT, primary_in
 from nokv.tables.errors import ProgramError, RecordError, TableError
 from nokv.tables.indexers import probable_entries
 from nokv.tables.indexes import BAD_RECORD, Indexer
@@ -107,7 +107,7 @@ class Plan(Generic[R]):
         """
         missing: Primaries[R] = {}
         for (entry, primary), indexer in self.old.items():
-            if not indexer.is_building and (stored[entry] or b"")[1:] != primary:
+            if not indexer.is_building and primary_in(stored[entry] or b"") != primary:
                 # This program's function may differ from the function that has built the index. Its new entry would
                 # then be wrong for all other programs.
                 if primary in searched.get(indexer, ()) or (indexer.index.needs_function and primary in self._puts):
@@ -145,18 +145,18 @@ class Plan(Generic[R]):
         writes = self.records.copy()
         locks = []
         for entry, primary in self.old:
-            if (held := stored[entry]) is not None and held[1:] != primary:
+            if (held := stored[entry]) is not None and primary_in(held) != primary:
                 locks.append(entry)
             elif held is None or (entry, primary) not in self.new:
                 writes[entry] = None
         for (entry, primary), indexer in self.new.items():
             held = writes[entry] if entry in writes else stored.get(entry)
             stays = (entry, primary) in self.old
-            if held is not None and held[1:] != primary:
+            if held is not None and primary_in(held) != primary:
                 if stays:  # a duplicate from before the index was added is left to the builder, which reports it
                     continue
                 if postponed is None:
-                    raise indexer.duplicate(entry, held[1:], primary)
+                    raise indexer.duplicate(entry, primary_in(held), primary)
                 postponed[entry, primary] = indexer
             elif (expires := primary in expiring) or not stays or held != PERMANENT + primary:
                 writes[entry] = (EXPIRING if expires else PERMANENT) + primary
@@ -242,8 +242,8 @@ def missing_entries(
     expiring: dict[bytes, KV] = {}
     for entry, primary in entries:
         if (held := stored.get(entry)) is not None:
-            if held[1:] != primary:
-                raise indexer.duplicate(entry, held[1:], primary)
+            if primary_in(held) != primary:
+                raise indexer.duplicate(entry, primary_in(held), primary)
         elif batch[primary].expire_ms:
             stored[entry] = EXPIRING + primary
             expiring[primary] = batch[primary]

@@ -18,7 +18,7 @@ from nokv.client.errors import CodecError
 from nokv.client.results import KV
 from nokv.client.spaces.codecs import Json, Msgpack, Raw
 from nokv.tables import values
-from nokv.tables.definition import DECODE_ERRORS, FORMATS, Annex, Definition, Layout
+from nokv.tables.definition import DECODE_ERRORS, FORMATS, Annex, Definition, Layout, primary_in
 from nokv.tables.errors import RecordError, TableError, UniqueError
 from nokv.tables.indexers import Indexers
 from nokv.tables.indexes import BAD_RECORD, Indexer
@@ -162,7 +162,7 @@ class Findings(Generic[R]):
         for entry, holder in pairs:
             value = self.places[name].value(entry)
             outcome = None
-            if (raw := found.get(self.layout.records + holder[1:])) is None:
+            if (raw := found.get(self.layout.records + primary_in(holder))) is None:
                 # If the index has one entry for each record, the sums already report the missing record.
                 outcome = compares
             elif compares:
@@ -170,7 +170,7 @@ class Findings(Generic[R]):
                     outcome = _agrees(value, self._definition.indexes[name].fields, self._schema.records.document(raw))
             self._undecided[name] += outcome is None
             if outcome is False:
-                self._note(name, holder[1:], "stale", repr(shown(value)))
+                self._note(name, primary_in(holder), "stale", repr(shown(value)))
         if count := self._undecided[name]:
             self._unchecked[name] = f"{f'{count:,} of ' if compares else ''}the values, because {self._reasons[name]}"
 
@@ -192,7 +192,7 @@ class Findings(Generic[R]):
     def add_entry(self, name: str, pair: KV) -> None:
         """Add the fact of an entry to the pass of its index."""
         self._entries[name] += 1
-        if (primary := pair.value[1:]) not in self._unknown.get(name, ()):
+        if (primary := primary_in(pair.value)) not in self._unknown.get(name, ()):
             self.passes[name].add_entry(Fact(primary, pair.key if name in self._indexers else b"", pair.expire_ms))
 
     def end_pass(self) -> None:

@@ -7,6 +7,7 @@ have their defaults, and whatever a client may ignore is in the annex.
 
 import re
 from collections.abc import Callable, Mapping
+from operator import itemgetter
 from typing import Any, Final, Literal, NamedTuple, Self
 
 import msgspec
@@ -25,6 +26,11 @@ PERMANENT: Final = b"\x00"
 EXPIRING: Final = b"\x01"
 """The first byte of the value of an index entry. The primary key follows. With this byte, a writer knows whether it has
 to write an entry again although the record keeps its index value."""
+PRIMARY_OFFSET: Final = 1
+"""The position of the primary key in the value of an index entry."""
+primary_in: Final[Callable[[bytes], bytes]] = itemgetter(slice(PRIMARY_OFFSET, None))
+"""Returns the encoded primary key in the value of an index entry, or b"" for b"". Lookups call this for each entry, so
+it is not a Python function."""
 
 DROPPED_MAX: Final = 16
 """Dropped indexes of one name that a table remembers."""

@@ -9,7 +9,16 @@ from nokv.client.errors import CodecError, LimitError, UsageError
 from nokv.proto.kv import Follow
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.tables import values
-from nokv.tables.definition import DECODE_ERRORS, Annex, Constant, Definition, IndexDefinition, Layout, StoredField
+from nokv.tables.definition import (
+    DECODE_ERRORS,
+    PRIMARY_OFFSET,
+    Annex,
+    Constant,
+    Definition,
+    IndexDefinition,
+    Layout,
+    StoredField,
+)
 from nokv.tables.errors import RecordError, TableError, UniqueError, call_program, subject
 from nokv.tables.records.codec import NewRecord, Record, RecordCodec, not_kept
 from nokv.tables.records.field_types import UNKNOWN, FieldTypes
@@ -153,7 +162,7 @@ class Order:
         self.is_flat: Final = index.is_flat
         self.place: Final = layout.place(name, index)
         self.prefix: Final = self.place.prefix
-        self.follow: Final = None if name is None else Follow(layout.records, 1)
+        self.follow: Final = None if name is None else Follow(layout.records, PRIMARY_OFFSET)
         self.declared: Final = {
             (position, kind)
             for position, field in enumerate(types)

@@ -7,7 +7,7 @@ from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client._async.space_calls import AsyncReadable
 from nokv.tables._async.walks import Walk
 from nokv.tables.comparison import Findings, untyped_schema
-from nokv.tables.definition import Layout
+from nokv.tables.definition import Layout, primary_in
 from nokv.tables.results import CheckReport
 from nokv.tables.schema import Schema
 
@@ -61,7 +61,7 @@ async def _follow_entries(snapshot: AsyncReadable, findings: Findings[R], name: 
     while not rest.is_empty:
         walk = Walk(snapshot, place, rest, limit=size)
         pairs = [pair async for pair in walk]
-        found = await snapshot.get_many([records + value[1:] for _, value in pairs])
+        found = await snapshot.get_many([records + primary_in(value) for _, value in pairs])
         rest = walk.rest
         size = max(1, min(2 * size, CHUNK_RECORDS, size * CHUNK_BYTES // (1 + sum(map(len, found.values())))))
         findings.add_followed(name, pairs, found)

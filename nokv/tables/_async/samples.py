@@ -13,6 +13,7 @@ from nokv.client.errors import PermissionDeniedError
 from nokv.tables import changes
 from nokv.tables._async.walks import Target, Walk, peek, sample
 from nokv.tables.bounds import Row, type_probes
+from nokv.tables.definition import primary_in
 from nokv.tables.history import Suspect
 from nokv.tables.indexes import BAD_RECORD, Indexer, Order
 from nokv.tables.schema import Schema
@@ -35,7 +36,7 @@ async def check_entries(tx: AsyncTxn, schema: Schema[Any, R], indexer: Indexer[R
     """
     prefix = schema.layout.records
     pairs = sample(tx, indexer.place, SAMPLE_ENTRIES)
-    entries = {prefix + value[1:]: entry async for entry, value in pairs if value[1:] not in ignored}
+    entries = {prefix + primary_in(value): entry async for entry, value in pairs if primary_in(value) not in ignored}
     for key, raw in (await peek(tx, list(entries))).items():
         await _check_entry(tx, schema, indexer, key[len(prefix) :], raw, entries[key], is_stored=True)
 
@@ -49,7 +50,7 @@ async def check_suspects(
             key = schema.layout.records + suspect.primary
             with suppress(PermissionDeniedError):  # the user may read only some partitions
                 found = await peek(view, [key, suspect.entry])
-                is_stored = found.get(suspect.entry, b"")[1:] == suspect.primary
+                is_stored = primary_in(found.get(suspect.entry, b"")) == suspect.primary
                 if key in found:
                     await _check_entry(
                         view, schema, indexer, suspect.primary, found[key], suspect.entry, is_stored=is_stored
@@ -69,7 +70,7 @@ async def check_records(view: Target, schema: Schema[Any, R], indexer: Indexer[R
                     expected += [(entry, primary) for entry in indexer.entries(schema.records.decoded(primary, raw))]
         stored = await peek(view, list(dict(expected)))
         for entry, primary in expected:
-            if stored.get(entry, b"")[1:] != primary:
+            if primary_in(stored.get(entry, b"")) != primary:
                 error = indexer.mismatch(entry, primary)
                 error.add_note("If a migration changes this value, add the field to its `changes`; plan() names it.")
                 raise error
@@ -96,7 +97,7 @@ async def _check_entry(
     if is_stored == (entry in computed):
         return
     own = computed[0] if is_stored and computed else entry
-    if indexer.index.has_one_entry and (await peek(view, [own])).get(own, b"")[1:] == primary:
+    if indexer.index.has_one_entry and primary_in((await peek(view, [own])).get(own, b"")) == primary:
         return  # a restore of 0.4 may have left a second entry
     raise indexer.mismatch(own, primary)
 

@@ -18,7 +18,7 @@ from nokv.tables._sync.batches import RecordJob, next_batch
 from nokv.tables._sync.walks import Walk
 from nokv.tables.changes import entries_of, missing_entries
 from nokv.tables.comparison import Duplicates, SeenEntries
-from nokv.tables.definition import EXPIRING
+from nokv.tables.definition import EXPIRING, primary_in
 from nokv.tables.errors import UniqueError
 from nokv.tables.indexes import Indexer
 from nokv.tables.schema import Schema
@@ -87,7 +87,7 @@ def _add_entries(
     candidates = [one for other in indexers for one in entries_of(schema, other, expiring)]
     stored.update(tx.get_many([entry for entry, _ in candidates if entry not in stored], isolation="snapshot"))
     for entry, primary in candidates:
-        if stored.get(entry, b"")[1:] == primary:  # another build may not have reached the record
+        if primary_in(stored.get(entry, b"")) == primary:  # another build may not have reached the record
             tx.put_until(entry, EXPIRING + primary, expiring[primary].expire_ms)
     for pair in expiring.values():
         tx.put_until(pair.key, pair.value, pair.expire_ms)

@@ -10,7 +10,7 @@ from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.space_calls import Readable
 from nokv.tables._sync.walks import Walk
 from nokv.tables.comparison import Findings, untyped_schema
-from nokv.tables.definition import Layout
+from nokv.tables.definition import Layout, primary_in
 from nokv.tables.results import CheckReport
 from nokv.tables.schema import Schema
 
@@ -64,7 +64,7 @@ def _follow_entries(snapshot: Readable, findings: Findings[R], name: str) -> Non
     while not rest.is_empty:
         walk = Walk(snapshot, place, rest, limit=size)
         pairs = [pair for pair in walk]
-        found = snapshot.get_many([records + value[1:] for _, value in pairs])
+        found = snapshot.get_many([records + primary_in(value) for _, value in pairs])
         rest = walk.rest
         size = max(1, min(2 * size, CHUNK_RECORDS, size * CHUNK_BYTES // (1 + sum(map(len, found.values())))))
         findings.add_followed(name, pairs, found)

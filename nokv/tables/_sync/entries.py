@@ -24,6 +24,7 @@ from nokv.tables._sync.samples import check_types
 from nokv.tables._sync.walks import Target, Walk, one_snapshot
 from nokv.tables.bounds import Bounds, selected
 from nokv.tables.cache import Accepted
+from nokv.tables.definition import primary_in
 from nokv.tables.errors import RecordError, subject
 from nokv.tables.indexes import SearchedOrder
 from nokv.tables.lookups import Hit, computed_entries
@@ -100,7 +101,7 @@ class EntryReader(Generic[R]):
         elif self.index is None:
             hits = [(key, key[len(prefix) :], raw) for key, raw in pairs]
         else:
-            hits = [(key, value[1:], records[prefix + value[1:]]) for key, value in pairs]
+            hits = [(key, primary_in(value), records[prefix + primary_in(value)]) for key, value in pairs]
         check_types(view, self.selected.order, self.selected.rows, is_empty=not hits)
         if not hits and after is None:
             definitions.check_empty_lookup(view, schema, accepted, self.index)
@@ -151,7 +152,7 @@ class EntryReader(Generic[R]):
         else:
             for keys in self.selected.ranges:
                 for _, value in Walk(view, place, keys, keys_only=only_counts, page=page):
-                    yield value[1:]
+                    yield primary_in(value)
 
     def _fetch(
         self, view: Target, ranges: list[KeyRange], limit: int, *, reverse: bool

@@ -16,6 +16,7 @@ from nokv.client.errors import PermissionDeniedError
 from nokv.tables import changes
 from nokv.tables._sync.walks import Target, Walk, peek, sample
 from nokv.tables.bounds import Row, type_probes
+from nokv.tables.definition import primary_in
 from nokv.tables.history import Suspect
 from nokv.tables.indexes import BAD_RECORD, Indexer, Order
 from nokv.tables.schema import Schema
@@ -38,7 +39,7 @@ def check_entries(tx: Txn, schema: Schema[Any, R], indexer: Indexer[R], ignored:
     """
     prefix = schema.layout.records
     pairs = sample(tx, indexer.place, SAMPLE_ENTRIES)
-    entries = {prefix + value[1:]: entry for entry, value in pairs if value[1:] not in ignored}
+    entries = {prefix + primary_in(value): entry for entry, value in pairs if primary_in(value) not in ignored}
     for key, raw in (peek(tx, list(entries))).items():
         _check_entry(tx, schema, indexer, key[len(prefix) :], raw, entries[key], is_stored=True)
 
@@ -52,7 +53,7 @@ def check_suspects(
             key = schema.layout.records + suspect.primary
             with suppress(PermissionDeniedError):  # the user may read only some partitions
                 found = peek(view, [key, suspect.entry])
-                is_stored = found.get(suspect.entry, b"")[1:] == suspect.primary
+                is_stored = primary_in(found.get(suspect.entry, b"")) == suspect.primary
                 if key in found:
                     _check_entry(
                         view, schema, indexer, suspect.primary, found[key], suspect.entry, is_stored=is_stored
@@ -72,7 +73,7 @@ def check_records(view: Target, schema: Schema[Any, R], indexer: Indexer[R]) -> 
                     expected += [(entry, primary) for entry in indexer.entries(schema.records.decoded(primary, raw))]
         stored = peek(view, list(dict(expected)))
         for entry, primary in expected:
-            if stored.get(entry, b"")[1:] != primary:
+            if primary_in(stored.get(entry, b"")) != primary:
                 error = indexer.mismatch(entry, primary)
                 error.add_note("If a migration changes this value, add the field to its `changes`; plan() names it.")
                 raise error
@@ -99,7 +100,7 @@ def _check_entry(
     if is_stored == (entry in computed):
         return
     own = computed[0] if is_stored and computed else entry
-    if indexer.index.has_one_entry and (peek(view, [own])).get(own, b"")[1:] == primary:
+    if indexer.index.has_one_entry and primary_in((peek(view, [own])).get(own, b"")) == primary:
         return  # a restore of 0.4 may have left a second entry
     raise indexer.mismatch(own, primary)
 

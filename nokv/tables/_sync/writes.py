@@ -16,21 +16,21 @@ A write depends on the definition, the old records and their entries.
 from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from nokv.client._sync.interface import let_others_run
 from nokv.client._sync.space_calls import Readable
 from nokv.client._sync.transactions.attempts import Attempts
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.key_range import successor
-from nokv.client.lookup import Query
+from nokv.client.lookup import Found, Query
 from nokv.client.transactions.txn_content import Assumption
 from nokv.proto.kv import Condition
 from nokv.tables import changes, values
 from nokv.tables._sync import definitions
 from nokv.tables.cache import Prepared
 from nokv.tables.changes import NEVER, Entries, Expiry, Guess, Mode, Plan, Values, kept_expiry
-from nokv.tables.definition import EXPIRING, PERMANENT, Layout
+from nokv.tables.definition import EXPIRING, PERMANENT, Layout, primary_in
 from nokv.tables.errors import RecordError, UniqueError
 from nokv.tables.indexes import Indexer
 from nokv.tables.records.codec import NewRecord
@@ -49,6 +49,31 @@ A larger write reads its entries, because a failed condition would repeat much w
 """
 PART_RECORDS: Final = 500
 """The most records in one `Plan`. Such a plan takes a few MB, and less than 0.1 s of CPU time."""
+
+
+class _Read(NamedTuple, Generic[R]):
+    """What a write knows after it has read the definition and the old records."""
+
+    keys: dict[bytes, bytes]
+    """Maps the stored key of each record to its encoded primary key."""
+    found: Found
+    prepared: Prepared[R]
+    old: dict[bytes, bytes]
+    """The records that exist, by their encoded primary keys."""
+    expiries: dict[bytes, Expiry]
+    """The expiries of the new records, by their encoded primary keys."""
+    draft: Plan[R] | None
+    """The plan of an insert under the cached definition. `found` includes its entries."""
+
+
+class _Planned(NamedTuple, Generic[R]):
+    """The changes of a write that has passed its checks."""
+
+    plan: Plan[R]
+    writes: Values
+    locks: list[bytes]
+    assumed: Values | None
+    """The values of the entries if the write assumes them, otherwise None."""
 
 
 def try_insert(
@@ -85,7 +110,6 @@ def write(
     Raises:
         UniqueError, TableError, CodecError, LimitError: the transaction has not changed.
     """
-    layout = schema.layout
     if len(puts) + len(deletes) > PART_RECORDS:
 
         def write_part(part: Sequence[bytes], postponed: Entries[R] | None) -> int:
@@ -97,12 +121,30 @@ def write(
         definitions.prepare(tx, schema, accepted, puts)
         return write_in_parts(tx, schema, [*puts, *dict.fromkeys(deletes)], write_part)
 
-    # Read the old records. An insert knows its entries beforehand, so it reads them in the same round trip.
+    read = _read_records(tx, schema, puts, deletes, ttl, mode)
+    planned = _plan_changes(tx, schema, puts, read, guess, postponed)
+    _apply_changes(tx, schema.layout, puts, read, planned)
+    return len(read.old)
+
+
+def _read_records(
+    tx: Txn,
+    schema: Schema[Any, R],
+    puts: Mapping[bytes, NewRecord[R]],
+    deletes: Sequence[bytes],
+    ttl: float | None,
+    mode: Mode,
+) -> _Read[R]:
+    """Read the definition and the old records. Raises UniqueError if an insert finds a record.
+
+    An insert knows its entries beforehand, so it reads them in the same round trip.
+    """
+    layout = schema.layout
     keys = {layout.records + primary: primary for primary in (*puts, *deletes)}
-    plan = changes.draft(schema, schema.cache.accepted, puts) if mode == "insert" else None
+    draft = changes.draft(schema, schema.cache.accepted, puts) if mode == "insert" else None
     if tx.assumptions and mode == "insert":
         tx.confirm(layout.prefix)
-    wanted = keys if plan is None else [*keys, *plan.expected()]
+    wanted = keys if draft is None else [*keys, *draft.expected()]
     found, accepted = definitions.lookup(tx, schema, wanted, "serializable")
     prepared = accepted.verified or definitions.prepare(tx, schema, accepted, puts)
     old = {primary: raw for key, primary in keys.items() if (raw := found.values[key]) is not None}
@@ -118,36 +160,51 @@ def write(
         expiry = expiry_of(tx, key) if at_ms is None else kept_expiry(tx, key, at_ms)
         if expiry and expiry != NEVER:
             expiries[primary] = expiry
+    return _Read(keys, found, prepared, old, expiries, draft)
 
-    # Plan the changes.
-    if plan is not None and plan.prepared is prepared:
-        stored = found.values
+
+def _plan_changes(
+    tx: Txn,
+    schema: Schema[Any, R],
+    puts: Mapping[bytes, NewRecord[R]],
+    read: _Read[R],
+    guess: Guess,
+    postponed: Entries[R] | None,
+) -> _Planned[R]:
+    """Decide which keys to write and to lock. Raises UniqueError if another record has a unique value."""
+    if read.draft is not None and read.draft.prepared is read.prepared:
+        plan = read.draft
+        stored = read.found.values
         guess = "never"
     else:
-        plan = _plan(tx, schema, prepared, puts, old)
-        stored, guess = _entry_values(tx, layout, plan, found.expiries, guess)
+        plan = _new_plan(tx, schema, read.prepared, puts, read.old)
+        stored, guess = _entry_values(tx, schema.layout, plan, read.found.expiries, guess)
     try:
-        writes, locks = plan.changes(stored, expiries, postponed)
+        writes, locks = plan.changes(stored, read.expiries, postponed)
     except UniqueError as error:
         tx.get(error.key)  # a caller that continues depends on this entry
         raise
-
-    # Change the transaction.
     for indexer in plan.unknown:
         if indexer.is_building:
-            locks.append(layout.build_position(indexer.name))
-    if locks:
-        tx.lock(*locks)
-    _write_with(tx, writes, keys, expiries)
+            locks.append(schema.layout.build_position(indexer.name))
+    return _Planned(plan, writes, locks, stored if guess == "assume" else None)
+
+
+def _apply_changes(
+    tx: Txn, layout: Layout, puts: Mapping[bytes, NewRecord[R]], read: _Read[R], planned: _Planned[R]
+) -> None:
+    """Add the locks, the writes and the assumption to the transaction."""
+    if planned.locks:
+        tx.lock(*planned.locks)
+    _write_with(tx, planned.writes, read.keys, read.expiries)
     if (nested := nested_writes.get()) is not None:
         nested.objects.update({layout.records + primary: record.given for primary, record in puts.items()})
-    if guess == "assume":
-        repair = partial(_repair, tx, plan, keys, expiries)
-        tx.assumptions.append(Assumption(stored, writes.keys() - keys.keys(), repair))
-    return len(old)
+    if planned.assumed is not None:
+        repair = partial(_repair, tx, planned.plan, read.keys, read.expiries)
+        tx.assumptions.append(Assumption(planned.assumed, planned.writes.keys() - read.keys.keys(), repair))
 
 
-def _plan(
+def _new_plan(
     tx: Txn,
     schema: Schema[Any, R],
     prepared: Prepared[R],
@@ -213,7 +270,7 @@ def write_in_parts(
             let_others_run(tx)
         for (entry, primary), indexer in postponed.items():
             if (held := tx.get(entry)) is not None:
-                raise indexer.duplicate(entry, held[1:], primary)
+                raise indexer.duplicate(entry, primary_in(held), primary)
             expiry = kept_expiry(tx, schema.layout.records + primary)
             expiries = {} if expiry == NEVER else {primary: expiry}
             _write_with(tx, {entry: (EXPIRING if expiries else PERMANENT) + primary}, {}, expiries)
@@ -260,12 +317,12 @@ def _correct(tx: Txn, plan: Plan[R], indexer: Indexer[R], primaries: Set[bytes])
     An entry names its record. So this tries the guesses of the plan, and scans the index only for the other records.
     """
     stored = {} if indexer.index.each else tx.get_many(plan.guesses(indexer, primaries), isolation="snapshot")
-    entries = {held[1:]: [entry] for entry, held in stored.items() if held[1:] in primaries}
+    entries = {primary_in(held): [entry] for entry, held in stored.items() if primary_in(held) in primaries}
     wanted = primaries - entries.keys()
     for keys in dict.fromkeys(map(indexer.place.range_for, sorted(wanted))):
         for entry, held in tx.scan(keys.start, keys.end, page=SEARCH_PAGE, isolation="snapshot"):
-            if held[1:] in wanted:
-                entries.setdefault(held[1:], []).append(entry)
+            if primary_in(held) in wanted:
+                entries.setdefault(primary_in(held), []).append(entry)
                 if len(entries) == len(primaries) and not indexer.index.each:
                     break
     plan.correct(indexer, {primary: entries.get(primary, ()) for primary in primaries})
@@ -291,5 +348,5 @@ def _write_with(
     if not expiries:
         return
     for key, value in writes.items():
-        if value is not None and (expiry := expiries.get(records.get(key, value[1:]))):
+        if value is not None and (expiry := expiries.get(records.get(key, primary_in(value)))):
             (tx.put_until(key, value, expiry.at_ms) if expiry.at_ms else tx.put(key, value, ttl=expiry.ttl))

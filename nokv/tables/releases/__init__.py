@@ -6,4 +6,19 @@ trial          judges the findings, and adds the release to the history
 
 declaration    the next definition, from what a program declares
 compatibility  the rules that decide whether two record types can run side by side
+
+A trial has three kinds of findings, and only obstacles have a `Severity`. `plan` reports all findings. `Trial.admit`
+decides what `create` does with them; *strict* means `require_compatible=True`.
+
+| finding           | meaning                                                          | create | strict create |
+|-------------------|------------------------------------------------------------------|--------|---------------|
+| refusal           | A migration or an index would give wrong results, or a unique    | raises | raises        |
+|                   | index would have duplicates.                                     |        |               |
+| failure           | The release cannot read, convert or index one stored record.     | warns  | raises        |
+| obstacle, STOPS   | The release cannot run beside another one, or before `migrate`.  | warns  | raises        |
+| obstacle, WARNING | A limit or tag changes, or the other release is not the latest.  | warns  | warns         |
+| obstacle, RISK    | Only some records or writes are affected, or the other release   | passes | passes        |
+|                   | has probably ended.                                              |        |               |
+
+`create` considers obstacles only for a new release. `migrate` ignores them (`Trial.admit_migration`).
 """

@@ -1,7 +1,6 @@
 """Judges what was found out about a release, and adds the release to the history of its table.
 
-A *refusal* shows that the release would give wrong results. An *obstacle* shows that another release cannot run beside
-it.
+The package documentation has the table of refusals, failures and obstacles.
 """
 
 from collections.abc import Iterator

@@ -274,6 +274,6 @@ def _address(text: str) -> str:
     return address
 
 
-def _require(protected: bool, reason: str) -> None:
-    if not protected:
+def _require(condition: bool, reason: str) -> None:
+    if not condition:
         raise UsageError(reason)

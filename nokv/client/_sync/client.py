@@ -627,13 +627,15 @@ class Client:
         """Transactions to try until one has committed. Iterate over them, and use each in a `with` block.
 
         The commit is at the end of the block, and only the loop can start the next attempt. So let the block and the
-        loop finish, and return after the loop. With a `return` or `break` inside the loop, a transaction that conflicts
-        is not retried and its writes are lost (RuntimeWarning)::
+        loop finish, and return after the loop, like this::
 
             for attempt in db.attempts():
                 with attempt as tx:
                     left = withdraw(tx, b"ada", 5)
             return left
+
+        Do not use `return` or `break` inside the loop: a transaction that conflicts is then not retried, and its writes
+        are lost (RuntimeWarning).
 
         Args:
             timeout: seconds for all attempts together (None: the client's txn_timeout).

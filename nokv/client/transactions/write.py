@@ -47,7 +47,23 @@ class ConditionError(NokvError):
 
 
 class Outcome(Enum):
-    """What the client knows about the requests that could commit a write."""
+    """What the client knows about the requests that could commit a write.
+
+    Five values say whether a write may be applied. They differ in their scope:
+
+    - `progress.outcome` belongs to the *write*, and outlives errors and cancellation. It becomes UNKNOWN before a
+      request that could commit is sent, so it is also UNKNOWN while that request is merely in flight.
+    - `ctx.maybe_applied` belongs to the *call*. The sender sets it only when an answer is lost or says "outcome
+      unknown". A later refusal clears it only if it proves that no earlier request can take effect.
+    - `OnePhaseCommit._refused_outcome` summarises the *refusals* of a one-phase commit: BLOCKED if a duplicate of a
+      refused request could still commit, otherwise NOT_APPLIED. When that commit raises a NokvError,
+      `progress.outcome` becomes UNKNOWN if `ctx.maybe_applied` is set, and otherwise this value.
+    - `machine.phase` belongs to one run of the *general protocol*, and overwrites the first two values when the run
+      ends. Only Phase.UNKNOWN leaves them UNKNOWN and True, because a lost prewrite cannot commit anything. In
+      Phase.ONE_PHASE, the machine learns from `progress.outcome` whether it may roll back (`CommitMachine.give_up`).
+    - `error.outcome` is what the *program* sees. Both protocols reset it to "not_applied", because the error may come
+      from an inner request. `ctx.failed` then changes it to "unknown" if `ctx.maybe_applied` is set.
+    """
 
     NOT_APPLIED = "none was sent, or none can commit any more"
     BLOCKED = "all were refused, but for a reason that may pass, so a duplicate could still commit"

@@ -24,7 +24,7 @@ Concurrent blind writes with conditions, such as inserts, first try steps b to d
 requests and locks (`python -m ops.bench.scaling`, load `global`). After a refusal, each write continues by itself.
 
 After a conflict, a write that depends on its snapshot fails, so that the caller reads again. The client repeats all
-other writes itself.
+other writes itself. `Outcome` explains how the client tracks whether a write may be applied.
 
 A write may have a *fence*: a function that raises an error if the caller no longer wants the write. The commit
 timestamp is at most FENCE_S after the last call of the fence, however long the client pauses. So a delayed write never

@@ -128,55 +128,91 @@ async def carry_out(
     report = progress or (lambda _file, _changes, _bytes: None)
     report("restore", 0, 0)
 
-    keys = value_bytes = expired_meanwhile = delayed = 0
-    compares = plan.unchanged > 0
-    turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
-
-    async def work(source: Iterator[list[Pair]], *, counts: bool) -> None:
-        nonlocal keys, value_bytes, expired_meanwhile, delayed
-        for stored in source:
-            batch = [(key, plan.merged.get(key, value), expire_ms) for key, value, expire_ms in stored]
-            may_be_late = db.limits.data_format < EXPIRY_FORMAT and any(expire_ms for _key, _value, expire_ms in batch)
-            async with turns[bisect_right(borders, batch[0][0])]:  # other batches only wait here
-                if may_be_late:
-                    written, late = await _write_batch(db, batch, shift_ms, compares=compares)
-            if not may_be_late:
-                with nokv.low_priority():
-                    written, late = await _write_batch(db, batch, shift_ms, compares=compares)
-            if not counts:
-                continue
-            delayed += late
-            keys += written
-            expired_meanwhile += len(batch) - written
-            value_bytes += sum(len(key) + len(value) for key, value, _expire_ms in batch)
-            report("restore", keys, value_bytes)
-
-    async def write(source: Iterator[list[Pair]], *, counts: bool = True) -> None:
-        async with asyncio.TaskGroup() as group:
-            for _ in range(jobs):
-                group.create_task(work(source, counts=counts))
-
     async with prepared_regions(db, live.between()):
         borders = [route.region.start for route in await db.cluster.regions()]
+        writer = _BatchWriter(db, plan, borders, shift_ms, jobs, report)
         limits = db.limits  # both passes need the same batches
         for heads in await asyncio.to_thread(early_heads, _data_batches(live, borders, limits, jobs)):
-            await write(batches(iter(heads), borders, limits), counts=False)
+            await writer.write(batches(iter(heads), borders, limits), counts=False)
         live.expired = 0  # only the pass that writes counts
-        await write(_data_batches(live, borders, limits, jobs))
-    expired = live.expired + expired_meanwhile
+        await writer.write(_data_batches(live, borders, limits, jobs))
+    expired = live.expired + writer.expired
     with nokv.low_priority():
         deleted = await _delete_lacking(db, live, set(plan.stale)) if plan.expected.deleted else 0
-    await write(batches(live.between(SWEEPS, prefix_end(SWEEPS)), borders, limits))
+    await writer.write(batches(live.between(SWEEPS, prefix_end(SWEEPS)), borders, limits))
     await change_policy(db, plan.setup.after)
     return structs.replace(
         plan.expected,
-        keys=keys,
-        value_bytes=value_bytes,
+        keys=writer.keys,
+        value_bytes=writer.value_bytes,
         expired=expired,
         deleted=deleted,
         jump_ms=jump_ms,
-        delayed=delayed,
+        delayed=writer.delayed,
     )
+
+
+class _BatchWriter:
+    """Writes the batches of a restore, `jobs` at once, and counts their keys."""
+
+    def __init__(
+        self,
+        db: "nokv.AsyncClient",
+        plan: RestorePlan,
+        borders: Sequence[bytes],
+        shift_ms: int,
+        jobs: int,
+        report: Progress,
+    ) -> None:
+        self._db: Final = db
+        self._merged: Final = plan.merged
+        self._compares: Final = plan.unchanged > 0
+        self._borders: Final = borders
+        self._shift_ms: Final = shift_ms
+        self._jobs: Final = jobs
+        self._report: Final = report
+        self._region_locks: Final = defaultdict[int, asyncio.Lock](asyncio.Lock)
+
+        self.keys = 0
+        self.value_bytes = 0
+        self.expired = 0
+        """Values that have expired during the restore."""
+        self.delayed = 0
+        """Values that now expire too late."""
+
+    async def write(self, source: Iterator[list[Pair]], *, counts: bool = True) -> None:
+        """Write all batches of `source`. Pass `counts=False` for keys that will be written again."""
+        async with asyncio.TaskGroup() as group:
+            for _ in range(self._jobs):
+                group.create_task(self._run_job(source, counts=counts))
+
+    async def _run_job(self, source: Iterator[list[Pair]], *, counts: bool) -> None:
+        for stored in source:
+            batch = [(key, self._merged.get(key, value), expire_ms) for key, value, expire_ms in stored]
+            written, late = await self._write_in_turn(batch)
+            if counts:
+                self.delayed += late
+                self.keys += written
+                self.expired += len(batch) - written
+                self.value_bytes += sum(len(key) + len(value) for key, value, _expire_ms in batch)
+                self._report("restore", self.keys, self.value_bytes)
+
+    async def _write_in_turn(self, batch: Sequence[Pair]) -> tuple[int, int]:
+        """Like `_write_batch`, but no batch of a region begins while one with inexact expiry times is being written."""
+        db = self._db
+        lock = self._region_locks[bisect_right(self._borders, batch[0][0])]
+        may_be_late = db.limits.data_format < EXPIRY_FORMAT and any(expire_ms for _key, _value, expire_ms in batch)
+        if may_be_late:
+            async with lock:
+                return await _write_batch(db, batch, self._shift_ms, compares=self._compares)
+        await _wait_until_free(lock)
+        with nokv.low_priority():
+            return await _write_batch(db, batch, self._shift_ms, compares=self._compares)
+
+
+async def _wait_until_free(lock: asyncio.Lock) -> None:
+    await lock.acquire()
+    lock.release()
 
 
 async def _changed(tx: "nokv.AsyncTxn", batch: Sequence[Pair], shift_ms: int) -> list[Pair]:

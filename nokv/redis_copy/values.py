@@ -63,22 +63,41 @@ def _scores(texts: list[bytes | None]) -> list[object]:
 
 
 async def _stream(source: Server, key: bytes, count: int) -> AsyncIterator[Part]:
-    head, rows = await source.ask(about := (b"XINFO", b"STREAM", key), listing := (b"XINFO", b"GROUPS", key))
-    info = _fields(head)
+    """The parts of a stream. Groups and consumers come first, because pending entries refer to them."""
+    head, group_rows = await source.ask((b"XINFO", b"STREAM", key), (b"XINFO", b"GROUPS", key))
+    names = [_fields(row)[b"name"] for row in group_rows]
+    yield _stream_groups(key, group_rows)
+    for name in names:
+        yield await _stream_consumers(source, key, name)
+    async for part in _stream_entries(source, key, _fields(head), names, count):
+        yield part
+    yield _stream_counters(key, head)
+
+
+def _stream_groups(key: bytes, rows: list[Any]) -> Part:
+    """The part that creates the empty stream and its groups. `rows` is the reply to XINFO GROUPS."""
     groups = [_fields(row) for row in rows]
-    last = info[b"last-generated-id"]
-    names = [group[b"name"] for group in groups]
     writes: list[Command] = [(b"XGROUP", b"CREATE", key, b"", b"0", b"MKSTREAM"), (b"XGROUP", b"DESTROY", key, b"")]
     for group in groups:
         read = () if group.get(b"entries-read") is None else (b"ENTRIESREAD", b"%d" % group[b"entries-read"])
         writes.append((b"XGROUP", b"CREATE", key, group[b"name"], group[b"last-delivered-id"], *read))
     view = partial(_columns, [name for group in groups[:1] for name in group if name != b"lag"])
-    yield Part("groups", writes, listing, view(rows), view)
-    for name in names:
-        (rows,) = await source.ask(listing_of_group := (b"XINFO", b"CONSUMERS", key, name))
-        writes = [(b"XGROUP", b"CREATECONSUMER", key, name, row[1]) for row in rows]
-        view = partial(_columns, [b"name"])
-        yield Part("consumers", writes, listing_of_group, view(rows), view)
+    return Part("groups", writes, (b"XINFO", b"GROUPS", key), view(rows), view)
+
+
+async def _stream_consumers(source: Server, key: bytes, group: bytes) -> Part:
+    probe = (b"XINFO", b"CONSUMERS", key, group)
+    (rows,) = await source.ask(probe)
+    writes = [(b"XGROUP", b"CREATECONSUMER", key, group, row[1]) for row in rows]
+    view = partial(_columns, [b"name"])
+    return Part("consumers", writes, probe, view(rows), view)
+
+
+async def _stream_entries(
+    source: Server, key: bytes, info: dict[bytes, Any], names: list[bytes], count: int
+) -> AsyncIterator[Part]:
+    """The entries, and the pending entries of the groups `names`, in pages of at most `count`."""
+    last = info[b"last-generated-id"]
     first = info[b"first-entry"] and info[b"first-entry"][0]
     start = b"-"
     end = None
@@ -104,13 +123,19 @@ async def _stream(source: Server, key: bytes, count: int) -> AsyncIterator[Part]
             writes.append((b"XDEL", key, *removed))
         yield Part("entries", writes, (b"XRANGE", key, start, end, b"COUNT", limit), entries)
         start = b"(" + end
+
+
+def _stream_counters(key: bytes, head: list[Any]) -> Part:
+    """The part that sets the last id and the counters. `head` is the reply to XINFO STREAM."""
+    info = _fields(head)
     compared = [b"last-generated-id"]
     counters = []
     if b"entries-added" in info:  # since Redis 7
         compared += b"entries-added", b"max-deleted-entry-id"
         counters = [b"ENTRIESADDED", b"%d" % info[b"entries-added"], b"MAXDELETEDID", info[b"max-deleted-entry-id"]]
     view = partial(_columns, compared)
-    yield Part("last id or counters", [(b"XSETID", key, last, *counters)], about, view([head]), lambda row: view([row]))
+    writes = [(b"XSETID", key, info[b"last-generated-id"], *counters)]
+    return Part("last id or counters", writes, (b"XINFO", b"STREAM", key), view([head]), lambda row: view([row]))
 
 
 def _fields(row: list[Any]) -> dict[bytes, Any]:

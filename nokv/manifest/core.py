@@ -360,7 +360,9 @@ class ManifestCore:
                         self.processes.push_routing(self.host.effects)
         except FrameError as error:
             if origin == FROM_CLIENT:
-                self.host.effects.refuse(address, encode(Kind.ERROR, 0, 0, errors.encode_error(frame_refusal(error))))
+                self.host.effects.reply_untracked(
+                    address, encode(Kind.ERROR, 0, 0, errors.encode_error(frame_refusal(error)))
+                )
         except DECODE_ERRORS:
             self.host.meter.peer_frames_refused += 1
 
@@ -643,7 +645,7 @@ class ManifestCore:
         else:
             kind = Kind.OK
             body = encode_body(self._access.shown(address, outcome))
-        self.host.effects.refuse(address, encode(kind, frame.request_id, frame.region_id, body))
+        self.host.effects.reply_untracked(address, encode(kind, frame.request_id, frame.region_id, body))
 
     def _admit(self, address: bytes, frame: Frame) -> bool:
         """Whether a request may wait for its reply. If not, this method sends the refusal."""

@@ -142,6 +142,9 @@ come from the oracle, so another transaction may have committed at exactly this 
 
 Serializable transactions, and why a refresh is enough
 ------------------------------------------------------
+A *step* is a timestamp of the oracle and the 15 values that follow it (proto.ids.start_of_step). The oracle issues only
+the first value of a step, and one-phase commits use the other values.
+
 A transaction reads at start_ts and writes at commit_ts. If nothing that it has read differs between the two, it might
 as well have run at commit_ts. The *refresh* (refresh.py) confirms this, in one of two ways:
 
@@ -149,14 +152,15 @@ as well have run at commit_ts. The *refresh* (refresh.py) confirms this, in one 
   read at commit_ts. So it meets the lock or the commit of every writer at or below commit_ts, and later writers commit
   above it.
 - In the log entry of a one-phase commit (one_phase.py). Such commits may share a timestamp of the oracle, and an
-  update may raise the commit timestamp when the entry is applied. So the guarantee is one of *steps*
-  (proto.ids.start_of_step): later writes of the region commit in the same step or in a later one.
+  update may raise the commit timestamp when the entry is applied. So the guarantee is one of steps:
+  later writes of the region commit in the same step or in a later one.
 
 The serial order is that of the steps. Within a step, the two-phase commit at its first timestamp comes first, and then
 the one-phase commits in the order in which their deciding entries were applied. Every dependency follows this order:
 
-- B reads what A has written. B takes its snapshot at a timestamp of the oracle, so B commits in a later step than a
-  one-phase commit that it sees.
+- B reads what A has written. So A has committed at or below B's snapshot, and B commits above it. The snapshot is the
+  first value of a step, which no one-phase commit uses. So if A has committed in one phase, A is in an earlier step
+  than B. Otherwise A is in an earlier step too, or comes first in B's step.
 - B overwrites or updates what A has written. B commits above A, and is decided after A.
 - B overwrites what A has read. A's refresh has found neither B's commit nor a lock with which B could commit in A's
   step or earlier. So B is in a later step, or has reached the key after A was decided, and is in no earlier step.

@@ -102,7 +102,7 @@ def one_phase(
     commit_ts = max(commit_ts, write.min_commit_ts)
     if are_short_puts(write) and start_ts >= safe_point and commit_short_puts(engine, write, commit_ts, limits):
         return OnePhaseReply(commit_ts)
-    if write is request and (write.reads or write.conditions):
+    if isinstance(request, ConditionalWriteRequest) and (write.reads or write.conditions):
         # The leader protects the reads of a ConditionalWriteRequest only within the step of its commit timestamp.
         ts_limit = end_of_step(commit_ts)
     states = [read_key_state(engine, mutation.key, start_ts) for mutation in write.mutations]

@@ -103,7 +103,8 @@ class Kind(IntEnum):
     KV_LEASED_WRITE = 41
     """KV_CONDITIONAL_WRITE with conditions on keys of other regions, which the leader checks by its leases."""
 
-    # -- client plane, manifest (region id 0): 48..79
+    # -- client plane, control and administration: 48..79. Region id 0 addresses the manifest. TRANSFER_LEADER,
+    # REPLICA_HASH, SPLIT_REGION, CHANGE_PEERS and MERGE_REGION go to a worker if they name a data region.
     TSO = 48
     ROUTES = 49
     STATUS = 50

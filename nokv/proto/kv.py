@@ -226,8 +226,11 @@ class ChangesRequest(Struct, array_like=True, frozen=True, gc=False):
     changes, and afterwards every read sees all commits of the range up to `ts`.
 
     `start_ts` continues a page that ended between the changes of one key: for the key `start`, the request reads only
-    changes at or below `start_ts`. 0 means `ts`. With `previous`, the reply also has the previous values. `recorder` is
-    copied from the last changes.AwaitChangeReply.
+    changes at or below `start_ts`. 0 means `ts`. With `previous`, the reply also has the previous values.
+
+    `recorder` is the id of the leader's in-memory record of recent changes, from the last changes.AwaitChangeReply, or
+    0. With it the client confirms that it took `ts` after the record began. The leader then knows that the record has
+    all changes above `ts`, and answers later requests from it instead of searching the range.
     """
 
     epoch: RegionEpoch

@@ -5,7 +5,7 @@ import secrets
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -24,10 +24,20 @@ REPORT_FILE: Final = "recovery-{origin}.json"
 """Each recovery has its own report file, because a later report does not list the losses of an earlier recovery."""
 
 
+class Preparation(NamedTuple):
+    """What a recovery will do with the given data directories."""
+
+    plan: Plan
+    next_steps: set[Step]
+    """The steps at which the directories continue. The steps can differ after an interrupted recovery."""
+    copies: dict[Path, Path]
+    """Maps each directory to the path at which its content from before the recovery is kept."""
+
+
 def prepare(
     paths: Sequence[Path], source: Plan | list[Survey], above: Ts, keep_in: Path | None, load: Callable[[Path], Plan]
-) -> tuple[Plan, set[Step], dict[Path, Path]]:
-    """Return the plan, the next steps of the directories, and the paths for their copies.
+) -> Preparation:
+    """Choose the plan for the data directories `paths`, and find out how far their recovery has come.
 
     Args:
         source: a saved plan, or the surveys of survivors on other machines.
@@ -49,7 +59,7 @@ def prepare(
             "--above cannot change a recovery that has begun: repeat the command without it, start the survivors, "
             "and call db.cluster.advance_timestamps before programs use the cluster"
         )
-    return plan, steps, copies
+    return Preparation(plan, steps, copies)
 
 
 def survey_survivor(node: StoppedNode) -> Survey:

@@ -347,11 +347,11 @@ class Loop:
         if self._told_replies.behind or self._told_replies.is_full:
             self._tell_unread(again=True)
         self._sockets.link.reserve()
-        self._miss_descriptors(now_ms)
+        self._log_if_out_of_descriptors(now_ms)
         self._dispatcher.report(os.getpid(), self._guard.quotas.take_rates(now_ms))
         self._read_allow_files()
 
-    def _miss_descriptors(self, now_ms: int) -> None:
+    def _log_if_out_of_descriptors(self, now_ms: int) -> None:
         """Log that no more clients can connect. libzmq would report each attempt, thousands of times a second."""
         try:
             os.close(os.open("/", os.O_RDONLY))

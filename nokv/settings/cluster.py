@@ -73,11 +73,12 @@ def effective(own: NodeConfig, origins: Mapping[str, str], cluster: Mapping[str,
     found = {path: origins.get(path, DEFAULT_ORIGIN) for path in values}
     conflicts = []
     for section in SECTIONS:
-        wanted = {path: value for path, value in _of(section, cluster).items() if found[path] != RUN_TIME_ORIGIN}
+        in_section = _cluster_values_in(section, cluster)
+        wanted = {path: value for path, value in in_section.items() if found[path] != RUN_TIME_ORIGIN}
         if not wanted:
             continue
         try:
-            after, ignored = _fitted(values, section, wanted)
+            after, ignored = _apply_section(values, section, wanted)
         except ConfigError as error:
             conflicts.append(f"the cluster's settings {section}.* are ignored: {error}")
             continue
@@ -111,8 +112,8 @@ def record_changes(
         _refuse_short(path, converted[path])
     cluster = {path: value for path, value in {**stored, **converted}.items() if value is not None}
     for section in {path.partition(".")[0] for path in changes}:
-        if wanted := _of(section, cluster):
-            _fitted(flatten(own), section, wanted)
+        if wanted := _cluster_values_in(section, cluster):
+            _apply_section(flatten(own), section, wanted)
     return {PREFIX + path: None if value is None else msgspec.json.encode(value) for path, value in converted.items()}
 
 
@@ -136,11 +137,11 @@ def _refuse_short(path: str, value: object) -> None:
             raise ConfigError(path, f"{value} ms is too low: set at least {least_ms} ms, because {reason}")
 
 
-def _of(section: str, cluster: Mapping[str, Any]) -> dict[str, Any]:
+def _cluster_values_in(section: str, cluster: Mapping[str, Any]) -> dict[str, Any]:
     return {path: value for path, value in cluster.items() if path.startswith(f"{section}.") and is_cluster_wide(path)}
 
 
-def _fitted(own: Mapping[str, Any], section: str, wanted: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
+def _apply_section(own: Mapping[str, Any], section: str, wanted: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
     """Apply the cluster's values `wanted` for one section. Returns the values of all settings, and the paths of the
     node's own settings that had to be overridden to fit the cluster's values.
 
@@ -151,13 +152,14 @@ def _fitted(own: Mapping[str, Any], section: str, wanted: Mapping[str, Any]) -> 
     dependent = (dependent | _FOLLOW_LIMITS if section == "limits" else dependent) - wanted.keys()
     follows = following(own) & dependent
     try:
-        return _checked(own, wanted, follows), []
+        return _merge_and_check(own, wanted, follows), []
     except ConfigError:
-        values = _checked(own, wanted, dependent)
+        values = _merge_and_check(own, wanted, dependent)
     return values, sorted(path for path in dependent - follows if values[path] != own[path])
 
 
-def _checked(own: Mapping[str, Any], wanted: Mapping[str, Any], follows: Collection[str]) -> dict[str, Any]:
+def _merge_and_check(own: Mapping[str, Any], wanted: Mapping[str, Any], follows: Collection[str]) -> dict[str, Any]:
+    """Override `own` with `wanted`, and derive the settings `follows` from the result. Raises ConfigError."""
     if "limits.value_bytes_max" in wanted:
         refuse_large_values(wanted["limits.value_bytes_max"])
     values = with_rules({**own, **wanted}, follows)

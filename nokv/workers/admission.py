@@ -542,7 +542,7 @@ class Admission:
         if detail is not None:
             return self._refuse(address, frame, detail, effects)
         body = encode_body(TransferLeaderReply())
-        effects.refuse(address, encode(Kind.OK, frame.request_id, frame.region_id, body))
+        effects.reply_untracked(address, encode(Kind.OK, frame.request_id, frame.region_id, body))
         return replica
 
     def refuse(self, address: bytes, frame: Frame, detail: errors.ErrorDetail, effects: Effects) -> None:
@@ -553,7 +553,9 @@ class Admission:
     def _refuse(self, address: bytes, frame: Frame, detail: errors.ErrorDetail, effects: Effects) -> Replica | None:
         """Send a refusal. Returns None, so that the caller can return the result of this function."""
         self.meter.refused(PLAIN_KINDS.get(frame.kind, frame.kind), errors.tag_of(detail))
-        effects.refuse(address, encode(Kind.ERROR, frame.request_id, frame.region_id, errors.encode_error(detail)))
+        effects.reply_untracked(
+            address, encode(Kind.ERROR, frame.request_id, frame.region_id, errors.encode_error(detail))
+        )
         return None
 
 

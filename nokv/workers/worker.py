@@ -318,7 +318,7 @@ class Worker:
         except FrameError as error:
             self.host.meter.bad_input += 1
             if origin == FROM_CLIENT:
-                self.host.effects.refuse(address, encode(Kind.ERROR, 0, 0, encode_error(frame_refusal(error))))
+                self.host.effects.reply_untracked(address, encode(Kind.ERROR, 0, 0, encode_error(frame_refusal(error))))
         if self.host.issued.confirmed:
             confirmed = self.host.issued.confirmed
             self.host.issued.confirmed = []
@@ -507,29 +507,22 @@ class Worker:
             self._secondaries.hurry(RegionId(frame.region_id))  # the request waits in the region, or changes it
         if kind == Kind.KV_AWAIT_CHANGE:
             self.change_waits.request(address, frame, host.effects, now_ms)
-            return
-        if kind in (Kind.KV_RESERVE, Kind.KV_AWAIT_UNLOCK):
+        elif kind in (Kind.KV_RESERVE, Kind.KV_AWAIT_UNLOCK):
             self.wait_queues.request(address, frame, host.effects, now_ms)
-            return
-        if kind == Kind.TRANSFER_LEADER:
+        elif kind == Kind.TRANSFER_LEADER:
             replica = self.admission.transfer_leader(address, frame, host.effects)
+            if replica is not None:
+                host.touch(replica)
         elif kind == Kind.SPLIT_REGION:
             self._changes.splits.request(address, frame, host.effects, now_ms, host.meter.now_us)
-            return
         elif kind == Kind.MERGE_REGION:
             self._changes.merges.requests.request(address, frame, host.effects, now_ms, host.meter.now_us)
-            return
         elif kind == Kind.CHANGE_PEERS:
             self._changes.membership.request(address, frame, host.effects, now_ms, host.meter.now_us)
-            return
         elif kind == Kind.REPLICA_HASH:
             self._answer_hash(address, frame)
-            return
         else:
             self._refuse(address, frame, UnknownKind(kind))
-            return
-        if replica is not None:
-            host.touch(replica)
 
     def _answer_hash(self, address: bytes, frame: Frame) -> None:
         try:

@@ -116,9 +116,10 @@ def recover(
         if save_survey:
             return _save_survey(data_dirs[0], save_survey, as_json=as_json)
         source = _load(plan_file, Plan) if plan_file else [_load(file, Survey) for file in surveys]
-        plan, steps, copies = prepare(data_dirs, source, Ts(above), keep_in, lambda file: _load(file, Plan))
-        is_done = steps == {Step.DONE}
-        if Step.SETTLE in steps:
+        prepared = prepare(data_dirs, source, Ts(above), keep_in, lambda file: _load(file, Plan))
+        plan = prepared.plan
+        is_done = prepared.next_steps == {Step.DONE}
+        if Step.SETTLE in prepared.next_steps:
             _refuse_running(plan, curve_dir or "")
         if not as_json:
             click.echo(describe(plan) + "\n")
@@ -131,11 +132,11 @@ def recover(
             return EXIT_DEGRADED
         if not is_done:
             try:
-                carry_out(plan, data_dirs, {} if no_keep else copies)
+                carry_out(plan, data_dirs, {} if no_keep else prepared.copies)
             except KeyboardInterrupt as error:
                 text = "the recovery was interrupted: repeat the command before you start a node"
                 raise CommandError(text, EXIT_INTERRUPTED) from error
-        kept = [copy for copy in copies.values() if copy.exists()]
+        kept = [copy for copy in prepared.copies.values() if copy.exists()]
         return _finish(plan, "recovered", _last_steps(plan, data_dirs, kept), as_json=as_json, kept=kept)
     except RecoveryRefusedError as error:
         raise CommandError(str(error), EXIT_DEGRADED) from error

@@ -153,7 +153,7 @@ class StoreMembership:
         return opened
 
     def problems(self, now_ms: int) -> tuple[Problem, ...]:
-        """Refused runs, as problems for the operator."""
+        """Report each node that is refused because it runs on a copied or outdated data directory (runs.py)."""
         return tuple(_problem(run) for run in self._runs.refused(now_ms))
 
     def store_gone(self, gone: StoreRemoved) -> None:

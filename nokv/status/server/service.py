@@ -47,7 +47,7 @@ JOIN_S: Final = 5.0
 
 
 class StatusService:
-    """The thread and the state that it maintains."""
+    """Runs the status thread, which owns the node's metrics, the view of the cluster and the HTTP server."""
 
     def __init__(self, config: NodeConfig, workers: int, exchange: StatusExchange) -> None:
         """Prepare the thread without starting it. `workers` is the number of workers of the node."""

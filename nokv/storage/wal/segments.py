@@ -11,9 +11,9 @@ Grammar (integers little-endian):
 A segment is synced completely before the next one gets its first record. So only the last one can be torn. The header
 is synced before the first record is written.
 
-Torn or damaged? A crash leaves a prefix of the written data. If the file system had already recorded the new length,
-zeros follow, from the end of the last synced write or from the border of a sector. So a bad record at the end is torn
-if
+After a crash, the file usually has only the first part of the data that was not synced. The file either ends there, or
+continues with zeros because the file system had already recorded its new length. These zeros begin at the end of the
+last synced write or at the border of a sector. So a bad record at the end counts as torn if
 
 - fewer bytes follow than a head has, or
 - its head is valid and the file ends before the record does, or

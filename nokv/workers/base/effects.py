@@ -51,8 +51,8 @@ class Effects:
         else:
             frames.append(frame)
 
-    def refuse(self, address: bytes, frame: bytes) -> None:
-        """Answer a request that was not admitted."""
+    def reply_untracked(self, address: bytes, frame: bytes) -> None:
+        """Send a result or an error for a request that was not admitted, and so is not in `pending`."""
         frames = self.replies.get(address)
         if frames is None:
             self.replies[address] = [frame]

@@ -172,7 +172,7 @@ class MembershipChanges:
             return
         self._touch(replica)
         if not remaining_changes(replica.region, request.changes) and (request.changes or not replica.region.joint):
-            effects.refuse(address, reply_frame(ChangePeersReply(replica.region), frame.request_id, region_id))
+            effects.reply_untracked(address, reply_frame(ChangePeersReply(replica.region), frame.request_id, region_id))
             return
         effects.pending[address, frame.request_id] = (frame.kind, now_us, frame.trace, 1)
         waiter = Waiter(address, frame.request_id, now_ms + min(frame.deadline_ms, WAIT_MS_MAX + OUTCOME_MS_MAX))

@@ -85,7 +85,7 @@ class Splits(Job):
             return
         assert replica is not None
         if not new_borders(request, replica.region) and not fixes_start(request, replica.region):
-            effects.refuse(address, reply_frame(SplitReply((replica.region,)), frame.request_id, region_id))
+            effects.reply_untracked(address, reply_frame(SplitReply((replica.region,)), frame.request_id, region_id))
             return
         effects.pending[address, frame.request_id] = (frame.kind, now_us, frame.trace, 1)
         deadline_ms = now_ms + min(frame.deadline_ms, replica.config.limits.command_timeout_ms)

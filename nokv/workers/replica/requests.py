@@ -30,4 +30,4 @@ def decode_or_refuse(address: bytes, frame: Frame, decode: Callable[[bytes], T],
 
 def refuse(address: bytes, frame: Frame, detail: errors.ErrorDetail, effects: Effects) -> None:
     """Refuse a request that was not admitted."""
-    effects.refuse(address, encode(Kind.ERROR, frame.request_id, frame.region_id, errors.encode_error(detail)))
+    effects.reply_untracked(address, encode(Kind.ERROR, frame.request_id, frame.region_id, errors.encode_error(detail)))

@@ -61,7 +61,7 @@ def answer_replica_hash(host: ReplicaHost, reader: Reader, address: bytes, frame
             outcome = MalformedFrame(str(error))
         else:
             outcome = _page(replica, reader, request)
-    effects.refuse(address, reply_frame(outcome, frame.request_id, RegionId(frame.region_id)))
+    effects.reply_untracked(address, reply_frame(outcome, frame.request_id, RegionId(frame.region_id)))
 
 
 def _page(replica: Replica, reader: Reader, request: ReplicaHashRequest) -> ReplicaHashReply | ErrorDetail:

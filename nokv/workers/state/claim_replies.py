@@ -45,7 +45,10 @@ class ClaimReplies:
         return request.receipt in self._kept
 
     def reply_to(self, request: SequenceRequest, reply: SequenceReply, ts: Ts) -> SequenceReply:
-        """What the client gets for a request whose log entry has resulted in `reply` at `ts`."""
+        """Choose the reply to send. `reply` is the result of applying the request at `ts`.
+
+        A repeated request claims nothing, so it gets the kept reply of the first request unless that has expired.
+        """
         now_ms = physical_ms(ts)
         if reply.claimed is not None:
             self._keep(request, reply, now_ms)

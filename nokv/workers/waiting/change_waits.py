@@ -281,4 +281,4 @@ class ChangeWaits:
 
 def _answer(region: _WatchedRegion, waiting: Waiting, effects: Effects, reply: AwaitChangeReply) -> None:
     body = encode_body(replace(reply, recorder=region.record.id))
-    effects.refuse(waiting.address, encode(Kind.OK, waiting.request_id, region.replica.region_id, body))
+    effects.reply_untracked(waiting.address, encode(Kind.OK, waiting.request_id, region.replica.region_id, body))

@@ -417,7 +417,7 @@ class _RegionQueues:
 
     def _reply(self, request: _Request, reply: msgspec.Struct, effects: Effects) -> None:
         frame = encode(Kind.OK, request.request_id, self._replica.region_id, encode_body(reply))
-        effects.refuse(request.address, frame)
+        effects.reply_untracked(request.address, frame)
 
 
 class WaitQueues:

@@ -92,7 +92,7 @@ def test_malformed_steps_are_refused() -> None:
 def test_an_outcome_for_the_own_store_is_not_sent_to_other_stores() -> None:
     effects = Effects({})
     address = STEP_ADDRESS.pack(STEP_MARK, 4, 5)
-    effects.refuse(address, encode(Kind.OK, 5, 1, b"\x90"))
+    effects.reply_untracked(address, encode(Kind.OK, 5, 1, b"\x90"))
     send_outcomes(effects, StoreId(4))
     assert effects.replies == {}
     ((to, frame),) = effects.local

@@ -28,15 +28,8 @@ Update = Callable[[R], R | Unchanged | None]
 """The function of an `update`."""
 
 
-class NestedWrites:
-    """What the function of a table's `update` has written, by stored keys."""
-
-    def __init__(self) -> None:
-        self.objects: Final[dict[bytes, object]] = {}
-        """The last object that the function has passed for each record."""
-
-
-nested_writes: Final[ContextVar[NestedWrites | None]] = ContextVar("nokv_nested_writes", default=None)
+nested_writes: Final[ContextVar[dict[bytes, object] | None]] = ContextVar("nokv_nested_writes", default=None)
+"""While the function of a table's `update` runs: the last object that it has written under each stored key."""
 
 
 class Iteration:
@@ -143,7 +136,7 @@ def changed_in(
 ) -> NewRecord[R] | Unchanged:
     """Like `changed`, but calls the function. It may itself write the stored record `raw` in the same transaction."""
     key = schema.layout.records + primary
-    nested = NestedWrites()
+    nested: dict[bytes, object] = {}
     token = nested_writes.set(nested)
     try:
         record = schema.records.decoded(primary, raw).typed
@@ -152,7 +145,7 @@ def changed_in(
         nested_writes.reset(token)
     own = tx.writes.written(key)
     if own is not None and value_of(own) != raw and new is not UNCHANGED:
-        continues_write = value_of(own) is not None and nested.objects.get(key) is new.given
+        continues_write = value_of(own) is not None and nested.get(key) is new.given
         if not continues_write:
             _check_own_write(schema, raw, value_of(own), new)
     return new

@@ -195,7 +195,7 @@ async def _apply_changes(
         await tx.lock(*planned.locks)
     await _write_with(tx, planned.writes, read.keys, read.expiries)
     if (nested := nested_writes.get()) is not None:
-        nested.objects.update({layout.records + primary: record.given for primary, record in puts.items()})
+        nested.update({layout.records + primary: record.given for primary, record in puts.items()})
     if planned.assumed is not None:
         repair = partial(_repair, tx, planned.plan, read.keys, read.expiries)
         tx.assumptions.append(Assumption(planned.assumed, planned.writes.keys() - read.keys.keys(), repair))

@@ -35,7 +35,7 @@ NOTICED_US: Final = 30 * US_PER_S
 WRITTEN_US: Final = 15 * US_PER_S
 """Time within which every region accepts a write, including elections."""
 STARTED_US: Final = 5 * US_PER_S
-"""Time after which a new cluster is healthy."""
+"""Time after which a new cluster is healthy, unless it has a long election timeout."""
 FOR_EVER_US: Final = 3600 * US_PER_S
 WRITE_EVERY_S: Final = 1.0
 
@@ -110,8 +110,11 @@ class HealthCheck:
 
     def expect_healthy(self) -> None:
         """From now on, check each second that all nodes report HEALTHY."""
+        raft = self._cluster.options.config.raft
+        first_election_us = 2 * raft.election_ticks * raft.tick_ms * 1000  # the longest random timeout
+        started_us = max(STARTED_US, first_election_us + 2 * US_PER_S)
         for report in self.reports():
-            if report.state is not HealthState.HEALTHY and self._loop.now_us >= STARTED_US:
+            if report.state is not HealthState.HEALTHY and self._loop.now_us >= started_us:
                 raise Broken(f"a cluster without faults is reported as {report.state.value}: {report.sentence}")
         self._loop.after(US_PER_S, self.expect_healthy)
 

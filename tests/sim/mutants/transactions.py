@@ -186,7 +186,7 @@ def commit_timestamp_before_the_prewrites() -> Patches:
     return [patch.object(Commits, "_decide", hasty), patch.object(CommitMachine, "set_timestamp", taken)]
 
 
-@mutant(faults="", workload="lists", seed=7, seconds=6)
+@mutant(faults="", workload="lists", seed=31, seconds=6)
 def decision_below_a_fence() -> Patches:
     """The last region chooses a commit timestamp below the timestamps of reads in the other regions."""
     last_write, commit, read = CommitMachine.last_write, Commits.commit, TxnView.read

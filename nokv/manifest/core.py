@@ -995,6 +995,7 @@ class ManifestCore:
             missing=self._scheduler.missing,
             may_have_access_rights=self._access.may_be_enabled,
             roles=self._usage.roles,
+            control_log_differs=self._replica.is_contradicted,
         )
 
     def _group_zero_status(self) -> GroupZeroStatus:

@@ -61,6 +61,8 @@ class ClusterState(Struct, frozen=True):
     """
     roles: dict[str, RoleUsage] = {}
     """The roles that have limits."""
+    control_log_differs: bool = False
+    """Whether the leader of group 0 contradicts entries that this node has committed."""
 
 
 class StatusExchange:

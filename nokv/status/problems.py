@@ -24,6 +24,7 @@ from nokv.status.cluster_state import ClusterState
 from nokv.status.memory import memory_problem
 from nokv.status.node_monitor import NodeMonitor
 from nokv.status.process_status import DialFault, ProcessStatus
+from nokv.status.scrub import control_log_problem
 
 UNREACHABLE: Final = "unreachable"
 """No connections are accepted at the address of a store, so its replicas fall behind."""
@@ -75,6 +76,8 @@ class ProblemDetector:
     def _problems(self, monitor: NodeMonitor, cluster: ClusterState) -> Iterator[Problem]:
         """The current problems, at most one of each kind for each store."""
         serving = {name: status for name, status in monitor.statuses().items() if monitor.state_of(name)[0] in SERVING}
+        if cluster.control_log_differs:
+            yield control_log_problem(cluster.store_id)
         yield from _slow_disks(cluster.store_id, serving)
         dials = [status.dials for status in serving.values()]
         stores = {info.id: info for info in cluster.stores}

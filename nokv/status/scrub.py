@@ -11,6 +11,7 @@ from nokv.proto.stats import NodeStatus, Problem
 
 REPLICAS_DIFFER: Final = "replicas-differ"
 LOGS_DIFFER: Final = "logs-differ"
+CONTROL_LOG_DIFFERS: Final = "control-log-differs"
 REGIONS_NAMED_MAX: Final = 8
 """Maximum number of regions that a problem names.
 
@@ -63,6 +64,17 @@ def difference_problems(nodes: Sequence[NodeStatus]) -> Iterator[tuple[StoreId, 
         if len(in_log) < len(node.differences):
             cause = f"replicas differ in {_listed(in_data.values())}"
             yield node.store_id, Problem(REPLICAS_DIFFER, cause, difference_remedy(min(in_data)))
+
+
+def control_log_problem(store_id: StoreId) -> Problem:
+    """This may be the only sign of lost writes. A replica of a region overwrites its last entries without a report if
+    it had not stored that they were committed."""
+    cause = (
+        f"the committed log of the control plane on node {store_id} differs from that of the leader; another node has "
+        "probably returned with an older copy of its data, and acknowledged writes may be lost"
+    )
+    remedy = f"check the writes from before the outage, and resolve all other differences; then replace node {store_id}"
+    return Problem(CONTROL_LOG_DIFFERS, cause, remedy, store_id)
 
 
 def _listed(differences: Iterable[Difference]) -> str:

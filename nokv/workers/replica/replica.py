@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from nokv.config import NodeConfig, lease_ms
 from nokv.proto import errors
 from nokv.proto.frame import Kind, encode, encode_body
-from nokv.proto.ids import LATEST, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, Ts
+from nokv.proto.ids import GROUP_ZERO, LATEST, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, Ts
 from nokv.proto.kv import UNISSUED_START_TS, GcRequest, LookupRequest, ReadMode
 from nokv.proto.raft import Entry, EntryType, Message, MessageType, Snapshot, SnapshotMetadata
 from nokv.proto.region import PeerRole, Region, RegionState
@@ -207,6 +207,7 @@ class Replica:
         """
 
         # state that exists only in memory
+        self._contradicted_commit: LogIndex | None = None
         self.before_entry: Callable[[], None] | None = None
         """Called before each entry is applied, while a comparison of replicas (scrub/) waits for a certain index."""
         self.state = _RUNNING
@@ -635,17 +636,26 @@ class Replica:
         return True
 
     def _finds_log_conflict(self, append: Message) -> bool:
-        """Whether an append contradicts the committed entries.
+        """Whether an append contradicts the committed entries, so that the replica must leave its group.
 
-        A conflict is recorded, and takes the replica out of its group. Group 0 is not checked, because a node cannot
-        work without its replica of group 0.
+        A conflict in group 0 is only recorded, because a node cannot work without its replica of group 0.
         """
-        if append.term < self.term or self.state is _RESTORING or not self._host.compares_logs:
+        is_group_zero = self.region_id == GROUP_ZERO
+        if append.term < self.term or self.state is _RESTORING or not (is_group_zero or self._host.compares_logs):
             return False
         index = conflicting_index(self.log, self.commit, append)
-        if index is not None:
-            self.set_difference(Difference(self.region_id, index, in_log=True))
-        return index is not None
+        if index is None:
+            return False
+        if is_group_zero:
+            self._contradicted_commit = self.commit
+            return False
+        self.set_difference(Difference(self.region_id, index, in_log=True))
+        return True
+
+    @property
+    def is_contradicted(self) -> bool:
+        """Whether the leader of group 0 contradicts the committed entries, and none was committed since."""
+        return self._contradicted_commit == self.commit
 
     def campaign_again(self) -> bool:
         """Repeat the campaign of a region's first leader while the region has no leader. Returns whether the replica

@@ -154,3 +154,13 @@ def test_a_slow_disk_of_any_process_is_reported(status: ProcessStatus, field: st
     (problem,) = problems(limit_us)
     assert (problem.kind, problem.store_id, text in problem.cause) == (DISK_SLOW, 1, True)
     assert problems(limit_us - 1) == ()
+
+
+def test_a_conflict_in_the_log_of_the_control_plane_warns_of_lost_writes() -> None:
+    node = Node()
+    assert node.second() == ()
+
+    (problem,) = node.watch.detect(node.monitor, msgspec.structs.replace(drawn(node.now_ms), control_log_differs=True))
+
+    assert (problem.kind, problem.store_id) == ("control-log-differs", 1)
+    assert "writes may be lost" in problem.cause

@@ -52,7 +52,7 @@ def checked_delay(name: str, seconds: float) -> float:
 
 def checked_due(delay: float, at: datetime | None) -> Due:
     """Check the arguments that say when a job is due. Raises TypeError or UsageError."""
-    if at is None and type(delay) is float and not delay:
+    if at is None and type(delay) is float and not delay:  # saves two calls in every plain put
         return NOW
     if at is None:
         return Due(checked_delay("delay", delay))

@@ -36,9 +36,9 @@ from nokv.client.results import Change
 from nokv.client.spaces.codecs import Codec
 from nokv.proto.formats import LINE_FORMAT
 from nokv.proto.kv import Line, SequenceReply
-from nokv.recipes._async.jobs.job_writes import fail_job, give_back_job, make_dead, move_job, read_label
+from nokv.recipes._async.jobs.job_writes import fail_job, give_back_job, make_dead, move_job, now_ms, read_label
 from nokv.recipes._async.jobs.listing import Listing
-from nokv.recipes._async.jobs.schedules import continue_schedule, now_ms
+from nokv.recipes._async.jobs.schedules import continue_schedule
 from nokv.recipes._async.jobs.search import JobSearch
 from nokv.recipes._async.jobs.sweeping import Sweeper
 from nokv.recipes._async.leases.lease import remove_lease, run_timed
@@ -129,7 +129,7 @@ class NextJobs(Generic[V]):
         hints = self.hints
         since = self.db.expiry_clock().now()
         if since >= self.sweeper.due_at:
-            await self.sweeper.sweep_in_passing()
+            await self.sweeper.sweep_before_claim()
             since = self.db.expiry_clock().now()
         if self.skips_leader or self.was_empty or hints.last_call is LastCall.TIMED_OUT:
             return None

@@ -28,12 +28,17 @@ ERROR_CHARACTERS_MAX: Final = 1000
 """The longest error text that is stored with a dead job."""
 
 
+def now_ms(tx: AsyncTxn) -> int:
+    """The oracle's time at the snapshot."""
+    return physical_ms(Ts(tx.start_ts))
+
+
 async def add_job(
     tx: AsyncTxn, keys: QueueKeys, suffix: bytes, value: bytes, due: Due = NOW, label: Label | None = None
 ) -> bytes:
     """Add a job, and return its ID."""
     await tx.start()
-    has_time = due.at_ms and due.at_ms > physical_ms(Ts(tx.start_ts))
+    has_time = due.at_ms and due.at_ms > now_ms(tx)
     if has_time:
         checked_delay("the time until the job is due", seconds_until(due.at_ms, tx.start_ts))
         job_id = job_id_at(ts_of(due.at_ms), suffix)

@@ -18,8 +18,7 @@ from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import UsageError
 from nokv.client.key_range import KeyRange, prefix_end
 from nokv.client.lookup import Query
-from nokv.proto.ids import Ts, physical_ms
-from nokv.recipes._async.jobs.job_writes import add_job, remove_job
+from nokv.recipes._async.jobs.job_writes import add_job, now_ms, remove_job
 from nokv.recipes._async.retries import log
 from nokv.recipes.jobs.cron import next_time_ms
 from nokv.recipes.queue_layout import (
@@ -36,7 +35,7 @@ from nokv.recipes.queue_layout import (
 )
 
 CHECKED_SCHEDULES: Final = 128
-"""The number of schedules that one call of `revive` reads. A worker calls `revive` between two jobs."""
+"""The number of schedules that one call of `add_missing_jobs` reads, between two jobs of a worker."""
 
 
 async def set_schedule(tx: AsyncTxn, keys: QueueKeys, wanted: Label) -> None:
@@ -49,7 +48,8 @@ async def set_schedule(tx: AsyncTxn, keys: QueueKeys, wanted: Label) -> None:
     if stored is not None and stored.name != wanted.name:
         raise UsageError(f"the schedules {wanted.name!r} and {stored.name!r} have the same hash: choose another name")
     first_ms = next_time_ms(wanted.cron, wanted.zone, now_ms(tx))
-    if stored is None or not await tx.exists(keys.label_times + stored.job_id, isolation="snapshot"):  # see `revive`
+    # After a restore, a stored schedule may have no job: see `add_missing_jobs`.
+    if stored is None or not await tx.exists(keys.label_times + stored.job_id, isolation="snapshot"):
         await _add_next_job(tx, keys, wanted, first_ms)
         return
     wanted = replace(wanted, job_id=stored.job_id)
@@ -94,7 +94,7 @@ async def continue_schedule(tx: AsyncTxn, keys: QueueKeys, schedule: Label, take
     return True
 
 
-async def revive(tx: AsyncTxn, keys: QueueKeys, start: bytes) -> bytes:
+async def add_missing_jobs(tx: AsyncTxn, keys: QueueKeys, start: bytes) -> bytes:
     """Check one page of schedules, and give a next job to those that have none. Returns the start of the next page.
 
     If a worker continues a schedule during a restore, the restore may remove the new job and keep the label.
@@ -130,11 +130,6 @@ async def count_future_jobs(snapshot: AsyncSnapshot, keys: QueueKeys) -> int:
         if key.removeprefix(prefix)[KIND] == SCHEDULED:
             count += 1
     return count
-
-
-def now_ms(tx: AsyncTxn) -> int:
-    """The oracle's time at the snapshot."""
-    return physical_ms(Ts(tx.start_ts))
 
 
 async def _read_schedule(tx: AsyncTxn, keys: QueueKeys, name: str) -> Label | None:

@@ -17,8 +17,8 @@ from nokv.client.errors import PermissionDeniedError
 from nokv.client.key_range import KeyRange, prefix_end
 from nokv.client.lookup import Query
 from nokv.proto.ids import Ts, physical_ms
-from nokv.recipes._sync.jobs.job_writes import read_label
-from nokv.recipes._sync.jobs.schedules import continue_schedule, following_ms, now_ms, revive
+from nokv.recipes._sync.jobs.job_writes import now_ms, read_label
+from nokv.recipes._sync.jobs.schedules import add_missing_jobs, continue_schedule, following_ms
 from nokv.recipes._sync.retries import transact
 from nokv.recipes.queue_layout import KIND, SCHEDULED, Label, QueueKeys, due_ms
 
@@ -28,7 +28,7 @@ PLAIN_PERIOD_S: Final = 30.0
 """The time between sweeps if the last sweep has found no labels."""
 DENIED_PERIOD_S: Final = 600.0
 """The time between sweeps if the user has no right for the keys of the labels."""
-REVIVE_PERIOD_S: Final = 30.0
+CHECK_PERIOD_S: Final = 30.0
 """How often a sweep also checks a page of the schedules that are not due."""
 PAGE_SIZES: Final = (4, 32, *[128] * 16)
 """How many labels each transaction of a sweep reads. The total limits how long a sweep delays a worker."""
@@ -53,24 +53,24 @@ class Sweeper:
 
         # Volatile
         self.due_at = 0.0
-        """When a busy worker calls `sweep_in_passing` next, by the client's expiry clock."""
+        """When a busy worker calls `sweep_before_claim` next, by the client's expiry clock."""
         self._may_have_labels = True
-        self._allowed_at = 0.0
+        self._denied_until: float | None = None
         self._start = keys.label_times
-        self._revive_at = 0.0
-        self._revive_start = b""
+        self._check_at: float | None = None
+        self._check_start = b""
 
     @property
     def pause_s_max(self) -> float:
         """How long an idle worker may wait without a sweep."""
-        return PERIOD_S if self._may_have_labels and not self._allowed_at else math.inf
+        return PERIOD_S if self._may_have_labels and self._denied_until is None else math.inf
 
     def note_label(self) -> None:
         """Record that the queue has a label."""
         self._may_have_labels = True
         self.due_at = min(self.due_at, self._db.expiry_clock().now() + PERIOD_S)
 
-    def sweep_in_passing(self) -> None:
+    def sweep_before_claim(self) -> None:
         """Sweep before a claim. The first call does not sweep, because a program may create a new queue object for each
         job."""
         if self.due_at:
@@ -88,15 +88,15 @@ class Sweeper:
     def sweep(self) -> Page | None:
         """Sweep now. This takes one read if no label is due. Returns None if the user has no right for the labels."""
         now = self._db.expiry_clock().now()
-        if now < self._allowed_at:
+        if self._denied_until is not None and now < self._denied_until:
             return None
-        self._allowed_at = 0.0
+        self._denied_until = None
         self.due_at = now + PERIOD_S
         try:
-            self._revive_if_due(now)
+            self._check_schedules_if_due(now)
             swept = self._sweep_pages()
         except PermissionDeniedError:
-            self.due_at = self._allowed_at = now + DENIED_PERIOD_S
+            self.due_at = self._denied_until = now + DENIED_PERIOD_S
             return None
         if swept.resume is not None:
             self.due_at = now
@@ -104,12 +104,12 @@ class Sweeper:
             self.due_at = now + PLAIN_PERIOD_S
         return swept
 
-    def _revive_if_due(self, now: float) -> None:
-        if not self._revive_at:
-            self._revive_at = now + REVIVE_PERIOD_S
-        elif now >= self._revive_at:
-            self._revive_at = now + REVIVE_PERIOD_S
-            self._revive_start = transact(self._db, revive, self._keys, self._revive_start)
+    def _check_schedules_if_due(self, now: float) -> None:
+        if self._check_at is None:
+            self._check_at = now + CHECK_PERIOD_S
+        elif now >= self._check_at:
+            self._check_at = now + CHECK_PERIOD_S
+            self._check_start = transact(self._db, add_missing_jobs, self._keys, self._check_start)
 
     def _sweep_pages(self) -> Page:
         start = self._start

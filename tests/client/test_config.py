@@ -152,3 +152,11 @@ def test_the_error_about_a_url_does_not_show_its_password(url: str) -> None:
     with pytest.raises(nokv.UsageError) as caught:
         nokv.Client(url)
     assert "secret" not in str(caught.value)
+
+
+def test_a_pickled_configuration_names_a_new_setting_only_if_the_program_uses_it() -> None:
+    usual = config_of("nokv://a", {"timeout": 3})
+    special = config_of(usual, {"discover": False})
+
+    assert b"discover" not in pickle.dumps(usual)
+    assert pickle.loads(pickle.dumps([usual, special])) == [usual, special]

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -532,3 +532,13 @@ def test_a_job_that_is_finished_and_forgotten_during_a_first_batch_does_not_begi
     with pytest.raises(nokv.UsageError, match="removed while it ran"):
         users.scan().update(older_beside_another_call, job="a")
     assert changes(users) == [1] * COUNT
+
+
+@pytest.mark.parametrize("source", [iter, list])
+def test_a_large_put_many_works_through_a_mock_that_wraps_the_client(db, source):
+    table = nokv.Table(MagicMock(spec=nokv.Client, wraps=db), "spied", nokv.Json(dict), key="id")
+    table.create()
+
+    table.put_many(source([{"id": number} for number in range(600)]))
+
+    assert table.scan().count() == 600

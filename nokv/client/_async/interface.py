@@ -5,19 +5,13 @@ from collections.abc import Awaitable, Callable
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.reservations import TICK_S
-from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.calls.call_context import CLOCK_S
 from nokv.client.calls.contention import tenant
-from nokv.client.connections.async_net import across_loops
+from nokv.client.connections.async_net import across_loops, let_others_run
 from nokv.client.deadline import block_deadline
 from nokv.client.watching.delivery import Decode
 
 __all__ = ["CLOCK_S", "TICK_S", "Decode", "across_loops", "let_others_run", "run_shared", "tenant"]
-
-
-async def let_others_run(target: AsyncClient | AsyncTxn) -> None:
-    """Interrupt a long computation, so that it does not block an event loop."""
-    await target._net.sleep(0)
 
 
 async def run_shared(db: AsyncClient, name: str, work: Callable[[], Awaitable[None]], timeout_s: float) -> None:

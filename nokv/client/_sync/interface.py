@@ -8,19 +8,13 @@ from collections.abc import Awaitable, Callable
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.reservations import TICK_S
-from nokv.client._sync.transactions.txn import Txn
 from nokv.client.calls.call_context import CLOCK_S
 from nokv.client.calls.contention import tenant
-from nokv.client.connections.blocking_net import across_loops
+from nokv.client.connections.blocking_net import across_loops, let_others_run
 from nokv.client.deadline import block_deadline
 from nokv.client.watching.delivery import Decode
 
 __all__ = ["CLOCK_S", "TICK_S", "Decode", "across_loops", "let_others_run", "run_shared", "tenant"]
-
-
-def let_others_run(target: Client | Txn) -> None:
-    """Interrupt a long computation, so that it does not block an event loop."""
-    target._net.sleep(0)
 
 
 def run_shared(db: Client, name: str, work: Callable[[], None], timeout_s: float) -> None:

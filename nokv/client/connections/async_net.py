@@ -480,6 +480,11 @@ class _AcrossLoops(AsyncGenerator[T, None]):
         return self._steps.athrow(*error)
 
 
+async def let_others_run() -> None:
+    """Interrupt a long computation, so that it does not block the event loop."""
+    await asyncio.sleep(0)
+
+
 def across_loops(method: Callable[[S], AsyncIterator[T]]) -> Callable[[S], AsyncIterator[T]]:
     """Let the generator of `__aiter__` continue in the next event loop."""
     return wraps(method)(lambda self: _AcrossLoops(cast("AsyncGenerator[T, None]", method(self))))

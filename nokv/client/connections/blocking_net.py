@@ -394,6 +394,10 @@ def current_owner() -> object:
     return _owners.by_pid[os.getpid()]
 
 
+def let_others_run() -> None:
+    """A blocking client needs no pause, because the interpreter switches between threads."""
+
+
 def across_loops(method: T) -> T:
     """The generator of a blocking client depends on no event loop."""
     return method

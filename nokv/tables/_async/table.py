@@ -545,8 +545,8 @@ class AsyncTable(AsyncView, Generic[K, R]):
         puts = {}
         for count, record in enumerate(map(codec.completed, captured), 1):
             puts[record.primary] = record
-            if not count % PART_RECORDS and not isinstance(self._target, AsyncSnapshot):
-                await let_others_run(self._target)
+            if not count % PART_RECORDS:
+                await let_others_run()
         return puts
 
     def _attempts(self) -> AsyncAttempts:

@@ -264,7 +264,7 @@ async def write_in_parts(
     with _all_or_none(tx):
         for at in range(0, len(primaries), PART_RECORDS):
             count += await write_part(primaries[at : at + PART_RECORDS], postponed)
-            await let_others_run(tx)
+            await let_others_run()
         for (entry, primary), indexer in postponed.items():
             if (held := await tx.get(entry)) is not None:
                 raise indexer.duplicate(entry, primary_in(held), primary)

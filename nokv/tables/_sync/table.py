@@ -548,8 +548,8 @@ class Table(View, Generic[K, R]):
         puts = {}
         for count, record in enumerate(map(codec.completed, captured), 1):
             puts[record.primary] = record
-            if not count % PART_RECORDS and not isinstance(self._target, Snapshot):
-                let_others_run(self._target)
+            if not count % PART_RECORDS:
+                let_others_run()
         return puts
 
     def _attempts(self) -> Attempts:

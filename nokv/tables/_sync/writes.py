@@ -267,7 +267,7 @@ def write_in_parts(
     with _all_or_none(tx):
         for at in range(0, len(primaries), PART_RECORDS):
             count += write_part(primaries[at : at + PART_RECORDS], postponed)
-            let_others_run(tx)
+            let_others_run()
         for (entry, primary), indexer in postponed.items():
             if (held := tx.get(entry)) is not None:
                 raise indexer.duplicate(entry, primary_in(held), primary)

@@ -46,8 +46,8 @@ A few modules only keep a released import path. Nothing imports them, so they be
 The interface for other packages
 --------------------------------
 Tables, recipes, the gateway and `nokv.otel` import only the modules in `INTERFACE`, and use no private attribute of a
-client or transaction. If they need something from another module, `_async/interface.py` offers it. A subclass of a
-view may use `_target` and override `_change_decoder`. tests/test_layers.py checks these rules.
+client or transaction. `_async/interface.py` offers what these packages need from other modules. A subclass of a view (a
+space or a table) may use `_target` and override `_change_decoder`. tests/test_layers.py checks these rules.
 
 Where to begin
 --------------
@@ -62,7 +62,7 @@ Terms
 call        One method call of the program. It has one deadline, which includes all retries: `timeout`, or less inside
             `with nokv.deadline(s)`. Its state is a `CallContext`.
 attempt     One request of a call to one store. It may use a part of the call's remaining time.
-route       A region with its leader, as the region cache knows it. It may be outdated; then the store refuses.
+route       A region with its leader, as the region cache knows it. The store refuses an outdated route.
 remedy      What to do after a refusal. `proto.errors.REMEDY` defines it, and `routing/retry.py` applies it.
 link        One connection to one node, from the handshake to its end. A new connection is a new link.
 oracle      The source of timestamps in group 0. For a write and for a lazy snapshot, the region's leader asks
@@ -77,8 +77,8 @@ Guarantees
   repeated request and returns the first outcome.
 - An error says truthfully whether something may have been written. Its `outcome` is "not_applied" only if it is certain
   that nothing was written.
-- A timestamp that orders a call is issued after this call began. Batching never returns an older one. The prefetched
-  start timestamp of a write without reads only identifies the write.
+- A timestamp that orders a call is issued after this call began. Sharing a request with other calls never gives a call
+  an older timestamp. The prefetched start timestamp of a write without reads only identifies the write.
 - The clock, the network and the random source can be replaced: `AsyncClient(dial=..., random=...)` on a loop with
   virtual time runs a whole program deterministically.
 

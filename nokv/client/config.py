@@ -45,7 +45,7 @@ class ClientConfig(Struct, frozen=True, kw_only=True):
     """All settings of a client. Pass `client.config` to another process to make an equal client there."""
 
     seeds: tuple[str, ...] = ()
-    """"host:port" of the nodes to ask first. One that answers is enough. Empty with a topology file."""
+    """"host:port" of the nodes to ask first. One of them must answer. With a topology file, no seed is needed."""
     topology: str = ""
     """Path of the static topology file. With it, the client starts without asking a node."""
     timeout: float = 5.0
@@ -55,7 +55,7 @@ class ClientConfig(Struct, frozen=True, kw_only=True):
     connect_timeout: float = 2.0
     """Seconds within which a node must complete the handshake."""
     max_inflight: int = 1024
-    """Requests in flight at the same time. Further ones wait until their deadline."""
+    """Requests in flight at the same time. Further requests wait, at most until their deadline."""
     client_name: str = ""
     """Name of the client in the nodes' lists."""
     cluster_id: int = 0
@@ -69,7 +69,7 @@ class ClientConfig(Struct, frozen=True, kw_only=True):
     curve: bool = False
     """Whether connections are encrypted."""
     isolation: Isolation = "snapshot"
-    """Isolation level of transactions that name none."""
+    """Isolation level of transactions that do not specify a level."""
     zone: str = ""
     """The zone in which the program runs. Follower reads go to a replica in this zone."""
     seed_keys: tuple[str, ...] = ()
@@ -192,7 +192,8 @@ def parse_url(url: str) -> dict[str, object]:
     fields: dict[str, object] = {"seeds": seeds}
     if scheme == "nokv+curve":
         fields["curve"] = True
-    # Z85 contains "+", "&" and "%", among others. quote() writes them into a URL. "+" never means a space here.
+    # Z85 contains "+", "&" and "%", among others. A key may have an unquoted "+", which `parse_qsl` would turn into a
+    # space, so quote it first.
     try:
         options = parse_qsl(query.replace("+", "%2B"), keep_blank_values=True, strict_parsing=bool(query))
     except ValueError:

@@ -80,7 +80,8 @@ def move_deadline(seconds: float) -> None:
 
 def _now() -> float:
     """The clock of calls made here: that of the running loop, which may be virtual, or the monotonic clock."""
-    running_loop = getattr(sys.modules.get("asyncio"), "_get_running_loop", None)  # another thread may be importing it
+    # The attribute may be missing while another thread is still importing asyncio.
+    running_loop = getattr(sys.modules.get("asyncio"), "_get_running_loop", None)
     if running_loop is not None:
         loop = running_loop()
         if loop is not None:

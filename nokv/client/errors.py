@@ -27,7 +27,8 @@ Outcome = Literal["not_applied", "unknown"]
 RESERVE_HINT: Final = "to limit the wait for a long transaction, give its client reserve_timeout=3"
 
 KEY_DESCRIPTIONS: Final[dict[bytes, Callable[[bytes], str | None]]] = {}
-"""Prefix -> a function that names such a key in errors. Higher layers that encode their own keys add to it."""
+"""Maps a key prefix to a function that describes the keys with this prefix in error messages. Higher layers that encode
+their own keys register their prefixes here."""
 
 
 E = TypeVar("E", bound="NokvError")
@@ -383,7 +384,8 @@ class QuotaExceededError(NokvError):
 
 
 ACCESS_ERRORS: Final = (AuthError, PermissionDeniedError, QuotaExceededError)
-"""A call with such an error is not repeated. Work in the background continues, because the refusal can end."""
+"""A call with such an error is not repeated. Work in the background continues, because the right or the quota may be
+restored later."""
 
 
 class SnapshotTooOldError(NokvError):
@@ -461,8 +463,8 @@ class UpgradeRequiredError(NokvError):
     """The call needs a feature that the cluster can use only when all its nodes are upgraded and running.
 
     `data_format` is the format that the feature needs. As far as they are known, `outdated` has the ids of the stores
-    that run an older version, `silent` those of the stores that do not answer, and `holding` those of the stores that
-    hold the format until an operator raises it.
+    that run an older version, `silent` lists the stores that do not answer, and `holding` lists the stores that hold
+    the format until an operator raises it.
     """
 
     default_code = "upgrade_required"

@@ -146,7 +146,7 @@ def _for_server(hook: Hooks, address: str) -> tuple[Hooks, ...]:
         return (hook,)
     if isinstance(result, Observer):
         return (result,)
-    return (hook, result)  # a test may look at either mock
+    return (hook, result)  # call both mocks, because a test may check the calls of either
 
 
 def observed_transaction(hooks: Iterable[Hooks]) -> ExitStack:
@@ -168,7 +168,7 @@ def _leave(block: AbstractContextManager[object], *error: Any) -> None:
 
 
 def background_context() -> Context:
-    """A context for renewals and cleanups. It has no deadline and no span of the program."""
+    """A context for renewals and cleanups. It has no deadline and no tracing span of the program."""
     (context := Context()).run(in_background.set, True)
     return context
 
@@ -212,7 +212,7 @@ def _reported(hooks: Any, kind: str, name: str | bytes, method: str, index: str 
     call = Call(kind, escaped(name) if isinstance(name, bytes) else name, method, index)
     observers = [hook for hook in hooks if isinstance(hook, Observer)]
     if not observers or any((outer.kind, outer.name) == (call.kind, call.name) for outer in _running_call.get()):
-        yield  # a method that another method uses is a part of that call
+        yield  # a call from another method of the same table or queue is not reported separately
         return
     token = _running_call.set(running := [call])
     began_s = time.monotonic()
@@ -230,4 +230,4 @@ def _reported(hooks: Any, kind: str, name: str | bytes, method: str, index: str 
             _running_call.reset(token)
         for observer in observers:
             observer.call_end(call, time.monotonic() - began_s, error)
-        del error  # its traceback refers to this frame
+        del error  # avoid a reference cycle: the error's traceback refers to this frame

@@ -50,7 +50,8 @@ class Limits(Struct, frozen=True):
     def from_hello(cls, limits: Mapping[str, int]) -> "Limits":
         """The limits in a HelloReply. Unknown names are ignored. Missing and invalid ones keep their defaults."""
         known = {name: limits[name] for name in _NAMES if limits.get(name, 0) > 0}
-        # Nodes of version 0.4 and older have the same limits for a transaction and for a request.
+        # Nodes of version 0.4 and older have the same limits for a transaction and for a request. They send no
+        # `commit_*` limits, so these default to the `txn_*` limits.
         return cls(**{name.replace("txn_", "commit_"): value for name, value in known.items()} | known)
 
     def check_commit(self, keys: int, size_bytes: int) -> None:
@@ -68,7 +69,8 @@ VALUE_TTL_MS_MAX: Final = 1 << 40
 BATCH_KEYS_MAX: Final = 1024
 """The most keys in one prewrite, commit or rollback request."""
 EXPIRY_TS_AGE_S_MAX: Final = 0.1
-"""Regions may count a value's TTL from the timestamp in the request. An older timestamp is renewed before sending."""
+"""Regions may count a value's TTL from the timestamp in the request. So a request that has waited longer than this
+renews its timestamp before it is sent. Otherwise the value would expire early."""
 
 _NAMES: Final = tuple(Limits.__struct_fields__)
 

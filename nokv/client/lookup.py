@@ -83,7 +83,9 @@ class SharedLookup:
 def are_one_snapshot(first: LookupReply, rest: list[LookupReply]) -> bool:
     """Whether replies that were read at LATEST form one snapshot.
 
-    They do unless a value in `rest` may come from a transaction that has locked keys after another reply read them.
+    A transaction could lock and commit its keys between two reads, so that only the later reply shows its writes. Such
+    a transaction commits above the `issued_ts` of the earlier reply. So the newest commit of each reply in `rest`
+    (`changed_ts`) must not be above the `issued_ts` of any other reply that was read at LATEST.
     """
     untimed = [one for one in (first, *rest) if one.ts == LATEST]
     return all(one.changed_ts <= other.issued_ts for one in rest for other in untimed if other is not one)

@@ -11,7 +11,8 @@ from typing import Final
 LOW_PRIORITY_TRACE: Final = 1 << 32
 DRAINS_TRACE: Final = 1 << 33
 NO_DISK_WAIT_TRACE: Final = 1 << 34
-"""A write fails as soon as a full disk refuses it, instead of waiting for another leader. This flag is not sent."""
+"""A write fails as soon as a full disk refuses it, instead of waiting for another leader. Only the client uses this
+flag, so it is not sent to the nodes."""
 
 _trace_bits: ContextVar[int] = ContextVar("nokv_priority", default=0)
 

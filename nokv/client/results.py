@@ -111,7 +111,8 @@ class ClusterStatus(Struct, frozen=True):
 
 def pairs_of(reply: ScanReply) -> list[KV]:
     """The pairs of a page."""
-    pairs = [tuple.__new__(KV, (key, value or b"")) for key, value in reply.pairs]  # `KV()` runs Python code
+    # `tuple.__new__` is faster than `KV()`, whose constructor is written in Python.
+    pairs = [tuple.__new__(KV, (key, value or b"")) for key, value in reply.pairs]
     for at, expire_ms in reply.expiries:
         if 0 <= at < len(pairs):
             pairs[at] = ExpiringKV(*pairs[at], expire_ms)

@@ -23,7 +23,8 @@ if TYPE_CHECKING:
     from nokv.client._async.client import AsyncClient
 
 PERIOD_S: Final = 0.05
-"""Shortest time between two reads. Leaders record only the latest changes, so a longer time would make them search."""
+"""Shortest time between two reads. Leaders record only the latest changes, so after a longer pause they would have to
+search their stored data for changes."""
 IDLE_S: Final = 0.5
 """Longest time between two reads."""
 RECORDING_S: Final = 10.0
@@ -63,7 +64,8 @@ class Tail:
         try:
             return await self._reader.window(after, bytes_max=WINDOW_BYTES_MAX)
         except NokvError:
-            await self._reader.now(after)  # a history that has changed during the read is the better explanation
+            # If the history has changed during the read, this raises HistoryChangedError, which explains the failure.
+            await self._reader.now(after)
             raise
 
     async def value(self, key: bytes, ts: Ts) -> bytes | None:
@@ -76,7 +78,11 @@ class Tail:
         await self._parts.sender.call_control(self._reader.context(), Kind.HOLD_SAFE_POINT, body, bytes)
 
     async def keep_recording(self) -> NoReturn:
-        """Keep the leaders recording their changes. Otherwise each long read would be followed by a long search."""
+        """Keep the leaders recording their changes.
+
+        A leader stops recording if it gets no wait requests, as during a long `read`. The next read would then have to
+        search the stored data, and would take long too.
+        """
         reader = RangeReader(self._parts, self._subject)
         try:
             while True:

@@ -1,5 +1,5 @@
 """Checks the timestamps that a program passes as `at` or `since`. The store holds nothing at a timestamp that is not
-from its own history, so without these checks it would look empty, or a watch would skip changes.
+from its own history, so without these checks a snapshot would look empty, or a watch would skip changes.
 
 A history begins at its `origin`, the lowest timestamp of the cluster's oracle. A cluster that is founded again or
 recovered has a new origin, even with the same id. The origin is 0 if the nodes do not know it (see `TsoReply`).
@@ -60,7 +60,8 @@ def checked_moment(moment: int | datetime) -> Ts | datetime:
 
 
 def refuse_unix_time(ts: Ts, *, origin: Ts, now: Ts) -> None:
-    """Refuse a number that is too small for a timestamp. Only the clock of a test may show the year 1970.
+    """Refuse a number that is too small for a timestamp. Such a number stands for a time in 1970. It is accepted only
+    if the cluster's own clock has shown 1970, as the clock of a test may.
 
     Raises:
         NotATimestampError.

@@ -2,10 +2,10 @@
 
 Called with a client, a decorated function begins a transaction, commits it, and repeats it after a conflict. Called
 with an open transaction, it joins that one. So small transactions can be combined into larger ones. The caller may pass
-a space or a table instead of the client or transaction. The function then gets it bound to the transaction. In a
-method, this argument follows `self`, or `self` is a space or a table.
+a space or a table instead of the client or transaction. The function then gets a copy of the space or table that is
+bound to the transaction. In a method, this argument follows `self`, or `self` is a space or a table.
 
-There are two decorators because each has exact types.
+There are two decorators so that both blocking and async functions keep exact type annotations.
 """
 
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
@@ -211,7 +211,8 @@ def _find_target(
 
 
 def _bound(body: Callable[..., Any], args: Sequence[Any], place: int, kwargs: dict[str, Any]) -> Callable[..., Any]:
-    """A function of the transaction that calls `body`. The client tells functions apart by `__wrapped__`."""
+    """A function of the transaction that calls `body`. Its `__wrapped__` is `body`, because the client remembers hot
+    keys per function (`contention.identity_of`)."""
     return update_wrapper(lambda tx: body(*_with_txn(args, place, tx), **kwargs), body, assigned=(), updated=())
 
 

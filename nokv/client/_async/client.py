@@ -102,7 +102,7 @@ class AsyncClient:
         txn_timeout: seconds that a transaction may take, with all attempts and the commit.
         connect_timeout: seconds within which a first node must answer.
         reserve_timeout: seconds for which one attempt of a transaction may make writers of its keys wait; at least 3.
-        max_inflight: requests in flight at the same time. Further ones wait until their deadline.
+        max_inflight: requests in flight at the same time. Further requests wait, at most until their deadline.
         call_window: with asyncio, how many calls begin at once. Further calls wait while the running calls are slow.
             With 0, no call waits.
         read: "leader", the only value. For a single read, see `get(read_mode=)`.
@@ -115,7 +115,7 @@ class AsyncClient:
         server_key, key_file, curve: encryption: the nodes' public key, the client's key file, and whether it is on.
         hooks: objects that are informed about calls, retries and errors.
         dial: opens connections instead of ZeroMQ over TCP, for stores in memory and simulators.
-        random: source of all jitter. A seeded one makes runs repeatable.
+        random: source of all jitter. A seeded generator makes runs repeatable.
 
     Raises:
         UsageError: an argument is invalid.
@@ -172,7 +172,7 @@ class AsyncClient:
         self._net = sender.net
         self._session = sender.session
 
-        # Each part gets the sender, and the earlier parts that it calls.
+        # The parts are created from the lowest layer up, because each constructor takes the parts that it calls.
         self._oracle = oracle = AsyncOracle(sender)
         resolver = LockResolver(sender, oracle)
         self._protected = protected = ProtectedTimestamps(sender)
@@ -183,7 +183,7 @@ class AsyncClient:
         self._commits = commits = Commits(commit_parts, lookups, hooks, self._commit_unknown)
         self._writes = Writes(commit_parts, commits, protected)
 
-        # These parts also begin calls.
+        # Programs use the following parts directly. So these parts get `_begin` or `_begin_until` to begin calls.
         self._admission = admission = admission_of(sender.net, self.config)
         self._txn_parts = TxnParts(
             self._begin_until, sender, oracle, reads, commits, reservations, protected, hooks, lookups, admission
@@ -337,7 +337,7 @@ class AsyncClient:
         """Pairs of `start <= key < end` with `prefix`, in key order. `reverse` begins at the end.
 
         The pairs are fetched in pages of `page` while you iterate. Each page has its own deadline. All pages come from
-        the snapshot of the first one.
+        the snapshot of the first page.
 
         Args:
             after: continue after this key, e.g. the last one that another scan returned.
@@ -413,7 +413,8 @@ class AsyncClient:
         Args:
             since: return the changes above this timestamp, e.g. the `ts` of a snapshot or the `position` of another
                 watch, or after this datetime. None: the watch begins now, and returns every change that a later read
-                does not see. For a blocking client, now is this call. In asyncio it is the start of the block.
+                does not see. For a blocking client, "now" is the call of `watch`. In asyncio, it is the start of the
+                `with` block.
             previous: also return the value that the key had before.
             progress: also return a change of the kind "progress" about once a second while nothing changes.
             batches: return all changes with the same commit timestamp together, as a tuple. So a transaction is never
@@ -640,8 +641,9 @@ class AsyncClient:
             max_attempts: the highest number of attempts (None: no limit but the time).
             on_retry: called before each retry with the error and the number of the attempt that failed.
             isolation: "snapshot" or "serializable" (None: the client's level).
-            lazy: take the snapshot with the first read or write, which saves a round trip. A change before that moment
-                is then no conflict, so the code before it must not fetch data from elsewhere.
+            lazy: take the snapshot with the first read or write, which saves a round trip. A change before the snapshot
+                causes no conflict. So do not base the writes on data that the block has fetched by other means before
+                the snapshot.
 
         Raises:
             UsageError: `max_attempts` is below 1, or the client is closed. The block of the last attempt raises the
@@ -821,7 +823,8 @@ class AsyncClient:
         Args:
             items: pairs of a suffix and a value.
             receipt: a new key beside the prefix. It gets no value, and lets the region recognise a repeated request.
-                The region's leader then takes the timestamp, which saves a round trip. May be empty.
+                With a receipt, the region's leader takes the timestamp, which saves a round trip. With b"", the client
+                takes the timestamp.
 
         Raises:
             LimitError: a value is too long.
@@ -846,7 +849,9 @@ class AsyncClient:
     async def claim(
         self, prefix: bytes, claim: Claim, *, receipt: bytes, names: Sequence[bytes] = ()
     ) -> SequenceReply | None:
-        """Mark the first free keys of `enqueue` whose timestamps have passed, and return them, in one round trip.
+        """Mark the first free items that `enqueue` has written as claimed, and return them, in one round trip.
+
+        An item can be claimed only when the timestamp in its key has passed.
 
         Concurrent calls get different keys and do not conflict. This request and a concurrent transaction that locks
         `receipt` cannot both commit. Returns None if the keys span regions or the data format is below 4.
@@ -895,7 +900,7 @@ class AsyncClient:
     # ---- calls ------------------------------------------------------------------------------------------------------
 
     async def _learn_limits(self, keys: Iterable[BytesLike], values: Iterable[BytesLike]) -> None:
-        """Ask for the limits if a write exceeds the known ones, because the limits of the cluster may be higher."""
+        """Ask for the limits if a write exceeds the cached limits, because the cluster may allow more."""
         limits = self._session.limits
         sizes = [len(as_bytes("value", value)) for value in values]
         if not self._session.knows_limits:

@@ -3,10 +3,10 @@
 `put_many` writes all of its keys or none, which needs memory and locks for all of them. A loader takes the pairs in
 rounds of ROUND_PAIRS. Each request of a round commits up to 1,024 keys of one region independently, without locks.
 
-- All requests of a round are sent together. The next round begins when every pair of the last one is stored, so the
-  last value of a key wins, and the first `written` pairs are always stored.
+- All requests of a round are sent together. The next round begins when every pair of the previous round is stored, so
+  the last value of a key wins, and the first `written` pairs are always stored.
 - A `Write` that has failed keeps its progress, so the next call of `run` does not apply it twice.
-- A load of ascending keys continues in a new region whenever it has filled one (split_ahead.py).
+- A load of ascending keys continues in a new region whenever it has filled a region (split_ahead.py).
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -107,7 +107,8 @@ class AsyncLoader:
         sender = self._parts.sender
         puts: dict[bytes, Mutation] = {}
         taken = size_bytes = 0
-        self._source_failed = True  # unless this loop ends; a generator cannot continue after an error
+        # The flag stays set if the loop raises an error, because a generator cannot continue after an error.
+        self._source_failed = True
         try:
             for given in self._pairs:
                 try:
@@ -131,7 +132,11 @@ class AsyncLoader:
         return bool(puts)
 
     async def _write_some(self, ctx: CallContext) -> None:
-        """Commit at least one of the remaining writes, after dividing those without an effect by region."""
+        """Divide the remaining writes by region, and commit at least one of the parts.
+
+        A write with an unknown outcome is not divided. It must keep its start timestamp, so that the store recognises
+        the repetition.
+        """
         sender = self._parts.sender
         writes = []
         keys_max = min(BATCH_KEYS_MAX, sender.session.limits.txn_keys_max)

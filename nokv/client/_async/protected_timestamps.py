@@ -5,7 +5,8 @@ would lose the versions that it reads. So after half of this time the client ask
 point. Most snapshots end earlier and need no hold.
 
 - A client has one named hold, at the lowest timestamp of its open snapshots. The hold is renewed until all of them end.
-- An operator may lower `gc.lifetime_ms`. So the client asks for it regularly while a snapshot waits for its hold.
+- An operator may lower `gc.lifetime_ms`. A snapshot then needs its hold earlier. So the client reads this setting
+  regularly while an open snapshot has no hold yet.
 - A snapshot that the program drops without closing it is not protected any more.
 - If the client dies, its hold expires.
 - A snapshot that could not be protected in time gets SnapshotTooOldError, never wrong data.
@@ -26,9 +27,10 @@ from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts
 
 HOLD_MS_MAX: Final = 86_400_000
-"""The longest TTL of a hold. The settings allow times that exceed the longest timeout of a thread's wait."""
+"""The longest TTL of a hold. Without this limit, the settings could make the pause between two renewals longer than the
+longest timeout that a thread can wait for."""
 RELEASE_DELAY_S: Final = 5.0
-"""How long a hold stays after the last snapshot has ended, because the next one often follows soon."""
+"""How long a hold stays after the last snapshot has ended, because the next snapshot often follows soon."""
 LIFETIME_CHECK_S: Final = 5.0
 """Time between two requests for `gc.lifetime_ms`. The requests begin when a snapshot has been open for this long."""
 REQUEST_S: Final = 5.0
@@ -40,7 +42,8 @@ _decode: Final = msgspec.msgpack.Decoder(HoldSafePointReply).decode
 
 
 class Reader(NamedTuple):
-    """An object that reads at a timestamp, and since when (on the net's clock, in seconds). See `protect` for `old`."""
+    """An object that reads at the timestamp `ts`. `since` is when `protect` was called, in seconds on the client's
+    clock. See `protect` for `old`."""
 
     ref: "weakref.ref[object]"
     ts: Ts
@@ -63,7 +66,7 @@ class ProtectedTimestamps(Forkable):
         self._readers: Renewals[int, Reader] = Renewals(sender.net, self._update)
 
     def begin_anew(self) -> None:
-        """See Forkable. The hold belongs to the parent."""
+        """See Forkable. Forget the hold, which the parent process renews and releases."""
         self._name = ""
         self._held = Ts(0)
         self._renew_at = 0.0
@@ -130,7 +133,10 @@ class ProtectedTimestamps(Forkable):
         self._closing = True
 
     def _has_fresh_hold(self) -> bool:
-        """Whether a hold exists and needs no renewal yet. A hold may expire during a series of short snapshots."""
+        """Whether a hold exists and needs no renewal yet.
+
+        `_held` alone does not tell: short snapshots cause no renewal, so the hold may expire during a series of them.
+        """
         return bool(self._held) and self._now() < self._renew_at
 
     def _needs_lifetime(self, readers: list[Reader], now: float) -> bool:
@@ -159,7 +165,8 @@ class ProtectedTimestamps(Forkable):
                 if reader.ts <= ts:
                     self._readers.remove(key)  # its versions may be gone, so there is nothing to protect
             return
-        # The control plane may accept a hold later, when other holds have ended or a right has returned.
+        # The control plane may accept a hold later, when other holds have ended or the user has its rights again. So
+        # these errors do not end the attempts.
         may_pass = isinstance(error, (LimitError, *ACCESS_ERRORS))
         self._refused = not (error.retryable or error.outcome == "unknown" or may_pass)
         txn_log.debug("cannot hold the safe point of garbage collection: %s", error)

@@ -1,7 +1,7 @@
 """Sends requests to region leaders and retries them until they are answered or the deadline passes.
 
-No other module of the client sends. The sender owns the connections and the routes, and knows none of the parts that
-use it.
+All requests of calls pass through this module. The sender owns the connections and the routes, and knows none of the
+parts that use it.
 
     call         one request to a region's leader, until it succeeds
     send_all     one attempt at several regions, decoded; `recover` handles the failures
@@ -46,9 +46,10 @@ T = TypeVar("T")
 Locate = Callable[[bytes], RegionRoute | None]
 """Finds the region of a key in the cache."""
 ResolveLock = Callable[[CallContext, KeyIsLocked], Awaitable[float]]
-"""Resolves a lock in the way. Returns how long to wait before the next attempt (seconds)."""
+"""Resolves a lock that blocks a request. Returns how long to wait before the next attempt (seconds)."""
 WaitForReserved = Callable[[CallContext, bytes, float], Awaitable[float]]
-"""Waits for the reservations of a key. Returns 0, or the given delay (seconds) if the key has not become free."""
+"""Waits for the reservations of a key. Returns how long to sleep before the next attempt (seconds): 0 if the key has
+become free, otherwise the delay that was passed in."""
 
 LIMITS_S: Final = 1.0
 """Shortest time between two requests for the limits, and the longest wait for the reply."""
@@ -125,7 +126,7 @@ class RequestSender:
         while True:
             route, store_id, endpoint = await self.find_leader(ctx, locate, at)
             if is_retry and renew_timestamp is not None:
-                await renew_timestamp()  # after find_leader, which may take long
+                await renew_timestamp()  # `find_leader` may take long, so renew the timestamp only now
             is_retry = True
             if follower_first and not ctx.attempts:
                 if self._local_reads.wants_labels(route, net.now()):
@@ -299,7 +300,7 @@ class RequestSender:
             endpoint = cache.endpoint(store_id)
             if endpoint is not None:
                 return route, store_id, endpoint
-            # All stores have failed, or the address of this one is not known.
+            # All stores have failed, or the address of the chosen store is not known.
             ctx.region = route.region.id
             ctx.attempts_in(route.region.id).skipped.clear()
             await self.routes.refresh(ctx)

@@ -154,8 +154,11 @@ class AsyncSnapshot:
         return await self._lookups.read(partial(self._begin, name), query, ts)
 
     async def _refuse_future(self, ctx: CallContext) -> None:
-        """Refuse a future timestamp if the snapshot is used without a `with` block. A read in the future would hide the
-        writes of other clients."""
+        """Refuse a future timestamp if the snapshot is used without a `with` block.
+
+        A read in the future would force later commits above its timestamp, so that snapshots would not see these
+        commits until that time.
+        """
         if not self._is_issued:
             now = await self._oracle.get_timestamp(ctx)
             snapshot_ts(self._entered_ts(), origin=self._oracle.origin, now=now)

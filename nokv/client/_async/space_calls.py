@@ -136,7 +136,8 @@ class _DecodedScan(AsyncIterator[T]):
             if self._left is not None:
                 self._left -= 1
             if self._left == 0:
-                del self._pairs  # an unfinished scan stops garbage collection for as long as it exists
+                # Drop the unfinished scan, because it holds back the cluster's garbage collection while it exists.
+                del self._pairs
             return found
         raise StopAsyncIteration
 
@@ -157,7 +158,7 @@ class AsyncView:
 
     def on(self, target: AsyncReadable) -> Self:
         """The same space or table on a transaction, a snapshot or another client."""
-        twin = copy(self)  # a subclass may have other arguments
+        twin = copy(self)  # the constructor of a subclass may take other arguments, so it is not called
         twin._target = target
         return twin
 
@@ -549,7 +550,11 @@ class AsyncSpaceCalls(AsyncView, SpaceEncoding[K, V]):
         isolation: Isolation | None = None,
         keys_only: bool = False,
     ) -> AsyncIterator[KV]:
-        """The pairs to decode. If pairs may be skipped, the decoder applies `limit`, not the scan."""
+        """Scan the stored pairs without decoding them.
+
+        Pairs that lie outside the bounds or cannot be decoded must not count towards `limit`. If such pairs may be
+        skipped, this scan has no limit, and `_DecodedScan` applies the limit.
+        """
         target: AsyncReadable = self._target
         options: dict[str, Any] = {"limit": limit, "reverse": reverse, "keys_only": keys_only, "page": page}
         if isolation is not None:

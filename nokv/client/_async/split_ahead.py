@@ -1,11 +1,12 @@
-"""Lets a stream of ascending keys continue in a new, empty region whenever it has filled one.
+"""Lets a stream of ascending keys continue in a new, empty region whenever it has filled a region.
 
-The cluster would split a full region by itself, but must then copy half of it to another worker or node. An empty
-region moves for nearly nothing. The loader and `nokv import` call `before_writing` for each batch.
+The cluster would split a full region by itself, but must then copy half of it to another worker or node. Moving an
+empty region costs almost nothing. The loader and `nokv import` call `before_writing` for each batch.
 
-- Keys in another order cause no split here. The total size of the load is unknown, so an early split might be
+- Keys that do not ascend cause no split here. The total size of the load is unknown, so an early split might be
   unnecessary. The cluster splits these regions when they are full.
-- A region begins at the start of a table, a partition or a queue, unless that exceeds the size for one region.
+- A new region begins at the start of a table, a partition or a queue, unless this structure is too large for one region
+  (`RegionFill.border_before`).
 - The preparation is only an optimisation. Its errors are logged, and the stream waits only briefly.
 """
 
@@ -20,11 +21,13 @@ from nokv.client.routing.retry import net_log
 from nokv.proto.placement.scheduling import PrepareLoadReply
 
 SMALL_BYTES: Final = 256 << 10
-"""A load of at most this size sends no request for its preparation."""
+"""A load of at most this size does not call `prepare_load`."""
 ASK_AGAIN_BYTES: Final = 64 << 20
-"""After this many bytes, the size of regions is requested again: the request may have failed, or settings changed."""
+"""After this many bytes, the size of regions is requested again: the previous request may have failed, or the settings
+may have changed."""
 WAIT_S: Final = 1.5
-"""Longest wait for a new region: a split and one move. Further replicas move while the region is written."""
+"""Longest wait for a new region. It suffices for the split and for the move of one replica. Further replicas move while
+the region is written."""
 REQUEST_S: Final = 3.0
 """Time limit of a request, in case group 0 has no leader."""
 

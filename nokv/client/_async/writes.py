@@ -38,7 +38,7 @@ from nokv.proto.kv import (
 from nokv.proto.region import Region, RegionEpoch
 
 BATCHED_VALUE_BYTES_MAX: Final = 4096
-"""Longer values are not batched: the request adds little to their cost, and messages stay short."""
+"""Longer values are not batched: a separate request adds little to their cost, and a batch would be a long message."""
 DELETE_PAGE_KEYS: Final = 1000
 """Keys that one log entry deletes. This takes about 20 ms on each replica. Stores may stop earlier."""
 
@@ -134,7 +134,7 @@ class Writes:
     async def delete_range(self, begin: Callable[[str], CallContext], wanted: KeyRange) -> int:
         """Delete the keys that the range has at one timestamp and that are not written after it. Returns their number.
 
-        Each page is a separate write with its own deadline. All pages carry the timestamp of the first one. So keys
+        Each page is a separate write with its own deadline. All pages carry the timestamp of the first page. So keys
         that are written meanwhile stay, and a retried page recognises its own earlier deletes.
 
         Raises:
@@ -198,7 +198,7 @@ class Writes:
                     raise  # this start_ts was rolled back on the key, which no client does
                 # Another transaction locked the key meanwhile without changing it. Its commit timestamp is above all
                 # timestamps that the region's leader has seen. A new start_ts would also delete later writes, so keep
-                # this one and advance the leader's timestamp with a read instead.
+                # the old start_ts, and advance the leader's timestamp with a read instead.
                 await self._sender.back_off(ctx, conflict)
                 await self._parts.reads.raise_commit_floor(ctx, conflict.key)
             else:

@@ -11,10 +11,10 @@ If the first request was read at LATEST, the remaining keys are read at LATEST t
 oracle had passed the commit timestamp of each value before the other reads took place (`are_one_snapshot`). Otherwise
 the lookup restarts with a new timestamp.
 
-In a table with several regions, concurrent lookups of short pages share both steps and one timestamp, because the
-worker with an index would otherwise limit the whole table (`python -m ops.bench.scaling`, load `global-find`). A shared
-step is tried once. If the step leaves a lookup incomplete, that lookup is repeated separately, so a lock delays no
-other call.
+In a table with several regions, concurrent lookups of short pages share both steps and one timestamp. Otherwise the
+worker that has the index would get one request per lookup, and would thereby limit the throughput of the whole table
+(`python -m ops.bench.scaling`, load `global-find`). A shared step is tried once. If the step leaves a lookup
+incomplete, that lookup is repeated separately, so a lock delays no other call.
 
 A *stable* key seldom changes, such as the definition of a table. Workers cache its value under a lease.
 """
@@ -47,12 +47,13 @@ from nokv.proto.kv import PAGES_PAIRS_MAX, Condition, LookupReply, LookupRequest
 from nokv.proto.region import Region
 
 NEW: Final = Ts(0)
-"""Asks for a new timestamp that nobody else gets."""
+"""Pass this value as `ts` to read at a new timestamp that no other call gets."""
 WIDE_KEYS_MAX: Final = 128
 """The most keys in a request that covers several regions. With more keys, one request per region costs little extra."""
 
 OFTEN_S: Final = 0.25
-"""If two commits miss a lease within this time, the client requests the lease, because several commits would use it."""
+"""If two commits within this time lack the lease on a stable key, the client requests the lease. At this rate, further
+commits will probably use the lease before it ends."""
 
 SHARED_PAIRS_MAX: Final = 64
 """The longest page that shares a request with other lookups. For a longer page, a separate request costs little
@@ -74,9 +75,14 @@ class Lookups:
         self._check_refusal = partial(sender.older_nodes.check, _LOOKUP)
         self._groups: dict[RegionId, int] = {}  # the last LookupReply.group of each region
         self._leases: dict[bytes, tuple[tuple[bytes | None, int], Ts]] = {}
-        """For each stable key: its last value with `Session.new_nodes` at that time, and the end of the lease."""
+        """Maps each stable key to ((leased value, `Session.new_nodes` when the lease arrived), end of the lease).
+
+        `leased_until` ignores the lease once `new_nodes` has changed, because a new node may belong to a cluster that
+        was founded again.
+        """
         self._missed_s: dict[bytes, float] = {}  # when a commit has last lacked the lease of a stable key
-        self._wanted_leases: dict[bytes, bytes] = {}  # for a stable key, a key whose worker is to be asked
+        # Maps each stable key that needs a lease to another key. The worker of that other key is asked for the lease.
+        self._wanted_leases: dict[bytes, bytes] = {}
         self._leases_task = BlockingBackgroundTask(sender.net, self._ask_for_leases)
         self._limits_task = BlockingBackgroundTask(sender.net, sender.refresh_limits)
         self._is_spread: dict[bytes, bool] = {}  # by stable key: whether its table last spanned several regions
@@ -101,7 +107,8 @@ class Lookups:
             last_s = self._missed_s.get(key, -math.inf)
             self._missed_s[key] = now
             if now - last_s < OFTEN_S:
-                self._wanted_leases[key] = primary + b"\0"  # the primary is locked
+                # Read the key after the primary, because a read of the primary would meet the lock of this commit.
+                self._wanted_leases[key] = primary + b"\0"
                 self._leases_task.wake()
 
     def _ask_for_leases(self) -> None:
@@ -111,7 +118,8 @@ class Lookups:
                 self.read(partial(self._sender.context, "lease", 1.0), Query([near, stable], stable=stable), NEW)
 
     def follow_format(self) -> None:
-        """Ask in the background whether an old data format was raised, which makes calls in several regions cheaper."""
+        """If the known data format is too old for lookups across regions, ask in the background whether the cluster has
+        raised it. The newer format saves requests."""
         session = self._sender.session
         if session.limits.data_format < WIDE_LOOKUP_FORMAT and self._sender.net.now() >= session.limits_due:
             self._limits_task.wake()
@@ -173,7 +181,8 @@ class Lookups:
         with suppress(UnsupportedError):
             reply = self._sender.call(ctx, _LOOKUP, self._cache.lookup, first.range.start, build, _decode, check)
             whole = Found(reply.ts, [], reply.values, dict(reply.expiries))
-            pages = {call: pairs_of(page) for call, page in zip(sent, reply.pages, strict=False)}  # older nodes: none
+            # An older node returns no pages, so the two lists may differ in length.
+            pages = {call: pairs_of(page) for call, page in zip(sent, reply.pages, strict=False)}
             whole.pairs.extend(chain.from_iterable(pages.values()))
             missing = missing_keys(first, whole)
             ctx.read_ts = reply.ts
@@ -185,7 +194,8 @@ class Lookups:
         return unanswered
 
     def _first_step(self, ctx: CallContext, query: Query, cursor: Cursor, ts: Ts) -> tuple[Found, bool]:
-        """The beginning of the result, and whether it is known to be complete."""
+        """Send the first request, or only choose the timestamp. Returns the result so far, and whether that result is
+        known to be complete."""
         is_new = ts in (NEW, LATEST)
         is_wide = self._may_combine(len(query.keys))
         needs_first = not cursor.done or (is_new and is_wide and query.keys)
@@ -303,7 +313,7 @@ class Lookups:
         return exchanges
 
     def _next_step(self, ctx: CallContext, query: Query, cursor: Cursor, found: Found) -> bool:
-        """Read a further page or further keys, if any are missing. Returns whether more may be missing then."""
+        """Read a further page or further keys, if any are missing. Returns whether another step may be needed."""
         ts, pairs, _values, _expiries = found
         if not cursor.done and (left := query.limit - len(pairs)):
             limit = min(left, self._sender.session.limits.scan_page_keys_max)

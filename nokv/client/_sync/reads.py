@@ -4,10 +4,11 @@
 """Reads at a timestamp: one key, many keys, or a page of a scan.
 
 - Many keys and pages are read at a timestamp from the oracle, so they form one snapshot across regions.
-- Single keys are read at LATEST, which needs no timestamp unless the value has a TTL, the key is locked, or `fences`
-  needs one.
+- Single keys are read at LATEST, which needs no timestamp unless the value has a TTL, the key is locked, or the rules
+  of routing/fences.py require a timestamp.
 - Whether a value has expired is decided by a timestamp that is issued after the call began, never by a clock.
-- A cluster that was founded again is empty at the timestamps of its predecessor. Such a read raises an error.
+- A cluster that was founded again is empty at the timestamps of its predecessor. A read at such a timestamp raises an
+  error instead of returning no data (`check_history`).
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -37,7 +38,8 @@ from nokv.proto.region import Region
 BATCH_KEYS: Final = 1024
 """Keys in one request, so that no request occupies a node for long. Halved if a reply would be too large."""
 CALL_KEYS: Final = 16 * BATCH_KEYS
-"""Keys that are requested together. More would wait at the nodes until their deadline, and be requested again."""
+"""The most keys that a call requests at the same time. Further keys would wait at the nodes until their deadline, and
+be requested again."""
 
 _NO_TS: Final = Ts(0)
 _GET: Final = int(Kind.KV_GET)
@@ -66,9 +68,10 @@ class Reads:
     ) -> bytes | None:
         """The newest committed value of a key, or None. Linearizable unless a follower read allows `staleness_ms`.
 
-        A leader does not know the oracle's time, so it returns the newest version and its expiry. If a timestamp taken
-        after that is below the expiry, the value was valid when the leader read it. Otherwise the key may have been
-        written again before the value expired, and only a read at the timestamp is certain.
+        A leader does not know the oracle's time, so it returns the newest version and its expiry. For a value that
+        expires, the client then takes a timestamp. If the timestamp is below the expiry, the value was valid when the
+        leader read it. Otherwise the key may have been written again before the value expired, so the client reads the
+        key again at this timestamp.
 
         Raises:
             NokvError: see RequestSender.call.
@@ -283,6 +286,7 @@ class Reads:
             return encode_body(ScanRequest(region.epoch, region.start, region.end, 0, ts))
 
         own = ctx.child(ctx.name, self._net.now())
-        with suppress(SnapshotTooOldError):  # a region begins no write below its safe point
+        # A timestamp that is too old needs no fence, because a region begins no write below its safe point.
+        with suppress(SnapshotTooOldError):
             self.sender.call(own, Kind.KV_SCAN, self._cache.lookup, key, build, _decode_scan, end_if_not_issued)
         fenced.add((asked[-1].id, asked[-1].epoch))

@@ -3,7 +3,8 @@
 # ruff: noqa
 """Keeps objects alive that would expire in the cluster: the locks of commits, reservations, and snapshots.
 
-Each kind has its own `Renewals`, and thus its own task. So a slow renewal of one kind delays no other kind.
+Each of these three kinds has its own `Renewals`, and thus its own task. So a slow renewal of one kind delays no other
+kind.
 """
 
 from typing import Generic, TypeVar

@@ -3,7 +3,8 @@
 # ruff: noqa
 """Loads the addresses of all stores and the routes of all regions from any node into the region cache.
 
-A client knows only the hosts of its URL at first. Every node can list the cluster, so one that answers is enough.
+A client knows only the hosts of its URL at first. Every node can list the cluster, so it is enough that one of these
+hosts (the *seeds*) answers.
 """
 
 from collections.abc import Awaitable, Callable
@@ -24,8 +25,8 @@ from nokv.proto.frame import Kind
 from nokv.region.route_table import tiling_fault
 
 PAGED_READS_MAX: Final = 3
-"""Attempts to read a directory of several pages while regions change. After the last one the result is used as it
-is."""
+"""How often the client reads a list of routes whose pages do not fit together, because regions have changed between the
+pages. The last result is used even if it has gaps or overlaps."""
 SEEDS_ROUNDS: Final = 3
 """Each seed is asked at least this many times within the connect timeout. On a slow link, connecting takes several
 round trips, so a seed may answer only in a later round."""

@@ -3,7 +3,7 @@
 # ruff: noqa
 """Scans: pairs in key order over any number of regions, fetched page by page.
 
-A range may be larger than memory, and the first pair should not wait for the last one.
+A range may be larger than memory, and the program should get the first pair before the whole range is read.
 
 - All pages are read at one timestamp, so a scan is one snapshot, however long it takes.
 - Each page has its own deadline.
@@ -100,7 +100,9 @@ class Scan(Iterator[KV]):
                 self._left -= len(reply.pairs)
             self._buffer.extend(pairs_of(reply))
         except BaseException:
-            if not self._buffer:  # KeyboardInterrupt may come at any point, and iterating further must not skip a page
+            # A KeyboardInterrupt may come after the cursor has advanced, but before the page is in the buffer. Move the
+            # cursor back, so that a program that continues the scan does not skip the page.
+            if not self._buffer:
                 self._cursor, self._left = before
             raise
         if self._protected is not None and (self._cursor.done or self._left == 0):

@@ -139,7 +139,8 @@ class _DecodedScan(Iterator[T]):
             if self._left is not None:
                 self._left -= 1
             if self._left == 0:
-                del self._pairs  # an unfinished scan stops garbage collection for as long as it exists
+                # Drop the unfinished scan, because it holds back the cluster's garbage collection while it exists.
+                del self._pairs
             return found
         raise StopIteration
 
@@ -160,7 +161,7 @@ class View:
 
     def on(self, target: Readable) -> Self:
         """The same space or table on a transaction, a snapshot or another client."""
-        twin = copy(self)  # a subclass may have other arguments
+        twin = copy(self)  # the constructor of a subclass may take other arguments, so it is not called
         twin._target = target
         return twin
 
@@ -552,7 +553,11 @@ class SpaceCalls(View, SpaceEncoding[K, V]):
         isolation: Isolation | None = None,
         keys_only: bool = False,
     ) -> Iterator[KV]:
-        """The pairs to decode. If pairs may be skipped, the decoder applies `limit`, not the scan."""
+        """Scan the stored pairs without decoding them.
+
+        Pairs that lie outside the bounds or cannot be decoded must not count towards `limit`. If such pairs may be
+        skipped, this scan has no limit, and `_DecodedScan` applies the limit.
+        """
         target: Readable = self._target
         options: dict[str, Any] = {"limit": limit, "reverse": reverse, "keys_only": keys_only, "page": page}
         if isolation is not None:

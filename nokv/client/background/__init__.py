@@ -4,6 +4,7 @@ helper   Runs one function until its owner ends it. Each visible thread of a cli
 task     Repeats a step of one client while there is work. It begins anew after a fork, and `close` waits for it.
          `_async/renewals.py` adds the objects that such a step keeps alive.
 
-Recipes use helpers directly. A program may give them a wrapper instead of a client, and `close` must not wait for the
-renewals of a lease. The discovery of nodes has a hidden thread, see nokv.runtime.hidden_threads.
+Recipes use helpers instead of tasks, for two reasons: a program may give a recipe a wrapper instead of a client, and
+`close` must not wait for the renewals of a lease. The discovery of nodes has a hidden thread, see
+nokv.runtime.hidden_threads.
 """

@@ -14,7 +14,7 @@ from typing import Final
 from nokv.client.hooks import background_context
 
 END_S: Final = 2.0
-"""How long `join` waits. A request that is not answered may take longer."""
+"""How long `join` waits. The wait is limited because `main` may be stuck in a request that gets no answer."""
 CANCEL_S: Final = END_S
 """How long to wait after `cancel`, so that the task can clean up."""
 

@@ -13,7 +13,7 @@ from nokv.client.base.guard import Guard
 from nokv.client.hooks import background_context
 
 END_S: Final = 2.0
-"""How long `join` waits. A request that is not answered may take longer."""
+"""How long `join` waits. The wait is limited because `main` may be stuck in a request that gets no answer."""
 CANCEL_S: Final = 0.2
 """How long to wait after `cancel`. A thread that takes longer is blocked, and ends by itself later."""
 
@@ -28,7 +28,7 @@ class BlockingHelper:
         # its parent.
         self._threads: dict[int, threading.Thread] = {}
         self._waits: dict[int, tuple[Guard, threading.Condition]] = {}
-        """Filled by the first `wait_for`. Most helpers end without a wait."""
+        """The lock and the condition of `wait_for`. Its first call adds them, because most helpers never wait."""
 
     now = staticmethod(time.monotonic)
     """A clock that only moves forward, in seconds."""
@@ -48,7 +48,7 @@ class BlockingHelper:
         thread.start()
 
     def start_later(self, delay_s: float, main: Callable[[], None]) -> None:
-        """Begin the work after a delay, unless `end` is called first. Until then, it needs no thread of its own."""
+        """Begin the work after a delay, unless `end` is called first. The helper has no thread during the delay."""
         _starter.add(self, self.now() + delay_s, main)
 
     def notify(self) -> None:

@@ -21,7 +21,7 @@ from nokv.client.base.guard import Guard
 from nokv.client.connections.blocking_net import BlockingNet
 
 IDLE_S: Final = 1.0
-"""How long the thread waits for more work. Starting a thread takes about 100 µs."""
+"""How long the thread waits for more work. Reusing the thread saves the 100 µs that a new thread takes to start."""
 
 
 class BlockingBackgroundTask(Forkable):

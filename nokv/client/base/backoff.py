@@ -1,7 +1,8 @@
 """Delays between attempts: full jitter under a ceiling that doubles from 10 ms to 1 s.
 
-Jitter over the whole interval, from the first retry on, separates callers that conflict. They finish with about a tenth
-of the attempts that fixed doubling takes. A server's hint (`retry_after`) is always respected, even above the ceiling.
+Jitter over the whole interval, from the first retry on, separates callers that conflict. These callers need about a
+tenth of the attempts that they would need with doubling delays without jitter. A server's hint (`retry_after`) is
+always respected, even above the ceiling.
 """
 
 from typing import Final

@@ -23,12 +23,12 @@ from nokv.client.base.guard import Guard
 class Forkable:
     """An object with fields that are of no use after a fork.
 
-    A compiled class gets its support for weak references from this base class, so this module must stay Python.
+    A compiled class gets its support for weak references from this base class, so this module must not be compiled.
     """
 
     def begin_anew(self) -> None:
-        """Set these fields as in a new object. Runs in the child, before the program uses a client there. It must not
-        make another Forkable."""
+        """Reset the fields that belong to the parent process, as in a new object. This method runs in the child, before
+        the program uses a client there. It must not make another Forkable."""
         raise NotImplementedError
 
 
@@ -55,7 +55,7 @@ _restarts: Final[dict[int, Guard]] = {}
 
 def restart_after_fork(owner: Forkable) -> None:
     """Call `owner.begin_anew()` in the child of each fork."""
-    notice_fork()  # an object that the child makes must not be reset later
+    notice_fork()  # handle an unnoticed fork first, or its reset would also hit this new object of the child
     _watched.add(owner)
 
 

@@ -2,7 +2,8 @@
 
 Python 3.14 runs signal handlers after the `__enter__` of a C type and before the block begins, and then skips
 `__exit__` (python/cpython#148874). The lock would stay taken, and all other threads would wait for ever. No handler
-runs after an `__enter__` that is written in Python, or before an `__exit__` that is written in C.
+runs after an `__enter__` that is written in Python, or before an `__exit__` that is written in C. So `Guard` defines
+`__enter__` in Python, and inherits `__exit__` from the C type.
 
 `with condition:` has the same fault in all versions. Use `with guard:` around the calls of `Condition(guard)`.
 """
@@ -31,7 +32,7 @@ class Guard(_RLock):
         try:
             self.acquire()
         except BaseException:
-            with suppress(RuntimeError):  # the handler interrupted the wait for another thread
+            with suppress(RuntimeError):  # `release` fails if the signal came before the lock was acquired
                 self.release()
             raise
 

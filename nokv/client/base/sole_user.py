@@ -4,7 +4,7 @@
 class SoleUser:
     """Like a lock that never waits. Its user may enter it again, and one `leave` always frees it.
 
-    So a program can continue after a KeyboardInterrupt between `enter` and `leave`, which would leave a lock taken.
+    So a program can continue after a KeyboardInterrupt between `enter` and `leave`. An ordinary lock would stay taken.
     """
 
     __slots__ = ("_users", "leave")

@@ -11,7 +11,7 @@ of a round also share one request for timestamps and one message to each node (`
 `put-1c-8r` and `put-8c-8r`).
 
 - The limit of the wait is the duration of the last call, clamped between WAIT_LIMIT_S_MIN and WAIT_LIMIT_S_MAX. A call
-  without an answer delays only the next round.
+  that gets no answer delays the next round by this limit, and does not delay later rounds.
 - A call is sent separately if it is the only call for its region, or if its deadline is near.
 - If the key of a call is locked, conflicts or is throttled, the call leaves the batch and is retried separately. After
   a refusal that concerns the whole batch, such as a full disk, all calls are retried separately.
@@ -51,7 +51,8 @@ WAIT_LIMIT_S_MIN: Final = 0.01
 WAIT_LIMIT_S_MAX: Final = 0.1
 """Longest wait while calls are slow. An overloaded cluster needs large batches most."""
 TIME_LEFT_S_MIN: Final = 2 * ATTEMPT_S
-"""Calls with less time before their deadline are sent separately, because they need an earlier second attempt."""
+"""Calls with less time before their deadline are sent separately, because a batch times its attempts by its latest
+deadline, and would retry too late for these calls."""
 
 _DEADLINE: Final = attrgetter("deadline")
 
@@ -248,7 +249,8 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
                 self._leave_round((call,))
 
     def _leave_round(self, calls: "Sequence[_Call[T, R]]") -> None:
-        """Record that these calls have their results. Calls of earlier rounds delay nothing."""
+        """Record that these calls have their results. Calls of earlier rounds are ignored, because new calls wait only
+        for the current round."""
         current = self._round
         unfinished = current.unfinished
         for call in calls:
@@ -311,7 +313,7 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
         batch.task.add_done_callback(lambda _task: self._finish(batch))
 
     def _finish(self, batch: "_Batch[T, R]") -> None:
-        """Handle the end of a batch's task. It may have been cancelled before it started."""
+        """Handle the end of a batch's task. The task may have been cancelled before it started."""
         self._in_flight.pop(batch).cancel()
         _send_separately(batch.calls)
 
@@ -336,7 +338,8 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
                     batch.remove_key(refused.key)
                 else:
                     batch.succeed(results)
-                    # The callers resume before the next flush, so their next calls form a batch without a timer.
+                    # Leave the round now, before the callers resume. They resume before the next flush, so their next
+                    # calls form one batch without waiting for the timer.
                     self._leave_round(batch.calls)
                     return
         except asyncio.CancelledError:

@@ -1,6 +1,6 @@
 """The twin of `async_coalescer` for threads. It does not batch: each call is sent separately.
 
-A thread that waits would have to be woken by the one that sends the batch, which costs more than a request.
+With a shared request, the sending thread would have to wake the other threads, which costs more than a request.
 """
 
 from collections.abc import Callable, Mapping

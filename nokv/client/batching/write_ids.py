@@ -2,10 +2,12 @@
 leader gets the time of the commit from the oracle. So the write needs one message instead of two.
 
 - Each timestamp is given out once, whatever threads, signal handlers and forks do.
-- A block is not used when it is old, because regions recognise a repeated write only above the safe point. Nor do
-  writes that begin after a new connection use it, because the connection may lead to a cluster that was founded again.
-- The write that reconnects keeps its timestamp, because an earlier attempt may have been applied. So copies of one
-  process image share a block until their clocks show its age (docs/reference/client.md).
+- A block is not used when it is old, because regions recognise a repeated write only above the safe point. A block is
+  also not used after the client has made a new connection, because the connection may lead to a cluster that was
+  founded again.
+- A write that reconnects in the middle of its call keeps its timestamp, because an earlier attempt may have been
+  applied. So if one process image is started several times, the copies may use the same timestamp, until their clocks
+  show that the block is too old (docs/reference/client.md).
 - A new block is fetched only when a write finds no usable block, and in the same request as that write's timestamp. So
   a client that seldom writes sends no more messages than it would without blocks.
 """

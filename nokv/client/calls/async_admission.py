@@ -3,8 +3,8 @@ of calls would advance together, and all would time out. ops/bench/overload.py m
 
 - The *window* limits the calls in flight (call_window.py). Its size is counted in *places*: a call takes one place, and
   a transaction takes TRANSACTION_WEIGHT places.
-- A transaction counts only while it has a call in flight. So transactions that wait for each other hold no places. Nor
-  does a call that waits for a lock, a leader or a connection.
+- A transaction counts only while it has a call in flight. So transactions that wait for each other hold no places. A
+  call that waits for a lock, a leader or a connection holds no place either.
 - Calls inside a transaction, and renewals in the background, never wait.
 - Calls begin in the order of their arrival. A call whose timeout is x seconds shorter than usual is queued as if it had
   arrived x seconds earlier.
@@ -35,7 +35,8 @@ from nokv.client.hooks import in_background
 
 TICK_S: Final = 0.001
 WINDOW_LIFE_S: Final = 1.0
-"""How long an adapted window applies after the last wait. Later calls may have another cost."""
+"""How long an adapted window applies after the queue has emptied. The window then returns to its initial size, because
+later calls may be cheaper or more expensive."""
 EARLY_REFUSALS_MAX: Final = 8
 """The most late calls that one tick fails before their deadlines. Each error takes CPU time from the running calls."""
 EXPIRY_TICKS: Final = 64
@@ -75,9 +76,10 @@ class AsyncAdmission(Forkable):
         """See Forkable."""
         self._waiting: deque[_Waiter] = deque()
         self._deadlines: list[_Waiter] = []
-        """A heap of the waiting and the late calls. An ended waiter stays until it comes first."""
+        """A heap of the waiting and the late calls. A waiter that has ended is removed only at the top of the heap."""
         self._failure: NokvError | None = None
-        """The failure that has last blocked most of the begun calls. The errors of refused calls name it."""
+        """A failure of a running call, from the last tick in which most running calls were blocked. The errors of
+        refused calls name this failure as the cause."""
         self._congestion = Congestion()
         self._reset_window(0.0)
 
@@ -124,10 +126,12 @@ class AsyncAdmission(Forkable):
         """Record the duration of a call. A "begin" call is ignored: it asks only the oracle, which stays fast while the
         workers are overloaded."""
         took_s = self._net.now() - call.admitted_s
-        if self._congestion.is_quiet and took_s < QUICK_PART * self._usual_s:  # case `get` of the benchmarks
+        # While all answers are quick, skip the bookkeeping. The case `get` of the benchmarks measures this fast path.
+        if self._congestion.is_quiet and took_s < QUICK_PART * self._usual_s:
             return
         if call.name != "begin" and not _has_met_lock(call):
-            allowed_s = max(call.deadline - call.admitted_s, self._usual_s)  # a tight deadline is no overload
+            # Compare with at least the usual timeout, so that a call with a short deadline does not look slow.
+            allowed_s = max(call.deadline - call.admitted_s, self._usual_s)
             self._congestion.add_answer(took_s / allowed_s, call.weight)
 
     def note_failure(self, call: CallContext, error: NokvError) -> None:
@@ -135,14 +139,16 @@ class AsyncAdmission(Forkable):
         if error.code == "overloaded":
             return
         if self in self._net.calls:
-            self._begun_places -= call.weight  # its end says nothing about the duration of calls
+            # Do not count these places as freed, because a failure says nothing about the duration of calls.
+            self._begun_places -= call.weight
             if error.code in ("timeout", "unavailable", "max_inflight"):
                 error.args = (f"{error}; the client is overloaded with further calls", *error.args[1:])
         now = self._net.now()
         is_timeout = now + CLOCK_S >= call.deadline and error.code != "unavailable" and not _has_met_lock(call)
         if is_timeout and self._may_restart and self._congestion.add_timeout(call.weight):
             self._window = CallWindow(RESTART_SIZE, RESTART_SIZE, now, is_restarted=True)
-            self._keep_window(now + self._usual_s)  # the failed callers may pause before they return
+            # Keep the small window for a whole timeout, because the failed callers may pause before they call again.
+            self._keep_window(now + self._usual_s)
 
     def _reset_window(self, now: float) -> None:
         self._window = CallWindow(self._initial_size, self._initial_size, now)
@@ -159,7 +165,7 @@ class AsyncAdmission(Forkable):
         self._failure = None
         last = self._window
         self._window = CallWindow(min(last.size, self._begun_places), last.floor, now, is_restarted=last.is_restarted)
-        self._net.calls[self] = 0  # closing waits for the queue
+        self._net.calls[self] = 0  # the queue counts as a call in flight, so that `close` waits for it
         self._net.loop.call_soon(self._tick)
 
     def _tick(self) -> None:

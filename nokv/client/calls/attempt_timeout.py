@@ -1,11 +1,11 @@
 """Decides how long an attempt waits for its answer. retry.py decides what follows if none comes.
 
-- The first attempt of a call gets ATTEMPT_S, and each timeout doubles that.
+- The first attempt of a call gets ATTEMPT_S, and each timeout doubles the time of the next attempt.
 - An attempt gets at most half of the remaining time, so that another replica can still answer.
 - While the cluster answers slowly, all attempts get more time. The repetition of a request that only waits in a
   worker's queue adds to that queue, until the worker does nothing else. So after a timeout the client measures its
   answers, and waits three times as long as the slowest recent one took (`python -m ops.bench.scaling.workers
-  --automatic`). A silent node gives no answers, so it extends nothing.
+  --automatic`). A silent node gives no answers, so it does not extend the time limits.
 """
 
 from typing import Final
@@ -20,7 +20,7 @@ ATTEMPT_S_MIN: Final = 0.05
 """With less time than this left, an attempt gets all of the time. It also gets all of the time after two timeouts, or
 after one timeout if answers are known to be slow. Halving the time again and again would make all attempts fail."""
 SLOW_S: Final = 0.3
-"""An answer that takes longer comes close to the time limit of a first attempt."""
+"""An answer that takes longer counts as slow, because it comes close to the time limit of a first attempt."""
 SLOW_MEMORY_S: Final = 10.0
 """A slow answer extends the time limits for this long, or twice as long if no answer follows."""
 

@@ -53,8 +53,8 @@ Decode = Callable[[bytes], T]
 class TraceIds(Forkable):
     """Trace ids for the calls of one client. Any thread may take the next one from `ids`.
 
-    They start at a random number, so that clients differ. The state of `random` does not change, so that trace ids do
-    not alter a seeded run.
+    They start at a random number, so that two clients use different ids. The state of `random` does not change, so that
+    trace ids do not alter a seeded run.
     """
 
     def __init__(self, random: Random) -> None:
@@ -144,7 +144,8 @@ class RegionAttempts:
         self.busy_answers = 0
         self.reserved_answers = 0
         self.disk_full: NokvError | None = None
-        """The last refusal of a leader whose disk is nearly full. It takes precedence as the reported cause."""
+        """The last refusal of a leader whose disk is nearly full. The call reports this refusal as its cause, even if
+        other replicas have answered "not the leader" since."""
         self._asked_again: set[StoreId] = set()
         self._seen: set[tuple[RegionEpoch, frozenset[StoreId]]] = set()
 
@@ -172,8 +173,8 @@ class RegionAttempts:
     def may_follow(self, leader: StoreId = NO_STORE) -> bool:
         """Whether to follow a redirect without a pause. `leader` is the store that it names, if it names one.
 
-        A store that has just refused may have been elected since, so each store gets one second chance per call. Two
-        stores that keep naming each other would otherwise cause a busy loop.
+        A store that has just refused may have been elected since, so each store gets one second chance per call.
+        Without this limit, two stores that keep naming each other would cause a busy loop.
         """
         self._redirects += 1
         if leader in self._asked:
@@ -248,7 +249,7 @@ class CallContext:
 
         self.trace = trace
         """The trace id of its requests, which appears in the logs of the nodes. Calls in one batch share an id.
-        It may have flags (priority.py)."""
+        The bits above the id carry flags, such as low priority (priority.py)."""
 
         # History
         self.attempts = 0
@@ -289,7 +290,8 @@ class CallContext:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self._counter is not None:
-            self._counter.calls.pop(self, None)  # unknown in the child if a signal handler has forked
+            # The entry is missing in the child process if a signal handler has forked during the call.
+            self._counter.calls.pop(self, None)
             if self._counter.is_closing:
                 self._counter.call_ended()
             if self._hooks or error is not None:
@@ -386,7 +388,8 @@ class CallContext:
             ctx.retrying(cause, delay_s)
         for hook in self._hooks:
             facts = self.name, self.attempts, cause, delay_s, trace_text(self.trace)
-            if self._variables is not None and isinstance(hook, Observer):  # a batch retries in another task
+            # A batch retries in its own task, so give the observer the context variables of the program's call.
+            if self._variables is not None and isinstance(hook, Observer):
                 self._variables.copy().run(hook.retry, *facts)
             else:
                 hook.retry(*facts)

@@ -4,9 +4,10 @@ The rule is that of a gradient limiter. After each *round*, in which a whole win
 
     size = size * target duration / measured duration        at most twice the size, and at least the floor
 
-The target is a small part of the timeout, or twice the shortest round, because a distant cluster is slow with any
-window. The floor is `call_window`. If even this floor overloads the cluster, the window restarts from a small floor, as
-in TCP's slow start. Its target is then the shortest round plus a small part of the timeout.
+The target duration is a small part of the timeout, but at least twice the shortest round. This minimum is for a distant
+cluster, whose calls are slow however small the window is. The floor is `call_window`. If even this floor overloads the
+cluster, the window restarts from a small floor, as in TCP's slow start. Its target is then the shortest round plus a
+small part of the timeout.
 """
 
 import math
@@ -22,7 +23,7 @@ QUICK_PART: Final = SLOW_PART / 8
 """An answer counts as quick below this fraction. While the recent answers are quick, further quick answers are not
 recorded."""
 SMOOTHING: Final = 1 / 16
-"""The weight of one answer in the record of recent calls."""
+"""The weight of one answer in the moving average of `Congestion`."""
 
 
 class CallWindow:
@@ -50,7 +51,8 @@ class CallWindow:
             return
         self.rate = self._freed / (now - self._since_s)
         self._call_s = self.size / self.rate  # Little's law
-        if self._call_s < self._shortest_s or self.size == self.floor:  # no smaller window can make calls faster
+        # The window cannot shrink below its floor, so a duration at the floor is the shortest that is possible now.
+        if self._call_s < self._shortest_s or self.size == self.floor:
             self._shortest_s = self._call_s
         target_s = max(TARGET_PART * timeout_s, 2 * self._shortest_s)
         if self.is_restarted:  # the cluster is known to be at its limit

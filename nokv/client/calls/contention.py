@@ -2,8 +2,8 @@
 
 The first attempt of a call reserves nothing, because most calls meet no conflict. On a hot key, however, each first
 attempt fails, and its requests slow down the transaction that has the key. So a call reserves before its first attempt
-if the last two calls of the same function had to wait for the same keys. `put_many` knows its keys in advance, so one
-such call is enough.
+if the last two calls of the same function had to wait for the same keys. `put_many` knows its keys in advance, so it
+reserves a key as soon as one previous call had to wait for that key.
 """
 
 import math
@@ -27,9 +27,9 @@ WAIT_MS_MIN: Final = 500
 FUNCTIONS_MAX: Final = 256
 """Functions whose hot keys a client remembers."""
 MANY_KEYS: Final = "put_many"
-"""Identifies the calls that write given keys without a function of the program."""
+"""The name under which `HotKeys` records blind writes, such as `put_many`, which have no transaction function."""
 LOOPS: Final = "attempts"
-"""Identifies the transactions of all loops over `attempts`."""
+"""The name under which `HotKeys` records all loops over `attempts`, which have no transaction function."""
 
 
 class Strictness(Enum):
@@ -109,7 +109,8 @@ class Reservation:
 
     @property
     def wait_ms(self) -> int:
-        """How long the next request should wait. Repeated requests of a long queue would slow down the holder."""
+        """How long the next request should wait. The time grows with the last wait, because frequent requests from a
+        long queue would slow down the transaction that has the keys."""
         return min(WAIT_MS_MAX, max(WAIT_MS_MIN, int(2000 * self.waited_s)))
 
     def add_conflict(self, key: bytes, written: Iterable[bytes], start_ts: Ts, attempt_s: float) -> None:
@@ -155,7 +156,8 @@ class Reservation:
         self.is_renewed = self.needs_renewal
 
     def granted(self, hold_ms: int) -> None:
-        """Record that all leaders have granted the reservation. With `hold_ms` 0 they have not kept it."""
+        """Record that all leaders have granted the reservation. With `hold_ms` 0, the call has only waited for its
+        turn, and the leaders keep no reservation."""
         self.is_queued = hold_ms > 0
         if self.is_queued and self.strictness is Strictness.NOT_YET:
             self.strictness = Strictness.NEXT
@@ -170,7 +172,10 @@ _in_use: Final[ContextVar[Reservation | None]] = ContextVar("nokv_reservation", 
 
 
 def note_refusal() -> None:
-    """Record that a write was refused because of a reservation, which may be that of an enclosing transaction."""
+    """Record that a write was refused because of a reservation, which may belong to an enclosing transaction.
+
+    The reservation of that transaction is never strict from now on, so that it cannot block its own nested calls.
+    """
     outer = _in_use.get()
     if outer is not None and outer.is_in_use:
         outer.strictness = Strictness.NEVER

@@ -5,8 +5,8 @@ or message of its own:
 
 - `request` adds a frame to the outbox of the node's link and waits. At the end of the loop's iteration, one callback
   sends each outbox as one message. Answers are matched by request id.
-- One timer serves all deadlines. It fires at the earliest one and then checks all requests. As deadlines are similar,
-  this happens about once a second.
+- One timer serves all deadlines. It fires at the earliest deadline and then checks all requests. Most requests have a
+  time limit of one second and end much earlier, so the timer fires about once a second.
 
 Every request ends with an answer, a lost connection, a timeout or a cancellation. At most `max_inflight` requests are
 in flight.
@@ -68,7 +68,7 @@ class AsyncNet(Forkable):
 
     def begin_anew(self) -> None:
         """See Forkable. A client that the parent has closed stays closed."""
-        self._settings.random.seed()  # the parent has the same generator
+        self._settings.random.seed()  # otherwise the child would draw the same numbers as its parent
         self._binding = threading.Lock()
         self._reset()
 
@@ -79,7 +79,7 @@ class AsyncNet(Forkable):
 
     def _leave_closed_loop(self) -> None:
         if self._loop is not None and self._loop.is_closed():
-            with suppress(RuntimeError):  # the loop has left tasks waiting, which cannot be woken
+            with suppress(RuntimeError):  # waking a task that still waits on the closed loop raises RuntimeError
                 self._links.close()
             self._reset()
             for user in self._users:
@@ -195,7 +195,8 @@ class AsyncNet(Forkable):
                 return await self._exchange_one((endpoint, kind, region.id, body, due, trace))
             window = self._write_windows[endpoint.address]
             write = LargeWrite(frozenset({region.id}), len(body))
-            body = body if window.is_open(write) else b""  # it is made again after a wait
+            # A write that must wait drops its body, and builds it again when its turn comes.
+            body = body if window.is_open(write) else b""
             attempt_s = due - self.now()
             if (refusal := await window.enter(write, slot_due)) is not None:
                 return refusal
@@ -228,7 +229,8 @@ class AsyncNet(Forkable):
         began = self.now()
         deadline = max(deadline, *(request[4] for request in requests))
         with ExitStack() as entered:
-            for address, write in sorted(writes.items()):  # in one order, so that no two calls wait for each other
+            # All calls enter the windows in the same order, so that no two calls wait for each other.
+            for address, write in sorted(writes.items()):
                 if (refusal := await self._write_windows[address].enter(write, deadline)) is not None:
                     return [refusal if request[0].address == address else WINDOW_IS_FULL for request in requests]
                 entered.callback(self._write_windows[address].leave, write)
@@ -334,7 +336,9 @@ class AsyncNet(Forkable):
 
     def _flush(self) -> None:
         self._flush_scheduled = False
-        if self._timer_due < self.now():  # the loop was busy. A write that has expired meanwhile must stay unsent
+        # If the loop was busy, the deadline timer is overdue. Let the timer run first, so that a write that has expired
+        # meanwhile is not sent.
+        if self._timer_due < self.now():
             self.loop.call_soon(self._links.flush)
         else:
             self._links.flush()
@@ -373,7 +377,8 @@ class AsyncNet(Forkable):
         """
         task = self._tasks.get(name)
         if task is None or task.done():
-            task = self._tasks[name] = self.spawn(work(math.inf))  # later callers may have later deadlines
+            # The work gets no deadline, because callers that join it later may have later deadlines.
+            task = self._tasks[name] = self.spawn(work(math.inf))
             task.add_done_callback(_mark_retrieved)
         # asyncio.wait does not cancel the task with this caller, because others may wait for it, too.
         done, _ = await asyncio.wait((task,), timeout=max(0.0, due - self.now()))
@@ -457,7 +462,7 @@ def _mark_retrieved(task: "asyncio.Task[None]") -> None:
 
 
 def current_owner() -> object:
-    """The current task. Iterators and transactions compare it with the task that first used them."""
+    """The current task. Iterators and transactions use it to notice that two tasks use them at the same time."""
     return asyncio.current_task()
 
 

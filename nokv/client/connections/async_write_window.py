@@ -1,7 +1,8 @@
 """Limits the bytes of the large writes that an asynchronous client has in flight to one node.
 
-The node must read whatever arrives, so it could only refuse further writes, after they have taken memory and delayed
-the small requests on the same connection. A blocking client needs no window, because each thread waits for its replies.
+The node cannot enforce this limit, because it must read whatever arrives. It could refuse writes only after they have
+taken memory and delayed the small requests on the same connection. A blocking client needs no window, because each
+thread waits for its replies.
 """
 
 import asyncio
@@ -35,7 +36,7 @@ class LargeWrite(NamedTuple):
 
 
 class WriteWindow:
-    """The large writes to one node. Those to the same regions begin in the order of their arrival."""
+    """The large writes to one node. Writes to the same regions begin in the order of their arrival."""
 
     def __init__(self, wait: Wait) -> None:
         self._wait: Final = wait

@@ -1,6 +1,7 @@
 """Sends requests over connections of the calling thread. The twin for event loops is `async_net`.
 
-ZeroMQ sockets belong to one thread. With its own connections, a thread sends and waits without another thread.
+ZeroMQ sockets belong to one thread. With its own connections, a thread sends and waits without handing its request to
+an I/O thread.
 
 Every request ends with an answer, a lost connection or a timeout. At most `max_inflight` requests of all threads are in
 flight. Closing the net wakes every waiting thread.
@@ -44,12 +45,14 @@ RenewTimestamp = Callable[[], None]
 """Takes a new timestamp for a request that has waited long; see `OnePhaseCommit`."""
 
 THREADS_MAX: Final = 32_768
-"""A higher `max_inflight` has no effect: a thread waits for one request at a time."""
+"""The most slots that a client creates. Each thread needs only one slot, so a higher `max_inflight` would matter only
+with more threads than this."""
 SPARE_CONNECTIONS_MAX: Final = 256
 """The most connections of ended threads that a process keeps for reuse, over all its clients. Each connection also
 takes a descriptor and memory in a node."""
 OPEN_FILES_PER_SPARE: Final = 32
-"""A connection has four descriptors, so spare connections take an eighth of the limit of open files."""
+"""A process keeps one spare connection for this many files that it may open. A connection has four descriptors, so
+spare connections take an eighth of the limit of open files."""
 
 T = TypeVar("T")
 
@@ -123,7 +126,7 @@ def _limit_spare_connections(newest: "weakref.ref[_Pool]") -> None:
             recent.pop(reference, None)
             continue
         connections = sum(len(links.by_address) for _loop, links in pool.spare.copy())
-        allowed -= max(1, connections)  # so that empty pools are forgotten, too
+        allowed -= max(1, connections)  # an empty pool counts as 1, so that `recent` stays bounded
         if allowed < 0:
             recent.pop(reference, None)
             _close_all(pool.spare)
@@ -166,7 +169,7 @@ class BlockingNet(Forkable):
 
     def begin_anew(self) -> None:
         """See Forkable. A client that the parent has closed stays closed."""
-        self._settings.random.seed()  # the parent has the same generator
+        self._settings.random.seed()  # otherwise the child would draw the same numbers as its parent
         self._reset()
 
     restart_with = staticmethod(restart_after_fork)
@@ -285,7 +288,7 @@ class BlockingNet(Forkable):
                     now = time.monotonic()
                     wake_at = min(links.expire(now), loop.expire(now))
         except BaseException:
-            links.close()  # a signal handler may have raised anywhere, so their state is unknown
+            links.close()  # a signal handler may have raised anywhere, so the state of the links is unknown
             raise
         thread.free.append((loop, links))
         if self.is_closing and self._closed.is_set():
@@ -322,8 +325,8 @@ class BlockingNet(Forkable):
     def run_shared(self, name: str, work: Callable[[float], None], *, due: float) -> None:
         """Run `work(due)`. If another thread is running it, wait for its end or for `due` instead.
 
-        `work` takes at most `connect_timeout`. If the other thread takes longer, an exception has stopped it. A signal
-        handler does not wait for its own thread, but runs `work`, too.
+        `work` takes at most `connect_timeout`. If the other thread takes longer, an exception has probably stopped it,
+        so this thread runs `work` itself. A signal handler does not wait for its own thread, but runs `work`, too.
 
         Raises:
             NokvError: the error of `work`.
@@ -388,16 +391,17 @@ _owners: Final = _Owners()
 
 
 def current_owner() -> object:
-    """The current thread of this process. Iterators and transactions compare it with the thread that first used
-    them."""
+    """The current thread of this process. Iterators and transactions use it to notice that two threads use them at the
+    same time."""
     # The process id counts, too. Otherwise a child could continue a transaction of its parent, and both would commit.
     return _owners.by_pid[os.getpid()]
 
 
 def let_others_run() -> None:
-    """A blocking client needs no pause, because the interpreter switches between threads."""
+    """Do nothing. Unlike its asynchronous twin, a blocking client needs no pause, because the interpreter switches
+    between threads."""
 
 
 def across_loops(method: T) -> T:
-    """The generator of a blocking client depends on no event loop."""
+    """Return the method unchanged, because the generator of a blocking client depends on no event loop."""
     return method

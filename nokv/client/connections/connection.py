@@ -4,7 +4,8 @@ The client runs unchanged over ZeroMQ, over function calls in one process, and o
 
 - A connection is opened once and never reconnects by itself. After `lost`, nothing more comes from it.
 - No callback runs inside `dial`, `send` or `close`.
-- The `dial` of a blocking client has no callbacks. There `exchange` returns the answers; see `DirectConnection`.
+- The `dial` of a blocking client has no callbacks. Its connections return the answers from `exchange`; see
+  `DirectConnection`.
 """
 
 from collections.abc import Callable

@@ -104,14 +104,14 @@ class Session:
         self.limits_due = 0.0
         """The time from which the client may ask a node for the limits again."""
         self.handshakes = 0
-        """The number of connections that nodes have accepted. Each new one may lead to a cluster that was founded
-        again."""
+        """The number of connections that nodes have accepted. Each new connection may lead to a cluster that was
+        founded again."""
         self.new_nodes = 0
         """The number of handshakes with a node whose data directory was new to the client."""
         self._directories: dict[int, bytes] = {}
         self.lost_nodes: dict[int, bytes] = {}
         """The stores that a recovery has given up, with the digests of their directories. If several of them run again,
-        they may form the old cluster."""
+        they may form the old cluster, so the client refuses these nodes."""
         self._foreign_addresses: set[str] = set()
 
     def hello(self) -> Hello:
@@ -161,7 +161,8 @@ class Session:
         return lost is not None and (not lost or not directory or lost == directory)
 
     def note_foreign(self, address: str) -> bool:
-        """Note that a node belongs to another cluster. Returns whether that is new to a client that was connected."""
+        """Record that the node at this address belongs to another cluster. Returns True if the address is recorded for
+        the first time, and the client has been connected to its own cluster before."""
         is_new = self.handshakes > 0 and address not in self._foreign_addresses
         self._foreign_addresses.add(address)
         return is_new
@@ -227,7 +228,8 @@ class Link:
         self.restarted()
 
     def check_node(self, endpoint: Endpoint, now: float) -> None:
-        """Set `checked` or `replace_at`, if the handshake is complete."""
+        """After the handshake, check whether the link has reached the node that owns its address. If so, set `checked`.
+        Otherwise set `replace_at`, so that the link is replaced soon."""
         if self.state is not _READY:
             return
         if self._session.is_wrong_node(self.address, self._node[0]):
@@ -289,7 +291,7 @@ class Link:
         self._silence = UNKNOWN_HOST if ongoing else NO_REPLY
 
     def restarted(self) -> None:
-        """See Listener. Only the Hello can have been sent."""
+        """See Listener. Send the Hello again. No request was lost, because requests wait for the handshake."""
         assert self._connection is not None
         self._connection.send(encode(Kind.HELLO, self._hello_id, 0, encode_body(self._session.hello())))
 
@@ -316,7 +318,8 @@ class Link:
         return next_due
 
     def take_warning(self) -> str | None:
-        """The warning for a node of another cluster, once for each address. Watches would wait silently otherwise."""
+        """The warning for a node of another cluster, once for each address. Without the warning, a watch of a replaced
+        cluster would wait for ever without any message."""
         refusal = self.refusal
         if refusal is None or refusal.code != "cluster_mismatch" or not self._session.note_foreign(self.address):
             return None

@@ -38,7 +38,7 @@ _log: Final = logging.getLogger("nokv.net")
 
 
 class Closable(Protocol):
-    """Either net."""
+    """An `AsyncNet` or a `BlockingNet`."""
 
     is_closing: bool
 
@@ -84,9 +84,9 @@ class NetSettings:
 class Links:
     """The links of one event loop or thread. A link that has ended is replaced after a pause, by the next request.
 
-    A link is also replaced if it has reached a node of the cluster to which its address does not belong. Until then the
-    link still carries requests. This is safe because each node refuses what it cannot serve, and necessary because a
-    proxy may always lead to the same node.
+    A link is also replaced if it has reached a node of the cluster to which its address does not belong. Until its
+    replacement, the link still carries requests. Using the wrong node is safe because each node refuses what it cannot
+    serve, and necessary because a proxy may always lead to the same node.
     """
 
     def __init__(self, settings: NetSettings, session: Session, dial: Dial, clock: Callable[[], float]) -> None:
@@ -101,7 +101,7 @@ class Links:
         self.after_handshake: dict[Link, list[Callable[[], None]]] = {}
         """What to call when the handshake of a link has succeeded or failed."""
         self._pauses: dict[str, tuple[float, Backoff[float]]] = {}
-        """For each address whose last link has ended: when to connect again, and the next pauses."""
+        """For each address whose last link has ended: when to connect again, and the backoff for further failures."""
         self._replaced: list[Link] = []
         """Links to wrong nodes, which stay open until their requests have ended."""
         self._ids = count(1)

@@ -114,7 +114,7 @@ class ZmqConnection:
         self._dealer, self._monitor = open_socket(endpoint, connect_ms=max(1, int(connect_s * 1000)), curve=curve)
         self._close_sockets = partial(_close_here, os.getpid(), self._dealer, self._monitor)
         # The garbage collector could close the monitor first. Then libzmq's thread would wait for ever for a reader of
-        # its events, and all clients of the process would hang.
+        # its events, and all clients of the process would hang. So a finalizer closes the sockets in the right order.
         finalize(self, self._close_sockets).atexit = False
         self._loop = loop
         self._listener = listener
@@ -126,7 +126,7 @@ class ZmqConnection:
         try:
             for descriptor, drain in zip(self._descriptors, (self._drain, self._drain_monitor), strict=True):
                 loop.add_reader(descriptor, drain)
-                loop.call_soon(drain)  # earlier events do not trigger the callback
+                loop.call_soon(drain)  # read once now, because events before `add_reader` trigger no callback
         except NotImplementedError:
             self._close_sockets()
             raise UsageError(
@@ -169,7 +169,7 @@ class ZmqConnection:
         except zmq.ZMQError:
             raise
         except BaseException:  # a signal handler may raise at any point
-            self._loop.call_soon(self._drain)  # the messages that are left cause no other event
+            self._loop.call_soon(self._drain)  # the descriptor will not signal the unread messages again
             raise
         if events & self._wanted_events:
             self._listener.writable()
@@ -299,7 +299,8 @@ def read_progress(monitor: "zmq.Socket[bytes]") -> Progress:
 
 
 def _limit_retransmissions(descriptor: int, port: int) -> None:
-    """Apply STALL_MS on macOS. libzmq may have closed the descriptor meanwhile, and its number may have a new use."""
+    """Apply STALL_MS on macOS. libzmq may have closed the descriptor meanwhile, and its number may now belong to
+    another socket. So the option is set only if the peer has the expected port."""
     with suppress(OSError):
         connection = tcp_socket(fileno=descriptor)
         try:

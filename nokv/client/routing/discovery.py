@@ -1,5 +1,5 @@
-"""Tells clients which nodes have joined or moved, also while the clients make no calls. Otherwise a client would lose
-its cluster with the last node that it knows.
+"""Tells clients which nodes have joined or moved, also while the clients make no calls. Otherwise a client could no
+longer find its cluster once all nodes that it knows have left.
 
 One hidden thread serves all clients of a process, from their first connection until they are closed or dropped. It
 needs neither their event loops nor their connections, which may have ended long ago.
@@ -40,7 +40,8 @@ SINGLE_NODE_S: Final = 3
 SEVERAL_NODES_S: Final = 15
 """Time between two requests for a larger cluster, which a client loses only if all its nodes are replaced."""
 REFUSED_S: Final = 600
-"""Time between two requests after a node has refused the client's key. Nodes log and count each refusal."""
+"""Time between two requests after a node has refused the client's key. It is long, because nodes log and count each
+refusal."""
 WAIT_MS: Final = 3000
 """Longest wait for the connection, and for each reply."""
 
@@ -99,7 +100,8 @@ class _Client:
     def list_stores(self) -> tuple[StoreInfo, ...] | None:
         """The stores according to any node; () if no node answers, None if the key is refused."""
         members = [Endpoint(store.client_addr, store.server_key) for store in self.cache.newest_stores]
-        SystemRandom().shuffle(members)  # a node that is cut off would give the same old list each time
+        # Vary the order, because a first node that is cut off from the cluster would always return an outdated list.
+        SystemRandom().shuffle(members)
         self._is_refused = False
         for endpoint in dict.fromkeys((*members, *self.cache.endpoints())):
             try:
@@ -173,7 +175,7 @@ def _exchange(dealer: "zmq.Socket[bytes]", monitor: "zmq.Socket[bytes]", kind: K
     Raises:
         ConnectionError, TimeoutError, _RefusedError: there is no such reply.
     """
-    with suppress(zmq.Again):  # the monitor has the reason
+    with suppress(zmq.Again):  # if sending fails, the loop below reads the reason from the monitor
         dealer.send(encode(kind, 1, GROUP_ZERO, encode_body(request), deadline_ms=WAIT_MS), zmq.NOBLOCK)
     while not has_message(dealer):
         progress = read_progress(monitor)

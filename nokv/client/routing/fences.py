@@ -2,11 +2,13 @@
 
 After the oracle has issued a timestamp, a write that began earlier can still commit below it. A region prevents this
 only once it was read at or above the timestamp. Such a read is a *fence*. A get at LATEST is no fence. So with `t =
-now(); get(key); watch(key, since=t)`, a write could commit after the get and below `t`, and neither would show it.
+now(); get(key); watch(key, since=t)`, a write could commit after the get and below `t`, and neither the get nor the
+watch would show the write.
 
 - After the program has got a timestamp, the first get in each region sends a fence first.
-- A get at LATEST passes the lock on a primary, whose transaction may have its commit timestamp already. If that
-  transaction began below the program's timestamp, the get is repeated at a new timestamp.
+- A get at LATEST does not wait for the lock on a primary, although the lock's transaction may have its commit timestamp
+  already. If that transaction began below the program's timestamp, `Reads.get_newest` repeats the get at a new
+  timestamp.
 - The gets of a program that asks for no timestamps have no additional cost.
 """
 
@@ -32,7 +34,8 @@ class Fences:
 
     def give_out(self, ts: Ts, origin: Ts) -> Ts:
         """Record that the program gets this timestamp of the history that began at `origin`, and return it."""
-        # A timestamp of another history may be in the future, where a fence would hide later commits.
+        # A timestamp of another history may be in the future, where a fence would hide later commits. So the old
+        # timestamp is dropped when the origin changes.
         highest = max(self.ts, ts) if origin in (0, self._origin) else ts
         self.ts = highest
         self._origin = origin or self._origin

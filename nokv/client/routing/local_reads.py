@@ -1,7 +1,7 @@
 """Chooses the replica for a follower read, so that the read stays in the zone of the client.
 
 - A follower in the zone comes first, then the leader if it is in the zone, then a learner there, which may still be
-  copying the region. Without any of them, or without a zone, any follower is taken.
+  copying the region. If the zone has no replica, or the client has no zone, any follower is taken.
 - A store that has not answered is left out for a while. Otherwise every read would wait for it first.
 """
 

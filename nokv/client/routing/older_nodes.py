@@ -1,8 +1,9 @@
 """Lets the client do without the requests that a cluster cannot serve, because of older nodes or a silent oracle.
 
 An older node refuses a newer request with UnknownKind. A newer node refuses it with FormatTooLow until the operator has
-raised the data format. The client then does without that kind of request for a while, and asks the oracle itself. It
-does the same while a leader gets no timestamps. All results stay the same, but calls need more round trips.
+raised the data format. The client then does without that kind of request for a while, and asks the oracle itself. The
+client also uses these fallbacks while a leader gets no timestamps from the oracle. All results stay the same, but calls
+need more round trips.
 
 | Instead of                | the client sends                                                     |
 |---------------------------|----------------------------------------------------------------------|
@@ -24,8 +25,8 @@ from nokv.proto.kv import ORACLE_IS_SILENT, STAMPED_KINDS
 OLD_NODE_S: Final = 60.0
 """How long the client does without a kind after UnknownKind."""
 LOW_FORMAT_S: Final = 5.0
-"""How long the client avoids a kind after FormatTooLow. This time is shorter, because a leader may learn a new format a
-moment after the others."""
+"""How long the client avoids a kind after FormatTooLow. This time is shorter than OLD_NODE_S, because a leader may
+learn a new format a moment after the others."""
 SILENT_ORACLE_S: Final = 2.0
 """How long the client avoids stamped requests and lookups after a leader has got no timestamp: about the time that
 group 0 needs for an election."""

@@ -3,13 +3,14 @@
 With it a request usually goes directly to the leader. The entries are hints: an outdated one costs a round trip, and
 each refusal corrects it.
 
-- Group 0 is a route like others. Its members are all stores of the newest list.
+- Group 0 (the control plane) has a route like a region. Its members are all stores of the newest list.
 - A store that falls silent is suspected, and is asked last. If it has labels, all stores in its widest failure domain
   are suspected too. Otherwise a client would wait for a timeout in each region that these stores have led. A wrong
   suspicion costs each region one redirect.
 - Addresses are never removed, because a list of stores may be older than what the cache knows.
-- While the route table changes, an empty one takes its place. So a half-changed table is never visible to a signal
-  handler, or to the child if another thread forks. Both see the empty table and load the routes again.
+- While the route table changes, an empty table takes its place. So a half-changed table is never visible to a signal
+  handler, or to the child if another thread forks. The handler or the child sees the empty table and loads the routes
+  again.
 """
 
 from bisect import bisect_right
@@ -74,7 +75,8 @@ class RegionCache(Forkable):
         """The route of a key, or None.
 
         Each request looks up its key, so the first attempt takes no lock. A concurrent change can make it return no
-        route or that of other keys. Any route that contains the key will do, because routes are only hints."""
+        route or the route of other keys, and the lookup is then repeated with the lock. Any route that contains the key
+        will do, because routes are only hints."""
         try:
             route = self._table.lookup(key)
         except IndexError:
@@ -245,7 +247,9 @@ class RegionCache(Forkable):
             self._suspected |= domain
             known = self.current(route)
             if known is None or known.leader_store != store_id:
-                return  # of many requests that time out together, only the first visits all routes
+                # The leader is already forgotten or replaced. So if many requests time out together, only the first
+                # request loops over all routes.
+                return
             if self._control is not None and self._control.leader_store in domain:
                 self._set_control_leader(NO_STORE)
             with self._changing() as table:

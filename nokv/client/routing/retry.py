@@ -17,7 +17,7 @@ call. For locked and reserved keys, precedence.py decides whether a transaction 
 A repeated write keeps its start timestamp, by which the store recognises it. So it is applied at most once.
 
 **A commit in one request** may instead continue with other timestamps or in two phases (`WriteStep`). It gets a new
-start timestamp only if nothing was or will be written at the old one.
+start timestamp only if nothing was or will be written with the old start timestamp.
 
 **A transaction function** runs again only if its attempt has certainly written nothing (`may_run_again`).
 """
@@ -92,7 +92,7 @@ class RegionRequest(NamedTuple):
     route: RegionRoute
     body: msgspec.Struct
     trace: int = 0
-    """The trace id, if it is not that of the call that sends the request."""
+    """The trace id of the request. With 0, the request gets the trace id of the call that sends it."""
 
 
 class Exchange(NamedTuple):
@@ -247,7 +247,9 @@ def _after_no_answer(
 ) -> tuple[RetryDecision, NokvError]:
     code, reason = answer
     text = reason.decode(errors="replace")
-    if isinstance(ctx.last, ConflictError):  # the deadline may cut off the last request of a wait for a reserved key
+    # The deadline may cut off the last request of a wait for a reserved key. Keep the conflict in the message, because
+    # the conflict is the real cause.
+    if isinstance(ctx.last, ConflictError):
         text += f"; before that: {ctx.last}"
     cause = ConnectError(text)
     if code != UNSENT:

@@ -29,7 +29,8 @@ class Bounds:
         self._end: Any = None if high is None else codec.decode(high)
 
     def has(self, raw_key: bytes) -> bool:
-        """Whether a stored key is within the bounds. Its bytes decide if it cannot be decoded or compared."""
+        """Whether a stored key is within the bounds. If the key cannot be decoded or compared, its bytes are compared
+        with the encoded bounds."""
         encoded = raw_key[len(self._prefix) :]
         try:
             key = self._codec.decode(encoded)

@@ -264,14 +264,15 @@ class _Typed(Generic[T]):
         """`encoding` is the module `msgspec.json` or `msgspec.msgpack`."""
         self.kind: Final = kind
         self.strict: Final = strict
-        self.keeps_order: Final = kind in (date, UUID)  # texts of a fixed width
+        self.keeps_order: Final = kind in (date, UUID)  # these become texts of a fixed width, which sort correctly
         self._encode_untyped: Callable[[object], bytes] = encoding.Encoder().encode
         self._round_trip: Callable[[T], tuple[bytes, T]]
         self._decode: Callable[[bytes], T]
         self._exact: Convert | None
         self._lossless: Convert
         self._is_kept: Callable[[T, T, bytes], bool]
-        """A quick test of the given value, the read value and the bytes. If it fails, all parts are compared."""
+        """Takes the given value, the value read back and the bytes, and tests quickly that nothing was lost. If it
+        returns False, `_checked` compares the two values part by part."""
         self._rules = rules = None if uses_pydantic(kind) else Conversions(kind)
         if rules is not None:
             self._round_trip = partial(self._checked, self._encode_untyped)
@@ -286,7 +287,8 @@ class _Typed(Generic[T]):
         self._exact = None
         self._lossless = lossless_for_pydantic
         self._is_kept = lambda value, read, _data: not strict and is_same_flat_model(value, read)
-        if encoding is msgspec.msgpack:  # by way of JSON, because strict models accept dates and tuples only from JSON
+        # Convert MessagePack to and from JSON, because strict models accept dates and tuples only from JSON.
+        if encoding is msgspec.msgpack:
             forms = [partial(_as_msgpack, form) for form in forms]
             self._decode = lambda data: model.decode(_as_json(data))
         self._round_trip = partial(self._first_kept, forms)
@@ -386,8 +388,8 @@ class Json(_Typed[T]):
     model. Other programs can read it. JSON has no NaN and no infinity: they are refused for a declared float, and else
     become null with a warning.
 
-    A write that would lose declared data raises CodecError. With `strict`, so does every value that would be read back
-    differently, such as a tuple in a plain dict.
+    A write that would lose declared data raises CodecError. With `strict`, the error is raised for every value that
+    would be read back differently, such as a tuple in a plain dict.
     """
 
     def __init__(self, kind: type[T] | UnionType, *, strict: bool = False) -> None:
@@ -449,14 +451,15 @@ def _as_json(data: bytes) -> bytes:
 
 
 def keeps_order(codec: Codec[Any]) -> bool:
-    """Whether the bytes have the order of the values. A codec without the attribute `keeps_order` is trusted."""
+    """Whether the bytes have the order of the values. The default for a codec without `keeps_order` is True."""
     return bool(getattr(codec, "keeps_order", True))
 
 
 def check_reads_sums(codec: Codec[Any], n: int, low: int | None, high: int | None) -> None:
     """Raises UsageError unless a codec reads the decimal text that the store writes when it adds `n` within the bounds.
 
-    The samples are the first sum, the farthest sum, and a number whose text depends on the base.
+    The check decodes three samples: `n`, which is the sum for a key without a value; the bound that repeated additions
+    approach; and 10, which a codec with another base would misread.
     """
     if type(codec) is Counter:
         return

@@ -45,7 +45,7 @@ class Conversions:
                 return read, read
             case str(), date() | time() | timedelta() if not _BELOW_MICROSECONDS.search(given):
                 return read, read
-            case str(), int():  # a key in JSON
+            case str(), int():  # JSON stores the integer keys of a dict as text
                 return given, str(read)
             case list() | tuple(), set() | frozenset() if len(given) == len(read):
                 return _as_set(given), read
@@ -136,7 +136,7 @@ def data_fields(_path: Path, given: Any, read: Any) -> tuple[object, object]:
     if not _is_record(given) or not (isinstance(read, dict) or _is_record(read)):
         return given, read
     if hasattr(read, "__pydantic_validator__") and not issubclass(type(given), generic_class(read)):
-        return given, read  # another member of a union
+        return given, read  # the value was read back as another class of a union, so compare everything
     fields = {name: part for name, part in (parts(given) or {}).items() if _is_data(name, given, read)}
     return fields, {name: part for name, part in (parts(read) or {}).items() if name in fields}
 
@@ -147,7 +147,8 @@ def _is_data(name: str, given: object, read: object) -> bool:
     if field := getattr(given, "__dataclass_fields__", {}).get(name):
         return bool(field.init) or not hasattr(given, "__post_init__")
     field = getattr(type(given), "model_fields", {}).get(name)
-    return not (field and field.exclude and name in getattr(read, "model_fields_set", ()))  # a validator has set it
+    # An excluded field is not stored. If the read model has it set anyway, a validator derives it.
+    return not (field and field.exclude and name in getattr(read, "model_fields_set", ()))
 
 
 def _is_record(value: object) -> bool:

@@ -50,7 +50,7 @@ def validated_default(model: Any, name: str) -> object:
     """A default as the type of its field: a Path for `home: Path = "/srv"`. An invalid default is unchanged."""
     field = model.model_fields[name]
     config = {"use_enum_values": model.model_config.get("use_enum_values", False), "arbitrary_types_allowed": True}
-    # In a list, because TypeAdapter refuses a configuration for a type that has its own.
+    # Wrap the type in a list, because TypeAdapter refuses `config` for a type that has its own configuration.
     adapter = import_module("pydantic").TypeAdapter(GenericAlias(list, field.annotation), config=config)
     try:
         (value,) = adapter.validate_python([field.default])
@@ -85,7 +85,8 @@ class PydanticJson(Generic[T]):
         except Exception:  # a validator that expects bytes may raise any error
             if _BYTES.encode() not in data:
                 raise
-            # Strict models accept dates and tuples only from JSON text, which cannot contain bytes.
+            # Strict models accept dates and tuples only from JSON text, which cannot contain bytes. So the decoded
+            # objects are validated with `strict=False`.
             value = self._adapter.validate_python(json.loads(data, object_hook=_read_bytes), strict=False)
         return value
 
@@ -98,7 +99,8 @@ class PydanticJson(Generic[T]):
         """
         build = import_module("pydantic_core").SchemaSerializer
         schema = _input_schema(self._adapter.core_schema, {})
-        config = {"ser_json_bytes": "base64"}  # for bytes in `Any`, so that the codec's comparison names their field
+        # Let bytes in an `Any` field be encoded too. The codec's comparison then refuses them and names the field.
+        config = {"ser_json_bytes": "base64"}
         try:
             return build(schema, config, _use_prebuilt=False)
         except TypeError:

@@ -1,7 +1,7 @@
 """Compares a value with the value that a codec reads back, and names the first field that differs.
 
-`==` alone cannot decide that. It is false for NaN, for objects without `__eq__`, and for times of two zones in the hour
-that repeats in autumn. It is true for records whose `__eq__` leaves out a field that was lost.
+`==` alone cannot tell whether data was lost. It is false for NaN, for objects without `__eq__`, and for times of two
+zones in the hour that repeats in autumn. It is true for records whose `__eq__` leaves out a field that was lost.
 
 - Records are compared by their class and all their fields, and aware times by their instant.
 - pydantic does not validate defaults, so a default may be read back with the type of its field.
@@ -28,7 +28,7 @@ Convert = Callable[[Path, Any, Any], tuple[object, object]]
 """Gets a given part and a read part, and returns the pair to compare instead."""
 
 _SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None), date, UUID})
-"""Types whose equal values need no further look."""
+"""For these types, `==` suffices to show that nothing was lost."""
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MISSING: Final = object()
 
@@ -165,7 +165,7 @@ def _with_given_keys(
     renamed = {}
     for key, value in read.items():
         if key not in given and lacking and difference(lacking[0], key, convert, path) is None:
-            key = lacking.popleft()  # codecs keep the order
+            key = lacking.popleft()  # codecs keep the order of keys, so only the first missing key can match
         renamed[key] = value
     return renamed
 

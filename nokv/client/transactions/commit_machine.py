@@ -4,8 +4,8 @@ socket and no clock, so tests can try every lost message, refusal and region spl
 The protocol has two forms:
 
 - **One phase in the last region.** The keys outside the primary's region are locked. Then the primary's region checks,
-  writes and commits its keys in one request (the last agent of Gray's two-phase commit). This needs all updates and
-  reads to lie in that region.
+  writes and commits its keys in one request (the last agent of Gray's two-phase commit). This form needs all atomic
+  updates and reads to lie in that region.
 - **Two phases**, as in Percolator: lock all keys, take a timestamp, refresh the reads, and commit the primary. A commit
   in the first form changes to two phases if it meets a lock or takes long, because only a locked primary can have
   heartbeats.
@@ -21,8 +21,9 @@ Invariants:
 3. A rollback starts with the primary. It is never sent while an answer to a commit of the primary is missing.
 4. Updates are locked before the other keys, one request at a time in key order (precedence.py).
 5. The reads are refreshed at the commit timestamp, and again whenever that timestamp changes.
-6. An update that fails is reported only if the reads and the other keys are unchanged afterwards, as in one phase.
-   Otherwise its arguments may come from outdated values, and the commit fails with a conflict.
+6. The error of a failed update, such as BoundsError, is reported only if a refresh shows that the reads and the other
+   keys are unchanged. If they have changed, the update's arguments may come from outdated values, so the commit reports
+   a conflict instead. A commit in one phase follows the same rule.
 """
 
 from collections import deque
@@ -205,7 +206,8 @@ class CommitMachine:
         if self.phase is Phase.REFRESH:
             return self._refresh.requests(groups, self.write.snapshot_ts, self.commit_ts)
         if self.locked_windows and self.phase not in (*_LOCKING, *_SECONDARIES):
-            return [self._finish(groups[0][0], [self.write.mutations[0]])]  # a small request does not queue
+            # A large commit sends its primary alone, because a small request does not queue behind large writes.
+            return [self._finish(groups[0][0], [self.write.mutations[0]])]
         find = self._mutations.__getitem__
         chunks = [(route, chunk) for route, keys in groups for chunk in chunks_of(map(find, keys), *self._chunk_max)]
         if self.phase in _LOCKING:
@@ -336,7 +338,9 @@ class CommitMachine:
         if self.phase is Phase.COMMIT and self.write.has_ttl:
             self._move(Event.OUTDATED)
         if isinstance(request.body, kv.PrewriteRequest) and reserved_key(detail):
-            self._count_prewrite(request.body, -1)  # the log entries of a rollback would delay the holder
+            # The refused prewrite has locked nothing, so it needs no rollback. The log entries of a rollback would
+            # delay the holder of the reservation.
+            self._count_prewrite(request.body, -1)
 
     def _prewrite_answered(
         self, body: kv.PrewriteRequest, result: kv.KvReply | ErrorDetail
@@ -365,7 +369,8 @@ class CommitMachine:
 
     def _commit_refused(self, detail: ErrorDetail) -> None:
         if isinstance(detail, errors.CommitTsTooLow):
-            # min_commit_ts never falls, so duplicates with this timestamp are refused as well.
+            # min_commit_ts never falls, so duplicates with this timestamp are refused as well. It is therefore safe to
+            # continue with a new timestamp.
             self.commit_ts = detail.min_commit_ts
             self._was_pushed = True
             self._move(Event.OUTDATED)
@@ -383,7 +388,8 @@ class CommitMachine:
         for key in keys:
             self._prewrites.pop(key, None)
         if isinstance(result, kv.CommitReply | errors.AlreadyCommitted) and self.phase not in _SECONDARIES:
-            self.committed(result.commit_ts)  # in a rollback: a duplicate of a blocked request has committed since
+            # A rollback can get this answer too, if a duplicate of a refused request has committed meanwhile.
+            self.committed(result.commit_ts)
         elif self.phase is Phase.ROLLBACK_PRIMARY or not (self._prewrites or self._next_window()):
             self._move(Event.FINISHED)
 
@@ -401,7 +407,9 @@ class CommitMachine:
     def _move(self, event: Event) -> None:
         if (phase := TRANSITIONS[self.phase].get(event)) is not None:
             if phase is Phase.ROLLBACK_PRIMARY:
-                self.commit_ts = Ts(0)  # first, so that an interrupt cannot leave a rollback that looks committed
+                # Clear the timestamp before the phase changes. Otherwise an interrupt between the two assignments would
+                # leave a rollback that looks committed.
+                self.commit_ts = Ts(0)
             self.phase = phase
             self._skip_empty_phase()
 

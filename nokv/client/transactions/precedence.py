@@ -8,11 +8,12 @@ snapshot. An *update* is an atomic operation, such as `tx.add`. A commit meets a
    refuses our commit, which raises ConflictError. Blind writes and updates do not depend on a snapshot, so they commit
    afterwards.
 2. **The other transaction has locked the key, and is still committing.** It keeps the lock until it ends or its client
-   dies. A commit that yields gives up at once. Any other commit waits for an older owner and gives up for a younger
-   one, with LockedError. So two commits without updates never wait for each other.
+   dies. A commit that yields gives up at once. Any other commit waits if the lock's owner is older, and gives up with
+   LockedError if the owner is younger. So two commits without updates never wait for each other.
 3. **The other transaction has reserved the key.** A transaction that has lost reserves its keys for its next attempt,
-   with the age of its first attempt. Leaders grant the oldest reservation first, so a loser wins in the end. A commit
-   that yields gives up and joins this queue. Any other commit repeats its request until the leader admits it.
+   with the age of its first attempt. Leaders grant the oldest reservation first (nokv.workers.waiting.wait_queues), so
+   a loser wins in the end. A commit that yields gives up and joins this queue. Any other commit repeats its request
+   until the leader admits it.
 
 For example, A and B both run `db.run` on one key, and B commits first. A gets a conflict, reserves the key, and runs
 again. C begins meanwhile and meets the reservation, so it commits after A.
@@ -65,12 +66,15 @@ class Precedence:
     def yields_to(self, answer: object) -> bool:
         """Whether an answer names a reservation for which the commit gives up. Call this for every answer.
 
-        Only a *strict* reservation refuses a repeated request. The holder of such a reservation may be waiting for a
-        lock of this commit.
+        Only a *strict* reservation refuses a repeated request, so two refusals in a row show that the reservation is
+        strict. Its holder may be waiting for a lock of this commit. So a commit with locks may have to give up for a
+        strict reservation where it would otherwise keep trying.
         """
         key = reserved_key(answer) if isinstance(answer, ServerIsBusy) else b""
         is_strict = self._was_reserved
         self._was_reserved = bool(key)
-        if key in self._updates:  # no conflict: a holder that meets a live lock admits this commit
+        # An update causes no conflict, so the commit usually keeps trying. If the reservation's holder meets a live
+        # lock, it stops being strict (`Reservations._wait`), and the leader admits this commit.
+        if key in self._updates:
             return is_strict and self.write.yields and not self.write.has_only_updates and bool(self._locked)
         return bool(key) and (self.write.yields or (is_strict and not self._updates.isdisjoint(self._locked)))

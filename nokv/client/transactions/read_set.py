@@ -1,9 +1,10 @@
-"""The keys and ranges that an open transaction has read. A serializable transaction refreshes them at its commit, and
-every transaction uses them to find the updates whose keys it has read.
+"""The keys and ranges that an open transaction has read. At its commit, a serializable transaction *refreshes* these
+reads: it checks that they are unchanged. Every transaction also uses them to find the atomic updates whose keys it has
+read.
 
 - A key counts whether it had a value or not. A scan counts as far as it has returned pairs.
 - Beyond READS_MAX reads, the set is dropped. A transaction that writes nothing does not need the set, so only a commit
-  that needs it raises the error. A set with `further_keys` keeps that many more keys, because keys that are also
+  that needs it raises LimitError. A set with `further_keys` keeps that many more keys, because keys that are also
   written do not count towards READS_MAX.
 """
 
@@ -34,7 +35,8 @@ class ScannedRange:
         self._wanted: Final = wanted
         self._reverse: Final = reverse
         self.reached: bytes | None = b""
-        """The last key that the scan has passed. b"": none yet. None: the scan has reached the end of its range."""
+        """The last key that the scan has passed. It is b"" before the first key, and None when the scan has reached the
+        end of its range."""
         self.pairs = 0
         self.rest = wanted
         """The keys that `advance` has not passed yet."""
@@ -42,7 +44,8 @@ class ScannedRange:
     def advance(self, key: bytes) -> None:
         """Record that the scan has passed a key."""
         self.pairs += 1
-        if self.reached is not None:  # a write after the end of the scan may be returned too
+        # A finished scan can still return a key that the transaction writes later. The whole range then stays read.
+        if self.reached is not None:
             self.reached = key
         self.rest = KeyRange(self._wanted.start, key) if self._reverse else KeyRange(successor(key), self._wanted.end)
 
@@ -65,7 +68,7 @@ class ReadSet:
     def __init__(self, further_keys: int = 0) -> None:
         self._further_keys: Final = further_keys
         self.keys: dict[bytes, bool] = {}
-        """Key -> whether its value may expire."""
+        """For each key that was read, whether its value may expire."""
         self.scans: list[ScannedRange] = []
         self.dropped = 0
         """Number of reads that the set has forgotten because of its limit."""

@@ -28,8 +28,9 @@ from nokv.runtime.backoff import Backoff
 OnRetry = Callable[[NokvError, int], None]
 """Called before a retry, with the error and the number of the attempt that failed."""
 FIRST_PRIORITY_MAX: Final = 1 << 32
-"""The upper limit of the priorities of calls with `goes_first`. It is below all timestamps. These calls choose a random
-priority, because a priority also identifies its reservation."""
+"""The upper limit of the priorities of calls with `goes_first`. Other calls use timestamps as priorities, which are all
+higher and so are served later. A call with `goes_first` chooses a random priority, because a priority also identifies
+its reservation."""
 
 
 class RetryState:
@@ -73,10 +74,10 @@ class RetryState:
         reservation instead of the backoff delay."""
         self._continues = True
         self._suppressed = ""
-        """The error of the last attempt, until the next attempt starts. Kept as text: an exception keeps frames
-        alive."""
+        """The error of the last attempt, until the next attempt starts. `__del__` warns if it is still set. It is a
+        text, because an exception would keep its frames alive."""
 
-        # Checked last, because __del__ uses the fields above.
+        # Check the argument last: `__del__` also runs if the constructor raises, and needs the fields above.
         if max_attempts is not None and not isinstance(max_attempts, int):
             raise TypeError(f"max_attempts must be an int, not {type(max_attempts).__name__}")
         if max_attempts is not None and max_attempts < 1:

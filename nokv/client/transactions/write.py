@@ -139,7 +139,8 @@ class Write(Struct, frozen=True):
     """A request whose mutations the region computes. `mutations` then only names its primary and its TTL."""
     progress: Progress = field(default_factory=Progress)
     fence: Fence | None = None
-    """Decides whether the write may still commit, even if this process pauses afterwards (commits.py)."""
+    """Raises an error if the write must not commit any more. commits.py explains why this check also holds if the
+    process pauses after calling the function."""
     commit_before: Ts = Ts(0)
     """A commit in one request is refused from this timestamp on. 0 means no limit."""
 
@@ -242,7 +243,8 @@ class Write(Struct, frozen=True):
             return replace(self.operation, epoch=epoch, start_ts=self.progress.start_ts)
         common = epoch, tuple(self.mutations), self.progress.start_ts, not self.snapshot_ts, min_commit_ts
         if kind in (Kind.KV_CONDITIONAL_WRITE, Kind.KV_LEASED_WRITE):
-            reads = self.reads.spans if self.snapshot_ts else ()  # the snapshot of a blind request is its commit
+            # A blind write has no snapshot since which its reads could have changed, so it sends no reads.
+            reads = self.reads.spans if self.snapshot_ts else ()
             conditions = (*self.conditions, *self.stable, *self.leased)
             return kv.ConditionalWriteRequest(*common, reads, conditions, self.commit_before, self.secondaries)
         if kind == Kind.KV_EXTENDED_ONE_PHASE:
@@ -270,7 +272,7 @@ def joined(writes: Iterable[Write], region: Region) -> tuple[Write, list[Write]]
     """Combine blind writes into one write that needs no reads. Returns the combined write and the writes that it
     includes.
 
-    It leaves out a write that begins in another region, or that could depend on an included write.
+    A write is left out if its primary lies outside `region`, or if it could depend on an included write.
     """
     members = []
     parts = []
@@ -334,7 +336,8 @@ def check_size(mutations: Sequence[Mutation], limits: Limits) -> None:
     """Check the size of a write of many keys.
 
     Raises:
-        LimitError: too many bytes. Or too many keys, if the nodes do not accept the requests of large transactions.
+        LimitError: too many bytes. The number of keys is checked only if `txn_keys_max` is below BATCH_KEYS_MAX, the
+            usual size of the requests of a large transaction.
     """
     if len(mutations) > limits.txn_keys_max < BATCH_KEYS_MAX:
         raise LimitError("txn_keys_max", limits.txn_keys_max, len(mutations))

@@ -1,7 +1,7 @@
 """The writes of an open transaction. Nothing is sent before the commit, and the transaction's own reads see them here.
 
-- There is one mutation per key. The last one counts, but a lock does not replace a write, and an atomic operation
-  is combined with the earlier write.
+- There is one mutation per key. A later mutation replaces an earlier mutation, but a lock does not replace a write, and
+  an atomic operation is combined with the earlier write.
 - The limits of a transaction hold after every call. A call that would exceed one changes nothing.
 """
 

@@ -1,7 +1,13 @@
 """A temporary file for changes that were read and do not fit into memory. It returns them in about commit order.
 
-Changes are added in sorted runs and stored in chunks. Only the first timestamp and the place of each chunk stay in
-memory. Chunks are read in the order of these timestamps, so the reader has to hold at most one chunk of each run.
+The spool is one half of an external merge sort, and `Window.take` is the other half. Each call of `add` stores a *run*:
+a list of changes in commit order, divided into chunks. Only the first timestamp and the file offset of each chunk stay
+in memory.
+
+`take` returns the chunks of all runs in the order of their first timestamps. No change in the file is below `next_ts`,
+so the reader can deliver all changes below `next_ts`, and must keep the others. When a chunk is taken, the earlier
+chunks of its run have no change above its first timestamp. So the reader keeps at most one chunk of each run, unless
+one commit fills several chunks.
 """
 
 import io
@@ -18,8 +24,8 @@ from nokv.proto.ids import LATEST, Ts
 from nokv.proto.kv import KeyChange
 
 FILE_BYTES_MAX: Final = 1 << 30
-"""The most bytes of changes in the file. A larger backlog is read in several windows, and its later part more than
-once."""
+"""The most bytes of changes in the file. A larger backlog is read in several windows. Each window drops the latest
+changes that do not fit, and the next window reads them again."""
 MEMORY_BYTES_MAX: Final = 64 << 20
 """The limit that replaces FILE_BYTES_MAX if the program cannot write a temporary file."""
 CHUNK_BYTES: Final = 32 << 10
@@ -114,7 +120,9 @@ class Spool:
             offset += chunk.length
         self._file.truncate(offset)
         heapify(self._chunks)
-        if self.is_full:  # one transaction cannot be divided, and must not be moved again for each page
+        # If the file is still full, it holds one large transaction, which cannot be divided. Raise the limit, or each
+        # further page would call `halve` and move all chunks again.
+        if self.is_full:
             self._bytes_max = 2 * self._size_bytes
         return until
 
@@ -125,7 +133,7 @@ class Spool:
         self._chunks = []
         self._size_bytes = 0
         if file is not None:
-            with suppress(OSError):  # closing writes what a full disk has refused before
+            with suppress(OSError):  # `close` flushes the buffer, which fails again if the disk is full
                 file.close()
 
     __del__ = close
@@ -134,6 +142,7 @@ class Spool:
         assert self._file is not None
         self._file.seek(chunk.offset)
         data = self._file.read(chunk.length)
-        # Drop what was read ahead. Otherwise a forked child that closes the file moves the offset that both share.
+        # Drop what was read ahead. Otherwise a forked child that closes the file moves the file offset, which the child
+        # shares with its parent.
         self._file.flush()
         return data

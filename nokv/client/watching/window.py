@@ -1,9 +1,9 @@
 """Collects the changes of a range between two timestamps, and returns them in commit order.
 
-The regions return their changes in key order. So all of them must be read before the first one can be delivered. A
-watch that begins in the past may have a backlog that does not fit into memory. The window then sorts it in a temporary
-file (`spool`), so that each change is transferred once. If the file is full as well, the window becomes shorter: it
-drops the latest changes, which the next window reads again.
+The regions return their changes in key order. So the earliest commit may come last, and all changes must be read before
+any change can be delivered. A watch that begins in the past may have a backlog that does not fit into memory. The
+window then sorts it in a temporary file (`spool`), so that each change is transferred once. If the file is full as
+well, the window becomes shorter: it drops the latest changes, which the next window reads again.
 """
 
 from collections.abc import Iterable

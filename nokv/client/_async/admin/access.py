@@ -38,7 +38,7 @@ from nokv.proto.frame import Kind, encode_body
 from nokv.proto.replication.cluster_records import RECORDS_FORMAT, RecordsChanged
 
 APPLIED_S: Final = 1.0
-"""Longest wait until the other nodes apply a change. They need one round trip, unless they are down."""
+"""Longest wait until the other nodes apply a change. A running node applies the change within one round trip."""
 POLL_S: Final = 0.02
 
 _decode_access: Final = msgspec.msgpack.Decoder(AccessReply).decode
@@ -142,7 +142,8 @@ class AsyncAccess:
         await self.change("limit", LimitRole(as_text("the role", role), rate, size))
 
     async def usage(self) -> dict[str, RoleUsage]:
-        """The `rate` and the `stored_bytes` of the roles in `policy` that have limits. They are a few seconds old.
+        """The `rate` and the `stored_bytes` of the roles in `policy` that have limits. The numbers are a few seconds
+        old.
 
         Raises:
             NokvError: as for a write.
@@ -220,7 +221,8 @@ class AsyncAccess:
         """Make any change, for programs that copy users and roles. `operation` names the call in errors and hooks."""
         body = encode_body(ChangeAccessRequest(change))
         with self._begin(operation) as ctx:
-            if (needed := format_of(change)) > RECORDS_FORMAT:  # an older leader would ignore the limits
+            # A leader of an older version would ignore the limits of a role, so all nodes must support them first.
+            if (needed := format_of(change)) > RECORDS_FORMAT:
                 await raise_format(self._sender, ctx, needed)
             kind = Kind.CHANGE_ACCESS
             changed = await call_with_format(self._sender, ctx, RECORDS_FORMAT, kind, body, _decode_changed)

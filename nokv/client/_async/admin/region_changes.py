@@ -52,8 +52,8 @@ JOINT_S: Final = 0.02
 LEADER_POLL_S: Final = 0.1
 """Pause between two checks for the new leader. Other nodes learn of it within a heartbeat."""
 LEADER_POLLS: Final = 20
-"""Checks before the transfer is requested again. Raft gives up a transfer to a slow target after an election
-timeout."""
+"""How often `transfer_leader` checks for the new leader before it repeats its request. A repetition is needed because
+Raft gives up a transfer to a slow target after an election timeout."""
 MOVE_POLL_S: Final = 0.05
 """Interval for polling the progress of a move."""
 
@@ -96,7 +96,8 @@ class RegionChanges:
         self._routes = sender.routes
         self._cache = sender.cache
         self._changed: tuple[Region, ...] = ()
-        """The results of the last split or merge, until `regions` has waited for them."""
+        """The regions that the last split or merge has produced. The next call of `AsyncCluster.regions` clears this
+        field, and waits until a node lists these regions."""
 
     async def _control(self, name: str, kind: Kind, request: msgspec.Struct, reply: type[T]) -> T:
         """A call that consists of one request to the leader of group 0."""
@@ -215,7 +216,7 @@ class RegionChanges:
         moved = False
         for store, (code, answer) in await self._sender.ask_stores(ctx, stores, Kind.STATUS, request, due):
             if code != Kind.OK:
-                continue  # if this store has different workers, it refuses the merge again
+                continue  # if this store needs a move too, the next merge request is refused again
             workers = {one.region.id: one.worker_id for one in ctx.decode(_decode_status, answer).regions}
             worker_id = workers.get(target_id)
             if worker_id is not None and workers.get(source_id, worker_id) != worker_id:
@@ -277,7 +278,8 @@ class RegionChanges:
             current = await self._change_peers(ctx, region, [(_ADD, to_store)], tell)
             voters = [peer for peer in current.peers if peer.role is PeerRole.VOTER]
             if all(peer.store_id == from_store for peer in voters):
-                # A single voter can transfer its leadership only after the new replica is a voter.
+                # The old replica is the only voter, so it leads. It can transfer its leadership only to another voter,
+                # so promote the new replica in a separate step.
                 await self._change_peers(ctx, region, [(_PROMOTE, to_store)], tell)
                 return await self._change_peers(ctx, region, [(_REMOVE, from_store)], tell)
             return await self._change_peers(ctx, region, [(_PROMOTE, to_store), (_REMOVE, from_store)], tell)
@@ -324,7 +326,8 @@ class RegionChanges:
             NokvError: as for a write.
         """
         with self._begin("transfer_leader") as ctx:
-            # The old leader answers before the election, so the routes must show the new leader.
+            # The old leader answers before the election, so its answer does not prove success. Poll the routes until
+            # they show the new leader.
             body = encode_body(TransferLeaderRequest(StoreId(store)))
             while True:
                 route = route_among((await self._routes.load(ctx)).regions, region)

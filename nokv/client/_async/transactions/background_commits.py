@@ -67,8 +67,8 @@ class BackgroundCommits(Forkable):
     async def clean_up_now(self, ctx: CallContext, machine: CommitMachine) -> None:
         """Clean up a decided commit in the caller's task, and stop when a request would have to be repeated.
 
-        A large commit handles its keys in parts, called windows. While further windows are locked, the cleanup stops
-        only if all requests of a round fail.
+        A large commit handles its keys in parts, called windows. While other windows than the current one still have
+        locks, the cleanup continues after single failures, and stops only if all requests of a round fail.
         """
         with suppress(NokvError):
             while machine.has_cleanup:
@@ -82,8 +82,8 @@ class BackgroundCommits(Forkable):
             taken = [self._queue.popleft() for _ in range(min(ROUND_MAX, len(self._queue)))]
             windows = {machine: len(machine.locked_windows) for _, machine in taken}
             if due := [(ctx, machine) for ctx, machine in taken if self._now() < ctx.deadline]:
-                ctx = due[0][0]  # the oldest commit knows which stores have failed
-                for other, _ in due:  # the round has only the flags that all its commits have
+                ctx = due[0][0]  # the context of the first commit remembers which stores have failed
+                for other, _ in due:  # keep a flag, such as low priority, only if all commits of the round have it
                     ctx.trace &= other.trace | TRACE_MASK
                 try:
                     batches = await self._batches_of(ctx, [machine for _, machine in due])
@@ -145,7 +145,8 @@ class BackgroundCommits(Forkable):
 
     async def _send_heartbeats(self, ctx: CallContext) -> None:
         """Send heartbeats until none is due. While a commit waits for locks in other regions, only its heartbeats
-        notice that the primary's region was split or has a new leader."""
+        notice that the primary's region was split or has a new leader. So this method itself corrects the route and
+        repeats a refused heartbeat."""
         sender = self._sender
         due_times = self._heartbeats.states
         while due := [machine for machine, due_s in due_times.copy().items() if due_s <= self._now() + CLOCK_S]:
@@ -154,7 +155,8 @@ class BackgroundCommits(Forkable):
             exchanges = await sender.send_all(ctx, requests)
             for machine, exchange in zip(due, exchanges, strict=True):
                 machine.heartbeat_answered(exchange.result)
-                if not is_temporary(exchange.result):  # if the lock is gone, the commit will learn that
+                # A final refusal needs no retry: if the lock is gone, the commit of the primary will be refused too.
+                if not is_temporary(exchange.result):
                     due_times[machine] = now + HEARTBEAT_S
                 if not machine.is_open:
                     self._heartbeats.remove(machine)

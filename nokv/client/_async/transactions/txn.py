@@ -114,7 +114,8 @@ class AsyncTxn:
         self._is_committing = False
         self._write_calls = 0
         self._failure: BaseException | None = None
-        """The error that has left the writes incomplete."""
+        """The error that has interrupted a repair in `confirm`. The buffered writes are then incomplete, so the commit
+        raises this error."""
         self._observers = parts.hooks
         """The hooks that observe this attempt as a transaction. Empty if they observe all attempts as one
         transaction."""
@@ -220,7 +221,7 @@ class AsyncTxn:
             self._parts.protected.release(self._view)
             if self._observation is not None:
                 self._observation.__exit__(kind, error, trace)
-            del error  # its traceback refers to this frame
+            del error  # avoid a reference cycle: the error's traceback refers to this frame
         return None
 
     async def commit(self) -> None:
@@ -336,7 +337,8 @@ class AsyncTxn:
         """The client's `lookup`, with the transaction's own writes.
 
         Args:
-            expected: the values that some of the keys probably have (None: no value). It does not change the result.
+            expected: the values that some of the keys probably have (None: no value). This hint does not change the
+                result.
             isolation: as for `get`.
 
         Raises:
@@ -503,8 +505,8 @@ class AsyncTxn:
         """Make the commit fail if another transaction commits one of the keys meanwhile. The keys do not change.
 
         Snapshot isolation allows write skew: each of two transactions reads what the other one writes. Locking the keys
-        that were read prevents it for these keys, but not for keys that are inserted into a scanned range: that needs
-        a serializable transaction. The locks are taken during the commit, which may wait for the commit of an older
+        that were read prevents write skew for these keys. Only a serializable transaction also notices keys that are
+        inserted into a scanned range. The locks are taken during the commit, which may wait for the commit of an older
         transaction. See `commit` for the errors.
 
         Raises:
@@ -527,7 +529,7 @@ class AsyncTxn:
         the key. If the transaction reads or locks the key, they conflict like a `put`. The key keeps its expiry.
 
         Args:
-            min, max: bounds of the sum. If the sum passes one, the commit raises BoundsError and writes nothing.
+            min, max: bounds of the sum. For a sum outside them, the commit raises BoundsError and writes nothing.
 
         Raises:
             UsageError: `min` is above `max`, or the transaction has ended.
@@ -591,7 +593,7 @@ class AsyncTxn:
         """If any assumed key has the prefix, check all assumptions by reading their keys. If an assumption is wrong,
         repair the writes.
 
-        Call it before any other use of keys that a repair may change.
+        Call this method before any other use of keys that a repair may change.
 
         Raises:
             NokvError: a request has failed. After an error of a repair, the commit raises the same error.
@@ -633,7 +635,7 @@ class AsyncTxn:
         await self._view.start()
 
     def _prepare_commit(self, ctx: CallContext) -> None:
-        """Prepare the context of the commit."""
+        """A hook that runs before the commit. `AsyncAttempt` overrides it to add its reservation to `ctx`."""
 
     def _yields(self) -> bool:
         """Whether the commit yields to the locks and reservations of other calls."""
@@ -677,7 +679,11 @@ class AsyncTxn:
         return found
 
     async def _own_value(self, own: Mutation, reads: ReadSet | None) -> bytes | None:
-        """The value of a key that the transaction has written. An update becomes a put unless `reads` is None."""
+        """The value of a key that the transaction has written.
+
+        For an atomic update, this reads the stored value and applies the update to it. The transaction then depends on
+        that value, so a put of the result replaces the update, unless `reads` is None.
+        """
         if own.op is not MutationOp.UPDATE:
             return value_of(own)
         found = await self._read_version(own.key, reads)
@@ -752,7 +758,8 @@ class AsyncTxn:
             self._commit_ts = write.progress.commit_ts
             self._is_committing = False
             start_ts = write.progress.start_ts
-            if start_ts < self._view.ts and start_ts == repeated_start_ts(self._view.ts):  # `Commits` has repeated it
+            # `Commits.commit` may have repeated a late commit with another start timestamp. Adopt that timestamp.
+            if start_ts < self._view.ts and start_ts == repeated_start_ts(self._view.ts):
                 self._view.ts = start_ts
         self._outcome = "open"
         await self._commit(is_repeated=True)
@@ -785,8 +792,8 @@ class AsyncTxn:
         )
 
     def _check_age(self) -> None:
-        """Refuse to commit a very old transaction. The TTL of locks counts from start_ts, so its locks would expire at
-        once."""
+        """Refuse to commit a very old transaction. The TTL of locks counts from start_ts, so this transaction would
+        need a TTL above `lock_ttl_ms_max` to keep its locks alive."""
         ttl_ms = lock_ttl_ms(self._net.now() - self._view.begun_s, self._buffer.size_bytes)
         limit_ms = self._session.limits.lock_ttl_ms_max
         if ttl_ms > limit_ms:

@@ -69,7 +69,7 @@ class TxnView:
         self.stable_reads: dict[tuple[bytes, ReadSet], bytes | None] = {}
         """The values of the stable keys that were read, by key and by the `ReadSet` to which the read belongs."""
         self._known: dict[bytes, tuple[bytes | None, int | None]] = {}
-        """Key -> its value and expiry."""
+        """The value and the expiry time of each key that was read, so that a second read needs no request."""
         self._known_bytes = 0
         self._last_call: CallContext | None = None
 
@@ -125,7 +125,7 @@ class TxnView:
     def _record(
         self, query: Query, found: Found, known: Mapping[bytes, tuple[bytes | None, int | None]], reads: ReadSet | None
     ) -> None:
-        """Remember the values that a read has fetched, add the `known` values to them, and add all to `reads`."""
+        """Cache the values in `found`, add the `known` values to `found`, and record all its keys in `reads`."""
         size_bytes = 0
         for key, value in found.values.items():
             size_bytes += 100 + len(key) + len(value or b"")

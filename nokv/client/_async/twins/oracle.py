@@ -1,8 +1,8 @@
 """Fetches timestamps from group 0's oracle, many in one request.
 
-Calls that start while a request is in flight wait for the next one. So a timestamp is always issued after the call that
-uses it began, and the load of the oracle does not grow with the number of calls. The twin for threads is
-in `_sync/twins`.
+Calls that start while a request is in flight wait for the next request. So a timestamp is always issued after the call
+that uses it began, and the load of the oracle does not grow with the number of calls. The twin for threads is in
+`_sync/twins`.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ class AsyncOracle(Forkable):
         self._net = sender.net
         self._sender = sender
         self.origin = Ts(0)
-        """The last origin that the oracle has named. See TsoReply."""
+        """The timestamp at which the cluster's history begins, from the oracle's last reply (see TsoReply)."""
         self.write_ids: Final = WriteIds(sender.session, None if sender.dial is None else sender.net.now)
         self.begin_anew()
         sender.net.restart_with(self)
@@ -41,7 +41,7 @@ class AsyncOracle(Forkable):
     def begin_anew(self) -> None:
         """See Forkable."""
         self._waiting: dict[asyncio.Future[Ts | None], CallContext] = {}
-        """The calls that have no timestamp yet, oldest first. Calls that have ended leave after the next request."""
+        """The calls that have no timestamp yet, oldest first. `_finish` removes the calls that have ended."""
         self._wants_block = False
         self._request: CallContext | None = None
 
@@ -64,7 +64,8 @@ class AsyncOracle(Forkable):
         return ts
 
     def _start(self) -> None:
-        """The task begins with the next iteration of the loop, so all calls of this iteration share the request."""
+        """Start the task for the next request. It begins with the next iteration of the loop, so all calls of this
+        iteration share the request."""
         self._net.spawn(self._fetch()).add_done_callback(self._finish)
 
     async def _fetch(self) -> None:
@@ -80,7 +81,7 @@ class AsyncOracle(Forkable):
             reply = await self._sender.call_control(ctx, Kind.TSO, body, _decode)
         except (TimeoutError, UnavailableError):
             for waiter in batch:
-                settle(waiter, None)  # the latest of their deadlines has passed
+                settle(waiter, None)  # the request had the latest deadline of the batch, so all calls have expired
         except Exception as error:
             for waiter in batch:
                 fail(waiter, error)
@@ -94,7 +95,7 @@ class AsyncOracle(Forkable):
                 self.write_ids.fill(block, reply, len(batch))
 
     def _finish(self, task: "asyncio.Task[None]") -> None:
-        """Handle the end of a batch's task. It may have been cancelled before it started."""
+        """Handle the end of a batch's task. The task may have been cancelled before it started."""
         if task.cancelled():
             for waiter in self._waiting:
                 fail(waiter, ClientClosedError("the client was closed"))

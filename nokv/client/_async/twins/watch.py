@@ -24,7 +24,7 @@ from nokv.client.watching.delivery import Batches, Commit, Decode, Delivery
 from nokv.proto.ids import Ts
 
 PROGRESS_S: Final = 1.0
-"""How often a watch with `progress` returns if nothing changes."""
+"""The interval at which a watch with `progress` reports its position while nothing changes."""
 NO_CHANGE: Final = "watch: no change arrived within the timeout; the watch stays usable"
 
 T = TypeVar("T")
@@ -53,7 +53,7 @@ class ChangeSource:
         self._told_at = 0.0
         """When the last change was returned, on the clock of the loop."""
         self._is_asked = False
-        """See `request_progress`."""
+        """Whether `request_progress` was called, and `take` has not reported the progress yet."""
         self.closed = False
 
     async def begin(self) -> None:
@@ -130,7 +130,8 @@ class ChangeSource:
         except builtins.TimeoutError:
             pass
         except SnapshotTooOldError as error:
-            if not self.closed and self.position < max(error.safepoint, feed.end + 1):  # else only the feed is too old
+            # If the watch is ahead of the feed and not below the safe point, `take` continues in another feed.
+            if not self.closed and self.position < max(error.safepoint, feed.end + 1):
                 raise _compacted(error, self.position) from None
         except NokvError as error:
             if isinstance(error, WatchCompactedError):

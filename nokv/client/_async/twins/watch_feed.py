@@ -44,17 +44,25 @@ added whole."""
 TAKEN_MAX: Final = 512
 """The most commits that a watch takes at once."""
 TAKEN_BYTES_MAX: Final = 128 << 10
-"""Bytes that a watch takes at once, or one larger transaction. A watch that stops reading keeps them in memory."""
+"""Bytes that a watch takes at once, or one larger transaction. The limit is small, because these bytes stay in memory
+if the program stops iterating."""
 IDLE_S: Final = 5.0
-"""How long a feed waits for a change before it reads the range anyway, to keep its position recent."""
+"""How long a feed waits for a change before it reads the range anyway, to keep its position recent.
+
+This time also determines how soon an idle watch notices revoked rights ("about 5 s" in docs/operate/access.md).
+nokv/router/guard.py checks the rights when a request arrives, and does not end a request that already waits. So the
+watch fails only with its next request. A client with many ranges waits longer than IDLE_S. Its watches notice within
+about the guard's WAIT_MS_MAX, which limits how long one request waits.
+"""
 IDLE_READS_PER_S: Final = 50
 """A client with many ranges waits longer than IDLE_S, so that all its idle feeds together read about this often."""
 IDLE_S_MAX: Final = 60.0
-"""The limit for this longer wait. It is also how late a watch may notice a leader that hangs."""
+"""The upper limit of `Feeds.idle_s` for a client with many ranges. It is also how late a watch may notice a leader that
+hangs."""
 AHEAD_MS_MAX: Final = round(IDLE_S * 1000) + 1000
 """How far a watch may be ahead of a feed that it joins. The end of an idle feed is usually up to IDLE_S old."""
 LINGER_S: Final = 1.0
-"""How long a feed stays ready while its watches process changes. Most of them wait again soon."""
+"""How long a feed stays ready while its watches process changes. Most watches soon wait for further changes."""
 PERIOD_S: Final = 0.005
 """Shortest time between two reads."""
 BUSY_PERIOD_S: Final = 0.01
@@ -107,7 +115,8 @@ class Feed:
         self._is_behind = False
         """Whether there are more changes than the feed has got with its last step."""
         self._is_busy = False
-        """Whether the last read has returned several changes. Then the next one probably finds some, too."""
+        """Whether the last read has returned several changes. If so, the next read will probably find changes too, so
+        the feed usually skips the wait before it (see WAIT_AGAIN_S)."""
         self._waited_at = 0.0
         """When the feed last waited for a change."""
         self.watches: WeakSet[Reader] = WeakSet()
@@ -145,14 +154,15 @@ class Feed:
         if idle_s < self._idle_s / 2:
             self.read_now()
         if self._task is None:
-            # The `deadline` block around one watch must not end requests that other watches share.
+            # The `deadline` block around one watch must not end requests that other watches share. So the task gets an
+            # empty context.
             self._task = self._net.spawn(self._run(), Context())
         elif self._lingering is not None and not self._lingering.done():
             self._lingering.set_result(None)
         try:
             await waiter
         finally:
-            # After a cancellation, another task may wait for the same watch already.
+            # After a cancellation, another task may wait for the same watch already. Keep that task's entry.
             if watch in self._waiting and self._waiting[watch][0] is waiter:
                 del self._waiting[watch]
 
@@ -275,7 +285,7 @@ class Feed:
         except HistoryChangedError:
             raise
         except NokvError:
-            pass  # the refusal is the better explanation
+            pass  # the caller raises the original refusal, which explains more than this error
 
     def _pause_s(self) -> float:
         """How long to wait for a change: until the shortest idle interval of a watch ends, or a value expires."""
@@ -350,7 +360,7 @@ class Feeds(Forkable):
     def begin_anew(self) -> None:
         """See Forkable. The feeds belong to the parent."""
         self._ranges: WeakValueDictionary[Subject, _Siblings] = WeakValueDictionary()
-        """An entry ends with the last of its feeds."""
+        """The feeds of each subject. Only the feeds keep an entry alive, so it disappears with its last feed."""
         self._made = 0
 
     @property

@@ -38,10 +38,11 @@ REGIONS_ABREAST: Final = 6
 """Regions of one node that are read at the same time. Each reply has up to 1 MiB, and a router drops replies to a
 client that has 8 MiB of them unread."""
 LOCK_PAUSE_S: Final = 0.002
-"""The first pause when a read meets a lock. Most transactions end in this time. Asking for the outcome of a live one
-would delay its commit."""
+"""The first pause when a read meets a lock. Most transactions end in this time. Asking for the outcome of a live
+transaction would delay its commit."""
 ANSWER_SLACK_S: Final = 2.0
-"""The timeout of a request is its wait time plus this value. Idle nodes check the time about once a second."""
+"""The timeout of a request is its wait time plus this value. An idle node checks the time only about once a second, so
+it may answer that much later than requested."""
 FAILED_PAUSE_S: Final = 0.05
 """Pause after a failed request to wait for a change, e.g. because the region has a new leader."""
 ASK_AGAIN_S: Final = 0.005
@@ -101,7 +102,8 @@ class RangeReader:
         self._asked: set[_WaitKey] = set()
         """The leaders that the last `wait_for_change` has asked."""
         self.has_new_leader = False
-        """Whether a leader outside `_asked` has answered a read. It records changes only after `wait_for_change`."""
+        """Whether a leader outside `_asked` has answered a read. The feed must then call `wait_for_change`, because a
+        leader begins its record of recent changes only after that request."""
         self._recorders: dict[RegionId, int] = {}
         """The id of each region leader's record of recent changes (proto.waiting.changes.AwaitChangeReply)."""
         self._waits: dict[_WaitKey, asyncio.Task[bool]] = {}
@@ -158,7 +160,7 @@ class RangeReader:
         self._must_end_wait = False
 
     def end_wait(self) -> None:
-        """End the current `wait_for_change`, or else the next one."""
+        """End the current `wait_for_change`. If none is running, the next `wait_for_change` returns at once."""
         self._must_end_wait = True
         if self._wait_ended is not None and not self._wait_ended.done():
             self._wait_ended.set_result(None)

@@ -41,7 +41,7 @@ STATUS_S: Final = 3.0
 LISTED_S: Final = 3.0
 """How long to wait until a node lists a changed region. Leaders report changes about once a second."""
 POLL_S: Final = 0.05
-"""Interval for polling the list of regions, or the progress of a load's regions."""
+"""Interval for polling the list of regions, and for asking whether the regions of `prepare_load` are ready."""
 
 _decode_prepare: Final = msgspec.msgpack.Decoder(PrepareLoadReply).decode
 _decode_timestamps: Final = msgspec.msgpack.Decoder(TsoReply).decode
@@ -140,8 +140,9 @@ class Cluster(RegionChanges):
     def raise_data_format(self) -> int:
         """Let the cluster use the features of this client's version, and return its data format.
 
-        The first call that needs such a feature does the same, unless a node has the setting `node.hold_data_format`.
-        Afterwards no node can go back to an older version. `status` shows the formats of each node.
+        The first call that needs such a feature also raises the format, unless a node has the setting
+        `node.hold_data_format`. Afterwards no node can go back to an older version. `status` shows the formats of each
+        node.
 
         Raises:
             UpgradeRequiredError: a node runs an older version, or is down.
@@ -274,8 +275,8 @@ class Cluster(RegionChanges):
 
         The schedulers create the regions with automatic borders, move them to the workers and nodes with the least data
         while they are empty, and do not merge them for a minute. The reply says how much to write into each region, and
-        how many regions are still `pending`. If `region_bytes` is 0, the cluster does not split regions by size, or is
-        too old, and nothing happens.
+        how many regions are still `pending`. If `region_bytes` is 0, the cluster does not split regions by size, or its
+        version lacks this request. In both cases, the call has no effect.
 
         Args:
             patience: wait until all regions are ready, or none has become ready for this many seconds.

@@ -23,9 +23,11 @@ from nokv.proto.kv import FORMAT_OF
 T = TypeVar("T")
 
 STATUS_S: Final = 0.5
-"""How long to wait for the formats of the nodes. They only complete the text of an error."""
+"""How long to wait for the formats of the nodes. The wait is short, because the formats only add details to an
+UpgradeRequiredError."""
 STATUS_PAUSE_S: Final = 0.1
-"""Pause before a node is asked again. The first request to a restarted node may meet its old connection."""
+"""Pause before a node is asked again. The first request to a restarted node may fail, because it still uses the
+connection from before the restart."""
 
 _decode_reply: Final = msgspec.msgpack.Decoder(RaiseFormatReply).decode
 _decode_status: Final = msgspec.msgpack.Decoder(StatusReply).decode

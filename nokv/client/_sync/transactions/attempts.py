@@ -113,9 +113,10 @@ class Attempts(RetryState, Iterator["Attempt"]):
                     result = function(tx, *args, **kwargs)
                 if not self._continues:
                     return result
-                result = cast("R", None)  # it may be as large as the transaction
+                result = cast("R", None)  # free the result of the failed attempt, which may be large
         finally:
-            self._suppressed = ""  # an interrupt between two attempts is not a mistake in the program
+            # Switch off the warning of `__del__`: an interrupt between two attempts is no mistake of the program.
+            self._suppressed = ""
         raise AssertionError("the last attempt neither committed nor raised")
 
     def run_expecting(self, function: Callable[[Txn], R]) -> R:
@@ -142,7 +143,7 @@ class Attempts(RetryState, Iterator["Attempt"]):
             return False
         try:
             check_size(mutations := mutations_of(changes, ttl, self._limits), self._limits)
-        except LimitError:  # a transaction asks whether the limit still applies
+        except LimitError:  # leave this to `run`, which asks whether the cluster has raised the limit
             return False
         if self._parts.admission is not None:
             admit(self._parts.admission, self._net.now(), self._deadline)
@@ -183,11 +184,14 @@ class Attempts(RetryState, Iterator["Attempt"]):
 
     def committed(self, written: Collection[bytes], attempt_s: float) -> None:
         """Record that the current attempt has committed these keys in `attempt_s` seconds."""
-        if not self.goes_first:  # other calls of the function would queue for these keys, and not go first
+        # With `goes_first`, record no hot keys. Other calls of the function would reserve these keys in advance with an
+        # ordinary priority, and so would not go first.
+        if not self.goes_first:
             self._parts.reservations.hot_keys.record(self._function, self._reservation, written, attempt_s)
 
     def repeat_with_start_ts(self) -> None:
-        """Begin the current attempt again, with a snapshot from its beginning."""
+        """Repeat the current attempt without counting it. The repetition is not lazy: it takes its snapshot when its
+        block is entered."""
         self._count = self._count - 1
         self._continues = True
         self.starts_late = False

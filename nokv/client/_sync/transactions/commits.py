@@ -9,14 +9,14 @@ may depend on *stable* keys, which seldom change, such as the definition of a ta
 
 1. If all keys of the write lie in one region, **one request** checks and commits it (one_phase.py). Stable keys in
    other regions do not count while the leader has leases on their values (nokv.workers.transactions.value_leases).
-2. Otherwise the write takes the **general protocol**. So does a write that is too large for one log entry, or whose
-   conditions an older data format cannot check:
+2. Otherwise the write takes the **general protocol**. A write within one region also takes this protocol if it is too
+   large for one log entry, or if an older data format cannot check its conditions:
 
    a. A blind write takes a snapshot. The conditions are read at the snapshot, unless steps b and c can check them.
    b. The keys outside the primary's region are locked, in all regions at once.
    c. The primary's region commits its own keys in one request. This decides the write, and the caller returns.
-   d. The leader of that region has the locks turned into commit records. For a large write or an older data format,
-      the client does this in the background (background_commits.py).
+   d. The leader of the primary's region asks the other regions to turn their locks into commit records. For a large
+      write or an older data format, the client does this in the background (background_commits.py).
 
    The write instead locks all keys and commits in two phases if it is too large, if step b has to wait, or if it has
    atomic updates or serializable reads outside the primary's region. `CommitMachine` chooses the requests.
@@ -33,11 +33,11 @@ A write may have a *fence*: a function that raises an error if the caller no lon
 timestamp is at most FENCE_S after the last call of the fence, however long the client pauses. So a delayed write never
 replaces a later write.
 
-- A commit in one request takes a timestamp, calls the fence, and sets `commit_before`. If it is late, it is repeated in
-  two phases, so a slow cluster still commits it.
+- A commit in one request takes a timestamp, calls the fence, and sets `commit_before`. If the request misses this
+  limit, the write is repeated in two phases, so that even a slow cluster commits the write.
 - A commit in two phases calls the fence when it has its locks and its commit timestamp. A later writer or snapshot
-  waits for the commit, rolls it back, or forces it to take a new timestamp. Only a plain get of the primary passes the
-  lock.
+  waits for the commit, rolls it back, or forces it to take a new timestamp. Only a plain get of the primary ignores the
+  lock, and returns the earlier value.
 """
 
 import math
@@ -96,7 +96,7 @@ RECENT_S: Final = 0.25
 timestamp, and a transaction that looks old would overtake their reservations."""
 FENCE_S: Final = 1.5
 """The time limit of a fenced commit in one request. It is below the usual timeouts of programs that wait for the
-caller."""
+caller, such as the Redis clients of a gateway."""
 _FENCE_SPAN: Final = ts_of(int(FENCE_S * 1000))
 
 
@@ -252,7 +252,8 @@ class Commits:
         return commit_ts
 
     def _fenced(self, ctx: CallContext, write: Write, fence: Fence) -> Write:
-        """Call the fence, and limit the time of the commit. Older data formats need requests without this limit."""
+        """Call the fence, and limit the time of the commit. With an older data format, the request cannot carry
+        `commit_before`, so only the fence is called."""
         ts = write.snapshot_ts
         if not ts or self._now() - write.begun_s > RECENT_S:
             _begun_s, ts = self._recent_snapshot(ctx)
@@ -282,7 +283,8 @@ class Commits:
         was_split = False
         fits_request = len(write.mutations) <= limits.txn_keys_max and write.size_bytes <= limits.txn_bytes_max
         try:
-            # Plain puts may fill a whole request, because locks would cost them more than a large entry.
+            # A blind write without conditions uses one request even if `fits_entry` is False, because locking its keys
+            # would cost more than one large log entry.
             if fits_request and (not (write.snapshot_ts or write.conditions) or write.fits_entry):
                 request = OnePhaseCommit(self._parts, ctx, write)
                 result = request.run()
@@ -290,7 +292,7 @@ class Commits:
         finally:
             if write.snapshot_ts and write.progress.outcome is Outcome.BLOCKED:
                 machine = CommitMachine(write, None, limits)
-                machine.give_up()  # the rollback stops duplicate requests
+                machine.give_up()  # roll back, so that a delayed duplicate of the refused request cannot commit
                 self._background.clean_up(machine, ctx.trace)
         if was_split and write.stable and not write.snapshot_ts:
             # A split may have moved only the stable keys to another region, so try one request with leases. Two phases
@@ -307,7 +309,8 @@ class Commits:
     # ---- the general protocol ---------------------------------------------------------------------------------------
 
     def _commit_blindly(self, ctx: CallContext, write: Write, *, two_phases: bool) -> None:
-        """Try new snapshots until one has no conflict. After a conflict, the write queues for its keys."""
+        """Repeat the general protocol with a new snapshot until an attempt has no conflict. After a conflict, the write
+        queues for its keys."""
         reservations = self._parts.reservations
         progress = write.progress
         keys = write.conflicting_keys
@@ -355,7 +358,8 @@ class Commits:
         region = (self._sender.route_of(ctx, write.mutations[0].key)).region
         if (unread := write.without_reads(region)) is not None and unread.can_end_in(region):
             begun_s, ts = self._recent_snapshot(ctx)
-            unread = replace(unread, snapshot_ts=ts, begun_s=begun_s, yields=True, fence=None)  # it has `commit_before`
+            # The copy needs no fence function, because `commit_before` already limits the time of its commit.
+            unread = replace(unread, snapshot_ts=ts, begun_s=begun_s, yields=True, fence=None)
             with suppress(ConflictError, LockedError, AlreadyExistsError, SnapshotTooOldError):
                 self._run_machine(ctx, unread, region, is_read=False)
 
@@ -391,7 +395,10 @@ class Commits:
         return begun_s, oracle.write_ids.take(RECENT_S) or oracle.get_timestamp(ctx, refill=True)
 
     def _reserve(self, ctx: CallContext) -> bool:
-        """See Reservations.acquire. A blind write does not fail with a conflict, so it times out instead."""
+        """Wait for the call's reservation, if it has one (see Reservations.acquire).
+
+        A blind write must not raise ConflictError. So if the keys stay reserved for too long, this raises TimeoutError.
+        """
         try:
             return ctx.reservation is not None and self._parts.reservations.acquire(ctx, ctx.reservation)
         except ConflictError as conflict:
@@ -432,7 +439,8 @@ class Commits:
         try:
             self._decide(ctx, machine, is_read=is_read)
             if machine.commit_ts and delegates and machine.phase is Phase.DONE:
-                # The next call may reach a lock before the message of the primary's leader does.
+                # The next call of this client may meet a secondary's lock before the leaders have committed it.
+                # Remember the outcome, so that the next call can resolve the lock at once.
                 self._parts.resolver.remember((write.snapshot_ts, machine.primary), machine.commit_ts)
             # Remove the locks now if other calls wait for them, or if the next read would meet very many locks.
             if machine.commit_ts and (
@@ -451,7 +459,8 @@ class Commits:
             else:
                 write.progress.decide(machine.commit_ts)
             is_queued = self._background.clean_up(machine, ctx.trace)
-        if not is_queued:  # the caller must not commit faster than the cluster cleans up
+        # If the cleanup queue is full, clean up here, so that the caller cannot commit faster than locks are removed.
+        if not is_queued:
             self._background.clean_up_now(ctx, machine)
         if not write.progress.commit_ts:
             error = error or error_of(machine.failure or OutcomeUnknown(RegionId(ctx.region)))
@@ -478,7 +487,9 @@ class Commits:
                 else:
                     machine.committed(result.commit_ts, last.secondaries if request.was_stamped else ())
             elif machine.phase is Phase.TIMESTAMP:
-                if machine.must_close:  # a failure only risks another refusal of the timestamp
+                # The answer to the closing request is ignored. If the lock stays open, the only risk is that a reader
+                # pushes it again, and the commit needs another timestamp.
+                if machine.must_close:
                     route = self._sender.route_of(ctx, machine.primary)
                     self._sender.send_all(ctx, [machine.heartbeat(route, self._now(), closes=True)])
                 machine.set_timestamp(self._parts.oracle.get_timestamp(ctx))
@@ -492,7 +503,7 @@ class Commits:
                     if not is_read:
                         raise ConflictError("two phases need the conditions to be read", key=machine.primary)
                     self._background.keep_alive(machine)
-                elif machine.phase is Phase.COMMIT:  # an interrupt may come before the outcome is recorded
+                elif machine.phase is Phase.COMMIT:  # set UNKNOWN first, in case of an interrupt after sending
                     machine.write.progress.outcome = Outcome.UNKNOWN
                 self._run_round(ctx, machine, precedence)
 
@@ -522,7 +533,8 @@ class Commits:
     def _queue_for_updates(
         self, ctx: CallContext, precedence: Precedence, request: RegionRequest, locks: list[KeyIsLocked]
     ) -> bool:
-        """Wait for the turn to lock blocked updates. Returns False if the commit must handle the locks itself.
+        """Queue at the leader for the keys of atomic updates that have met locks. Returns False if the commit must
+        handle the locks itself.
 
         Without the queue, all transactions that wait for a hot key would try again after each commit, and each attempt
         would be a command in the log.

@@ -44,13 +44,15 @@ SMALL_TXN_KEYS: Final = 16
 """For a transaction up to this size, resolve only the locks that were met. For a larger one, resolve all its locks in
 the region, or one page of them if there may be more than WINDOW_KEYS_MAX."""
 OUTCOMES_MAX: Final = 2048
-"""Outcomes of transactions to remember. A client that meets one lock of a transaction often meets others soon."""
+"""How many outcomes of transactions a client remembers. A client that meets one lock of a transaction often meets
+further locks of the same transaction soon."""
 NEW_LOCK_MS: Final = 500
 """A lock counts as new if its transaction began at most this long ago."""
 NEW_LOCK_WAIT_S: Final = 0.05
 """How long a call waits for a new lock before it asks for the outcome."""
 TIME_LEFT_S_MIN: Final = 0.5
-"""A call with less time does not wait at a leader, whose answer may come a tick late."""
+"""A call with less time left does not wait for a lock at the leader. The leader checks its timers only once per tick,
+so its answer could come after the call's deadline."""
 
 _KeysIn = Callable[[Region], tuple[bytes, ...]]
 _decode_status: Final = msgspec.msgpack.Decoder(CheckTxnStatusReply).decode
@@ -128,7 +130,8 @@ class LockResolver:
         now = self._net.now()
         winners = [one for one in locks if one.start_ts not in self.finishing and not precedence.waits_for(one, now)]
         if winners and precedence.write.yields and self.is_new(winners[0], start_ts):
-            raise error_of(winners[0])  # the owner is probably alive, and asking for its status takes a log entry
+            # Give up without asking for the owner's status: it is probably alive, and asking takes a log entry.
+            raise error_of(winners[0])
         if not winners and self.wait_if_new(ctx, locks[0], max(start_ts, locks[0].start_ts)):
             return
         live = self.resolve(ctx, locks)
@@ -204,7 +207,7 @@ class LockResolver:
         """The status of a transaction in the primary's region. None if the region has no record of it.
 
         With `rollback_if_missing`, the region rolls back such a transaction and reports the rollback.
-        A live transaction commits above the `read_ts` of the call afterwards.
+        If the reply says MIN_COMMIT_TS_PUSHED, the live transaction can commit only above `ctx.read_ts`.
         `lock_ttl_ms` of the reply is the time left at `now_ts`. It is at least 1 for a live lock.
 
         Raises:
@@ -254,12 +257,14 @@ class LockResolver:
         try:
             status = self.ask(ctx, lock.primary, lock.start_ts, now_ts, rollback_if_missing=left_ms < 0)
         except StatusWithheldError:
-            status = None  # the region's leader resolves the lock
+            # This user may not decide the transaction. Treat it as alive until the region's leader resolves the lock.
+            status = None
         # If the region has no record of the transaction, the prewrite of the primary may still be on its way.
         return status if status is not None else CheckTxnStatusReply(TxnAction.NONE, Ts(0), max(1, left_ms))
 
     def _finish_met(self, ctx: CallContext, met: Sequence[KeyIsLocked], commit_ts: Ts) -> None:
-        """Resolve the given locks of one transaction. For a large transaction, also resolve their neighbours."""
+        """Resolve the given locks of one transaction. For a large transaction, also resolve its other locks in the same
+        regions (see SMALL_TXN_KEYS)."""
         start_ts = met[0].start_ts
         one_page = met[0].txn_size > WINDOW_KEYS_MAX
         if 0 < met[0].txn_size <= SMALL_TXN_KEYS:
@@ -271,13 +276,14 @@ class LockResolver:
     def _finish_in_region(
         self, ctx: CallContext, at: bytes, start_ts: Ts, commit_ts: Ts, keys_in: _KeysIn, *, one_page: bool = False
     ) -> int:
-        """Resolve the transaction's locks on `keys_in(region)` in the region of `at`. No keys means all its locks."""
+        """Resolve the transaction's locks on `keys_in(region)` in the region of `at`. If `keys_in` returns no keys,
+        resolve all locks of the transaction in that region."""
         count = 0
         start = at if one_page else b""
         more = True
 
         def build(region: Region) -> bytes:
-            # A store accepts only ranges inside the region, so the default start is the region's own.
+            # A store accepts only ranges inside the region, so replace a start outside it by the region's start.
             begin = start if region.covers(start) else region.start
             return encode_body(ResolveLockRequest(region.epoch, start_ts, commit_ts, keys_in(region), begin))
 

@@ -81,9 +81,11 @@ class OnePhaseCommit:
         return self._kind == self._stamped_kind
 
     def run(self, until_s: float | None = None) -> Reply | Declined:
-        """Send the request until it has a result. After `until_s`, only a request that may still commit is repeated.
+        """Send the request until it has a result. After the time `until_s`, return Declined.TOO_SLOW instead of
+        repeating the request, unless an earlier request may still commit.
 
-        A write whose reply is lost for good returns a OnePhaseReply, whatever its kind.
+        If only a status check shows that the write has committed, the result is a OnePhaseReply with the commit
+        timestamp, whatever the kind of the request.
 
         Raises:
             NokvError: the write was refused, or the deadline has passed. `outcome` says whether it may be applied.
@@ -104,11 +106,15 @@ class OnePhaseCommit:
                 progress.outcome = Outcome.NOT_APPLIED
             return result
         except NokvError as error:
-            ctx.maybe_applied |= isinstance(error, ProtocolError) and progress.outcome is Outcome.UNKNOWN  # unreadable
+            # A ProtocolError may mean that the reply was unreadable, so the request in flight may have committed.
+            ctx.maybe_applied |= isinstance(error, ProtocolError) and progress.outcome is Outcome.UNKNOWN
             progress.outcome = Outcome.UNKNOWN if ctx.maybe_applied else self._refused_outcome
             if isinstance(error, UnreachableError):
-                self._parts.oracle.write_ids.drop()  # if the oracle is down, later calls fail before they send a write
-            error.outcome = "not_applied"  # the outcome of an inner request does not count
+                # Make the next call ask the oracle first. If the oracle is down, that call fails before it sends its
+                # write, and so has a known outcome.
+                self._parts.oracle.write_ids.drop()
+            # The error may come from an inner request, so reset its outcome. `ctx.failed` sets the write's outcome.
+            error.outcome = "not_applied"
             ctx.failed(error)
             raise
 
@@ -252,7 +258,9 @@ class OnePhaseCommit:
         if not self._plain_kind:
             return Declined.NOT_STAMPED
         self._kind = self._plain_kind
-        if self._ctx.maybe_applied and not self._write.snapshot_ts:  # it must keep its start timestamp
+        # A blind write that may be applied must keep its old start timestamp. To make it commit above a new timestamp
+        # anyway, read its region at a new timestamp first.
+        if self._ctx.maybe_applied and not self._write.snapshot_ts:
             self._parts.reads.raise_commit_floor(self._ctx, self._write.mutations[0].key)
         self._renew_timestamp(is_needed=True)
         return None

@@ -11,7 +11,7 @@ polling. nokv.workers.waiting.wait_queues has the rules of the leaders.
 - A leader ends a reservation when it has answered the write of the call. Reservations that no write has used are
   released in the background, and expire if the release is lost.
 - The reservation of a long or large attempt is renewed in the background until the attempt ends, and is made again if a
-  leader has lost it. A dead client frees its keys within HOLD_MS_MAX, and so does a client whose renewals are late.
+  leader has lost it. If the client dies or its renewals are late, the reservation expires within HOLD_MS_MAX.
 """
 
 import math
@@ -53,13 +53,15 @@ from nokv.proto.region import printable
 from nokv.proto.waiting.reservations import HOLD_MS_MAX, RESERVED_KEYS_MAX, ReserveReply, ReserveRequest
 
 REDIRECTS_MAX: Final = 2
-"""Rounds of one wait that may end with a redirect. After that the attempt itself finds the leaders."""
+"""How many redirects the wait for a reservation follows. After more redirects, the attempt begins without the
+reservation, and its own requests find the leaders."""
 TICK_S: Final = 0.15
 """A leader may answer this much later than asked, because an idle worker checks deadlines once in each tick."""
 SINGLE_WRITE_WAIT_S: Final = 1.0
 """Longest wait of a single write for reservations. A queue of slow transactions must not make the write time out."""
 UPDATE_WAIT_S: Final = 0.35
-"""How long updates wait in one turn. Between the turns, their commit looks for a deadlock."""
+"""The longest time for one call of `wait_for_updates`. Between two such waits, the commit checks for a deadlock
+(`Precedence.waits_for`)."""
 RENEW_S: Final = HOLD_MS_MAX / 4000
 
 
@@ -108,13 +110,15 @@ class Reservations(Forkable):
         reservation.begin_attempt(left_s)
         if reservation.is_renewed:
             self._prepare_renewals(ctx, reservation)
-        # A commit that runs out of time leaves locks, which would delay the whole queue until they expire.
+        # A commit that runs out of time leaves locks, which would delay the whole queue until they expire. So stop
+        # waiting while there is still time for the attempt.
         until = ctx.deadline - min(reservation.needed_s, left_s / 2)
         outcome = self._wait(ctx, reservation, reservation.hold_ms, until)
         if outcome is WaitOutcome.STILL_QUEUED:
             key = min(reservation.contended)
             raise ConflictError(f"too many older transactions wait for {printable(key)} ({RESERVE_HINT})", key=key)
-        if reservation.is_renewed and reservation.trace:  # renewals also reach a leader that was missing
+        # Start the renewals even without a grant, because they also reserve the keys at a leader that was unreachable.
+        if reservation.is_renewed and reservation.trace:
             parts_sent = self._parts_of(reservation) if outcome is WaitOutcome.GRANTED else 0
             last_s = self._net.now() + (self._sender.config.reserve_timeout or math.inf) - HOLD_MS_MAX / 1000
             self._renewals.add(reservation, Renewal(min(ctx.deadline, last_s), parts_sent))
@@ -153,7 +157,7 @@ class Reservations(Forkable):
             NokvError: as `acquire`.
         """
         if ctx.reservation is not None and not set(keys).isdisjoint(ctx.reservation.keys):
-            return False  # it would wait for the reservation of its own call
+            return False  # the new reservation would wait behind the reservation of the same call
         reservation = Reservation(keys)
         # A repeated attempt keeps the age of its call. The priority also identifies a reservation, so add 1 to
         # distinguish this reservation from the call's own reservation.
@@ -193,8 +197,8 @@ class Reservations(Forkable):
     def _wait_for_lock(self, ctx: CallContext, lock: KeyIsLocked) -> float:
         """Handle a lock that a single write has met. Returns how long to wait before the next attempt (seconds).
 
-        After the first lock the write reserves its key. Otherwise a series of transactions could lock the key again
-        before each attempt.
+        When the write meets a lock for the second time, it reserves its key. Otherwise a series of transactions could
+        lock the key again before each attempt.
 
         Raises:
             NokvError: see LockResolver.resolve_one.
@@ -208,7 +212,8 @@ class Reservations(Forkable):
     def _wait_for_reserved(self, ctx: CallContext, key: bytes, delay_s: float) -> float:
         """Handle a reserved key that a single write has met. Returns `delay_s` if the key has not become free, else 0.
 
-        At first the write only waits for the older reservations, so that waiting writes continue together.
+        In its first wait, the write does not hold the key (`hold_ms` is 0). So all waiting writes continue together
+        when the older reservations have ended.
 
         Raises:
             NokvError: as `acquire`.
@@ -261,7 +266,8 @@ class Reservations(Forkable):
                 if any(reply.contended and not reply.granted and reply.lock is None for reply in replies):
                     outcome = WaitOutcome.STILL_QUEUED
                 if locks := [reply.lock for reply in replies if reply.lock is not None]:
-                    # The owner of a live lock may have to write a reserved key before it can remove the lock.
+                    # The owner of a live lock may have to write a reserved key before it can remove the lock. A strict
+                    # reservation would refuse that write, so stop being strict if a lock is still live.
                     strict &= not self._resolver.resolve(own, locks)
         self.release(reservation)
         return outcome
@@ -275,7 +281,8 @@ class Reservations(Forkable):
         now = self._net.now()
         wait_ms = max(0, min(reservation.wait_ms, int((ctx.deadline - now - TICK_S) * 1000))) if waits else 0
         if hold_ms and len(groups) > 1:
-            hold_ms = min(HOLD_MS_MAX, hold_ms + WAIT_MS_MIN)  # another region may answer later
+            # Hold the keys longer, because the attempt begins only when the slowest region has granted its keys.
+            hold_ms = min(HOLD_MS_MAX, hold_ms + WAIT_MS_MIN)
         due = min(ctx.deadline, now + wait_ms / 1000 + ATTEMPT_S)
         terms = reservation.priority, wait_ms, hold_ms, strict, reservation.ranges, part, reservation.is_renewed
         trace = reservation.trace
@@ -284,7 +291,7 @@ class Reservations(Forkable):
             for route, keys in groups
         ]
         was_queued = reservation.is_queued
-        reservation.is_queued = True  # the caller may be cancelled while it waits
+        reservation.is_queued = True  # set before sending, so that `release` also works after a cancellation
         exchanges = self._sender.send_all(ctx, requests, due=due)
         reservation.is_queued = was_queued or any(one.answer[0] != Kind.ERROR for one in exchanges)
         if not (failed := [one for one in exchanges if one.answer[0] != Kind.OK]):
@@ -337,7 +344,8 @@ class Reservations(Forkable):
 
     def _lost_after_renewal(self, reservations: Collection[Reservation]) -> Collection[Reservation]:
         """Renew reservations. Returns those that a leader no longer has. A missing answer does not count as a loss."""
-        if self._sender.session.limits.data_format < LONG_TXN_FORMAT:  # older nodes need the keys each time
+        # Older nodes cannot renew without the keys. Report all reservations as lost, so that `_renew` sends the keys.
+        if self._sender.session.limits.data_format < LONG_TXN_FORMAT:
             return reservations
         owners = {request: one for one in reservations for request in self._requests_without_keys(one, HOLD_MS_MAX)}
         ctx = self._sender.context("reserve", ATTEMPT_S)
@@ -378,7 +386,8 @@ class Reservations(Forkable):
             self._ask_known_leaders(ctx, requests)
 
     def _ask_known_leaders(self, ctx: CallContext, requests: Sequence[RegionRequest]) -> None:
-        """Send requests once. A region without a known leader is not asked, so that it delays no other."""
+        """Send requests once. A region without a known leader is not asked, because the search for its leader would
+        delay the other requests."""
         known = [request for request in requests if self._cache.endpoint(request.route.leader_store)]
         self._sender.ask_leaders(ctx, known, min(ctx.deadline, self._net.now() + ATTEMPT_S))
 

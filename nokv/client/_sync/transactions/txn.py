@@ -117,7 +117,8 @@ class Txn:
         self._is_committing = False
         self._write_calls = 0
         self._failure: BaseException | None = None
-        """The error that has left the writes incomplete."""
+        """The error that has interrupted a repair in `confirm`. The buffered writes are then incomplete, so the commit
+        raises this error."""
         self._observers = parts.hooks
         """The hooks that observe this attempt as a transaction. Empty if they observe all attempts as one
         transaction."""
@@ -223,7 +224,7 @@ class Txn:
             self._parts.protected.release(self._view)
             if self._observation is not None:
                 self._observation.__exit__(kind, error, trace)
-            del error  # its traceback refers to this frame
+            del error  # avoid a reference cycle: the error's traceback refers to this frame
         return None
 
     def commit(self) -> None:
@@ -339,7 +340,8 @@ class Txn:
         """The client's `lookup`, with the transaction's own writes.
 
         Args:
-            expected: the values that some of the keys probably have (None: no value). It does not change the result.
+            expected: the values that some of the keys probably have (None: no value). This hint does not change the
+                result.
             isolation: as for `get`.
 
         Raises:
@@ -506,8 +508,8 @@ class Txn:
         """Make the commit fail if another transaction commits one of the keys meanwhile. The keys do not change.
 
         Snapshot isolation allows write skew: each of two transactions reads what the other one writes. Locking the keys
-        that were read prevents it for these keys, but not for keys that are inserted into a scanned range: that needs
-        a serializable transaction. The locks are taken during the commit, which may wait for the commit of an older
+        that were read prevents write skew for these keys. Only a serializable transaction also notices keys that are
+        inserted into a scanned range. The locks are taken during the commit, which may wait for the commit of an older
         transaction. See `commit` for the errors.
 
         Raises:
@@ -530,7 +532,7 @@ class Txn:
         the key. If the transaction reads or locks the key, they conflict like a `put`. The key keeps its expiry.
 
         Args:
-            min, max: bounds of the sum. If the sum passes one, the commit raises BoundsError and writes nothing.
+            min, max: bounds of the sum. For a sum outside them, the commit raises BoundsError and writes nothing.
 
         Raises:
             UsageError: `min` is above `max`, or the transaction has ended.
@@ -594,7 +596,7 @@ class Txn:
         """If any assumed key has the prefix, check all assumptions by reading their keys. If an assumption is wrong,
         repair the writes.
 
-        Call it before any other use of keys that a repair may change.
+        Call this method before any other use of keys that a repair may change.
 
         Raises:
             NokvError: a request has failed. After an error of a repair, the commit raises the same error.
@@ -636,7 +638,7 @@ class Txn:
         self._view.start()
 
     def _prepare_commit(self, ctx: CallContext) -> None:
-        """Prepare the context of the commit."""
+        """A hook that runs before the commit. `Attempt` overrides it to add its reservation to `ctx`."""
 
     def _yields(self) -> bool:
         """Whether the commit yields to the locks and reservations of other calls."""
@@ -680,7 +682,11 @@ class Txn:
         return found
 
     def _own_value(self, own: Mutation, reads: ReadSet | None) -> bytes | None:
-        """The value of a key that the transaction has written. An update becomes a put unless `reads` is None."""
+        """The value of a key that the transaction has written.
+
+        For an atomic update, this reads the stored value and applies the update to it. The transaction then depends on
+        that value, so a put of the result replaces the update, unless `reads` is None.
+        """
         if own.op is not MutationOp.UPDATE:
             return value_of(own)
         found = self._read_version(own.key, reads)
@@ -755,7 +761,8 @@ class Txn:
             self._commit_ts = write.progress.commit_ts
             self._is_committing = False
             start_ts = write.progress.start_ts
-            if start_ts < self._view.ts and start_ts == repeated_start_ts(self._view.ts):  # `Commits` has repeated it
+            # `Commits.commit` may have repeated a late commit with another start timestamp. Adopt that timestamp.
+            if start_ts < self._view.ts and start_ts == repeated_start_ts(self._view.ts):
                 self._view.ts = start_ts
         self._outcome = "open"
         self._commit(is_repeated=True)
@@ -788,8 +795,8 @@ class Txn:
         )
 
     def _check_age(self) -> None:
-        """Refuse to commit a very old transaction. The TTL of locks counts from start_ts, so its locks would expire at
-        once."""
+        """Refuse to commit a very old transaction. The TTL of locks counts from start_ts, so this transaction would
+        need a TTL above `lock_ttl_ms_max` to keep its locks alive."""
         ttl_ms = lock_ttl_ms(self._net.now() - self._view.begun_s, self._buffer.size_bytes)
         limit_ms = self._session.limits.lock_ttl_ms_max
         if ttl_ms > limit_ms:

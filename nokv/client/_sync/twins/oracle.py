@@ -1,6 +1,6 @@
 """The twin of `AsyncOracle` for threads. Each call requests its own timestamp.
 
-A thread that waits would have to be woken by the one that sends the batch, which costs more than a request.
+With a shared request, the sending thread would have to wake the other threads, which costs more than a request.
 """
 
 from typing import Final
@@ -26,7 +26,7 @@ class BlockingOracle:
         self._net = sender.net
         self._sender = sender
         self.origin = Ts(0)
-        """The last origin that the oracle has named. See TsoReply."""
+        """The timestamp at which the cluster's history begins, from the oracle's last reply (see TsoReply)."""
         self.write_ids: Final = WriteIds(sender.session, None if sender.dial is None else sender.net.now)
 
     def get_timestamp(self, ctx: CallContext, *, refill: bool = False) -> Ts:

@@ -5,7 +5,8 @@ does this work, in one background thread for all watches of a blocking client (`
 with the first watch.
 
 - Changes pass between the threads in groups, so the cost of a change is small.
-- If an exception such as KeyboardInterrupt ends a `next` that waits, the following one returns the changes.
+- If an exception such as KeyboardInterrupt ends a `next` that waits, no change is lost: the following `next` returns
+  the changes.
 - In the child of a fork, new watches get a new thread. Watches inherited from the parent raise WrongThreadError.
 """
 
@@ -68,7 +69,8 @@ class Watch(Iterator[T]):
         if self._source is None or not self._source.changes.position:
             raise UsageError("the watch has not begun: enter its with block, or read a change first")
         source = self._begun()
-        return self._delivery.position(source.position() if self._delivery.is_empty else 0)  # asks the other thread
+        # `source.position` waits for the background thread, so skip it if undelivered changes decide the position.
+        return self._delivery.position(source.position() if self._delivery.is_empty else 0)
 
     def __enter__(self) -> Self:
         """Begin the watch. A watch without `since` has begun already.

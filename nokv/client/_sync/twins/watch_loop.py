@@ -81,7 +81,7 @@ class BackgroundSource:
         """A `take` whose result was not returned yet."""
 
     def take(self, due: float) -> list[Commit]:
-        """See ChangeSource. If an exception ends the call, the next one returns the changes."""
+        """See ChangeSource. If an exception ends the call, the next `take` returns the changes."""
         taking = self._taking
         if taking is None:
             taking = self._taking = self.loop.submit(self.changes.take())
@@ -99,7 +99,7 @@ class BackgroundSource:
         return self.loop.submit(self._position(self._taking)).result()
 
     async def _position(self, taking: "concurrent.futures.Future[list[Commit]] | None") -> int:
-        """Runs in the loop, where a `take` cannot end at the same time."""
+        """Compute the position in the loop's thread, so that a `take` cannot finish during the computation."""
         is_done = taking is not None and taking.done() and not taking.cancelled() and taking.exception() is None
         commits = taking.result() if taking is not None and is_done else []
         return position_before(commits, self.changes.position)

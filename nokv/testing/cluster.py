@@ -44,7 +44,8 @@ FIXED_LAYOUT: Final = {
 """Settings with which regions keep their borders, nodes and workers."""
 LOOK_TIMEOUT_MS: Final = 500
 ROUTES_TIMEOUT_S: Final = 10.0
-"""Timeout for the directory: after its manifest process has died, a node answers again within one or two seconds."""
+"""How long `routes` waits for any node to answer. After its manifest process has died, a node answers again within one
+or two seconds."""
 
 
 class ClusterError(AssertionError):
@@ -92,7 +93,7 @@ class LocalCluster:
             fixed_layout: regions are not split, merged or moved unless `settings` switch that on. If False, the nodes
                 have the default settings.
             zones: the zone of each node, for the topology file.
-            ipv6: the nodes listen on `[::1]` instead of 127.0.0.1. Not with `relayed`.
+            ipv6: the nodes listen on `[::1]` instead of 127.0.0.1. This cannot be combined with `relayed`.
         """
         assert nodes > 0
         assert workers > 0
@@ -123,7 +124,8 @@ class LocalCluster:
         self._relay_lease: PortLease | None = None
         self._store_of: dict[int, int] = {}  # by process id
         self.nodes = [self._node(store, self._settings) for store in self.topology.stores]
-        self.admin = self.asker = AdminClient(self.keys.client if self.keys is not None else None)  # both are public
+        # `admin` and `asker` are two public names for the same object.
+        self.admin = self.asker = AdminClient(self.keys.client if self.keys is not None else None)
         self.network = self._relays() if relayed else None
         self.clocks = self._node_clocks() if clocks else {}
 
@@ -180,7 +182,8 @@ class LocalCluster:
         """The store id of the node that has opened the connection between these ports, or 0 if no node has opened
         it."""
         name = socket_name(source_port, target_port)
-        if not any(has_socket(pid, name) for pid in self._store_of):  # a new process, perhaps
+        # If no known process has the socket, a process may have started since, so list the processes again.
+        if not any(has_socket(pid, name) for pid in self._store_of):
             self._store_of = {process.pid: node.store_id for node in self.nodes for process in node.processes()}
         return next((store_id for pid, store_id in self._store_of.items() if has_socket(pid, name)), 0)
 
@@ -239,7 +242,8 @@ class LocalCluster:
 
     @property
     def url(self) -> str:
-        """The URL for clients, with all nodes. With CURVE it has only the first node, which lists the others' keys."""
+        """The URL for clients, with all nodes. With CURVE it has only the first node, from which the client learns the
+        public keys of the other nodes."""
         addresses = [store.client_addr for store in self.topology.stores]
         if self.keys is None:
             return "nokv://" + ",".join([*addresses, *(node.client_addr for node in self.nodes[len(addresses) :])])

@@ -35,8 +35,8 @@ def children_of(node: LocalNode) -> list[psutil.Process]:
 
 
 def start_doomed(node: LocalNode, site: str) -> int:
-    """Start a node in which one process of each kind dies once at a fault site. Returns the number of such deaths
-    before this start."""
+    """Start a node in which one process of each kind dies once when it reaches `site`, a named place in the code (a
+    *fault site*). Returns the number of such deaths before this start."""
     before = deaths_at(node, site)
     os.environ[FAULT_SITE] = f"{site}:1:kill"
     try:

@@ -18,7 +18,7 @@ from nokv.testing.local_node import POLL_S, LocalNode, kill_processes
 from nokv.testing.slow_network import EVERYBODY
 
 SETTINGS: Final = {"chaos.enabled": True}
-"""Setting that nodes need to be disconnected from each other."""
+"""Nodes accept the requests that simulate a partition only with this setting."""
 
 
 class Harness:
@@ -54,7 +54,7 @@ class Harness:
         """Delete all keys.
 
         Raises:
-            NokvError: the cluster does not accept it now.
+            NokvError: the cluster cannot delete the keys now.
         """
         with Client(self.url, timeout=READY_TIMEOUT_S) as client:
             client.delete_range(b"")
@@ -63,7 +63,7 @@ class Harness:
         """The node that leads the region of a key. Waits until the region has a leader that runs.
 
         Raises:
-            ClusterError: there is none in time, or no node answers.
+            ClusterError: the region gets no running leader in time, or no node answers.
         """
         deadline = time.monotonic() + READY_TIMEOUT_S
         while time.monotonic() < deadline:
@@ -181,7 +181,7 @@ class Harness:
         because they end with their `with` blocks.
 
         Raises:
-            ClusterError: it does not recover.
+            ClusterError: the cluster does not recover.
         """
         for node in self.cluster.nodes:
             node.resume()

@@ -1,8 +1,8 @@
 """One real node of a test cluster: start, stop, kill and pause its processes.
 
 `kill` ends all processes of the node at once with SIGKILL. No process of the node survives `kill` or `stop`. If
-the node was started from the main thread, it also ends with the process that started it. One log file contains all
-runs.
+the node was started from the main thread, it also ends with the process that started it. After a restart, the node
+appends to the same log file.
 """
 
 import os
@@ -22,7 +22,7 @@ from nokv.node.supervision.children import module_command
 
 KINDS: Final = ("manifest", "router", "worker")
 EXIT_WAIT_S: Final = 40.0
-"""Longer than any drain timeout in tests."""
+"""How long to wait for a node to exit. This exceeds the time that any test allows a node for its graceful shutdown."""
 POLL_S: Final = 0.02
 LOG_TAIL_LINES: Final = 30
 
@@ -34,14 +34,14 @@ class LocalNode:
     def __init__(
         self, store_id: int, address: Address, arguments: Sequence[str], log_path: Path, *, http_addr: str = "off"
     ) -> None:
-        """`arguments` are those of `nokv-node start`. `http_addr`: address of the status page, or "off"."""
+        """`arguments` are passed to `nokv-node start`. `http_addr` is the address of the status page, or "off"."""
         self.store_id = store_id
         self.http_addr = http_addr
         self.address = address
         self.log_path = log_path
         self._command = module_command("nokv.cli.node", "start", *arguments)
         self.workers: int | None = None
-        """The number of workers from the next start on; None: as configured."""
+        """The number of workers from the next start on. With None, the node's arguments decide."""
         self.environ: dict[str, str] = {}
         """Further environment variables, from the next start on."""
 
@@ -72,8 +72,8 @@ class LocalNode:
         if self.workers is not None:
             command += ["--workers", str(self.workers)]
         if threading.current_thread() is threading.main_thread():
-            # PR_SET_PDEATHSIG depends on the thread that starts the process, and only the main thread lasts as long as
-            # this process.
+            # `--die-with` uses PR_SET_PDEATHSIG, which fires when the thread that has started the node ends. Only the
+            # main thread lasts as long as this process, so other threads omit the option.
             command += ["--die-with", str(os.getpid())]
         with self.log_path.open("ab") as log:
             self._process = subprocess.Popen(
@@ -176,7 +176,7 @@ class LocalNode:
 
 
 def _kind_and_index(process: psutil.Process) -> tuple[str, int] | None:
-    """The kind of a child, from its command line or, once it has set one, its title."""
+    """The kind and index of a child, from its command line or from the process title that later replaces it."""
     try:
         words = " ".join(process.cmdline()).replace("nokv.workers", "nokv: worker").split()
     except psutil.Error:
@@ -212,7 +212,8 @@ def is_alive(process: psutil.Process) -> bool:
 
 
 def kill_processes(processes: Sequence[psutil.Process]) -> None:
-    """Send SIGKILL to all processes, then wait until all have ended. The kernel first releases their memory."""
+    """Send SIGKILL to all processes, then wait until all have ended. A killed process does not end at once, because the
+    kernel first releases its memory."""
     for process in processes:
         quietly(process.kill)
     deadline = time.monotonic() + EXIT_WAIT_S

@@ -84,7 +84,8 @@ class SlowNetwork:
         asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
     async def _close(self) -> None:
-        # A connection that is being accepted has a task, but is among `_connections` only a few passes later.
+        # A connection that is being accepted has a task, but is among `_connections` only a few iterations of the event
+        # loop later. So keep cancelling until no other task is left.
         while others := asyncio.all_tasks() - {asyncio.current_task()}:
             for task in self._connections:
                 task.cancel()
@@ -144,6 +145,7 @@ def socket_name(source_port: int, target_port: int) -> str:
     """What Linux calls the socket that has opened a connection between two ports of 127.0.0.1; "" if there is none.
 
     Connections to other targets may have the same source port, and closed ones stay listed for a minute with inode 0.
+    So the search compares both ports, and skips entries without an inode.
     """
     for line in Path("/proc/net/tcp").read_text().splitlines()[1:]:
         fields = line.split()  # the second and third are the addresses, the tenth the inode, see proc(5)
@@ -158,9 +160,9 @@ def has_socket(pid: int, name: str) -> bool:
     try:
         handles = os.listdir(folder)
     except OSError:
-        return False  # it has ended
+        return False  # the process has ended
     for handle in handles:
-        with suppress(OSError):  # it has just been closed
+        with suppress(OSError):  # the process may have closed the descriptor meanwhile
             if os.readlink(f"{folder}/{handle}") == name:
                 return True
     return False

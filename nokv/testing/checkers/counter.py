@@ -42,7 +42,7 @@ def _check(key: str, adds: Sequence[Call], reads: Sequence[Call]) -> list[Anomal
     events += [(place, call, place == call.began) for call in reads for place in (call.began, call.ended)]
     floor = _Floor()
     due: dict[int, int] = {}
-    """Beginning of a read -> the least value that the read may return."""
+    """The least value that each read may return, by the position in the history at which the read began."""
     found = []
     for place, call, begins in sorted(events, key=lambda event: event[0]):
         if isinstance(call.operation, Add):
@@ -70,8 +70,9 @@ class _Floor:
 
     Each finished read gives a sum: the value that the read returned, plus all acknowledged additions that
     began after the read had ended. The least value is the maximum of these sums. An addition raises the sums of all
-    reads that had ended when the addition began, which are the oldest ones. So a later read matters only if its sum is
-    larger, and `gaps` are the differences between the sums of the reads that matter.
+    reads that had ended when the addition began, which are the oldest reads. So the sum of a later read never grows
+    more than the sum of an earlier read, and the later read matters only while its sum is larger. `_gaps` has the
+    differences between the sums of the reads that matter.
     """
 
     def __init__(self) -> None:

@@ -38,7 +38,8 @@ class Graph:
         """Add paths with the label "rt" from each operation to all operations that began after its end.
 
         The paths use a chain of new nodes, one for each moment at which an operation ended. Each moment points to the
-        next one, and to all operations that began between the two. So n operations need 3n edges instead of n squared.
+        next moment, and to all operations that began between these two moments. So n operations need 3n edges instead
+        of n squared.
         """
         ended = sorted((one for one in operations if one.call.ended != FOREVER), key=lambda one: one.call.ended)
         base = len(self.edges)
@@ -74,7 +75,7 @@ class Graph:
 
     def reaches(self, source: int, goal: int, depths: Sequence[int]) -> bool:
         """Whether a path leads from `source` to another node, `goal`. The search visits only the nodes whose `depths`
-        lie between those of the two."""
+        lie between the depths of `source` and `goal`, because the depth rises along every path."""
         visited = {source}
         work = [source]
         while work:

@@ -6,7 +6,7 @@ Each event is one line of JSON, so the history of a killed process can be read::
     {"at":81977,"process":3,"phase":"ok","operation":{"type":"put","key":"r1","value":7}}
 
 Rules
-- A failed operation had no effect. An unknown one may take effect at any later time, or never.
+- A failed operation had no effect. An operation with an unknown outcome may take effect at any later time, or never.
 - A process has one operation at a time. After an unknown outcome the client continues under a new process id.
 - An invocation is recorded before its request is sent.
 - Times are integers of one clock for all processes of a history, and never decrease within one recorder.
@@ -30,7 +30,8 @@ ProcessId = NewType("ProcessId", int)
 """One sequence of operations in a history: one at a time, and none after an unknown outcome."""
 
 PROCESSES_MAX: Final = 1_000_000
-"""Range of ids of a recorder. Recorder n uses n * PROCESSES_MAX and above, so that histories can be merged."""
+"""The number of process ids of each recorder (a `History` object). Recorder n uses n * PROCESSES_MAX and above, so that
+histories can be merged."""
 
 FOREVER: Final = 1 << 62
 """Position and time of the end of an operation whose outcome stayed unknown."""
@@ -83,8 +84,8 @@ class Outcome(StrEnum):
 class Call(Struct, frozen=True):
     """One operation from its invocation to its end.
 
-    `began` and `ended` are positions in the order of the history, not times; FOREVER if the outcome stayed unknown.
-    `told`: the client received the result. `told` is False if the effect was only found out later.
+    `began` and `ended` are positions in the order of the history, not times. `ended` is FOREVER if the outcome stayed
+    unknown. `told` says whether the client received the result. `told` is False if the effect was only found out later.
     `snapshot_by` and `commit_from` are the positions of the events SNAPSHOT and COMMIT in the last attempt, or None.
     """
 
@@ -201,8 +202,8 @@ def load(lines: bytes) -> list[Event]:
 
 
 def merge(histories: Iterable[Sequence[Event]]) -> list[Event]:
-    """Merge the histories of several recorders. Within a tick, invocations and calls of commits come first, so the
-    operations are simultaneous."""
+    """Merge the histories of several recorders. Among events with the same time, invocations and calls of commits come
+    first. So an operation that ends at this time overlaps with an operation that begins at this time."""
     return sorted(
         (event for events in histories for event in events),
         key=lambda event: (event.at, event.phase not in (Phase.INVOKE, Phase.COMMIT)),

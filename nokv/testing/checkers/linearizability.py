@@ -12,7 +12,8 @@ Four rules keep the set of configurations small without changing the result:
 
 - A read takes effect as soon as its result fits, because it changes nothing for other operations.
 - An operation of unknown outcome may take effect at any later time or never. So of two configurations with the
-  same state, the one that has used fewer unknown operations covers the other one, which is dropped.
+  same state, the first *covers* the second if it has used a subset of the second's unknown operations: it can still
+  explain everything that the second can. A covered configuration is dropped.
 - Of several equal unknown operations, the oldest is used first.
 - An unknown write is ignored if no operation depends on the value that it writes.
 
@@ -73,7 +74,8 @@ def values_seen(calls: Iterable[Call]) -> set[State] | None:
             case _:
                 pass
     while missed := {cas.expect for cas in untold if cas.new in seen and cas.expect not in seen}:
-        # A swap whose result is unknown also needs its old value, if a later operation saw the new value.
+        # A swap whose result is unknown may explain a value that was seen. The swap needs its expected value for that,
+        # so the expected value counts as seen too.
         seen |= missed
     return seen
 
@@ -93,8 +95,9 @@ class _Pending(NamedTuple):
 
 
 _Configurations = dict[tuple[State, int], list[int]]
-"""(state, mask of the known operations that have taken effect) -> masks of the unknown operations that were used. No
-mask is a subset of another one."""
+"""A set of configurations. Each key is a state of the register, with the bit mask of the pending known operations that
+have taken effect. The value lists the ways to reach that key, each as the bit mask of the unknown operations that it
+uses. No mask in a list is a subset of another mask in the list."""
 
 
 class _Key:
@@ -106,7 +109,7 @@ class _Key:
         self._seen = values_seen(calls)
 
         self._known: dict[int, _Pending] = {}
-        """Position of the request -> the pending operation, if its response is in the history."""
+        """The pending operations with a known outcome, by the position of their requests in the history."""
         self._unknown: list[_Pending] = []
         self._free_bits: list[int] = []
         self._bits = 0

@@ -48,7 +48,7 @@ WORDS: Final = {
     "rt": "had ended before the begin of",
 }
 Dependency = tuple[int, int, str]
-"""(from, to, kind)"""
+"""The numbers of the earlier and the later transaction, and the kind of their dependency, such as "ww"."""
 
 
 def check_lists(calls: Iterable[Call]) -> list[Anomaly]:

@@ -17,7 +17,7 @@ from nokv.testing.checkers.history import Call, Outcome
 from nokv.testing.checkers.operations import AppendTo, ListTransaction, ReadList
 
 Place = tuple[str, int]
-"""(list, element)"""
+"""The key of a list, and an element of that list."""
 
 
 class Transaction(NamedTuple):
@@ -35,8 +35,8 @@ class Transaction(NamedTuple):
 
 
 class ExternalRead(NamedTuple):
-    """A list as a transaction read it, without the transaction's own elements. `then_appends`: the transaction
-    appended to the list after this read."""
+    """A list as a transaction read it, without the transaction's own elements. `then_appends` says whether the
+    transaction appended to the list after this read."""
 
     reader: int
     key: str
@@ -64,7 +64,7 @@ class ListLog:
         for transaction in self.transactions:
             self._read(transaction)
         self.versions: dict[str, tuple[int, ...]] = {}
-        """Key -> the longest version that any transaction has read."""
+        """For each key, the longest version of its list that any transaction has read."""
         self._order_versions()
         self.committed = self._committed()
 

@@ -99,7 +99,8 @@ class ListTransaction(Struct, frozen=True, tag="list-transaction", omit_defaults
     start_ts: int = 0
     """The timestamp of the transaction's snapshot, for debugging. Checkers use real time and the values read."""
     is_single_write: bool = False
-    """Whether the client sends the only step without a transaction. It then does not ask for an unknown outcome."""
+    """Whether the client sends the only step without a transaction. If the outcome of such a write is unknown, the
+    client does not try to find it out later."""
     is_single_read: bool = False
     """Whether the only step is a `get` outside a transaction."""
 
@@ -142,7 +143,7 @@ class Walk(Struct, frozen=True, tag="walk", omit_defaults=True):
 
 
 class Include(Struct, frozen=True, tag="include", omit_defaults=True):
-    """Write a key. `ttl_ms`: the TTL of its value, 0 for none."""
+    """Write a key. `ttl_ms` is the TTL of its value, or 0 if the value does not expire."""
 
     key: str
     ttl_ms: int = 0
@@ -169,7 +170,7 @@ RangeStep = Include | Exclude | ScanKeys
 
 
 class RangeTransaction(Struct, frozen=True, tag="range-transaction", omit_defaults=True):
-    """The steps in the order of the program. All take effect, or none. `start_ts`: as for `ListTransaction`."""
+    """The steps in the order of the program. All take effect, or none. `start_ts` serves only for debugging."""
 
     steps: tuple[RangeStep, ...]
     start_ts: int = 0
@@ -200,8 +201,8 @@ class OutdatedRead(Struct, frozen=True, tag="outdated-read", omit_defaults=True)
 
 
 class WriteTogether(Struct, frozen=True, tag="write-together", omit_defaults=True):
-    """Set keys to `number` and delete others, in one transaction. `ttl_ms`: the TTL of the new values, 0 for none. Each
-    number is written by one transaction."""
+    """Set keys to `number` and delete others, in one transaction. `ttl_ms` is the TTL of the new values, or 0 if they
+    do not expire. Each number is written by one transaction."""
 
     number: int
     puts: tuple[str, ...]
@@ -210,7 +211,7 @@ class WriteTogether(Struct, frozen=True, tag="write-together", omit_defaults=Tru
 
 
 class SeenChange(Struct, frozen=True, array_like=True):
-    """A change that a watch has returned. `number`: the value of a put."""
+    """A change that a watch has returned. For a put, `number` is the new value."""
 
     kind: str
     key: str
@@ -225,9 +226,9 @@ class SeenCommit(Struct, frozen=True, array_like=True):
 
 
 class Follow(Struct, frozen=True, tag="follow", omit_defaults=True):
-    """Read from a watch until it has returned all changes committed before this operation. `since` and `until`: the
-    position of the watch before and after the operation. The operations of a watcher follow each other without a
-    gap."""
+    """Read from a watch until it has returned all changes committed before this operation. `since` and `until` are the
+    positions of the watch before and after the operation. The `since` of each operation is the `until` of the watcher's
+    previous operation."""
 
     watcher: int
     since: int = 0

@@ -1,7 +1,7 @@
 """Checks watches: each committed change is returned exactly once, in the order of the commits, and together with the
 other changes of its transaction; and each value that expires is reported at its time.
 
-- All watchers must have seen the same commits in the time that both have watched. So a change that one of them has
+- All watchers must have seen the same commits in the time that both have watched. So a change that one watcher has
   missed is found even if the writer does not know whether it was committed.
 - A write that was acknowledged between the first and the last operation of a watcher must be among its changes. A
   failed write must never appear. A write's deletes must appear if the watcher knows that the keys had
@@ -66,7 +66,8 @@ Problems = Iterable[tuple[str, str]]
 
 
 def _gaps(gets: Sequence[GetAfterStart], commits: Iterable[SeenCommit]) -> Problems:
-    """Find changes that a get has not seen, and that the watch before it does not return."""
+    """Find changes that a get has not seen, although they lie at or below the start position of the preceding watch. A
+    program would miss such a change, because the watch does not return it either."""
     by_key: dict[str, list[tuple[int, int | None]]] = {}
     for commit in sorted(commits, key=lambda commit: commit.ts):
         for change in commit.changes:

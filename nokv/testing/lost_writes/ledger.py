@@ -65,7 +65,7 @@ class Ledger:
         return list(self._histories)
 
     def acknowledged_version(self, key: bytes) -> int:
-        """The newest acknowledged version; 0: none."""
+        """The newest acknowledged version of a key, or 0 if no write was acknowledged."""
         history = self._histories.get(key)
         return 0 if history is None else history.acknowledged
 

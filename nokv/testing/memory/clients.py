@@ -115,7 +115,7 @@ def redirected(db: Client | AsyncClient, store: MemoryStore | str) -> Iterator[N
         db.__dict__ = own
         if isinstance(twin, Client):
             twin.close()
-        else:  # its loop may have ended
+        else:  # `close` needs the client's event loop, which may have ended, so only mark the client as closed
             twin._net.is_closing = True
 
 

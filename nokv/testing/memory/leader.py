@@ -63,7 +63,8 @@ class Leader:
         if isinstance(request, SequenceRequest) and request.claim is not None:
             request = replace(request, names=free_names(self._engine, request, b"", ts, region.end))
         assigned = type(request) in NEEDS_COMMIT_TS
-        if self.read_ts_max % TS_STEP == TS_STEP - 1:  # the next number may be a timestamp of the oracle
+        # A write commits at `read_ts_max + 1`. If the oracle could issue that number, move to a new timestamp first.
+        if self.read_ts_max % TS_STEP == TS_STEP - 1:
             self.read_ts_max = max(self.read_ts_max, self._new_ts())
         # As on a node, a leader only knows the timestamps that have reached its own region.
         ts_limit = Ts(self.read_ts_max - self.read_ts_max % TS_STEP + TS_STEP - 1)
@@ -78,7 +79,7 @@ class Leader:
         )
 
     def look_for_turn(self, request: AwaitChangeRequest, now: Ts) -> AwaitChangeReply:
-        """Answer a request with a turn, without waiting."""
+        """Tell a consumer of a queue whether it is its turn to claim an item. Unlike a real leader, do not wait."""
         found = decide_turn(self._engine, request, max(now, request.after_ts, self.written_ts))
         return found if isinstance(found, AwaitChangeReply) else AwaitChangeReply(changed=False)
 

@@ -49,7 +49,7 @@ from nokv.storage.memory_engine import MemoryEngine
 from nokv.testing.memory.leader import Leader
 
 ADDRESS: Final = "memory:6658"
-"""The address that its clients use."""
+"""The address that the clients of a store in memory use."""
 STORE: Final = StoreId(1)
 CLUSTER: Final = ClusterId(1)
 
@@ -80,7 +80,8 @@ class MemoryStore:
             clock: a function that returns seconds since 1970, for example a ManualClock.
 
         Raises:
-            ValueError: `splits` do not ascend, both are given, or the number of regions is zero or too large.
+            ValueError: `splits` do not ascend, both `regions` and `splits` are given, or the number of regions is zero
+                or too large.
         """
         if splits and regions != 1:
             raise ValueError(f"both regions={regions} and splits were given: omit regions or splits")
@@ -211,7 +212,7 @@ class MemoryStore:
         request = decoder.decode(frame.body)
         is_leased = frame.kind == Kind.KV_LEASED_WRITE
         reply = leader.serve(request, prefetched=frame.kind in kv.STAMPED_KINDS, is_leased=is_leased)
-        if is_leased:  # as with a lease, later writes commit afterwards
+        if is_leased:  # imitate a lease: a later write in any region must commit above this write
             for one in self._leaders.values():
                 one.read_ts_max = max(one.read_ts_max, self._new_ts())
         if isinstance(request, kv.DecidingRequest) and isinstance(reply, kv.OnePhaseReply | kv.CommitReply):

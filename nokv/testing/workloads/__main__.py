@@ -73,7 +73,7 @@ async def run(options: Options) -> None:
     assert 0 < options.clients <= CLIENTS_MAX
     stopping = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
-    # The file tells ClientProcess that the handler is installed.
+    # Create the file only now, because `ClientProcess.ask_to_stop` takes it as proof that SIGTERM has a handler.
     file = os.open(options.history, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
     history = History(recorder=options.recorder, sink=lambda line: os.write(file, line))
     workload = WORKLOADS[options.workload]()

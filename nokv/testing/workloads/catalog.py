@@ -18,4 +18,4 @@ WORKLOADS: Final[dict[str, Callable[[], Workload]]] = {
     workload.name: workload
     for workload in (Registers, Lists, Bank, Counter, Ring, Scans, Watching, SerialLists, SerialRanges)
 }
-"""Name -> function that creates the workload in its usual size."""
+"""Maps the name of each workload to a function that creates the workload in its usual size."""

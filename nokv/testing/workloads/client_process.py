@@ -1,7 +1,7 @@
 """A process with clients of one workload: start it, kill or stop it, and read its history.
 
 A client that dies leaves locks and requests behind. Only killing a real process tests this faithfully. Each process
-writes to its own history file, and it has ended when `kill` or `stop` returns.
+writes to its own history file, and it has ended when `kill` or `wait` returns.
 """
 
 import subprocess

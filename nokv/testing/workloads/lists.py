@@ -32,7 +32,7 @@ class Lists:
         self._keys = keys
         self._length = length
         self._generations = [0] * keys
-        """The current list of each key, as far as the clients of this process know."""
+        """For each key number, how often its list was replaced, as far as the clients of this process know."""
 
     async def prepare(self, site: Site) -> None:
         """Do nothing: lists start empty."""

@@ -2,9 +2,9 @@
 regions split and move at the same time: a page ends where a region ends, and a boundary that moves between two pages
 must neither hide a key nor repeat one.
 
-Each key is created and deleted by only one client. Some of its keys are adjacent, and transactions lock all of them, so
-that scans meet long runs of deleted keys, locks and committed locks. Scans ignore the keys of other workloads. The
-history has the keys in hexadecimal, which sorts like the keys.
+Each key is created and deleted by only one client. Some keys of each client are adjacent, and transactions lock all
+these keys, so that scans meet long sequences of deleted keys, locks and committed locks. Scans ignore the keys of other
+workloads. The history has the keys in hexadecimal, which sorts like the keys.
 """
 
 from collections.abc import Sequence
@@ -21,7 +21,8 @@ from nokv.testing.workloads.site import Actor, Site, until_answered
 MARK: Final = b"scanned"
 PAGES: Final = (1, 2, 7, 50, 1000)
 ADJACENT: Final = 24
-"""Adjacent keys of each client: more than a scan reads one by one before it tries to skip keys without a value."""
+"""The number of adjacent keys of each client. It exceeds the number of keys that a scan reads one by one before it
+tries to skip keys without a value."""
 
 
 class Scans:

@@ -56,7 +56,8 @@ class Site(NamedTuple):
     step_pause_s: float = 0.0
     """Longest of the short pauses after the begin of a transaction and before its commit. 0 means no such pauses."""
     note: Callable[[Phase], None] = lambda _phase: None
-    """Receives the moments within a transaction. `Actor.note` records them."""
+    """Called when a transaction has its snapshot, calls its commit, or retries. The default does nothing. Pass
+    `Actor.note` to record these moments in the history."""
 
     def turns(self, operations: int) -> Iterator[int]:
         """Like `range`, but ends when the client must stop."""

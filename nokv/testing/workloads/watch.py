@@ -29,13 +29,13 @@ HURRY_SHARE: Final = 0.5
 FOLLOW_S: Final = 10.0
 """How long a watcher waits until it has all changes. A cluster may have no leaders for seconds."""
 TTL_MS: Final = (0, 0, 0, 200, 1500)
-"""Lifetimes of values. 0: they do not expire."""
+"""Each write picks one of these TTLs. With 0, its values do not expire."""
 LAST_TRIES: Final = 20
 _SOURCES: Final[tuple[Literal["watch", "now"], ...]] = ("watch", "now")
 
 
 class Watching:
-    """A workload with `keys` keys. `expires`: whether some values expire."""
+    """A workload with `keys` keys. If `expires` is set, some values have a TTL."""
 
     name: ClassVar[str] = "watch"
 
@@ -102,7 +102,9 @@ async def write_together(site: Site, asked: WriteTogether) -> WriteTogether:
 async def _race(site: Site, writer: Actor, reader: Actor, write: WriteTogether) -> None:
     """Commit a transaction while a watch of its first key starts."""
     get = GetAfterStart(write.puts[0], site.random.choice(_SOURCES))
-    with suppress(nokv.NokvError):  # the first get after `now` sends a fence, which would hide a fault of the watch
+    # The first get after `now` sends a fence (nokv.client.routing.fences). Make that get before the race, where its
+    # fence cannot hide a fault of the watch.
+    with suppress(nokv.NokvError):
         await site.db.get(key_of(get.key))
     await asyncio.gather(
         writer.perform(write, partial(write_together, site)), reader.perform(get, partial(_get_after_start, site))
@@ -131,13 +133,13 @@ class _Follower:
         self._recorded = since
         """The position after the last operation that succeeded."""
         self._commits: list[SeenCommit] = []
-        """What was read since then."""
+        """The commits that the watch has returned after the position `_recorded`."""
         self._restarts = 0
         self.is_compacted = False
 
     @property
     def number(self) -> int:
-        """A watcher that has lost its position gets a new number."""
+        """The id of this watcher in the history. A watcher that has lost its position gets a new id."""
         return self._site.client * 1000 + self._restarts
 
     async def follow(self, _asked: Follow) -> Follow:

@@ -20,9 +20,9 @@ The name of an anomaly ends in `-realtime` if the cycle has an `rt` dependency.
 
 If the history records when a transaction took its snapshot and called its commit, `rt` orders these moments too:
 
-- A transaction that writes begins for `rt` when it calls its commit.
-- Its snapshot is a further, read-only transaction with the same reads, which ends when the snapshot was taken. So a
-  snapshot must not contain a commit that was called later, however late it is read.
+- For `rt`, a transaction that writes counts as beginning when it calls its commit.
+- The snapshot of a transaction counts as a further, read-only transaction with the same reads, which ends when the
+  snapshot was taken. So a snapshot must not contain a commit that was called later, however late the snapshot is read.
 
 A read may have several explanations: a key is missing before its insert, and also after its deletion. Such a read is a
 *choice* of dependencies, of which at least one holds. The search removes from each choice the dependencies that would
@@ -67,7 +67,8 @@ def find_cycles(
     graph = Graph(len(parts.calls))
     for (dependency,) in parts.with_snapshots((one,) for one in dependencies):
         graph.add(*dependency)
-    if graph.depths() is not None:  # otherwise a cycle without real time is the stronger result
+    # Add real time only if there is no cycle yet, because a cycle without `rt` proves a more severe anomaly.
+    if graph.depths() is not None:
         graph.add_real_time([Timed(call, at, (at,)) for at, call in enumerate(parts.calls)])
         _decide(graph, parts.calls, list(parts.with_snapshots(choices)))
     cycles = map(graph.shortest_cycle, graph.components()[:CYCLES_SHOWN])
@@ -83,14 +84,15 @@ class _Parts:
         self._in_words = in_words
         self.calls = [call if call.commit_from is None else replace(call, began=call.commit_from) for call in calls]
         self._snapshots: dict[int, int] = {}
-        """Transaction -> the node of its snapshot."""
+        """Maps the number of a transaction to the graph node of its snapshot."""
         for number, call in enumerate(calls):
             if call.told and call.snapshot_by is not None:
                 self._snapshots[number] = len(self.calls)
                 self.calls.append(replace(call, ended=call.snapshot_by))
 
     def with_snapshots(self, choices: Iterable[Choice]) -> Iterator[Choice]:
-        """Each choice, and the same choice for the snapshot of its reader."""
+        """Yield each choice. If its reading transaction has a snapshot node, also yield a copy of the choice in which
+        that node replaces the transaction."""
         for choice in choices:
             yield choice
             if (of_snapshot := [self._of_snapshot(*one) for one in choice]) != list(choice):

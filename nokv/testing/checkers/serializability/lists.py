@@ -1,14 +1,14 @@
 """Checks that transactions on append-only lists are strictly serializable, and that atomic operations take effect
 exactly once.
 
-A repeated append is a duplicate element, and a lost append closes a cycle with the last read. A number does not show
-which additions it contains, so each addition to a counter also appends an element to a list. The counter must then be
-the sum of the list's amounts in every read, and the list shows every value that the counter has ever had. In the
-same way, the list shows the operands of `min` and `max`.
+A repeated append shows as a duplicate element. A lost append shows as a cycle: the final read began after the append,
+but did not see it. A number does not show which additions it contains, so each addition to a counter also appends an
+element to a list. The counter must then be the sum of the list's amounts in every read, and the list shows every value
+that the counter has ever had. In the same way, the list shows the operands of `min` and `max`.
 
 A `get` outside a transaction does not wait for a commit that is under way, so it may miss an append that precedes it in
-the order. The `get` must find each append to its key that was acknowledged or read before the `get` began. As for any
-other read, the appends that the `get` finds are ordered before it.
+the serial order. The `get` must find each append to its key that was acknowledged or read before the `get` began. As
+for any other read, the appends that the `get` finds are ordered before it.
 """
 
 from collections.abc import Iterable, Iterator

@@ -10,7 +10,7 @@ from nokv.testing.checkers.operations import OutdatedRead
 
 
 def check_outdated_reads(calls: Iterable[Call]) -> list[Anomaly]:
-    """Return the transactions that are known to have ended in another way."""
+    """Return the transactions that are known to have ended without a conflict."""
     return [
         Anomaly(f"{call.operation.end} after an outdated read", call.describe())
         for call in calls

@@ -14,8 +14,8 @@ has three versions: not inserted yet, present, and removed. Its *removers* are
 | finds the key | after the insert, and before all removers |
 | does not find the key | before the insert, or after one of the removers |
 
-A transaction of unknown outcome has no end and no known reads. So it can always be the last one of the order, which is
-the same as if it had failed.
+A transaction of unknown outcome has no end and no known reads. So the checker can place it last in the serial order,
+where no scan sees its writes. This also covers the case that the transaction has failed.
 """
 
 from bisect import bisect_left, bisect_right
@@ -48,7 +48,7 @@ class _Key:
     """The time at which the insert was first acknowledged or read."""
     removed_by: int = FOREVER
     """The end of the first scan that began after `inserted_by` and has not found the key. Real time orders all later
-    operations after this scan, so the key adds no dependencies to them unless they find it."""
+    operations after this scan, so a later scan needs a dependency for this key only if it finds the key."""
     removers: list[int] = field(default_factory=list)
     found_by: list[int] = field(default_factory=list)
     missed_by: list[int] = field(default_factory=list)
@@ -76,7 +76,7 @@ class _RangeLog:
         self.anomalies: list[Anomaly] = []
         self._keys: dict[str, _Key] = {}
         self._implicit: dict[int, str] = {}
-        """Number -> description of each transaction that no client has run."""
+        """The descriptions of the expiries and the parts of range deletions, by their positions in `calls`."""
 
         steps = [(number, step) for number, call in enumerate(self.calls) for step in _steps(call)]
         for number, step in steps:
@@ -137,7 +137,7 @@ class _RangeLog:
     def _scans(self, number: int) -> Iterator[_Scan]:
         """Check the scans of a transaction, and record the keys of other transactions that they have found."""
         own: dict[str, bool] = {}
-        """Key -> whether it is present after the transaction's writes so far."""
+        """For each key that the transaction has written so far, whether the key is now present."""
         for step in _steps(self.calls[number]):
             if not isinstance(step, ScanKeys):
                 own[step.key] = isinstance(step, Include)

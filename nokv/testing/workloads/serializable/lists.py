@@ -41,7 +41,7 @@ LENGTHS: Final = (1, 40, 20)
 """Length at which each list of a group is replaced by a new one. The first list is often absent, and the second one
 outgrows the values that fit into a commit record."""
 COUNTED: Final = 2
-"""The list of each group that has a counter."""
+"""The index, within each group, of the list that has a counter."""
 TOTAL_MAX: Final = 5
 AMOUNTS: Final = (1, 1, 2, -1, -1, -2)
 STEPS_MAX: Final = 4
@@ -214,7 +214,7 @@ async def _steps(site: Site, planned: ListTransaction, tx: "nokv.AsyncTxn") -> L
 
 
 async def _read(site: Site, tx: "nokv.AsyncTxn", keys: Sequence[bytes]) -> dict[bytes, bytes]:
-    """Read keys with one of the three calls, each of which remembers them in its own way."""
+    """Read keys with `get_many`, `scan` or `get`, to test that each call records its reads for the commit."""
     dice = site.random.random()
     if dice < 0.3 or len(keys) > 1:
         return await tx.get_many(keys)

@@ -4,7 +4,8 @@ a wrong BoundsError, causes no dependency cycle. So these operations record how 
 The module also adds padding to transactions: extra reads that exceed the limits of what a commit can refresh (check
 again for changes) in one log entry.
 
-Each workload names a prefix `near` in one of its regions, so that its own transactions can reach these limits too.
+The padding keys have the prefix `near`, which each workload chooses inside one of its regions. So a padded transaction
+can stay within one region, and tries the commit in one log entry to which these limits apply.
 """
 
 import asyncio
@@ -77,7 +78,9 @@ async def _run(site: Site, near: bytes, read_key: bytes, counter: bytes, planned
                 await _await_expiry(db, tx, read_key)
             else:
                 await db.put_many({read_key: b"2", counter: b"2"})
-            await tx.get(counter, isolation="snapshot")  # after a pause, every commit would take a new timestamp
+            # Wait here for any lock on the counter. A commit that had to pause would take a new timestamp in any case,
+            # which would hide a wrong timestamp.
+            await tx.get(counter, isolation="snapshot")
             if random.random() < 0.3:
                 await tx.put(read_key, b"1")
             await (tx.add(counter, 0, min=1, max=1) if random.random() < 0.5 else tx.put(counter + b"/copy", b"1"))
@@ -96,7 +99,8 @@ async def _read(tx: "nokv.AsyncTxn", call: ReadCall, key: bytes) -> bool:
 
 
 async def _approach_expiry(db: "nokv.AsyncClient", key: bytes) -> None:
-    """Wait until just before the expiry. A long transaction would take a new commit timestamp for other reasons."""
+    """Wait until just before the expiry. This keeps the transaction short. A long transaction would take a new commit
+    timestamp in any case, which would hide a commit timestamp that is too old."""
     now = asyncio.get_running_loop().time
     asked_s = now()
     left_s = await db.ttl(key) or 0.0
@@ -104,7 +108,11 @@ async def _approach_expiry(db: "nokv.AsyncClient", key: bytes) -> None:
 
 
 async def _await_expiry(db: "nokv.AsyncClient", tx: "nokv.AsyncTxn", key: bytes) -> None:
-    """Wait until the oracle has passed the expiry. A later read or `now` would raise the commit timestamp of `tx`."""
+    """Wait until the oracle has passed the expiry.
+
+    The time comes from the `start_ts` of empty transactions. A later read or `now` would raise the commit timestamp of
+    `tx`, and so hide a commit timestamp that is too old.
+    """
     pair = await anext(tx.scan(key, key + b"\0", isolation="snapshot"))
     for _ in range(POLLS_MAX):
         async with db.begin() as clock:

@@ -252,7 +252,7 @@ async def _scan(site: Site, source: running.Source, asked: ScanKeys) -> ScanKeys
     random = site.random
     first = _key(asked.first)
     if asked.end == asked.first + "\0":
-        # A client's `get` is not part of the order of transactions.
+        # A client's `get` is not part of the serial order of transactions, so a client always uses `get_many`.
         if isinstance(source, nokv.AsyncClient) or random.random() < 0.5:
             is_present = first in await source.get_many([first])
         else:

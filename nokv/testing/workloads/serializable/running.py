@@ -24,12 +24,13 @@ Source: TypeAlias = "nokv.AsyncClient | nokv.AsyncTxn | nokv.AsyncSnapshot"
 AUDITING: Final = 0.25
 """Share of the operations that are audits."""
 READ_SHARES: Final = (0.0, 0.0, 0.5, 0.5, 0.5, 0.5, 0.5, 1.0)
-"""Each other operation chooses one of these probabilities that a step is a read."""
+"""Each planned transaction picks one of these values as the probability that a step is a read."""
 PAUSING: Final = 0.15
 """Probability of a pause after the begin of a transaction, and of a pause before its commit."""
 PAUSE_S_MAX: Final = 0.1
 STEP_PAUSING: Final = 0.5
-"""Probability of a short pause at each of these places in a strict workload."""
+"""Probability of a short pause after the begin of a transaction and before its commit, in a workload that uses
+`strict`."""
 STEP_PAUSE_S_MAX: Final = 0.008
 READING_LATE: Final = 0.15
 """Share of the operations of a strict workload that call `read_late`."""
@@ -44,7 +45,8 @@ async def use_once(site: Site) -> None:
     runs test what happens if the first such commit comes during faults."""
 
     async def use() -> None:
-        # A node that is lost before the cluster has recorded its data format keeps the format low.
+        # A node that is lost before the cluster has recorded its data format keeps the format too low for this commit.
+        # The test run then continues without the commit.
         with suppress(nokv.UpgradeRequiredError):
             async with site.db.begin(isolation="serializable") as tx:
                 await tx.max(key_of("first use"), 1)
@@ -65,7 +67,8 @@ async def split_at(site: Site, borders: Sequence[bytes]) -> None:
 
 
 async def run_client(site: Site, operations: int, operate: Operate) -> None:
-    """Call `operate` up to `operations` times. A client with a pace keeps its mean rate, but acts in bursts."""
+    """Call `operate` up to `operations` times. If `site.pace_s` is set, the client keeps that mean rate, but begins
+    LANES operations at about the same time."""
     if not site.pace_s:
         await _run_lane(site, operations, operate, beat_s=0.0)
         return

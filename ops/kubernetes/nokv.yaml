@@ -135,6 +135,7 @@ spec:
           env:
             - {name: SERVE_BIND, value: 0.0.0.0}
             - {name: SERVE_DATA, value: /var/lib/nokv/data}
+            - {name: SERVE_GROW, value: "1"}
             - {name: SERVE_JOIN, valueFrom: {configMapKeyRef: {name: nokv-topology, key: join, optional: true}}}
             # Kubernetes 1.35 gives a pod the zone of its node. With earlier versions, use ops/kubernetes/record_zones.
             - name: NOKV_LABELS__ZONE

@@ -177,6 +177,8 @@ def test_a_host_beyond_the_topology_joins_with_the_domain_and_ports_of_its_sibli
     uname.touch(0o755)
     serve = {"NODE_COMMAND": str(node), "PATH": f"{tmp_path}:{os.environ['PATH']}", "SERVE_JOIN": "for-founders:1"}
     uname.write_text("#!/bin/sh\necho db-10\n")
+    assert script("serve_from_config", "t.json", "hostname", **serve).returncode == 5, "only on request"
+    serve["SERVE_GROW"] = "1"
     assert script("serve_from_config", "t.json", "hostname", **serve).stdout == (
         "start --data-dir nokv-data-11 --listen db-10.db:1 --peer-listen db-10.db:2 --set listen.http=db-10.db:3 "
         "--join nokv://?topology=t.json\n"

@@ -40,6 +40,8 @@ LINE_FORMAT: Final = 7
 SCRUB_FORMAT: Final = 7
 IPV6_FORMAT: Final = 7
 """Nodes that know this format can connect to IPv6 addresses."""
+DISK_SHARES_FORMAT: Final = 7
+"""From this format on, replicas are balanced by the size of the disks. An older scheduler would move them back."""
 NEWEST_FORMAT: Final = 7
 """The highest format that this version knows."""
 HOLD_SETTING: Final = "node.hold_data_format"

@@ -48,6 +48,7 @@ from nokv.manifest.group_zero.bulk_loads import BulkLoads
 from nokv.manifest.moves.worker_moves import WorkerMoves
 from nokv.manifest.stores.labels import StoreLabels
 from nokv.proto import errors
+from nokv.proto.formats import DISK_SHARES_FORMAT
 from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import RegionId, StoreId, Term
 from nokv.proto.labels import Labels
@@ -380,7 +381,8 @@ class SchedulerDriver:
         for info in sorted(self._state.stores(), key=lambda info: info.id):
             yield
             stores[info.id] = self._store_view(info, now_ms)
-        stores = with_byte_weights(stores)
+        if self._state.data_format >= DISK_SHARES_FORMAT:
+            stores = with_byte_weights(stores)
         yield from select(stores.values(), lambda store: store.worker_costs)  # fills the caches, one store at a time
         for region in listed:
             yield

@@ -17,6 +17,7 @@ from nokv.control.state import ControlState
 from nokv.manifest.group_zero.scheduling import SLICE_US, STEP_SHIFT, SchedulerDriver, is_final
 from nokv.proto import errors
 from nokv.proto.control import PutRegion, RegionRoute, StoreHeartbeat, TransferLeaderRequest
+from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import Kind, encode, encode_body, split
 from nokv.proto.ids import ClusterId, Incarnation, PeerId, RegionId, StoreId, Term, WorkerId
 from nokv.proto.placement.moves import MoveWorkerReply, MoveWorkerRequest
@@ -36,7 +37,7 @@ from nokv.proto.placement.scheduling import (
 )
 from nokv.proto.region import PeerRole, Region
 from nokv.proto.replication.region_changes import ChangeRefusalReason, PeerChangeKind, decode_change_request
-from nokv.proto.stats import NodeStatus, RouterStats
+from nokv.proto.stats import NodeStatus, RouterStats, WorkerStats, WorkerStatus
 from nokv.proto.stores import StoreRecord
 from nokv.region.membership import with_changes, without_joint
 from nokv.storage.memory_engine import MemoryEngine
@@ -72,7 +73,11 @@ class SchedulingManifest:
             state.apply(PutRegion(one))
         self.infos = tuple(store(id_) for id_ in (1, 2, 3))
         self.listed = SimpleNamespace(
-            stores=lambda: self.infos, store_record=lambda _id: None, directory=state.directory, records=state.records
+            stores=lambda: self.infos,
+            store_record=lambda _id: None,
+            directory=state.directory,
+            records=state.records,
+            data_format=NEWEST_FORMAT,
         )
         self.heartbeats = Heartbeats()
         self.replica = SimpleNamespace(
@@ -92,6 +97,7 @@ class SchedulingManifest:
         """The measured middle of regions."""
         self.cost_us_per_s = 0.0
         """The measured CPU time of each replica."""
+        self.workers: dict[int, tuple[WorkerStatus, ...]] = {}
         self.silent: set[int] = set()
         self.deaf: set[int] = set()
         """Stores that send heartbeats but cannot be reached, so they never create replicas."""
@@ -103,7 +109,8 @@ class SchedulingManifest:
             if info.id in self.silent:
                 continue
             leads = tuple(RegionRoute(one, info.id) for one in self.regions if self.lead[one.id] == info.id)
-            node = NodeStatus(ClusterId(7), info.id, "0", 0, 1, 1, (), RouterStats(), "follower", OWN, 5, 0, 0, 0)
+            workers = self.workers.get(info.id, ())
+            node = NodeStatus(ClusterId(7), info.id, "0", 0, 1, 1, workers, RouterStats(), "follower", OWN, 5, 0, 0, 0)
             here = () if info.id in self.deaf else (one.id for one in self.regions if one.peer_on(info.id))
             loads = tuple(
                 RegionLoad(
@@ -459,3 +466,14 @@ def test_a_pass_ends_with_its_leadership() -> None:
     manifest.replica.term += 1
     assert manifest.finish_pass() == []
     assert manifest.tick() + manifest.finish_pass() != []
+
+
+@pytest.mark.parametrize(("data_format", "moves"), [(6, True), (7, False)])
+def test_tiny_disks_get_an_equal_share_until_no_older_scheduler_can_run(data_format, moves) -> None:
+    manifest = SchedulingManifest(9, stores=(1,), replicas=1, max_leaders=0, balance_replicas=True)
+    manifest.listed.data_format = data_format
+    for store_id, free_gib in ((1, 1000), (2, 2), (3, 2)):
+        stats = WorkerStats(state="up", free_bytes=free_gib << 30, file_bytes=1)
+        manifest.workers[store_id] = (WorkerStatus(WorkerId(0), 1, "up", 0, 0, stats),)
+
+    assert any(manifest.tick() for _ in range(100)) == moves

@@ -11,10 +11,10 @@ from contextlib import nullcontext
 from functools import partial
 from math import inf
 from time import monotonic
-from typing import Final
+from typing import Final, NamedTuple
 
 import nokv
-from nokv import AsyncClient, AsyncTxn
+from nokv import AsyncAttempts, AsyncClient, AsyncTxn
 from nokv.client.deadline import move_deadline
 from nokv.client.errors import is_disk_full
 from nokv.client.limits import COMMIT_LIMITS
@@ -47,12 +47,27 @@ DISK_WAIT_S: Final = 4.0
 FULL_DISK_S: Final = 30.0
 """For this long after a job has failed because of a full disk, other jobs do not wait for another node."""
 
+_Results = list[tuple[Job, list[Reply]]]
+
 
 class _SeparateError(Exception):
     """Aborts a transaction without an effect, so that its remaining jobs run again.
 
-    It is raised if a problem concerns only some of the jobs, or if the cluster's limits have changed.
+    There are three causes:
+
+    - One job has failed, and its changes must not be committed (`_fence`, `_run_job`).
+    - Unrelated jobs would delay each other (`_Transaction._attempt`, `_KeepAlive.prolong`).
+    - A job has met a limit, and the cluster's limits have changed meanwhile (`_Transaction._run_jobs`).
     """
+
+
+class _Shared(NamedTuple):
+    """What all transactions of a gateway use. `Transactions` describes the callbacks."""
+
+    now_ms: Callable[[], int]
+    prefetch: Callable[[Keyspace, Iterable[Request]], Awaitable[None]]
+    committed: Callable[[Keyspace], None]
+    guesses: Guesses
 
 
 class Transactions:
@@ -76,10 +91,7 @@ class Transactions:
         self._worker_keys: Final = worker_keys
         self._db: Final = db
         self._bulk_db: Final = bulk_db
-        self._now_ms: Final = now_ms
-        self._prefetch: Final = prefetch
-        self._committed: Final = committed
-        self._guesses: Final = Guesses()
+        self._shared: Final = _Shared(now_ms, prefetch, committed, Guesses())
         self._refused_s = -inf
 
     async def execute(self, jobs: list[Job], *, drains: bool = False) -> list[Job]:
@@ -161,105 +173,205 @@ class Transactions:
             if not job.result.done():
                 job.result.set_result(replies)
 
-    async def _transact(
-        self, jobs: list[Job], keys: list[bytes], *, are_unrelated: bool, drains: bool, locks_reads: bool = False
-    ) -> list[tuple[Job, list[Reply]]]:
-        session = jobs[0].session
+    async def _transact(self, jobs: list[Job], keys: list[bytes], *, are_unrelated: bool, drains: bool) -> _Results:
+        """Get the replies of the jobs: from a single read if all are GETs of strings, otherwise from a transaction."""
         db = self._bulk_db if len(keys) > 2 * BATCH_KEYS_MAX else self._db
-        results: list[tuple[Job, list[Reply]]] = []
-        store: Keyspace
         access = jobs[0].access if [job.access for job in jobs].count(jobs[0].access) == len(jobs) else Access.UPDATE
         if access is Access.GET and len(keys) <= BATCH_KEYS_MAX:
-            with nokv.deadline(SHARED_READ_S if are_unrelated else inf):
-                values = await read_strings(db, keys, session.share)
-            if values is not None:
-                return [(job, [values.get(one[1]) for one in job.requests]) for job in jobs if _may_start(job)]
-        # A single INCR reads first. In an outage it then fails with a known outcome, and its client may repeat it.
-        may_guess = not locks_reads and (access is Access.ELEMENTS or (access is Access.COUNTERS and len(jobs) > 1))
+            results = await _get_strings(db, jobs, keys, are_unrelated=are_unrelated)
+            if results is not None:
+                return results
+        return await _Transaction(
+            self._shared, db, jobs, keys, access, are_unrelated=are_unrelated, drains=drains
+        ).run()
 
-        attempts = db.attempts(timeout=LARGE_REQUEST_S, lazy=True)
-        renewals: list[asyncio.Task[None]] = []
 
-        def progress(extra_s: float) -> None:
-            if are_unrelated:
-                raise _SeparateError
-            for job in jobs:
-                job.is_large = True
-                job.session.timer.prolong(extra_s)
-            move_deadline(min(job.session.timer.left_s() for job in jobs))
-            # Renew the reservations of the keys. Otherwise writers on other gateways would win every conflict.
-            if all(task.done() for task in renewals):
-                renewals[:] = [asyncio.create_task(attempts.keep_reserved())]
+async def _get_strings(db: AsyncClient, jobs: list[Job], keys: list[bytes], *, are_unrelated: bool) -> _Results | None:
+    """Answer GETs without a transaction. Returns None if a key may hold a collection, which needs a transaction."""
+    with nokv.deadline(SHARED_READ_S if are_unrelated else inf):
+        values = await read_strings(db, keys, jobs[0].session.share)
+    if values is None:
+        return None
+    return [(job, [values.get(one[1]) for one in job.requests]) for job in jobs if _may_start(job)]
 
-        def announce_commit() -> None:
-            store.tx.before_cleanup = None
-            self._committed(store)
-            for function in store.after_commit:
-                function()
 
-        def reply_early() -> None:
-            """Reply as soon as the commit is decided, before its locks are removed.
+class _Transaction:
+    """The transaction of one batch. Its steps have this order:
 
-            Removing many locks takes long, and a client that timed out meanwhile would repeat a committed command.
-            """
-            announce_commit()
-            for job, replies in results:
-                if not job.result.done():
-                    job.result.set_result(replies)
+    1. Attempt. `_attempt` loads the keys, runs the jobs, and holds their replies back.
+    2. Fence. Shortly before the commit is decided, `_fence` aborts it if a Redis client has given up.
+    3. Commit. A conflict or a wrong guess leads back to step 1. If the answer is lost, `_confirm_commit` asks for it.
+    4. Announcement. `_announce` tells the rest of the gateway about the commit, once and before any reply.
+    5. Reply. `run` returns the replies, and `Transactions._commit` gives them to the jobs.
+    6. Cleanup. The NoKV client removes the locks, usually in the background. If it removes them before its commit
+       call returns, it first calls `_reply_early`, which does steps 4 and 5.
 
-        def fence(*, is_late: bool) -> None:
-            if abandoned := [job for job, _replies in results if not job.session.presence.may_commit(is_late=is_late)]:
-                for job in abandoned:
-                    job.fail(ConnectionError("the client has given up"))
-                raise _SeparateError
+    Args:
+        are_unrelated: the jobs have different keys, and share the transaction only to save round trips. No job should
+            wait for the keys of another job. So the transaction uses no guesses, and gives up if its first read is
+            slow, if it needs a second attempt, or if it becomes large. queues.py then runs the jobs separately.
+        drains: the jobs use the reserve of a full quota or disk.
+    """
 
-        async def attempt(tx: AsyncTxn) -> None:
-            nonlocal store
-            results.clear()
-            tx.before_cleanup = reply_early
-            tx.fence = None if session.presence.finishes_abandoned else fence
-            assumes = tx.attempt == 1 and not are_unrelated
-            guesses = self._guesses if assumes and may_guess else None
-            store = Keyspace(tx, db.limits, self._now_ms(), session.share, guesses, progress, lacks_space=drains)
-            if are_unrelated and tx.attempt > 1:
-                raise _SeparateError
-            with nokv.deadline(SHARED_READ_S) if are_unrelated else nullcontext():
-                if access is Access.OVERWRITE and not are_unrelated:
-                    await store.load_to_overwrite(keys, assumes=assumes)
-                else:
-                    await store.load(keys)
-                    await self._prefetch(store, [request for job in jobs for request in job.requests])
-            time_slice = session.share.time_slice()
-            try:
-                for job in jobs:
-                    if len(results) > SMALL_JOBS_MAX and time_slice.is_over:
-                        await time_slice.pause()
-                    if _may_start(job):
-                        results.append((job, await _run_job(job, store, is_alone=len(jobs) == 1)))
-                if not jobs[0].only_reads:
-                    await store.write(locks_reads=locks_reads)
-            finally:
-                if store.has_met_limit and await db.current_limits() != store.limits:
-                    raise _SeparateError
+    _store: Keyspace
+    """The keyspace of the latest attempt."""
+    _keep_alive: "_KeepAlive"
 
-        attempts.reserves = _may_reserve(jobs, keys)
+    def __init__(
+        self,
+        shared: _Shared,
+        db: AsyncClient,
+        jobs: list[Job],
+        keys: list[bytes],
+        access: Access,
+        *,
+        are_unrelated: bool,
+        drains: bool,
+    ) -> None:
+        self._shared: Final = shared
+        self._db: Final = db
+        self._jobs: Final = jobs
+        self._keys: Final = keys
+        self._access: Final = access
+        self._are_unrelated: Final = are_unrelated
+        self._drains: Final = drains
+        self._locks_reads = False
+        """Whether the commit locks the keys that were only read, instead of checking that they are unchanged.
+
+        Data format 1 has no such check. The flag is set when the cluster has refused a commit because of its format.
+        """
+        self._announced = False
+        """Whether the commit of the latest attempt has been announced."""
+        self._results: Final[_Results] = []
+
+    async def run(self) -> _Results:
+        """Commit and announce the transaction. Returns the jobs that have run, with their replies."""
+        while not await self._try_commit():
+            self._locks_reads = True
+        if not self._jobs[0].only_reads and self._access is not Access.OVERWRITE:
+            checks_expiry = self._db.limits.data_format >= EXPIRY_FORMAT
+            self._shared.guesses.learn(self._store.first_reads, self._store.tx.mutations, with_strings=checks_expiry)
+        if not self._announced:
+            self._announce()
+        return self._results
+
+    async def _try_commit(self) -> bool:
+        """Make attempts until one commits. Returns False if the transaction must begin again with `_locks_reads`."""
+        attempts = self._db.attempts(timeout=LARGE_REQUEST_S, lazy=True)
+        attempts.reserves = _may_reserve(self._jobs, self._keys)
+        self._keep_alive = _KeepAlive(self._jobs, attempts, are_unrelated=self._are_unrelated)
         try:
-            await attempts.run_expecting(attempt)
+            await attempts.run_expecting(self._attempt)
         except nokv.CommitUnknownError as error:
-            await _confirm_commit(db, error, jobs)
+            await _confirm_commit(self._db, error, self._jobs)
         except nokv.UpgradeRequiredError:
-            if locks_reads:
+            if self._locks_reads:
                 raise
-            return await self._transact(jobs, keys, are_unrelated=are_unrelated, drains=drains, locks_reads=True)
+            return False
         finally:
-            for task in renewals:
-                task.cancel()
-        if not jobs[0].only_reads and access is not Access.OVERWRITE:
-            checks_expiry = db.limits.data_format >= EXPIRY_FORMAT
-            self._guesses.learn(store.first_reads, store.tx.mutations, with_strings=checks_expiry)
-        if store.tx.before_cleanup is not None:
-            announce_commit()
-        return results
+            self._keep_alive.stop()
+        return True
+
+    async def _attempt(self, tx: AsyncTxn) -> None:
+        """Load the keys, run the jobs, and pass their changes to `tx`. The caller commits `tx`."""
+        jobs = self._jobs
+        session = jobs[0].session
+        self._results.clear()
+        self._announced = False
+        tx.before_cleanup = self._reply_early
+        # The fence is not a method, because `tx` keeps it after the commit, which would leave a reference cycle.
+        tx.fence = None if session.presence.finishes_abandoned else partial(_fence, self._results)
+        assumes = tx.attempt == 1 and not self._are_unrelated
+        guesses = self._shared.guesses if assumes and self._may_guess() else None
+        now_ms = self._shared.now_ms()
+        store = self._store = Keyspace(
+            tx, self._db.limits, now_ms, session.share, guesses, self._keep_alive.prolong, lacks_space=self._drains
+        )
+        if self._are_unrelated and tx.attempt > 1:
+            raise _SeparateError
+        with nokv.deadline(SHARED_READ_S) if self._are_unrelated else nullcontext():
+            if self._access is Access.OVERWRITE and not self._are_unrelated:
+                await store.load_to_overwrite(self._keys, assumes=assumes)
+            else:
+                await store.load(self._keys)
+                await self._shared.prefetch(store, [request for job in jobs for request in job.requests])
+        await self._run_jobs(store)
+
+    def _may_guess(self) -> bool:
+        """Whether the jobs may run on remembered values (data/guesses.py), instead of reading their keys first."""
+        if self._locks_reads:
+            return False
+        # A single INCR reads first. In an outage it then fails with a known outcome, and its client may repeat it.
+        return self._access is Access.ELEMENTS or (self._access is Access.COUNTERS and len(self._jobs) > 1)
+
+    async def _run_jobs(self, store: Keyspace) -> None:
+        jobs = self._jobs
+        time_slice = jobs[0].session.share.time_slice()
+        try:
+            for job in jobs:
+                if len(self._results) > SMALL_JOBS_MAX and time_slice.is_over:
+                    await time_slice.pause()
+                if _may_start(job):
+                    self._results.append((job, await _run_job(job, store, is_alone=len(jobs) == 1)))
+            if not jobs[0].only_reads:
+                await store.write(locks_reads=self._locks_reads)
+        finally:
+            if store.has_met_limit and await self._db.current_limits() != store.limits:
+                raise _SeparateError  # the limit was outdated, so the jobs run again with the current limits
+
+    def _announce(self) -> None:
+        self._announced = True
+        self._store.tx.before_cleanup = None  # breaks the reference cycle between this object and `tx`
+        self._shared.committed(self._store)
+        for function in self._store.after_commit:
+            function()
+
+    def _reply_early(self) -> None:
+        """Reply as soon as the commit is decided, before its locks are removed.
+
+        Removing many locks takes long, and a client that timed out meanwhile would repeat a committed command.
+        """
+        self._announce()
+        for job, replies in self._results:
+            if not job.result.done():
+                job.result.set_result(replies)
+
+
+class _KeepAlive:
+    """Extends the deadlines and the key reservations of a large transaction while the transaction advances.
+
+    The `Keyspace` keeps `prolong` as a callback. A method of `_Transaction` in its place would form a reference cycle.
+    """
+
+    def __init__(self, jobs: list[Job], attempts: AsyncAttempts, *, are_unrelated: bool) -> None:
+        self._jobs: Final = jobs
+        self._attempts: Final = attempts
+        self._are_unrelated: Final = are_unrelated
+        self._renewal: asyncio.Task[None] | None = None
+
+    def prolong(self, extra_s: float) -> None:
+        """Record that the transaction has advanced, and that its next step needs `extra_s` more than the usual time."""
+        if self._are_unrelated:
+            raise _SeparateError
+        for job in self._jobs:
+            job.is_large = True
+            job.session.timer.prolong(extra_s)
+        move_deadline(min(job.session.timer.left_s() for job in self._jobs))
+        # Renew the reservations of the keys. Otherwise writers on other gateways would win every conflict.
+        if self._renewal is None or self._renewal.done():
+            self._renewal = asyncio.create_task(self._attempts.keep_reserved())
+
+    def stop(self) -> None:
+        if self._renewal is not None:
+            self._renewal.cancel()
+
+
+def _fence(results: _Results, *, is_late: bool) -> None:
+    """Abort the commit if a client has given up (clients/presence.py). Its job fails, and the other jobs run again."""
+    if abandoned := [job for job, _replies in results if not job.session.presence.may_commit(is_late=is_late)]:
+        for job in abandoned:
+            job.fail(ConnectionError("the client has given up"))
+        raise _SeparateError
 
 
 def _may_reserve(jobs: Sequence[Job], keys: Sequence[bytes]) -> bool:

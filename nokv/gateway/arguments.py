@@ -14,7 +14,7 @@ from nokv.proto.kv import INTEGER_MAX, INTEGER_MIN, integer_of
 EXPIRY_OPTIONS: Final = {b"EX": (1000, False), b"PX": (1, False), b"EXAT": (1000, True), b"PXAT": (1, True)}
 """Option -> (milliseconds per unit, whether the number is a time since 1970 and not a duration)."""
 TTL_MS_MAX: Final = INTEGER_MAX - (1 << 42)
-"""As in Redis, the sum with the current time must fit into 64 bits."""
+"""The longest time to live. As in Redis, its sum with the current time must fit into 64 bits."""
 SYNTAX_ERROR: Final = "ERR syntax error"
 
 

@@ -1,7 +1,8 @@
 """Repeats a blocking command until it has a result. Each attempt is an ordinary request with its own deadline and its
 own check of the rights, and holds nothing in the cluster afterwards.
 
-- An attempt is never interrupted, because it may have taken an element. Its result wins over a timeout.
+- An attempt is never interrupted, because it may have taken an element. The client gets the result of the attempt even
+  if the command's timeout has passed meanwhile.
 - No attempt starts after the client has closed its side of the connection, or while the gateway stops.
 - An attempt that the cluster has certainly not applied is repeated until the timeout of the command.
 """

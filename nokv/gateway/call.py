@@ -89,7 +89,7 @@ class SessionState:
         self.subscriber: Final = Subscriber(login, share, outlet)
 
         self.job_keys: Sequence[bytes] = ()
-        """Some keys of the last job, for progress.py."""
+        """A sample of the keys of the last job. While the job waits, progress.py probes the regions of these keys."""
         self.script_growths: Final[set[int]] = set()
         """The results of `growth_of` for the commands that the scripts of the current job have called."""
         self.unblock: Callable[[Reply], None] | None = None
@@ -175,7 +175,10 @@ class Identity:
     sentinel_names: Sequence[str] = ("mymaster",)
     address: tuple[str, int] | None = None
     sentinels: Sequence[tuple[str, int]] = ()
-    """All gateways for Sentinel clients. node-redis 5 forgets each address that a sentinel does not list."""
+    """The addresses of all gateways, which are listed to Sentinel clients.
+
+    The list must be complete, because node-redis 5 forgets each address that a sentinel does not list.
+    """
     run_id: str = field(default_factory=lambda: os.urandom(20).hex())
     sentinel_hosts: set[str] = field(default_factory=set)
     """The hosts that have found this gateway with SENTINEL, and so can find another gateway."""
@@ -220,7 +223,7 @@ class Call(NamedTuple):
     now_ms: int
     """The current time, for commands that take or return a time since 1970."""
     may_block: bool = False
-    """False between MULTI and EXEC, and in scripts."""
+    """Whether a blocking command may wait for an element. It may not between MULTI and EXEC, or in a script."""
 
     @property
     def store(self) -> Keyspace:
@@ -237,7 +240,10 @@ class Call(NamedTuple):
 
 
 class Resumed(list[bytes]):
-    """The request of a client that has blocked. Redis checks the types of its keys only before it blocks."""
+    """A request that is repeated after its client has blocked.
+
+    Commands must recognise such a request, because Redis checks the types of the keys only before a command blocks.
+    """
 
 
 class Blocked(NoList):

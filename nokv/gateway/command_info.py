@@ -41,7 +41,7 @@ class KeySpec:
         self._last, self._step = map(int, self._form.split("/")) if "/" in self._form else (-1, 1)
         end = self._last + 1 + (self._position if self._last >= 0 else 0)
         self.fixed: Final = slice(self._position, end or None, self._step) if "/" in self._form else None
-        """The positions, if they are the same in all requests."""
+        """The positions of the keys, or None if the positions depend on the request."""
 
     def positions(self, request: Sequence[bytes]) -> slice:
         """The positions of the keys."""

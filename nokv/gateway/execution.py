@@ -67,7 +67,7 @@ class Commands:
     Args:
         now_ms: the wall clock.
         bulk_db: a second client for large transactions and for commands on all keys.
-        worker_keys: see batching/draining.py.
+        worker_keys: matches the keys in which the workers of job queues record their jobs (batching/draining.py).
     """
 
     def __init__(
@@ -216,7 +216,8 @@ class Commands:
             if isinstance(reply, Blocked):
                 await store.start()
                 reply.read_ts = store.tx.start_ts
-            # The replies of GET and MGET share their memory with the values that were read.
+            # The replies of GET and MGET are not counted, because they share their memory with the values that were
+            # read.
             if not isinstance(reply, (int, str)) and name not in (b"GET", b"MGET"):
                 reply_bytes += size_of(reply)
                 if reply_bytes > REPLY_BYTES_MAX + store.read_bytes:
@@ -293,7 +294,7 @@ async def _prefetch(store: Keyspace, requests: Iterable[Request]) -> None:
 
 
 async def _load_and_run(call: Call, request: Request) -> Reply:
-    """See Services.run."""
+    """Load the keys of a checked request, and run the request in the call's transaction. This is `Services.run`."""
     name = request[0].upper()
     call.session.timer.allow_time_for((name,))
     call.session.script_growths.add(growth_of(request, call.services.worker_keys))

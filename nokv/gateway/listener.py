@@ -99,7 +99,7 @@ class Listener:
                 with connection, suppress(OSError):
                     if self._tls is None:
                         connection.send(_TOO_MANY)
-            await asyncio.sleep(0)  # sock_accept does not yield while connections wait
+            await asyncio.sleep(0)  # let other tasks run, because sock_accept does not yield while connections wait
 
     async def _open(self, connection: socket.socket, share: Share, address: str) -> None:
         context, timeout_s = (None, None) if self._tls is None else (self._tls.context, HANDSHAKE_S)
@@ -111,7 +111,8 @@ class Listener:
         except OSError as error:
             connection.close()
             share.close()
-            if context is not None and not isinstance(error, ConnectionResetError):  # probes connect and leave
+            # A reset does not count as a failure, because health checks connect and leave without a handshake.
+            if context is not None and not isinstance(error, ConnectionResetError):
                 self._metrics.handshake_failures += 1
                 self._refusals.add(f"TLS handshake failed: {reason_of(error)}", address)
 

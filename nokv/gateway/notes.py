@@ -42,7 +42,8 @@ class Notes:
         replies = list[NoteReply]()
         nodes = cluster.known_nodes()[:NODES_MAX]
         pending = {asyncio.create_task(cluster.exchange_note(node, request, TIMEOUT_S)) for node in nodes}
-        late = asyncio.gather(*pending, return_exceptions=True)  # the client may be closed before they end
+        # Collect the errors of the requests that outlast this call, because the client may be closed before they end.
+        late = asyncio.gather(*pending, return_exceptions=True)
         self._tasks.add(late)
         late.add_done_callback(self._tasks.discard)
         while pending and 2 * len(replies) <= len(nodes):

@@ -1,7 +1,8 @@
 """Lets Sentinel clients find a gateway, and leave it when its machine falls silent. Each gateway is a sentinel that
 names itself as the master, and learns from notes which other gateways are alive.
 
-- Only a gateway whose notes have been seen can be announced as silent. Version 0.5 writes none.
+- Only a gateway whose notes have been seen can be announced as silent. Gateways of version 0.5 write no notes, and so
+  are never announced.
 - A gateway measures the silence of another gateway by counting its own reads of the notes, and reads only while it
   reaches a quorum. So its own outage or pause causes no announcement.
 - Events go only to the subscribers of this gateway, because every other gateway sends its own.
@@ -23,7 +24,8 @@ NOTE_TTL_S: Final = 3.0
 SILENT_ROUNDS: Final = 7
 """A gateway is announced as silent after this many reads have missed its note.
 
-These reads take longer than the reader needs to notice that it has itself lost the quorum.
+These reads take longer than the reader needs to notice that it has itself lost the quorum. So a reader that is cut off
+does not blame the other gateways.
 """
 
 
@@ -56,7 +58,11 @@ class Peers:
         """The other gateways by run id, each with the number of consecutive reads that have missed its note."""
 
     async def follow(self) -> None:
-        """Exchange notes until the task is cancelled. The clients of a stopped gateway need no event."""
+        """Exchange notes until the task is cancelled.
+
+        The last note says that this gateway has stopped, so that other gateways do not announce it as silent. Its
+        clients need no such event.
+        """
         try:
             while True:
                 await self.exchange()

@@ -39,5 +39,5 @@ class Progress:
             async with self._db.begin() as tx:
                 await tx.get_many(keys)
         except nokv.NokvError as error:
-            return not error.retryable  # a refusal is an answer
+            return not error.retryable  # a permanent error also shows that the cluster answers
         return True

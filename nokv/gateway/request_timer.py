@@ -20,7 +20,11 @@ QUEUE_REQUEST_S: Final = 30.0
 """The limit for a connection that has used a collection or a channel. Job queues repeat no command after an error:
 their workers exit, and Celery loses the job that it has just popped. So their requests wait through an outage."""
 LARGE_REQUEST_S: Final = 290.0
-"""The limit for a request that makes progress. By default, a snapshot needs no protection for this long."""
+"""The total time limit for a large request that keeps making progress.
+
+With the default settings, garbage collection keeps a snapshot readable for this long, so the request need not protect
+its snapshot.
+"""
 
 _COLLECTION_AND_CHANNEL_COMMANDS: Final = frozenset(
     name

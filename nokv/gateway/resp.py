@@ -2,8 +2,8 @@
 
 Existing libraries parse replies, and are not suitable for requests. They accept elements that a request must not
 contain, have no limits, and cannot parse inline commands, which people type into a socket. At most one incomplete
-request of REQUEST_BYTES_MAX is buffered. A larger one is read and discarded, because a client whose connection is
-closed repeats its whole pipeline. After a ProtocolError the connection has to be closed.
+request of REQUEST_BYTES_MAX is buffered. A larger request is read and discarded. The connection stays open, because a
+client whose connection is closed repeats its whole pipeline. After a ProtocolError the connection has to be closed.
 
 Sources: https://redis.io/docs/latest/develop/reference/protocol-spec/ and the error texts of Redis 7.
 """

@@ -86,11 +86,17 @@ WRITE_S: Final = 30.0
 MESSAGES_BYTES_MAX: Final = 32 << 20
 """A subscriber with more unsent messages is disconnected, as in Redis."""
 GRACE_S: Final = 0.1
-"""The first write of a connection after a stall waits this long, because the close of its client may be on its way."""
+"""After a stall (clients/stalls.py), the first write of a connection waits this long.
+
+The client may have given up during the stall, and its close may not have arrived yet.
+"""
 _TCP_LAST_DATA_SENT: Final = struct.Struct("44xI")
 """A field of Linux's `tcp_info`. Until the first data are sent, it has the milliseconds since the handshake."""
 CLOSE_S: Final = 15.0
-"""Time for started requests and their replies at a stop. Only an outage or a client that does not read needs it all."""
+"""The time that a stopping server gives to started requests and their replies.
+
+The whole time is needed only in an outage, or for a client that does not read.
+"""
 
 
 class Server:
@@ -164,8 +170,11 @@ class Server:
             await asyncio.sleep(TICK_S)
 
     def release_sentinel_clients(self, outage_s: float) -> None:
-        """Close the connections of Sentinel clients once an outage is longer than job queues wait. They look for
-        another gateway only when they connect."""
+        """Close the connections of Sentinel clients once an outage has lasted longer than the requests of job queues
+        wait.
+
+        Sentinel clients look for another gateway only when they reconnect.
+        """
         if outage_s > QUEUE_REQUEST_S + REQUEST_S and (hosts := self._commands.services.identity.sentinel_hosts):
             for number, connection in self.connections.items():
                 if self.sessions[number].client_host in hosts:
@@ -230,13 +239,17 @@ class Connection(asyncio.Protocol):
         self._has_received = False
         """Whether bytes have arrived since the last requests were taken."""
         self._opened_s = self._received_s = self._confirmed_s = self._stalls.now()
-        """When the client has connected, has last sent bytes, and has last stayed for GRACE_S after a stall."""
+        """Three times on the clock of `_stalls`.
+
+        The client connected at `_opened_s`, and last sent bytes at `_received_s`. The last wait of GRACE_S after a
+        stall began at `_confirmed_s`.
+        """
         self._is_reading = True
         self._can_write = True
         self._is_replying = False
         """Whether a reply is partly sent."""
         self._messages: Final = bytearray()
-        """Published messages that wait for the end of that reply, or for the client to read."""
+        """Published messages that wait until a partly sent reply is complete, or until the client reads again."""
         self._unsent_bytes = 0
         """What the transport still held after the last messages were passed to it."""
         self._signs: Final = Signs()
@@ -283,7 +296,10 @@ class Connection(asyncio.Protocol):
         self._transport.pause_reading()
 
     def eof_received(self) -> bool:
-        """Handle a client that sends no more data, but may still read replies. TLS connections always end."""
+        """Handle a client that sends no more data, but may still read replies.
+
+        Returns whether the connection stays open for these replies, which is impossible with TLS.
+        """
         self._presence.closed(may_half_close=self._session.library.may_half_close)
         self._wake()
         return self._transport.get_extra_info("ssl_object") is None
@@ -381,7 +397,8 @@ class Connection(asyncio.Protocol):
         """Start no further request. Returns the task, which ends when the client has all replies."""
         self._session.is_closing = True
         self._presence.stop()
-        if not self._is_reading and not self._transport.is_closing():  # a client may read only after it has sent all
+        # Resume reading, because some clients read no reply until they have sent all their requests.
+        if not self._is_reading and not self._transport.is_closing():
             self._is_reading = True
             self._transport.resume_reading()
         self._wake()
@@ -404,7 +421,7 @@ class Connection(asyncio.Protocol):
         requests = self._requests
         has_more = False
         while not session.is_closing:
-            # These requests fit into the memory that each connection has.
+            # Short requests need no memory accounting, because they fit into OWN_BYTES (fairness/share.py).
             batch = [] if session.login.is_missing else requests.next_short(PIPELINE_MAX)
             if len(batch) == 1 and not requests.pending_bytes and self._is_reading and session.is_plain(batch[0]):
                 self._has_received = has_more = False  # the usual case, without the layers for pipelines
@@ -537,7 +554,8 @@ class Connection(asyncio.Protocol):
         batch_bytes = 0
         fault = ""
         before_login = self._session.login.is_missing
-        count_max = 1 if before_login else PIPELINE_MAX  # the request after AUTH has the usual limits
+        # Before the login, take one request at a time, so that the request after AUTH is parsed with the usual limits.
+        count_max = 1 if before_login else PIPELINE_MAX
         try:
             while self._requests.pending_bytes and len(batch) < count_max and batch_bytes < READ_AHEAD_BYTES:
                 if self._time_slice.is_over:
@@ -575,7 +593,10 @@ class Connection(asyncio.Protocol):
                     self._transport.abort()  # TLS would wait for an answer, which an idle client does not send
 
     def _is_delivered(self) -> bool:
-        """Whether the client's machine has acknowledged all bytes. A TLS transport does not count all its buffers."""
+        """Whether the client's machine has acknowledged all bytes.
+
+        This also asks the kernel, because a TLS transport does not count all its buffers.
+        """
         with suppress(OSError, ValueError):  # the socket is closed
             queued = fcntl.ioctl(self._transport.get_extra_info("socket").fileno(), termios.TIOCOUTQ, bytes(4))
             return not any(queued) and not self._transport.get_write_buffer_size()
@@ -591,7 +612,8 @@ class Connection(asyncio.Protocol):
             await commands.services.channels.catch_up(subscriber, REQUEST_S)
         commands.services.channels.remove(subscriber)
         if is_stopping:
-            limit = self._loop.call_later(CLOSE_S, self.abort)  # a busy client is never silent
+            # Limit the wait, because `_deliver_and_close` waits for silence, and a busy client is never silent.
+            limit = self._loop.call_later(CLOSE_S, self.abort)
             await self._deliver_and_close()
             limit.cancel()
         self._transport.close()

@@ -101,7 +101,7 @@ class Session(SessionState):
         """The requests before this position could not be executed together."""
         self._time_slice = self.share.time_slice()
         while at < len(requests) and not self.is_closing:
-            if at and self._time_slice.is_over:  # the first request has used no time, so it keeps its place
+            if at and self._time_slice.is_over:  # never pause before the first request, which has used no time yet
                 await self._time_slice.pause()
             self.presence.check_start()
             end = at + 1
@@ -112,7 +112,7 @@ class Session(SessionState):
             elif self.multi is not None or name in _SESSION_COMMANDS:
                 block = await self._execute_or_enqueue(name, requests, at)
                 end = at + len(block)
-                yield block  # in one write
+                yield block  # yielded together, so that the replies are sent in one write
             else:
                 if at >= alone_until and end < len(requests):
                     end = _end_of_group(requests, at)
@@ -189,7 +189,7 @@ class Session(SessionState):
         while self.multi is not None and end < len(requests) and requests[end][0].upper() not in _SESSION_COMMANDS:
             replies.append(self._enqueue(requests[end]))
             end += 1
-        if is_queued and self.timer.left_s():  # a long block takes seconds to queue
+        if is_queued and self.timer.left_s():  # restart the timer, because queueing a long MULTI block takes seconds
             self.extend_time()
         return replies
 
@@ -313,7 +313,7 @@ class Session(SessionState):
             self.multi.abort()
             return self._refused(request[0], error)
         if request[0].upper() == b"SELECT":
-            with suppress(CommandError):  # EXEC reports it
+            with suppress(CommandError):  # an invalid database number is reported when EXEC runs the SELECT
                 self.multi.database = database_of(request[1])
         self.multi.add(prefixed)
         return QUEUED
@@ -385,7 +385,7 @@ class Session(SessionState):
 
     async def _log_in(self, user: bytes, password: bytes) -> None:
         if self.login.users.is_outdated and self.commands.services.identity.sentinels:
-            # After CLUSTERDOWN, redis-py 6 would not ask its next sentinel.
+            # The error is LOADING, because after CLUSTERDOWN redis-py 6 would not ask its next sentinel.
             raise CommandError("LOADING the gateway cannot read the current rights: ask another gateway")
         await self.login.log_in(user, password, self.timer.left_s())
         if not self.share.assign(self.login.name):
@@ -393,7 +393,7 @@ class Session(SessionState):
             self.is_closing = True
             raise CommandError(TOO_MANY_CONNECTIONS)
         self.timer.resumed()
-        tenant.set(self.login.name)  # for the task of this connection
+        tenant.set(self.login.name)  # the context variable applies only to the task of this connection
 
     async def _hello(self, request: Request) -> Reply:
         """Log in and choose the protocol version. The new version also applies to the reply to this request."""

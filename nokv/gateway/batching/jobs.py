@@ -31,7 +31,8 @@ class Job:
 
     Args:
         check: raises CommandError or ConnectionError if the job must not start any more.
-        run: executes the requests on the loaded keys. It may be called again, and then its earlier call had no effect.
+        run: executes the requests on the loaded keys. It is called again if the transaction is repeated, which discards
+            the changes of the earlier call.
         is_block: whether the requests are a MULTI block.
     """
 
@@ -65,8 +66,9 @@ class Job:
         self.result: Final[asyncio.Future[list[Reply]]] = asyncio.Future()
 
     def drains(self, worker_keys: re.Pattern[bytes]) -> bool:
-        """Whether the job, as it has last run, may use the reserve of a full quota or disk. A block or a script that
-        both takes elements and adds data counts as a move."""
+        """Whether the job may use the reserve of a full quota or disk (draining.py). A script is judged by the commands
+        of its last run. A MULTI block or a script that both takes elements and adds data counts as a move, and so may
+        use the reserve."""
         growths = {growth_of(request, worker_keys) for request in self.requests} | self.session.script_growths
         return 1 not in growths or (-1 in growths and (self.is_block or len(self.requests) == 1))
 

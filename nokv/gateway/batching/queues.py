@@ -4,8 +4,8 @@ transactions (data/keyspace.py).
 - A job waits while a batch of its user writes one of its keys. Reads wait only for reads of the same keys.
 - Under load, jobs with different keys share a transaction too. If the first read of this transaction is slow, for
   example because of a lock or a region without a leader, the jobs continue separately.
-- A large write keeps its keys until it ends, because each other write would make it begin again. The deadlines of the
-  jobs that wait for it are extended meanwhile.
+- A large write keeps its keys until it ends, because any other write of these keys would cause a conflict and restart
+  the large write. The deadlines of the jobs that wait for it are extended meanwhile.
 - A batch is cancelled when all its clients have given up. This rolls back a commit that is not decided yet.
 - A job that a full disk has refused waits outside the queues, so that it delays no pop.
 """
@@ -73,7 +73,8 @@ class Queues:
         self._transactions: Final = transactions
         self._arrived: list[Job] = []
         self._owners: Final[dict[Hashable, _Batch]] = {}
-        """The first batch of each queue. A user has a queue for each written key, and one for the keys of each read."""
+        """The batch at the head of each queue. A user has one queue for each written key, and one queue for each list
+        of keys that jobs only read."""
         self._tasks: Final[set[asyncio.Task[None]]] = set()
 
     def submit(self, job: Job) -> Awaitable[list[Reply]]:
@@ -101,7 +102,8 @@ class Queues:
     def _form(self, jobs: Iterable[Job]) -> list[_Batch]:
         """Put each job into a new batch, or behind a batch that has one of its keys.
 
-        That batch also takes over the other keys of the waiting job, so that later jobs cannot starve the job.
+        The batch for which a job waits also takes over the other keys of the waiting job, so that later jobs cannot
+        starve the job.
         """
         owners = self._owners
         formed = []

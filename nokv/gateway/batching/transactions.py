@@ -1,7 +1,8 @@
 """Runs a batch of jobs in one transaction, with as few round trips as their `Access` allows.
 
 A job never gets the error of another job: if a shared transaction fails without an effect, its jobs run again.
-After a refusal by a full quota or disk, the jobs that drain data run again with the reserve.
+After a refusal by a full quota or disk, the jobs that drain data (such as pops, see draining.py) run again, and may
+then use a reserve of space beyond the limit.
 """
 
 import asyncio
@@ -37,7 +38,7 @@ BATCH_KEYS_MAX: Final = 256
 SMALL_JOBS_MAX: Final = 8
 """A batch with more jobs than this counts as bulk work. Its replies are sent in groups of this size."""
 SHARED_READ_S: Final = 0.25
-"""Time for the first read of jobs with different keys."""
+"""The timeout of the first read that jobs with different keys share. After a timeout, the jobs run separately."""
 RETRY_S: Final = 0.05
 """Pause after a failure of the cluster."""
 DISK_RETRY_S: Final = 0.2
@@ -74,8 +75,9 @@ class Transactions:
     """The transactions of all connections. The class is for one event loop only.
 
     Args:
-        bulk_db: the client for large transactions. Nodes then let the small ones of `db` go first.
-        prefetch: reads what these requests will need from their loaded keys.
+        bulk_db: the client for large transactions. With two clients, nodes can serve the small transactions of `db`
+            first.
+        prefetch: reads the elements that the given requests will probably need from the loaded collections.
         committed: is called after each successful transaction, before its jobs get their results.
     """
 
@@ -379,7 +381,7 @@ def _may_reserve(jobs: Sequence[Job], keys: Sequence[bytes]) -> bool:
     rights = jobs[0].session.login.rights
     if jobs[0].only_reads or rights.write.is_everything:
         return True
-    if any(job.access is Access.SCRIPT for job in jobs):  # it may read keys that it has not declared
+    if any(job.access is Access.SCRIPT for job in jobs):  # a script may read keys that it has not declared
         return all(rights.write.has_range(start, end or b"") for start, end in rights.read.parts_of(b"", None))
     return rights.write.first_missing(keys) is None
 
@@ -417,7 +419,7 @@ async def _run_job(job: Job, store: Keyspace, *, is_alone: bool) -> list[Reply]:
     try:
         return await job.run(store)
     except nokv.LimitError as error:
-        await store.start()  # the error must not depend on an assumption
+        await store.start()  # checks the guessed values, because a wrong guess may have caused the error
         if is_alone or store.has_met_limit or error.what in (*COMMIT_LIMITS, "user_buffer_bytes"):
             raise
         job.fail(error)

@@ -22,9 +22,9 @@ WRITES: Final = 2
 HARMFUL: Final = READS | WRITES
 """Requests with both effects would read their own writes if their client repeated them."""
 AWAITED: Final = 4
-"""The request is harmless to repeat, but its client gets signs of life all the same."""
+"""Marks a request that is harmless to repeat, but whose client still gets signs of life (signs.py)."""
 PART_GAP_S_MAX: Final = 30.0
-"""After a longer silence, requests begin a new pipeline."""
+"""After a silence of more than this time, requests begin a new pipeline instead of continuing the previous pipeline."""
 PART_BYTES_MIN: Final = 1024
 """A pipeline below this size is not divided, because it fits into one TCP segment and a library's send buffer."""
 _REPEATABLE: Final = frozenset({b"SETEX", b"PSETEX", b"MSET", b"FLUSHDB", b"FLUSHALL"})
@@ -63,7 +63,7 @@ class Pipeline:
         return self.effects == HARMFUL or bool(self.effects & AWAITED)
 
     def received(self, size_bytes: int, quiet_s: float) -> None:
-        """Record that bytes have arrived after a silence."""
+        """Record that `size_bytes` have arrived after a silence of `quiet_s` seconds."""
         self._received_bytes += size_bytes
         if quiet_s > PART_GAP_S_MAX and self.stage is Stage.CONTINUED:
             self.stage = Stage.UNAPPLIED
@@ -75,7 +75,8 @@ class Pipeline:
     def answered(self, requests: Sequence[Request], replies: Sequence[Reply]) -> Sequence[Reply]:
         """Record the replies of requests that have run together, and return the replies to send."""
         self._commands += len(replies)
-        if isinstance(replies[0], ClusterError) and invites_repetition(replies[0]):  # they fail together
+        # Requests that run together fail together, so the first reply stands for all replies.
+        if isinstance(replies[0], ClusterError) and invites_repetition(replies[0]):
             if self.stage in (Stage.APPLIED, Stage.CONTINUED):
                 return list(map(_without_invitation, replies))
             self.stage = Stage.INVITED
@@ -84,7 +85,11 @@ class Pipeline:
         return replies
 
     def drained(self, *, is_watching: bool) -> None:
-        """Record that all received requests have their replies. A client repeats all steps from its WATCH on."""
+        """Record that all received requests have their replies.
+
+        If the client watches keys, the next pipeline counts as reading, because a client repeats all steps from its
+        WATCH on.
+        """
         may_continue = self._received_bytes >= PART_BYTES_MIN and self._commands > 1
         self.stage = (
             Stage.CONTINUED if may_continue and self.stage in (Stage.APPLIED, Stage.CONTINUED) else Stage.UNAPPLIED

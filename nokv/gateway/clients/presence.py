@@ -1,12 +1,13 @@
 """Decides whether a command may start or commit, from what the gateway has seen of its client.
 
 A client that times out closes its connection, and repeats its command elsewhere. But `cat commands | nc` also closes
-its sending side, and still reads the replies. TCP does not tell them apart, so the gateway decides by the
+its sending side, and still reads the replies. TCP does not tell these two cases apart, so the gateway decides by the
 circumstances:
 
-- A close right after a request is a half close. A later close means that the client has given up.
-- After a stall (stalls.py), the gateway does not know when the client has closed. Then every close means that the
-  client has given up, whatever its library.
+- A close right after a request counts as a *half close*: the client sends no more, but still reads. A later close means
+  that the client has given up.
+- After a stall (stalls.py), the gateway does not know when the client has closed. So after a stall, every close means
+  that the client has given up, whatever its library.
 - A client that has given up never returns, and none of its commands starts or commits.
 
 A commit calls `may_commit` as its *fence*, which is its last check before it takes effect

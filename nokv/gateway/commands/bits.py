@@ -31,7 +31,10 @@ class _Operation(NamedTuple):
     overflow: bytes = b"WRAP"
 
     def apply(self, value: bytearray) -> int | None:
-        """Returns the reply. REQUIRES: the value contains the bits that are written."""
+        """Apply the operation to `value`, and return its reply.
+
+        REQUIRES: `value` is long enough for the written bits.
+        """
         size = 1 << self.width
         stop = self.offset + self.width
         least = -size // 2 if self.is_signed else 0
@@ -67,7 +70,7 @@ def _offset_in(text: bytes, unit: int = 1) -> int:
 
 
 def _unit_in(words: Sequence[bytes]) -> int:
-    """The bits in the unit of a range."""
+    """Parse the option BIT or BYTE of a range. Returns the size of that unit in bits."""
     if (unit := words[0].upper() if words else b"BYTE") not in (b"BIT", b"BYTE"):
         raise CommandError(SYNTAX_ERROR)
     return 1 if unit == b"BIT" else 8
@@ -138,7 +141,8 @@ async def bitop(call: Call, request: Request) -> Reply:
     size_bytes = max(map(len, values))
     result = (1 << 8 * size_bytes) - 1 if name in (b"AND", b"NOT") else 0
     async for [value] in chunks(call, values, 1):
-        result = _OPERATORS[name](result, int.from_bytes(value, "little"))  # this order pads short values at the end
+        # With little-endian numbers, a short value behaves as if it ended with zero bytes.
+        result = _OPERATORS[name](result, int.from_bytes(value, "little"))
     if size_bytes:
         call.store.put(request[2], result.to_bytes(size_bytes, "little"))
     else:

@@ -86,7 +86,11 @@ async def unwatch(_call: Call, _request: Request) -> Reply:
 
 
 async def config(call: Call, request: Request) -> Reply:
-    """CONFIG GET, and a CONFIG SET that needs no change."""
+    """CONFIG GET and CONFIG SET.
+
+    CONFIG SET changes nothing: it accepts only the current value of a setting, or any integer for one of
+    LAYOUT_SETTINGS.
+    """
     match request[1].upper(), request[2:]:
         case b"GET", [_, *_] as patterns:
             return await _settings(call, patterns)
@@ -102,7 +106,8 @@ async def _check_settings(call: Call, words: Request) -> None:
     async for [word, value] in chunks(call, words, 2):
         name = word.lower()
         if SETTINGS.get(name) != value.lower() and not (name in LAYOUT_SETTINGS and integer_of(value) is not None):
-            # Libraries know "unknown command" from hosted servers that disable CONFIG
+            # The error says "unknown command", because libraries already handle that text from hosted servers that
+            # disable CONFIG.
             shown = word[:128].decode(errors="replace")
             raise CommandError(f"ERR unknown command 'CONFIG' with these arguments: the gateway cannot set '{shown}'")
 
@@ -350,12 +355,19 @@ async def info(call: Call, request: Request) -> Reply:
 
 
 async def role(call: Call, _request: Request) -> Reply:
-    """Sentinel clients verify a master with ROLE. The reply of a disconnected replica makes them search again."""
+    """ROLE, with which Sentinel clients verify a master.
+
+    A gateway without a quorum replies as a disconnected replica, so that these clients look for another gateway.
+    """
     return [b"master", 0, []] if call.session.login.users.reaches_quorum else [b"slave", b"?", 0, b"connect", -1]
 
 
 async def sentinel(call: Call, request: Request) -> Reply:
-    """A gateway that reaches a quorum names itself as the master. Otherwise clients ask their next address."""
+    """SENTINEL.
+
+    A gateway that reaches a quorum names itself as the master. A gateway without a quorum offers no working master, so
+    clients ask the next sentinel of their list.
+    """
     identity = call.services.identity
     is_up = call.session.login.users.reaches_quorum
     if is_up and len(identity.sentinel_hosts) < SENTINEL_HOSTS_MAX:

@@ -223,8 +223,8 @@ async def scan(call: Call, request: Request) -> Reply:
     last_key = b""
     async with aclosing(_keys_of(call, literal_prefix(options.pattern), start=next_key, expected=limit + 1)) as listed:
         async for key, stored_name, kind, _expire_ms in listed:
-            # A long name moves among the stored keys with the same head when its stored form changes. So a page should
-            # end only between two heads.
+            # The stored key of a long name changes with the form of its value, but keeps its first HEAD_BYTES (the
+            # head). A page should end only between two heads, so that such a name cannot move past the cursor.
             head = stored_name[: layout.HEAD_BYTES]
             if count >= limit and (head > last_key or count == limit + SCAN_EXTRA_KEYS_MAX):
                 cursor = await call.services.cursors.add(head if head > last_key else key, call.session.share.user)
@@ -246,7 +246,8 @@ async def flushdb(call: Call, request: Request) -> Reply:
     if call.keyspace is not None:
         await _flush(call, databases)
         return OK
-    # Flushes take turns, because a repetition must not reply while the first flush still deletes.
+    # The flushes of a user run one at a time. Otherwise a client that repeats its flush could get a reply while its
+    # first flush still deletes keys.
     async with call.services.flushes[call.session.share.user]:
         with call.session.presence.working(Work.FLUSHING):
             await _flush(call, databases)

@@ -19,7 +19,10 @@ WORDS_MAX: Final = 32
 WORD_BYTES_MAX: Final = 256
 """Longer commands and words are not searched for elements."""
 PATTERNS_MAX: Final = 4096
-"""Beyond this number, all patterns are forgotten. Most of them are accidental."""
+"""The most patterns that `ReadAhead` remembers.
+
+Beyond this number it forgets all patterns, because most of them are accidental matches.
+"""
 
 _NUMBER: Final = re.compile(rb"[1-9]\d*")
 _POPS: Final = {name: lists.COMMANDS[name] for name in (b"LPOP", b"RPOP", b"LMOVE", b"RPOPLPUSH")}

@@ -23,7 +23,7 @@ from nokv.gateway.resp import OBJECT_BYTES, OK, ErrorReply, Reply, Status
 from nokv.gateway.security.commands import PermissionRefusedError
 
 TRACED_WORDS_MAX: Final = 64
-"""Number of words of an EVAL request that a trace can refer to."""
+"""Only this many words at the beginning of an EVAL request can be referred to in `Script.trace` (lua/cache.py)."""
 PLAIN_READS: Final = 8
 """Reading ahead begins after this many commands of a script have read from the cluster. Most scripts end sooner."""
 
@@ -140,15 +140,18 @@ class _Run:
             reply = await call.services.lua.run(
                 session.login.name, session.share, left_s, self._script, inputs, self._answer, store.used_keys
             )
-        finally:  # the session has counted the declared keys
+        finally:  # charge only undeclared keys to the user's rate, because the session has charged the declared keys
             if undeclared := self._used_keys.difference(words[:key_count]):
                 session.login.charge_rate(len(undeclared), int(monotonic() * 1000))
         self._script.trace = self._trace
         return reply
 
     async def _prefetch(self, keys: set[bytes]) -> None:
-        """Read in one round trip what the commands of the last run would need. It uses only declared keys, whose rights
-        are checked, and which the transaction has read anyway."""
+        """Read in one round trip what the script will need if it calls the same commands as in its last run.
+
+        Only commands on the declared `keys` count, because the rights for these keys are checked, and the transaction
+        has read them anyway.
+        """
         words = dict(enumerate(self._request[:TRACED_WORDS_MAX]))
         requests = [
             [words.get(word, b"") if isinstance(word, int) else word for word in one] for one in self._script.trace
@@ -161,7 +164,8 @@ class _Run:
         """Read together what the next repetitions of a request will need."""
         store = self._call.store
         predicted = self._ahead.after(request)
-        with suppress(CommandError, nokv.UsageError, nokv.LimitError):  # the script may never use an invalid key
+        # Errors are ignored, because they concern predicted keys that the script may never use.
+        with suppress(CommandError, nokv.UsageError, nokv.LimitError):
             permitted = list(filter(self._is_permitted, predicted))
             await store.load_ahead(key for one in permitted for key in COMMAND_INFO[one[0]].keys_of(one))
             await self._call.services.prefetch(store, permitted)
@@ -173,7 +177,9 @@ class _Run:
             raise TimeoutError
         self._call.store.advance(1)
         request = with_prefix([words[0].upper(), *words[1:]], self._call.database)
-        if session.protocol != protocol:  # the connection keeps its own version, for messages that arrive meanwhile
+        # Change the protocol version in a copy of the session, because published messages that arrive meanwhile need
+        # the version of the connection.
+        if session.protocol != protocol:
             self._call = self._call._replace(session=copy(session))
             self._call.session.protocol = protocol
         try:

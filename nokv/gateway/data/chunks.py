@@ -19,13 +19,16 @@ from nokv.gateway.data.layout import DIGEST_BYTES, GENERATION_BYTES, MARK
 from nokv.proto.key_text import escaped
 
 CHUNKS: Final = b"\xfe"
-"""The subkeys of all types are below this."""
+"""The first byte of the subkeys of chunks. The subkeys of the elements of all types sort below this byte."""
 POINTER: Final = MARK + b"chunks"
 CHUNK_BYTES: Final = 64 << 10
 PAGE_CHUNKS: Final = 16
 """Chunks in one read. Other connections wait while the gateway handles them."""
 ORDERED_BYTES: Final = 48
-"""The bytes of a subkey that decide the order of its chunks. The bounds of discarded ranges are shorter."""
+"""Only this many bytes of an element's subkey decide the order of its chunks.
+
+That is enough, because the bounds that `Collection.discard` gets are shorter.
+"""
 
 
 def fits(size_bytes: int, limits: Limits) -> bool:

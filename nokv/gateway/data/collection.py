@@ -15,7 +15,10 @@ from nokv.gateway.data.layout import END, MARK, SUBKEY_BYTES_MAX, Metadata
 PAGE_PAIRS_MAX: Final = 256
 """Elements in one read. Other connections wait while the gateway handles a page."""
 READ_AHEAD_FACTOR: Final = 4
-"""A page has this many times the pairs of all earlier pages, so that many short scans take few round trips."""
+"""A read of a page asks for this many times the pairs that the earlier pages had together, up to PAGE_PAIRS_MAX.
+
+So many short scans take few round trips.
+"""
 
 
 class Store(Protocol):
@@ -47,7 +50,7 @@ class Collection:
 
         This becomes a SortedDict only at the first scan, because changes of a SortedDict take ten times as long.
         """
-        self._is_stored: Final[dict[bytes, bool]] = {}  # for the subkeys that were read
+        self._is_stored: Final[dict[bytes, bool]] = {}  # for each subkey that was read: whether it exists
         self._scanned: Final[list[tuple[bytes, bytes]]] = [] if metadata.version else [(b"", END)]
         self._scanned_pairs = 0
         self._is_touched = False
@@ -115,7 +118,7 @@ class Collection:
             yield page
 
     async def _read_page(self, start: bytes, end: bytes, wanted: int, *, reverse: bool) -> tuple[bytes, bytes]:
-        """Returns the range that the page covers."""
+        """Read one page of a range of subkeys into memory. Returns the part of the range that the page covers."""
         limit = min(PAGE_PAIRS_MAX, max(wanted, READ_AHEAD_FACTOR * self._scanned_pairs))
         pairs = await self._store.read_page(self.prefix + start, self.prefix + end, limit, reverse=reverse)
         values: dict[bytes, bytes | None] = {pair.key: pair.value for pair in pairs}
@@ -168,6 +171,9 @@ class Collection:
         self._is_touched = True
 
     def discard(self, start: bytes, end: bytes) -> None:
-        """Remove any number of elements after the commit. REQUIRES: no command reads or writes the range again."""
+        """Let a sweep remove a range of elements of any size after the commit.
+
+        REQUIRES: no command reads or writes the range again.
+        """
         self.discarded.append((start, end))
         self._is_touched = True

@@ -1,5 +1,6 @@
-"""The stored values that this gateway has last seen in its writing transactions. With them, a push, a pop or a busy
-counter takes one round trip (ops/bench/compare_redis.py). Each guess becomes a condition of the client's `Write`.
+"""The stored values that this gateway has last seen in its writing transactions. A transaction uses these values as
+*guesses* instead of reading. So a push, a pop or a busy counter takes one round trip (ops/bench/compare_redis.py). Each
+guess becomes a condition of the NoKV client's `Write`, so a wrong guess makes the commit fail without an effect.
 
 - A wrong guess wastes a commit. So the guesses for a name that other clients also write are used only after they have
   been right several times in a row.
@@ -44,7 +45,11 @@ class _Streak:
 
 
 class Guesses:
-    """The keys that were used last. An entry is valid while it has the same streak as the metadata of its name."""
+    """The guessed values of the most recently used stored keys.
+
+    An entry is valid only while it shares its `_Streak` with the entry for the metadata of its name. So a new streak
+    invalidates all earlier guesses for the name.
+    """
 
     def __init__(self) -> None:
         self._entries: Final[OrderedDict[bytes, tuple[_Streak, bytes | None]]] = OrderedDict()

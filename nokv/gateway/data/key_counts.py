@@ -14,7 +14,10 @@ from nokv.proto.ids import Ts, physical_ms
 TIME_SHARE: Final = 0.03
 WAIT_S: Final = 0.25
 BURST_S: Final = 1.0
-"""Counting takes TIME_SHARE of the time, but may run this long without a pause. INFO waits WAIT_S for a new count."""
+"""Counting runs for at most the fraction TIME_SHARE of the time, but may run for BURST_S without a pause.
+
+INFO waits up to WAIT_S for a new count, and otherwise shows the previous count.
+"""
 UNUSED_S: Final = 120.0
 RETRY_S: Final = 30.0
 
@@ -29,7 +32,7 @@ class KeyCounts:
         self._asked_s = self._due_s = float("-inf")
 
     async def fields(self) -> dict[str, object]:
-        """The section Keyspace."""
+        """The fields of the section Keyspace of INFO. A call starts a new count if a count is due."""
         self._asked_s = monotonic()
         if self._due_s <= self._asked_s and (self._task is None or self._task.done()):
             self._task = asyncio.create_task(self._count(), context=Context())

@@ -1,9 +1,9 @@
 """The strings and collections that the commands of one transaction see. All reads are of one snapshot, and changes are
 written after the last command.
 
-The transaction is serializable, although its commit checks only the names that it has read and not written. Two
-writers of a name always conflict: a new collection locks the key of the string, and a string that replaces a collection
-deletes its metadata.
+The transaction is serializable, although its commit checks only the names that it has read and not written. Written
+names need no such check, because two writers of a name always conflict, even if they write different types: a new
+collection locks the key of the string, and a string that replaces a collection deletes its metadata.
 
 A transaction may begin with guesses instead of reads. Its first read, or else its commit, raises ConditionError if a
 guess is wrong.
@@ -47,7 +47,7 @@ SMALL_DROPS_MAX: Final = 4
 """A transaction itself deletes the elements of up to SMALL_DROPS_MAX collections that have at most SMALL_LENGTH_MAX
 elements, with one read for each collection.
 
-A sweep would take a second region and three more requests.
+Leaving such a collection to a sweep would involve a second region and three more requests.
 """
 PROGRESS_STEPS: Final = 4096
 """A transaction counts as large, and reports its progress, after this many steps.
@@ -83,11 +83,11 @@ class _Slot:
     def __init__(self, string: bytes | None, expire_ms: int, record: bytes | None) -> None:
         self.had_string: Final = string is not None
         self.metadata: Final = None if record is None else layout.decode_metadata(record)
-        """The stored metadata, even if it is hidden or has expired."""
+        """The stored metadata of the name's collection, even if a string hides the collection or it has expired."""
         self.value: bytes | Collection | None = string
         self.expire_ms = expire_ms
         self.change: _Expiry | None = None
-        """None unless the value was set or deleted as a whole."""
+        """The origin of the new expiry if the value was set or deleted as a whole, and otherwise None."""
 
     @property
     def live(self) -> bytes | Collection | None:
@@ -104,8 +104,8 @@ class _Slot:
 
 
 class Keyspace:
-    """One attempt of a transaction. A name must be loaded before it is used. Changes raise LimitError at once, because
-    short commands can build large values.
+    """One attempt of a transaction. A name must be loaded before it is used. A change that exceeds a limit raises
+    LimitError at once and not at the commit, because short commands can build large values.
 
     Args:
         now_ms: the current time. The first read replaces it by the time of the snapshot, on the oracle's clock.
@@ -146,7 +146,11 @@ class Keyspace:
         self._records: Final[dict[bytes, tuple[bytes | None, float | None]]] = {}
         self._written_bytes = self._written_keys = self._small_drops = 0
         self._chunks: chunks.Chunks | None = None
-        """None while no collection has chunks, so that other transactions do not look for pointers."""
+        """Joins the chunks of large elements (chunks.py).
+
+        It is None while no loaded collection has chunks, which spares most transactions the search for pointers to
+        chunks.
+        """
         self.has_met_limit = False
         """Whether a higher limit or data format in `limits` would have changed a result or its stored form."""
         self._is_blind = False
@@ -176,7 +180,7 @@ class Keyspace:
                 if not at % MANY_KEYS:
                     await self._share.time_slice().pause()
                 expire_ms = found.expiries.get(name, 0)
-                if expire_ms is None:  # older nodes send it only in scans
+                if expire_ms is None:  # older nodes send the expiry time only in replies to scans
                     page = await self._lookup(Query((), KeyRange(name, name + b"\0"), 1))
                     expire_ms = sum(pair.expire_ms for pair in page.pairs)
                 self._add(name, found.values[string_key], expire_ms, found.values[key])
@@ -242,7 +246,10 @@ class Keyspace:
         return found
 
     async def _lookup(self, query: Query) -> Found:
-        """Guess, or else read from the snapshot and check the earlier guesses in the same request."""
+        """Answer a query from the guesses if possible.
+
+        Otherwise read from the snapshot, and check the earlier guesses in the same request.
+        """
         assumed = self._assumed
         is_small = len(self.first_reads.values) + len(query.keys) <= GUESSED_KEYS_MAX
         if self._guesses and is_small and not query.limit and (values := self._guesses.of(query.keys)):
@@ -385,7 +392,8 @@ class Keyspace:
             return found
         slot = self._slots[name]
         if isinstance(slot.value, Collection) and slot.value.kind is kind and not slot.value.discarded:
-            slot.value.state, slot.value.expire_ms = b"", 0  # a busy queue often becomes empty within a batch
+            # Reuse the emptied collection, because a busy queue often becomes empty within a batch.
+            slot.value.state, slot.value.expire_ms = b"", 0
         else:
             if slot.value is not None and slot.metadata is not None:
                 self._set(name, None, 0, _Expiry.TTL)
@@ -411,7 +419,8 @@ class Keyspace:
     def create(self, name: bytes, kind: Kind) -> Collection:
         """Replace a value of any type and size by an empty collection. The former collection can still be read."""
         if not self.delete(name) and self._slots[name].value is not None:
-            self._set(name, None, 0, _Expiry.TTL)  # a sweep may be due in the generation of an emptied collection
+            # Force a new generation, because a sweep may still be due in the generation of an emptied collection.
+            self._set(name, None, 0, _Expiry.TTL)
         return self.open(name, kind)
 
     # ---- the commit -------------------------------------------------------------------------------------------------
@@ -499,7 +508,7 @@ class Keyspace:
         return unchanged
 
     def _fits(self, name: bytes, size_bytes: int, expire_ms: int) -> bool:
-        """Whether a string is stored under its name."""
+        """Whether a string can be stored directly under its name. Otherwise the string needs a box (see `_box`)."""
         is_near = expire_ms - self.now_ms <= VALUE_TTL_MS_MAX
         return is_near and len(name) <= layout.KEY_BYTES_MAX and chunks.fits(size_bytes, self.limits)
 
@@ -508,7 +517,9 @@ class Keyspace:
 
         If the string was boxed before, the box keeps its generation, so unchanged chunks need not be written again.
         """
-        if self._is_blind:  # the expiry needs the oracle's time, and a failed condition would waste a large commit
+        # Repeat the transaction with reads. The expiry of a box needs the oracle's time, and a wrong assumption would
+        # waste a large commit.
+        if self._is_blind:
             raise ConditionError(name)
         metadata = self._new_metadata(name, Kind.STRING)
         old = slot.metadata
@@ -535,7 +546,8 @@ class Keyspace:
         elif not slot.expire_ms:
             await self.tx.put(name, value)
         elif slot.change is _Expiry.TTL:
-            await self.tx.put(name, value, ttl=(slot.expire_ms - self.now_ms - 0.5) / 1000)  # put rounds up
+            # Subtract half a millisecond, because `put` rounds the TTL up.
+            await self.tx.put(name, value, ttl=(slot.expire_ms - self.now_ms - 0.5) / 1000)
         else:
             await self.tx.put_until(name, value, slot.expire_ms, kept=slot.change is _Expiry.KEPT)
 
@@ -546,7 +558,8 @@ class Keyspace:
         if not collection.is_changed:
             return
         sweep = Sweep(stored.stem(name := collection.name), stored.generation)
-        # A sweep that is due before the new expiry can stay, because it then postpones itself.
+        # A sweep that is due before the new expiry can stay. It finds the collection alive, and postpones itself
+        # (`_spared` in sweeping/sweeper.py).
         if expire_ms and not 0 < sweep_ms <= expire_ms:
             if sweep_ms:
                 self.write_record(sweep.key(sweep_ms), None)

@@ -8,15 +8,18 @@
 
 - All keys of a collection begin with its name. So rights, quotas and backups of a prefix cover it.
 - Each change of a collection writes its metadata. So a transaction depends on no element, only on the metadata.
-- A new collection has a new generation. So deleting the metadata deletes the collection.
+- A new collection has a new random *generation*, so it never sees the elements of an earlier collection of its name.
+  Deleting the metadata is therefore enough to delete a collection.
 - A string hides a collection of the same name. The Python client and gateways of version 0.3 can write such a string.
 
 Data format 5 adds forms for what does not fit these keys and values:
 
-- A long name is replaced by its *stem*, and the metadata has the rest of the name.
+- A long name is replaced by its *stem*, which has its first HEAD_BYTES and a digest. The metadata has the rest of the
+  name.
 - A large element has chunks (chunks.py).
 - A string whose name, value or expiry time does not fit is *boxed*: a collection of Kind.STRING with one element.
-  From format 6 on, its name holds a *placeholder*. The box counts as deleted once another client has changed the name.
+  From format 6 on, a *placeholder* value is stored under its name. The box counts as deleted once another client has
+  overwritten or deleted the placeholder.
 """
 
 from base64 import b64encode
@@ -47,11 +50,11 @@ LARGE_VALUE_BYTES_MAX: Final = 17 << 20
 Commands hold whole values in memory.
 """
 BOXED: Final = b"v"
-"""The subkey of the value of a boxed string. The state is the size of the value."""
+"""The subkey of the value of a boxed string. `Metadata.state` of the box holds the size of the value."""
 PLACEHOLDER_TAG: Final = b"\3"
 """The first byte of the generation of a box with a placeholder. Other generations begin with 1."""
 END: Final = b"\xff"
-"""All subkeys and generations are below this."""
+"""All subkeys and generations sort below this byte, so it serves as the end of ranges."""
 PLAIN_BYTES_MAX: Final = 80
 DIGEST_BYTES: Final = 20
 
@@ -96,7 +99,7 @@ class Metadata(Struct, array_like=True, frozen=True):
 
     @property
     def placeholder(self) -> bytes | None:
-        """The value that the name must have for this collection to exist."""
+        """The value that must be stored under the name for this box to exist, or None if there is no such condition."""
         return MARK + b" Redis string " + self.generation if self.generation.startswith(PLACEHOLDER_TAG) else None
 
     def record(self) -> bytes:

@@ -38,7 +38,7 @@ async def stored_names(
     """The names whose stored keys lie in a range.
 
     Args:
-        expected: how many of them the caller probably takes.
+        expected: how many names the caller probably takes.
         db: writes the missing sweeps of expired collections.
     """
     limit = min(expected, PAGE_KEYS)

@@ -22,13 +22,16 @@ from nokv.gateway.fairness.window import WINDOW_KEYS, Window, too_many_commands
 BUFFER_BYTES_MAX: Final = 2 << 30
 """Memory for the requests and replies of all connections."""
 OWN_BYTES: Final = 64 << 10
-"""Memory that each connection may use in addition, so that small commands are never refused."""
+"""Memory that each connection may use outside BUFFER_BYTES_MAX, so that small commands are never refused."""
 COUNTED_BYTES_MIN: Final = 1024
-"""Memory is counted in steps of this size, so small commands change nothing."""
+"""Buffer sizes are rounded down to a multiple of this size, so small commands need no bookkeeping."""
 REQUESTS_MAX: Final = 1024
 """Requests in flight for all users. It is the default of the client's `max_inflight`."""
 COMMAND_REQUESTS_MAX: Final = 16
-"""A command counts as one request for each key, but as no more than this: the keys of a region share a request."""
+"""The most requests in flight for which one command counts.
+
+A command counts once for each key, but only up to this limit, because the keys of one region share a request.
+"""
 SMALL_KEYS_MAX: Final = 32
 """Commands with more keys are large."""
 PAGE_KEYS: Final = 256
@@ -67,7 +70,10 @@ class Demand(NamedTuple):
 
     @property
     def weight(self) -> int:
-        """How much of a window the commands take. Reads have one page in the cluster at a time."""
+        """The number of keys for which the commands count in their user's `Window`.
+
+        Reads count for at most one page of keys, because they request one page at a time.
+        """
         if self.is_large and not self.keys:
             return WINDOW_KEYS
         return WINDOW_KEYS // USER_SMALL_MAX + (min(PAGE_KEYS, len(self.keys)) if self.only_reads else len(self.keys))
@@ -97,7 +103,7 @@ class Resources:
         """Call `execute` when the commands may start.
 
         Raises:
-            BusyError: they could not start within `left_s`.
+            BusyError: the commands could not start within `left_s`.
         """
         now_s = monotonic()
         if user != self._last_user:
@@ -124,7 +130,10 @@ class Resources:
 
     @property
     def has_several_keys(self) -> bool:
-        """Whether recent commands had different keys. Otherwise a busy key delays nobody."""
+        """Whether recent commands had different keys.
+
+        If all commands use the same keys, their batches have no other commands to delay, and need not pause.
+        """
         return monotonic() - self._keys_changed_s < ACTIVE_S
 
     async def _start(

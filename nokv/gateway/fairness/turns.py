@@ -18,7 +18,10 @@ SLICE_S: Final = 0.0003
 START_S: Final = 0.0001
 """About the CPU time of one small command."""
 PAUSE_S: Final = 0.001
-"""Longest wait for small commands between two turns. These commands may be waiting for a lock or a leader."""
+"""The longest time for which the next turn waits for small commands to end.
+
+The wait is limited, because these commands may themselves be waiting for a lock or a leader.
+"""
 TURN_S_MIN: Final = 0.0006
 TURN_S_MAX: Final = 0.05
 
@@ -55,7 +58,7 @@ class Turns:
 
     async def wait(self, user: str, cost_s: float) -> float:
         """Wait for a turn of at least `cost_s` seconds. Returns its length."""
-        # The calling command has become bulk work, and must not wait for itself.
+        # The calling command has become bulk work. If it still counted as small, its turn would wait for its own end.
         self._small_commands.discard(_command.get())
         turn: asyncio.Future[float] = asyncio.get_running_loop().create_future()
         self._waiting.setdefault(user, deque()).append((cost_s, turn))
@@ -85,7 +88,8 @@ class Turns:
                 left_s -= cost_s
                 if left_s < START_S / 2:
                     break
-        asyncio.get_running_loop().call_soon(self._plan_turn)  # after the tasks that were just woken
+        # Plan the next turn only after the tasks that were just woken have run.
+        asyncio.get_running_loop().call_soon(self._plan_turn)
 
 
 class TimeSlice:

@@ -1,5 +1,6 @@
-"""Limits the bulk work of one user that is in the cluster at a time. Nodes see the gateway as one client, so the
-commands of other users would wait behind this work there, and again behind its replies."""
+"""Limits the bulk work of one user that is in the cluster at a time. Nodes see the gateway as one client, so without a
+limit, the commands of other users would wait behind the bulk work in the nodes, and again behind its replies in the
+gateway."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -14,7 +15,7 @@ STALLED_S: Final = 0.1
 STALLED_S_PER_KEY: Final = 0.0001
 """A command leaves the window after STALLED_S, plus STALLED_S_PER_KEY for each key, even if it still runs.
 
-It probably waits for a lock or a leader, which costs nothing.
+Such a slow command probably waits for a lock or a leader, and so causes no load that would delay other users.
 """
 
 

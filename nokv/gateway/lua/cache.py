@@ -2,8 +2,8 @@
 
 Each user has separate scripts, so SCRIPT EXISTS and SCRIPT FLUSH do not concern other users.
 
-SCRIPT LOAD also leaves a note for the other gateways. Its subject contains the user's number of flushes, so SCRIPT
-FLUSH hides all earlier notes. EVAL leaves no note, because its clients send the text again after NOSCRIPT.
+SCRIPT LOAD also leaves a note for the other gateways. The subject of the note contains the user's number of flushes, so
+SCRIPT FLUSH hides all earlier notes. EVAL leaves no note, because its clients send the text again after NOSCRIPT.
 """
 
 from collections import Counter, OrderedDict, defaultdict
@@ -18,12 +18,15 @@ SCRIPT_BYTES_MAX: Final = 4 << 20
 CACHE_BYTES_MAX: Final = 64 << 20
 """Beyond this size, the user with the most bytes loses its least recently used script.
 
-Clients load it after NOSCRIPT.
+Dropping a script is safe, because clients load the script again after the error NOSCRIPT.
 """
 TRACE_BYTES_MAX: Final = 8 << 10
 """Memory for `Script.trace`. It is added to the size of each cached script."""
 SHARED_BYTES_MAX: Final = 256 << 10
-"""A larger script gets no note, because it would displace many cursors."""
+"""The largest script that is shared as a note.
+
+A larger script would displace many notes of SCAN cursors from the memory of the nodes.
+"""
 SHARED_TTL_S: Final = 365 * 86_400.0
 """The notes of scripts live long, because programs load their scripts only once.
 
@@ -76,9 +79,10 @@ class ScriptCache:
     def __init__(self, db: nokv.AsyncClient) -> None:
         self._notes: Final = Notes(db)
         self._all_notes: Final = Notes(db)
-        """A `Notes` object reads only the notes of other authors.
+        """Reads the notes of all gateways, including this gateway.
 
-        This second author also sees what `_notes` has written.
+        A `Notes` object reads only the notes of other authors, so this second author is needed to see what `_notes` has
+        written.
         """
         self._scripts: Final[defaultdict[str, OrderedDict[bytes, Script]]] = defaultdict(OrderedDict)
         self._bytes: Final[Counter[str]] = Counter()

@@ -11,7 +11,10 @@ from threading import Thread
 
 
 def _exit_with_gateway() -> None:
-    """Wait until the socket is closed, which an endless script would not notice."""
+    """End this process when the gateway closes the socket.
+
+    This runs in a thread, because an endless script would never notice the close.
+    """
     poll = select.poll()
     poll.register(0, select.POLLHUP)
     poll.poll()
@@ -26,7 +29,7 @@ def main() -> None:
     path = os.fsencode(os.path.join(os.path.dirname(__file__), "?.lua"))
     serve = lua.execute("python = nil; package.path = ...; return require('main')", path)
     Thread(target=_exit_with_gateway, daemon=True).start()
-    resource.setrlimit(resource.RLIMIT_NOFILE, (1, 1))  # poll needs 1
+    resource.setrlimit(resource.RLIMIT_NOFILE, (1, 1))  # not 0, because poll() needs a limit of at least 1
     for limit in (resource.RLIMIT_NPROC, resource.RLIMIT_CORE):
         resource.setrlimit(limit, (0, 0))
     serve()

@@ -89,7 +89,7 @@ class _Process:
                 stdin=other.fileno(),
                 stdout=other.fileno(),
                 env={**environment, "PYTHONPATH": str(lupa_path)},
-                process_group=0,  # Ctrl-C is for the gateway
+                process_group=0,  # a separate group, so that Ctrl-C reaches only the gateway
             )
         self._socket.setblocking(False)
         self.close: Final = weakref.finalize(self, _end, self.child, self._socket)
@@ -113,7 +113,8 @@ class _Process:
         self, script: Script, task: Reply, answer: Answer | None, share: Share, wait_s: float, keys: Callable[[], int]
     ) -> Reply:
         """Send a task, and answer questions until the result arrives. After an exception the process is unusable."""
-        if self._is_new:  # the start does not count as time of the script
+        # Wait until the process has started, so that its start does not count as CPU time of the script.
+        if self._is_new:
             async with asyncio.timeout(wait_s):
                 await self._exchange(b"")
             self._is_new = False
@@ -166,9 +167,10 @@ class _Process:
     async def _exchange(self, message: bytes) -> Any:
         loop = asyncio.get_running_loop()
         received = bytearray()
-        with suppress(ConnectionError):  # the child may have sent the reason before it ended
+        # Read on after a failed send, because the child may have reported an error before it ended.
+        with suppress(ConnectionError):
             await loop.sock_sendall(self._socket, message)
-        await asyncio.sleep(0)  # receiving does not yield if the child is fast
+        await asyncio.sleep(0)  # let other tasks run, because receiving does not yield if the child is fast
         with suppress(ConnectionError):
             while chunk := await loop.sock_recv(self._socket, RECEIVE_BYTES):
                 received += chunk
@@ -205,8 +207,8 @@ class LuaPool:
     ) -> Reply:
         """Run a script with `inputs`, which are KEYS, ARGV and a random seed.
 
-        Without them, only compile it. `left_s` limits each wait for the process. `used_keys` returns the number of keys
-        that the transaction has used. Each key gives the script KEY_S more CPU time.
+        If `inputs` is empty, the script is only compiled. `left_s` limits each wait for the process. `used_keys`
+        returns the number of keys that the transaction has used. Each key gives the script KEY_S more CPU time.
 
         Raises:
             CommandError: lupa is not installed.

@@ -8,7 +8,8 @@
     commands    the rights that a command needs
     refusals    the log of refused connections, logins and commands
 
-All connections share one client with the gateway's own key, because a gateway does not have the secret keys of its
-users, and so that their calls travel in the same requests. The nodes check the rights of that key. The gateway checks
-the rights of a connection's user before a command reaches the client, and limits them to its own.
+All connections share one client with the gateway's own CURVE key, because a gateway does not have the secret keys of
+its users. Sharing also lets the calls of several connections travel in one request. The nodes check only the rights of
+the gateway's key. The gateway checks the rights of a connection's user before a command reaches the client, and gives
+no user more rights than the gateway's key has (users.py).
 """

@@ -47,7 +47,9 @@ def check_rights(rights: Rights, request: Sequence[bytes], database: Database) -
     for spec in entry.specs:  # XREADGROUP writes, although Redis marks its keys as read-only
         is_read = "RO" in spec.flags and name != b"XREADGROUP"
         keys = request[spec.positions(request)]
-        if "no_mandatory_keys" in entry.flags:  # an empty key is a placeholder; the commands of a script are checked
+        # Skip the empty keys of a script, which are only placeholders. This is safe, because commands/scripts.py checks
+        # each command that the script calls.
+        if "no_mandatory_keys" in entry.flags:
             keys = [key for key in keys if key != database.prefix]
         check_keys(rights.read if is_read else rights.write, keys)
     if name in (b"PUBLISH", b"SUBSCRIBE"):

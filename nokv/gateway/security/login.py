@@ -115,7 +115,7 @@ class Login:
         return wait_s
 
     def charge_rate(self, keys: int, now_ms: int) -> None:
-        """Count keys towards the rates of the user's roles. Later commands wait for them."""
+        """Count keys towards the rates of the user's roles, without waiting. An excess delays later commands."""
         if (account := self._account()) is not None:
             for rate in account.rates:
                 rate.charge(min(keys, rate.per_s), now_ms)

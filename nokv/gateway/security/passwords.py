@@ -53,7 +53,7 @@ def hash_password(password: bytes, *, log2_n: int = LOG2_N) -> str:
 def matches(password: bytes, password_hash: str) -> bool:
     """Whether the hash was made from the password. An empty or invalid hash matches no password. This blocks."""
     parts = _HASH.fullmatch(password_hash)
-    if parts is None or b"\0" in password:  # scrypt ignores zero bytes at the end
+    if parts is None or b"\0" in password:  # refuse zero bytes, because scrypt ignores them at the end of a password
         _key(password, bytes(_SALT_BYTES), LOG2_N, _BLOCK_SIZE, 1)  # take as long as for a wrong password
         return False
     try:

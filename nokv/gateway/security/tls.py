@@ -3,8 +3,8 @@
 - New connections get the context of the last valid files, and open connections continue.
 - Certificate and key are replaced one after the other, so they may not match for a moment. Invalid files are logged
   and change nothing.
-- A certificate that has expired or is not valid yet does not replace a valid one. At the start it causes a warning,
-  because clients that do not verify it still work.
+- A certificate that has expired or is not valid yet does not replace a valid one. When the gateway starts, such a
+  certificate is used with a warning, because clients that do not verify it still work.
 - Each version of the files gets a new context. So a client whose authority was removed cannot resume a TLS session.
 """
 
@@ -46,7 +46,7 @@ class _Version(NamedTuple):
     others: list[Validity]
     """The validity periods of intermediate certificates and authorities.
 
-    Clients may not need them, so they only cause warnings.
+    Clients may not need these certificates, so an invalid period causes only a warning.
     """
 
 
@@ -146,7 +146,7 @@ def _context_of(files: TlsFiles) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.options |= ssl.OP_NO_RENEGOTIATION
 
-    def refuse_passphrase() -> NoReturn:  # OpenSSL would ask for it on the terminal
+    def refuse_passphrase() -> NoReturn:  # without this callback, OpenSSL would ask for the passphrase on the terminal
         raise TlsFileError(f"TLS key {files.key} is encrypted: remove the passphrase with `openssl pkey`")
 
     # The errors of load_cert_chain do not name the file, so the certificate is read alone first

@@ -51,7 +51,10 @@ class Users:
         self.login_required = always_required
         self.accounts: dict[str, Account] = {}
         self._applied: tuple[AccessPolicy, str] | None = None
-        """The policy and the gateway's own user. The rest of a reply is usage, which changes all the time."""
+        """The policy and the gateway's own user from which `accounts` was built.
+
+        Only these parts of a reply are compared, because the rest is usage, which changes all the time.
+        """
         self._rates: dict[str, TokenBucket] = {}
         self._confirmed_s = now()
 
@@ -59,7 +62,8 @@ class Users:
     def has_logins(self) -> bool:
         """Whether AUTH checks passwords.
 
-        AUTH does so even before a login is required, so that programs can be changed first.
+        AUTH does so even before a login is required, so that programs can be given their passwords before logins become
+        mandatory.
         """
         return self.login_required or bool(self.accounts)
 
@@ -136,7 +140,10 @@ class Users:
         self._applied = policy, reply.user
 
     def _updated_rates(self, policy: AccessPolicy) -> dict[str, TokenBucket]:
-        """The buckets of the roles. A new bucket would be full, so the existing ones stay."""
+        """The token bucket of each role that has a rate.
+
+        Existing buckets are kept, because a new bucket is full and would allow an additional burst.
+        """
         old = self._rates
         self._rates = {}
         for role in policy.roles:
@@ -157,7 +164,10 @@ def _joined_role(policy: AccessPolicy, user: User) -> Role:
 
 
 def _limited(role: Role, limit: Role) -> Rights:
-    """The rights of a role for the keys that `limit` allows too. Monitoring concerns only the gateway itself."""
+    """The rights of a role, reduced to the keys that `limit` allows too.
+
+    The right to monitor is not reduced, because it concerns only the gateway itself.
+    """
     return Rights([Role("", _common(role.read, limit.read), _common(role.write, limit.write), monitor=role.monitor)])
 
 

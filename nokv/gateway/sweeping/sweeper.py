@@ -2,11 +2,11 @@
 their cost does not depend on the size of the collection.
 
 - A Sweep only says where to look, because a restore may have brought the elements back. Each step is a transaction
-  that reads the collection and deletes only elements that it does not use.
+  that reads the collection and deletes only elements that the collection does not use.
 - A restore writes the metadata of a collection before its elements. The restore and each step also write the
   collection's *fence* key, so a step that has read older metadata fails with a conflict (nokv.backup.restore_order). A
-  command cannot use an element again without writing it, which is a conflict too.
-- Each step stores its position in the Sweep. So any gateway finishes the work of one that has crashed.
+  command cannot use an element again without writing it, and that write conflicts with the step's deletion too.
+- Each step stores its position in the Sweep. So any gateway finishes the work of a gateway that has crashed.
 """
 
 import asyncio
@@ -49,7 +49,7 @@ OTHER_KEYS: Final = 5
 OTHER_KEYS of them are reserved for the fence, the metadata and the Sweep record.
 """
 STEP_TIMEOUT_S: Final = 60.0
-"""A step may have to pass many deleted elements."""
+"""The timeout of one step. It is long, because the step's scan may have to skip many deleted elements."""
 
 
 async def sweep_for_ever(db: AsyncClient) -> NoReturn:
@@ -84,11 +84,16 @@ async def sweep(db: AsyncClient) -> None:
 
 
 async def _carry_out(db: AsyncClient, keys: list[bytes], now_ms: int, step_keys: int) -> None:
-    """Sweeps share their first step. If they need more steps or the step is refused, they go on in smaller groups."""
+    """Carry out the sweeps whose records have these keys.
+
+    The sweeps share the transaction of their first step. If they need more steps or the step is refused, they continue
+    in smaller groups.
+    """
     step = partial(_step, db=db, keys=keys, now_ms=now_ms, limit=max(1, step_keys // len(keys) - OTHER_KEYS))
     attempts = partial(db.attempts, timeout=STEP_TIMEOUT_S, isolation="snapshot", lazy=True)
     if len(keys) == 1:
-        with suppress(nokv.PermissionDeniedError):  # another gateway serves this prefix
+        # Leave a sweep outside this gateway's rights to a gateway that may write its keys.
+        with suppress(nokv.PermissionDeniedError):
             while await attempts().run(step):
                 pass
         return
@@ -102,7 +107,8 @@ async def _carry_out(db: AsyncClient, keys: list[bytes], now_ms: int, step_keys:
 async def _step(tx: AsyncTxn, db: AsyncClient, keys: list[bytes], now_ms: int, limit: int) -> list[bytes]:
     """Delete the unused elements among the next `limit` of each sweep. Returns the sweeps that need another step."""
     sweeps = {key: decode_sweep(record) for key, record in (await tx.get_many(keys)).items()}
-    await tx.get_many(planned.name + MARK for planned in sweeps.values())  # the transaction keeps them for `_spared`
+    # Read all metadata in one round trip. The transaction caches the values for `_spared`.
+    await tx.get_many(planned.name + MARK for planned in sweeps.values())
     await tx.write_many(dict.fromkeys(sweeps))
     spared = {key: used for key, planned in sweeps.items() if (used := await _spared(tx, planned, now_ms)) is not None}
     changes: dict[bytes, bytes | None] = {}
@@ -117,7 +123,7 @@ async def _step(tx: AsyncTxn, db: AsyncClient, keys: list[bytes], now_ms: int, l
         if len(subkeys) > limit:
             changes[key] = encode(replace(planned, start=subkeys[limit]))
 
-    snapshot = db.snapshot(at=tx.start_ts)  # a transaction allows no concurrent reads
+    snapshot = db.snapshot(at=tx.start_ts)  # scan through a snapshot, because a transaction allows no concurrent reads
     await asyncio.gather(*map(find_unused, spared))
     await tx.write_many(changes)
     return [key for key in spared if key in changes]
@@ -129,7 +135,7 @@ async def _spared(tx: AsyncTxn, planned: Sweep, now_ms: int) -> list[tuple[bytes
     Returns None if the sweep is invalid, or postponed because its collection lives on.
     """
     if len(planned.generation) != GENERATION_BYTES:
-        return None  # no gateway has written it, and its range could include any collection
+        return None  # no gateway has written this Sweep, and its range could include any collection
     name = planned.name
     record = await tx.get(planned.name + MARK)
     if not record or (metadata := decode_metadata(record)).generation != planned.generation:

@@ -10,7 +10,10 @@ from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.layout import END
 
 SLACK_KEYS: Final = 128
-"""Passing this many deleted keys costs less than a round trip."""
+"""The number of deleted keys that a scan may have to skip before the bounds are adjusted.
+
+Skipping this many keys costs less than the round trip of an adjustment.
+"""
 
 
 class Bounds(Struct, array_like=True):

@@ -16,7 +16,10 @@ SMALL_LENGTH_MAX: Final = 512
 SCAN_ELEMENTS_MAX: Final = 10_000
 """Elements that one step of a scan examines, so that it ends before its deadline."""
 REPEATED_DRAWS_MAX: Final = 1 << 18
-"""Random elements that a negative count may request. The size of the collection does not limit this reply."""
+"""The most random elements that a negative count may request.
+
+Such a count allows repeated elements, so the size of the collection does not limit the reply.
+"""
 NO_KEYS: Final = "ERR numkeys should be greater than 0"
 
 

@@ -130,7 +130,8 @@ async def hscan(call: Call, request: Request) -> Reply:
     count = fields.length if fields.length <= SMALL_LENGTH_MAX else options.count
     pairs = await fields.scan(start, limit=count + 1)
     next_cursor = 0
-    if len(pairs) > count:  # a cursor cannot point between fields whose digests begin alike
+    # A cursor holds only the first bytes of a digest, so the page must not end between fields that share these bytes.
+    if len(pairs) > count:
         next_cursor = max(cursor + 1, int.from_bytes(pairs[-1][0][len(FIELD) : len(start)]))
         pairs = await fields.scan(start, (int.from_bytes(start) + next_cursor - cursor).to_bytes(len(start)))
     found = await _in_order(call, pairs)

@@ -1,5 +1,5 @@
-"""Commands on lists. A list consists of runs of consecutive positions, usually one, so the metadata tells the subkey
-of each index.
+"""Commands on lists. A list consists of *runs*, which are sequences of elements at consecutive positions. Most lists
+have a single run. The metadata lists the runs, so the subkey of each index is known without a further read.
 
     state                       the _Runs in the order of the list, in MessagePack
     prefix position             an element; a prefix is "l" and 8 random bytes, a position has 8 bytes
@@ -47,7 +47,7 @@ class _Run(NamedTuple):
     first: int
     length: int
     may_grow: bool = True
-    """False if a sweep may remove the neighbouring positions."""
+    """Whether pushes may extend this run. They may not if a pending sweep could remove the neighbouring positions."""
 
     def subkey(self, offset: int) -> bytes:
         return self.prefix + (self.first + offset).to_bytes(8)
@@ -81,7 +81,7 @@ def _may_split(items: Collection, count: int) -> bool:
 
 
 def _grow(items: Collection, count: int, *, left: bool) -> None:
-    """Add indexes at an end, which the caller must write."""
+    """Add `count` indexes at one end of the list. The caller must write their elements."""
     runs = _runs(items, 0, items.length)
     end = 0 if left else -1
     if runs and (run := runs[end]).may_grow:

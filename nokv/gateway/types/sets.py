@@ -4,8 +4,8 @@
     "i" index, 8 bytes          a slot: the member
     "m" shortened member        the subkey of its slot
 
-- The last member moves into the slot of a removed member. So members only move down, and SSCAN, which goes down too,
-  misses none. Its cursor is an index, which every gateway understands.
+- The last member moves into the slot of a removed member. So members only move to lower indexes. SSCAN goes from the
+  highest index to the lowest, and therefore misses no member. Its cursor is an index, which every gateway understands.
 - SPOP derives its draws from the random generation and the state, so that a batch can read their slots in advance.
 """
 
@@ -289,7 +289,7 @@ def _popped(collection: Collection, requests: Sequence[Request]) -> Iterator[byt
         moved = dict[bytes, bytes]()
         last_slots = _last_slots(collection, count)
         for slot, last in zip(_drawn_slots(collection, count), reversed(last_slots), strict=True):
-            yield moved.get(slot, slot)  # scripts read ahead in this order
+            yield moved.get(slot, slot)  # keep the order of the pops, on which commands/read_ahead.py relies
             moved[slot] = moved.get(last, last)
         yield from last_slots
 

@@ -22,7 +22,7 @@ FLOAT_MAX: Final = Decimal("1.189731495357231765e4932")
 _DECIMAL: Final = re.compile(rb"[+-]?(?:(?:\d++\.?\d*+|\.\d++)(?:e[+-]?\d++)?|inf|infinity)", re.IGNORECASE)
 _HEXADECIMAL: Final = re.compile(rb"[+-]?0x[0-9a-f.]++(?:p[+-]?\d++)?", re.IGNORECASE)
 VALUE_BYTES_MAX: Final = 512 << 20
-"""The longest value of Redis. Below it, the limit of the gateway applies."""
+"""The longest value that Redis allows. Shorter values must still pass the gateway's own, lower limit."""
 
 # ---- reads ----------------------------------------------------------------------------------------------------------
 
@@ -126,7 +126,8 @@ async def getex(call: Call, request: Request) -> Reply:
     try:
         options = set_options(request[2:], call.now_ms, "getex")
     except CommandError as error:
-        if str(error) != SYNTAX_ERROR and await call.store.get(request[1]) is None:  # Redis checks the number last
+        # A missing key hides an invalid expiry time, because Redis checks the number only after it has found the key.
+        if str(error) != SYNTAX_ERROR and await call.store.get(request[1]) is None:
             return None
         raise
     value = await call.store.get(request[1])
@@ -219,7 +220,7 @@ def float_in(text: bytes) -> Decimal:
                 number = Decimal(float.fromhex(text.decode()))
     if number.is_nan() or (number.is_finite() and number and not FLOAT_MIN < number.copy_abs() <= FLOAT_MAX):
         raise CommandError("ERR value is not a valid float")
-    return number or Decimal(0)  # a zero may have any exponent
+    return number or Decimal(0)  # normalise zero, which has passed the range check with any exponent
 
 
 COMMANDS: Final = {

@@ -122,7 +122,7 @@ class Changes:
             async with self._db.watch(stored_keys(name)[1], since=since) as changes:
                 async for change in changes:
                     self.learn(name, change.commit_ts, _content_of(change.value))
-                    await is_used.wait()  # meanwhile a busy key causes no requests
+                    await is_used.wait()  # pause an unused watch, so that changes of its key cause no requests
         await is_used.wait()
         del self._watches[name]
         self._start_polling(name)

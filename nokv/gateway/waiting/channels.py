@@ -40,7 +40,7 @@ log = logging.getLogger("nokv.gateway")
 MESSAGE_TTL_S: Final = 5.0
 """The TTL of a stored message, which only serves to free its space.
 
-A watch that is behind also returns records that have expired.
+A watch that is behind also returns records that have expired, so the TTL loses no message.
 """
 CONTINUED: Final = b"\xc1"
 """The first byte of each further record of a message that needs several records.
@@ -51,12 +51,19 @@ CHANNEL_BYTES_MAX: Final = 4096
 """Maximum length of a channel or a pattern, which bounds the time of a match."""
 SUBSCRIPTION_BYTES: Final = 512
 PATTERN_FACTOR: Final = 16
-"""About the memory for a subscription, and for each byte of a compiled pattern."""
+"""A subscription takes about SUBSCRIPTION_BYTES of memory.
+
+A compiled pattern takes about PATTERN_FACTOR more bytes for each byte of its text.
+"""
 RIGHTS_PAUSE_S: Final = 0.1
-"""Messages wait in steps of this while the gateway cannot read the current rights."""
+"""While the gateway's copy of the rights is outdated, `deliver` holds messages back, and retries at this interval."""
 SUBJECT: Final = b"subscriptions"
 COUNTS_PAUSE_S: Final = 0.5
-"""Time between two notes, and between two reads for PUBLISH. Celery subscribes and publishes for each task."""
+"""The shortest time between two writes of the note with the subscriber counts, and between two reads of these notes for
+PUBLISH.
+
+A limit is needed, because Celery subscribes and publishes for each task.
+"""
 BYTES_PER_S: Final = 256 << 10
 """Limits the traffic for large notes. The pause between writes or reads grows by one second per this many bytes."""
 RENEWAL_S: Final = 3.0
@@ -112,7 +119,10 @@ class Subscriber:
         """Each topic, and the timestamp above which its messages are delivered."""
         self.size_bytes = 0
         self.expected_ts = 0
-        """The last commit of this gateway that has counted the connection as a receiver."""
+        """The commit timestamp of the last message that this gateway has published for this subscriber.
+
+        `Channels.catch_up` waits until the messages up to this timestamp are delivered.
+        """
 
 
 class Channels:
@@ -139,7 +149,9 @@ class Channels:
     async def publish(self, store: Keyspace, channel: bytes, message: bytes, time_slice: TimeSlice) -> int:
         """Add a message to a transaction. Returns the number of its receivers on this gateway."""
         check_channel(channel)
-        ttl_s = MESSAGE_TTL_S - store.now_ms % 1000 / 1000  # each distinct expiry time costs the watches a read
+        # Let the messages of one second expire at about the same time, because each distinct expiry time costs the
+        # watches a read.
+        ttl_s = MESSAGE_TTL_S - store.now_ms % 1000 / 1000
         key = self._prefix + next(self._numbers).to_bytes(8)
         record = encode((channel, message))
         store.count_write(len(record))
@@ -304,7 +316,7 @@ class Channels:
                     subscriber.outlet.push(push)
                 elif not topic.is_pattern or subscriber.login.is_missing:
                     self._disconnect(subscriber)
-        await asyncio.sleep(0)  # a backlog must not keep the loop from sending
+        await asyncio.sleep(0)  # let the event loop send, even while a backlog of messages is delivered
 
     def _disconnect(self, subscriber: Subscriber) -> None:
         self.remove(subscriber)

@@ -2,7 +2,8 @@
 
 Celery takes a job with BRPOP, and then stores it as unacknowledged through another connection. If that second command
 fails, the job is lost although every reply was delivered. So a stopping gateway first holds back blocking commands and
-serves all other commands. A handover ends when its connection blocks again or closes, or after HANDOVER_S.
+serves all other commands. The time in which a worker takes and stores a job is a *handover*. It ends when its
+connection blocks again or closes, or after HANDOVER_S.
 """
 
 import asyncio

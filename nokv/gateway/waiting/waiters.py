@@ -6,7 +6,8 @@ A change wakes only as many commands as it can serve.
 - The first commands of a queue are awake as long as the key has changed after the last read that found nothing. This is
   a comparison of timestamps, so the order in which reads and changes are reported does not matter.
 - A command keeps its place until it ends. If it ends without taking an element, the next command is woken.
-- Redis serves blocked commands before the command that follows a push. So a read can wait for woken commands.
+- Redis serves blocked commands before the command that follows a push. To give the same order, a read first waits for
+  the woken commands of its keys (`wait_for_woken`).
 """
 
 import asyncio
@@ -24,7 +25,10 @@ from nokv.gateway.waiting.changes import Changes, Content
 from nokv.gateway.waiting.handovers import Handovers
 
 ATTEMPTS_MAX: Final = 128
-"""Attempts of one user that run at the same time. Thousands at once would all miss their deadlines, and be repeated."""
+"""The most attempts of one user's blocking commands that run at the same time.
+
+Thousands of simultaneous attempts would all miss their deadlines, and be repeated.
+"""
 AWAKE_MAX: Final = 64
 """Commands of one queue that run at the same time. They fit into one batch."""
 ROUNDS_MAX: Final = 3
@@ -42,7 +46,10 @@ class Want(NamedTuple):
     detail: bytes = b""
     """For streams: the consumer group, or a digest of the request."""
     is_group: bool = False
-    """Readers of a consumer group get an error when the stream is deleted."""
+    """Whether the command reads for a consumer group.
+
+    Such a command must also wake when its stream is deleted, because it then gets an error.
+    """
 
 
 class Waiter:
@@ -56,7 +63,7 @@ class Waiter:
         self.keys: Final[list[bytes]] = []
         self.awake: Final = asyncio.Event()
         self.changing: set[bytes] = set()
-        """The keys whose readers wait for `has_tried`."""
+        """The keys that this woken command may change. Reads of these keys wait for `has_tried`."""
         self.has_tried: Final = asyncio.Event()
 
 
@@ -86,7 +93,10 @@ class Waiters:
         self.handovers: Final = Handovers()
 
     def found_nothing(self, waiter: Waiter, keys: Iterable[bytes], read_ts: int) -> None:
-        """Let a command wait for changes above `read_ts`. The first call gives it its place."""
+        """Let a command wait for changes above `read_ts`.
+
+        The first call appends the command to the queues of its keys.
+        """
         for key in keys:
             if key not in self._queues:
                 self._queues[key] = {}
@@ -157,7 +167,8 @@ class Waiters:
             return
         count = queue.served + 1 if content is None or want.kind is Kind.STREAM else content.length
         for waiter in islice(queue.waiters, min(count, AWAKE_MAX)):
-            if not waiter.awake.is_set() and (want.kind is not Kind.STREAM or want.is_group):  # XREAD changes nothing
+            # Reads wait only for commands that may change a key, which XREAD does not.
+            if not waiter.awake.is_set() and (want.kind is not Kind.STREAM or want.is_group):
                 waiter.changing = {key, *waiter.destinations}
                 waiter.has_tried.clear()
                 for changed in waiter.changing:

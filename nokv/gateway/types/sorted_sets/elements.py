@@ -190,7 +190,9 @@ async def zscan(call: Call, request: Request) -> Reply:
     else:
         start = MEMBERS + cursor.to_bytes(CURSOR_BYTES)
         pairs = await zset.collection.scan(start, SCORES, limit=options.count + 1)
-        if len(pairs) > options.count:  # a cursor cannot point between members whose digests begin alike
+        # A cursor holds only the first bytes of a digest, so the page must not end between members that share these
+        # bytes.
+        if len(pairs) > options.count:
             end = max(int.from_bytes(start) + 1, int.from_bytes(pairs[-1][0][: len(start)]))
             pairs = await zset.collection.scan(start, end.to_bytes(len(start)))
             next_cursor = end % cursors

@@ -39,7 +39,7 @@ class _Range(ABC):
         """The ranks of the items. Returns None if other items may lie between them."""
 
     async def page(self, zset: SortedSet, offset: int, limit: int, *, reverse: bool) -> list[Item]:
-        """The first items after `offset` others."""
+        """Up to `limit` items of the range, after skipping its first `offset` items."""
         if offset <= SKIPPED_ITEMS_MAX or (ranks := await self.ranks(zset)) is None:
             return (await self.items(zset, offset + limit, reverse=reverse))[offset:]
         start = offset + (zset.length - ranks.stop if reverse else ranks.start)
@@ -82,12 +82,13 @@ class _Scores(_Range):
         return await zset.first(self._start, self._end, limit, reverse=reverse)
 
     async def ranks(self, zset: SortedSet) -> range:
-        stop = await zset.index.count_below(self._end)  # in a short range, this scan also reads what the next one needs
+        # Count up to the end first. In a short range, that scan also reads what the count up to the start needs.
+        stop = await zset.index.count_below(self._end)
         return range(await zset.index.count_below(self._start), stop)
 
 
 class _Members(_Range):
-    """The members with `start <= member < end`. None is above all members."""
+    """The members with `start <= member < end`. A bound of None sorts above all members."""
 
     def __init__(self, low: bytes, high: bytes) -> None:
         self._start: Final = self._member(low, after=low.startswith(b"("))

@@ -1,5 +1,6 @@
-"""A B-tree of counts over the positions of a sorted set. It converts between positions and ranks, and reads only one
-node per level and a part of one bucket for that.
+"""A B-tree of counts over the positions of a sorted set. A *position* is the subkey of a member in the index by score
+(sorted_set.py). The tree converts between positions and ranks, and reads only one node per level and a part of one
+bucket for that.
 
     COUNTS number           for each child of the node, the number of its positions
     CHILDREN number         for each child of the node, its separator and its number
@@ -103,7 +104,7 @@ class RankIndex:
     # ---- reads ------------------------------------------------------------------------------------------------------
 
     async def count_below(self, position: bytes) -> int:
-        """The number of positions below any subkey."""
+        """The number of stored positions below `position`, which need not be stored itself."""
         if position >= self._bounds.high:
             return self._collection.length
         if position <= self._bounds.low:

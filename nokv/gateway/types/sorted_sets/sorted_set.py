@@ -5,8 +5,9 @@
 
 The head is the first HEAD_BYTES of the member. The tail abbreviates the rest of the member. It has the offset at which
 the rest first differs from `State.reference`, and whether the rest is lower or higher. The next TAIL_BYTES follow, and
-then a digest if the member is even longer. So messages with a long common envelope are stored in their order. Positions
-that differ only in the digest are a tie, which a scan reads completely and sorts.
+then a digest if the member is even longer. So even members with a long common beginning, such as the messages of a job
+queue, are stored in their order. Positions that differ only in the digest are a tie, which a scan reads completely and
+sorts.
 """
 
 from bisect import bisect_left
@@ -120,8 +121,13 @@ class SortedSet:
     async def pages(
         self, start: bytes = SCORES, end: bytes = SCORES_END, wanted: int = PAGE_PAIRS_MAX, *, reverse: bool = False
     ) -> AsyncIterator[list[Item]]:
-        """The items of a range that splits no tie. `wanted` is the number that the caller probably needs."""
-        limit, tie = wanted + 1, list[tuple[bytes, bytes]]()  # one more shows whether a tie continues
+        """The items of a range of positions, page by page.
+
+        `wanted` is the number of items that the caller probably needs. REQUIRES: no end of the range lies inside a tie
+        (see `tie_of`).
+        """
+        # Read one pair more than wanted, to see whether the last wanted item belongs to a tie.
+        limit, tie = wanted + 1, list[tuple[bytes, bytes]]()
         while True:
             limit = min(limit, PAGE_PAIRS_MAX)
             pairs = await self._bounds.scan(self.collection, start, end, limit, reverse=reverse)
@@ -163,7 +169,7 @@ class SortedSet:
         return separator, await self.index.count_below(separator)
 
     async def first(self, start: bytes, end: bytes, limit: int, *, reverse: bool = False) -> list[Item]:
-        """The first items of a range that splits no tie."""
+        """The first `limit` items of a range of positions. REQUIRES: no end of the range lies inside a tie."""
         items: list[Item] = []
         async for page in self.pages(start, end, limit, reverse=reverse):
             items += page

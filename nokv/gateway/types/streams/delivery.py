@@ -69,7 +69,8 @@ def _read_in(request: Request) -> _Read:
         at += {b"GROUP": 3, b"NOACK": 1}.get(word, 2)
     if read.keys and has_group and read.group is None:
         raise CommandError("ERR Missing GROUP option for XREADGROUP")
-    # The rights were checked only for the keys that COMMAND_INFO finds.
+    # Refuse the request if this parser has found other keys than COMMAND_INFO, because the rights were checked only for
+    # the keys of COMMAND_INFO (security/commands.py).
     if not read.keys or read.keys != COMMAND_INFO[request[0].upper()].keys_of(request):
         raise CommandError(SYNTAX_ERROR)
     return read
@@ -294,7 +295,9 @@ async def xautoclaim(call: Call, request: Request) -> Reply:
         if at == ATTEMPTS_FACTOR * count or len(claimed) + len(deleted) == count:
             cursor = entry_id
             break
-        if at in (0, count):  # the first entries are usually idle, and then the others are not needed
+        # Read the first `count` entries, and the rest only on demand. The first entries are usually idle, and so fill
+        # the reply.
+        if at in (0, count):
             entries |= await group.stream.get_many(ids[count:] if at else ids[:count])
         if entry_id not in entries:
             deleted.append(entry_id)
@@ -357,7 +360,10 @@ def _named_records(collection: Collection, requests: Sequence[Request]) -> Itera
 
 
 def _keys_max(call: Call) -> int:
-    """The stored keys that one delivery may change. Small log entries do not lower this number."""
+    """The most stored keys that one delivery may change.
+
+    A `txn_keys_max` below its default does not lower this number.
+    """
     return min(call.store.limits.commit_keys_max, max(call.store.limits.txn_keys_max, Limits().txn_keys_max))
 
 

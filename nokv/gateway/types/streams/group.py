@@ -89,7 +89,8 @@ class Group:
     @classmethod
     async def all_of(cls, stream: Stream) -> list[Self]:
         """The groups of a stream, ordered by name."""
-        pairs = await stream.collection.scan(GROUPS, b"h")  # during a restore, there may be more than `State.groups`
+        # Scan without a limit, because during a restore there may be more groups than `State.groups` says.
+        pairs = await stream.collection.scan(GROUPS, b"h")
         return sorted((cls(stream, _decode_group(record)) for _, record in pairs), key=lambda one: one.state.name)
 
     @classmethod

@@ -18,9 +18,10 @@ from nokv.gateway.resp import Reply
 from nokv.gateway.types.streams.ids import ID_BYTES, ID_MAX, id_at, text_of
 
 BLOCK_ENTRIES: Final = 100
-"""An approximate trim removes a multiple of this, like Redis with its default `stream-node-max-entries`."""
+"""An approximate trim removes only whole *blocks* of this many entries, like Redis with its default
+`stream-node-max-entries`."""
 DELETED_ENTRIES_MAX: Final = 2 * BLOCK_ENTRIES
-"""A larger trim leaves its entries to a sweep."""
+"""The most entries that a trim deletes itself. A larger trim leaves its entries to a sweep."""
 UNKNOWN: Final = -1
 """Marks that the number of entries which a group has read is not known."""
 
@@ -35,7 +36,10 @@ class State(Struct, array_like=True):
     deleted_max: int = 0
     added: int = 0
     block_last: int = 0
-    """The first block does not end before this id, so MINID ~ with a lower id needs no read."""
+    """A lower bound for the id of the last entry of the first block (see BLOCK_ENTRIES).
+
+    An approximate trim with a lower MINID cannot remove a whole block, and so needs no read.
+    """
     epoch: int = 0
     """A part of each entry's subkey.
 

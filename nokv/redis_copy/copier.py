@@ -15,10 +15,13 @@ from nokv.redis_copy.servers import BusyError, Command, CopyError, RefusedError,
 from nokv.redis_copy.values import PAGE_BYTES, PAGE_ITEMS, Part, ms_of, parts_of
 
 WORD_BYTES_MAX: Final = 16 << 20
-"""A gateway disconnects a client that sends a longer argument, or a request of twice this size."""
+"""The longest argument that a gateway accepts. A whole request may have twice this size (nokv.gateway.resp)."""
 ATTEMPTS: Final = 10
 PTTL_ERROR_MS: Final = 100
-"""Before Redis 7, an expiry time is the sum of the replies to two commands, and so varies between reads."""
+"""The tolerance for comparing expiry times from a source before Redis 7.
+
+Such an expiry time is the sum of the replies to TIME and PTTL, and so varies between reads.
+"""
 
 
 class Copier:
@@ -59,7 +62,7 @@ class Copier:
         if writes and not replaces:
             self._scan(self._target, self._refuse_keys, "listed")
         self._name_omissions()
-        if deletes:  # a full target needs this space for the writes
+        if deletes:  # delete first, because a full target needs the freed space for the writes
             self._scan(self._target, partial(self._find_extra, deletes=True), "listed")
         if writes:
             self._scan(self._source, partial(self._visit, writes=True), "read")
@@ -115,7 +118,8 @@ class Copier:
         jobs = []
         total_bytes = 0
         for key, size in zip(keys, sizes, strict=True):
-            size_bytes = size if isinstance(size, int) else PAGE_BYTES // 16  # some providers disable MEMORY
+            # Assume a size if MEMORY USAGE gives none, because some providers disable that command.
+            size_bytes = size if isinstance(size, int) else PAGE_BYTES // 16
             jobs.append(self._visit_key(key, size_bytes, writes=writes, is_new=are_new))
             if (total_bytes := total_bytes + size_bytes) >= PAGE_BYTES:
                 together(jobs)
@@ -131,7 +135,8 @@ class Copier:
                 return
             if writes:
                 await self._write(key, size_bytes)
-            elif difference := await self._difference(key, size_bytes):  # it may have expired between the two reads
+            # Compare again, because the key may have expired between the reads of the source and of the target.
+            elif difference := await self._difference(key, size_bytes):
                 self._problem(self._named(key), difference)
         except RefusedError as error:
             self._problem(self._named(key), f"not copied: {error}")

@@ -53,7 +53,8 @@ class Server:
         except (ValueError, TypeError, exceptions.RedisError):
             form = "redis://[USER:PASSWORD@]HOST:PORT[/DB], rediss://... or unix:///PATH"
             raise CopyError(f"the URL of the {role} is invalid: use {form}, and percent-encode the password") from None
-        for name in "ssl_ca_certs", "ssl_certfile", "ssl_keyfile":  # redis-py would report a failed connection
+        # Check the files here, because redis-py would report an unreadable file as a failed connection.
+        for name in "ssl_ca_certs", "ssl_certfile", "ssl_keyfile":
             if name in given and not os.access(given[name], os.R_OK):
                 raise CopyError(f"{name} in the URL of the {role} names a file that cannot be read")
 
@@ -70,7 +71,8 @@ class Server:
                     replies.append(self._translated(error))
         except exceptions.RedisError as error:
             code = EXIT_DENIED if isinstance(error, exceptions.AuthenticationError) else EXIT_UNREACHABLE
-            text = str(error).partition(", with args")[0]  # a server without AUTH repeats the password
+            # Cut off the arguments, because a server that does not know AUTH repeats the password in its error.
+            text = str(error).partition(", with args")[0]
             raise CopyError(f"the connection to the {self.role} failed: {text}", code) from None
         for reply in replies:
             if isinstance(reply, CopyError):

@@ -117,7 +117,8 @@ async def _stream_entries(
                 options = b"TIME %d RETRYCOUNT %d FORCE JUSTID" % (ms_of(now) - idle_ms, deliveries)
                 writes.append((b"XCLAIM", key, name, consumer, b"0", one, *options.split()))
             yield Part("pending entries", (), (b"XPENDING", key, name, start, end, limit), _owners(page), _owners)
-        # Try XTRIM first. Unlike XDEL, it leaves max-deleted-entry-id at 0, and XSETID cannot reset that id to 0.
+        # Remove the placeholders with XTRIM as far as possible. XDEL raises max-deleted-entry-id, which may be 0 in the
+        # source, and XSETID cannot reset that id to 0.
         if removed:
             writes.append((b"XTRIM", key, b"MINID", first) if first else (b"XTRIM", key, b"MAXLEN", b"0"))
             writes.append((b"XDEL", key, *removed))

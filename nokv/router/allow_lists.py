@@ -27,7 +27,7 @@ class AllowLists:
         """Whether `entries` has the content of both files as of `_stamp`."""
 
     def refresh(self) -> bool:
-        """Read the files unless their content is in force. Returns whether they were read."""
+        """Read the files, unless `entries` already has their current content. Returns whether the files were read."""
         stamp = allow_stamp(self._directory)
         changed = stamp != self._stamp
         if self._in_force and not changed:

@@ -82,7 +82,7 @@ class Gate:
         self._users: tuple[Allowed, ...] = ()
         self._with_members = False
         self.is_complete = True
-        """Whether the keys of all users are known. Until then, a refused client tries again."""
+        """Whether the keys of all users are known. While they are not, refusals are temporary, so clients try again."""
 
         # domain -> key -> last second of validity, derived from the lists
         self._merged: dict[bytes, dict[bytes, int]] = {}
@@ -101,7 +101,8 @@ class Gate:
         former, bad_former = _decoded(former_keys)
         self._pushed = {CLIENT_DOMAIN: clients, PEER_DOMAIN: peers}
         if self._own is not None:  # without keys, messages do not name their senders
-            members = {entry.key for entry in peers}  # includes stores that have joined again with another id
+            # A store that has joined again with another id is a member, so its key must not count as former.
+            members = {entry.key for entry in peers}
             self.former = {z85.encode(one.key).decode(): one.key for one in former if one.key not in members}
         self._merge()
         return bad_clients + bad_peers + bad_former

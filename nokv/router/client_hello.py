@@ -74,8 +74,11 @@ def answer_hello(
 
 
 def must_reconnect(message: bytes, refusal: str, routing: Routing | None) -> bool:
-    """Whether the sender of a refused message has reached the wrong node, and wants to be told. A store of another
-    cluster with the same ids looks like a store that has lost its votes."""
+    """Whether the sender of a refused message has reached the wrong node, and has asked to be told so.
+
+    The refusal LOST_VOTES can also mean a wrong node, because a store of another cluster with the same ids looks like a
+    store that has lost its votes.
+    """
     try:
         hello = _peer_hello.decode(message[HEADER_BYTES : hello_end(message)])
     except DECODE_ERRORS:

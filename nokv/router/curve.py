@@ -8,7 +8,8 @@ A node's directory (mode 0700)::
 
 A key file has a line `public <key>` and a line `secret <key>`. An allow file has one key for each line, optionally
 followed by `until=YYYY-MM-DD` (valid through that day, UTC) and a note. Keys are in Z85. Lines that begin with "#"
-are comments: no key begins with "#", because its first group would be larger than 32 bits.
+are comments: no key begins with "#", because five Z85 characters that begin with "#" would encode a number of more than
+32 bits.
 
 - An invalid line in an allow file denies access to its own key, and does not affect other lines.
 - A note that looks like an expiry date makes its line invalid. Otherwise a misspelt date would allow a key for ever.
@@ -199,7 +200,8 @@ def read_allow_list(path: Path, before: Iterable[Allowed] = ()) -> AllowList:
         before: the entries in force. A file that other users can write may withdraw entries, but adds none.
 
     Raises:
-        KeyFileError: the file cannot be read, or has text but no keys. The entries in force should stay.
+        KeyFileError: the file cannot be read, or has text but no keys. The caller should then keep the entries in
+            force.
     """
     if not path.exists():
         return AllowList()

@@ -162,7 +162,10 @@ class Dispatcher:
         self._peer_routes: dict[int, LinkQueue] = self._routes
         self._former_routes: Final[dict[int, LinkQueue]] = {GROUP_ZERO: self._manifest}
         self._every_worker: Final = LinkQueue(b"", config.router, {})
-        """A queue that represents all workers at once, and is always empty."""
+        """Stands for all workers in the table of routes.
+
+        This queue stays empty, because its frames are added to the queue of each worker instead.
+        """
         self._workers: tuple[LinkQueue, ...] = ()
         self._split_off: dict[int, LinkQueue] = {}
         """Regions that workers have split off, and that the manifest does not list yet."""
@@ -279,8 +282,11 @@ class Dispatcher:
     # ---- output -----------------------------------------------------------------------------------------------------
 
     def take_links(self, now_ms: int) -> list[tuple[bytes, list[Batch]]]:
-        """Messages for the link, by receiver. Send the messages for the link before `take_replies`, because refusals
-        become replies."""
+        """Take the messages to send to the processes of the node, by receiver.
+
+        Send these messages before calling `take_replies`, because a request that cannot be sent is refused, and the
+        refusal is a further reply.
+        """
         if self.timestamps.requests:
             for frame in self.timestamps.take(now_ms):
                 self._manifest.add(self._combiner_address, frame, 1)
@@ -556,7 +562,8 @@ class Dispatcher:
         if kind == Kind.NEW_REGIONS:
             self._note_split(sender, body)
             return
-        if body == self._routing_bytes:  # the manifest repeats the routing, because the router may have restarted
+        # Nothing has changed. The manifest repeats the routing in case the router has restarted.
+        if body == self._routing_bytes:
             return
         try:
             routing = _routing_decoder.decode(body)

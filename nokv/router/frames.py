@@ -51,8 +51,11 @@ Run = tuple[LinkQueue, int, int, int]
 
 
 class Walk(NamedTuple):
-    """The content of a message. `end`: the length of the message, or the offset of the first frame that is invalid or
-    exceeds the limit."""
+    """The frames that `walk` has found in a message.
+
+    `end` is the offset of the first frame that is invalid or exceeds the limit, or the length of the message if there
+    is no such frame.
+    """
 
     runs: list[Run]
     undeliverable: list[Undeliverable]
@@ -61,8 +64,10 @@ class Walk(NamedTuple):
 
 
 def walk(message: bytes, at: int, routes: Mapping[int, LinkQueue], kinds: bytes, frames_max: int) -> Walk:
-    """Find the receivers of at most `frames_max` frames from `at` on. `kinds`: table of the kinds that
-    are forwarded."""
+    """Find the receivers of at most `frames_max` frames, from the offset `at` on.
+
+    A frame is forwarded only if `kinds[kind]` is 1.
+    """
     size = len(message)
     unpack = FIELDS.unpack_from
     header_bytes = HEADER_BYTES

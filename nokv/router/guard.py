@@ -41,7 +41,7 @@ log = logging.getLogger("nokv.access")
 WAIT_MS_MAX: Final = 10_000
 """Longest time for which a user's request may wait for a change.
 
-The user may lose the right during this time, but the reply contains no key.
+The user may lose the right to read while the request waits. That is tolerable, because the reply contains no key.
 """
 REPEATED_MS: Final = 2000
 """An administrative request that equals the previous one within this time is a retry, and is not logged again."""
@@ -62,8 +62,11 @@ _MARKS: Final = {
     int(Kind.KV_PREWRITE_UPDATES): _PREWRITE_MARK,
     _RESERVE: _RESERVE_MARK,
 }
-"""The results of these requests can contain locks. A reply does not name the kind of its request, so the guard writes a
-mark into the upper bits of the request id, which the reply repeats."""
+"""The marks for the kinds of requests whose results can contain locks, in which the guard must hide foreign keys.
+
+A reply does not name the kind of its request. So the guard writes the mark into the upper bits of the request id, which
+the reply repeats.
+"""
 _MARKED_FROM: Final = _PREWRITE_MARK << _MARK_SHIFT
 _REQUEST_FIELDS: Final = Struct(">3sBIIIQQ").unpack_from
 """The fields of frames.FIELDS, with the trace id after the kind and the deadline after the length."""
@@ -126,7 +129,9 @@ class Guard:
     def _follow_policy(self, routing: Routing) -> None:
         self._has_records = True
         if routing.freshness is Freshness.UNCONFIRMED and self._freshness is not Freshness.UNCONFIRMED:
-            return  # the manifest has restarted, and may begin with older records than it has sent before
+            # Keep the current policy, because a restarted manifest may begin with older records than it has sent
+            # before.
+            return
         if routing.records.revision == self._callers.policy.revision and routing.freshness is self._freshness:
             return
         policy = policy_of(routing.records)
@@ -140,7 +145,10 @@ class Guard:
         self._gate.set_users(keys, is_complete=self._freshness is Freshness.CURRENT, with_members=policy.enabled)
 
     def forget_keys(self, now_s: int) -> None:
-        """Look up all keys again, because lists have changed or keys may have expired. `now_s`: the wall clock."""
+        """Drop the cached rights of all keys, because allow lists have changed or keys may have expired.
+
+        `now_s` is the time on the wall clock.
+        """
         self._now_s = now_s
         self._by_key.clear()
         self._by_tag.clear()
@@ -176,7 +184,8 @@ class Guard:
         if sender.is_unchecked:
             self._dispatcher.from_client(client, message)
             return
-        # `passed` has the frames before `kept_from`. Usually no frame is refused or changed, and it stays empty.
+        # `passed` collects the frames to forward that lie before the offset `kept_from`. Usually no frame is refused or
+        # changed, so `passed` stays empty.
         passed: list[bytes] = []
         at = kept_from = frames = 0
         size = len(message)
@@ -301,7 +310,7 @@ class Guard:
         if rule is ADMIN_READ or kind == Kind.CHANGE_ACCESS:
             return  # manifests log changes of the policy, without their secrets
         if rule.check(_ALL_BUT_ADMIN, request):
-            has_secret = rule is JOINING  # the nonce of a store
+            has_secret = rule is JOINING  # a request to join contains the secret nonce of a store
             content = "" if has_secret else f": {_fields_text(rule, request)}"
             line = f"{sender.title} requests {_NAMES[kind]} in region {region_id}{content}"
             if line != self._last_logged[0] or now_ms - self._last_logged[1] >= REPEATED_MS:

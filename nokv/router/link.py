@@ -60,7 +60,10 @@ def encode_message(parts: Sequence[bytes]) -> bytes:
 
 
 class Link:
-    """One end of a link. It outlives its connection."""
+    """One end of a link.
+
+    The object can outlive its connection, and then keeps its unsent messages for the next connection.
+    """
 
     def __init__(self, name: bytes, poll: select.epoll, waiting_max: int, waiting_bytes_max: int) -> None:
         self.name = name
@@ -302,7 +305,9 @@ class Links:
             except OSError as error:
                 if error.errno not in (errno.EMFILE, errno.ENFILE) or not self._spares:
                     return
-                os.close(self._spares.pop())  # a client may have taken the descriptor; then the next pass tries again
+                # Free a spare descriptor, and try again. A client may take the descriptor first, so several attempts
+                # may be needed.
+                os.close(self._spares.pop())
             else:
                 self.reserve()
                 return
@@ -350,7 +355,7 @@ def _connect(path: str, greeting: bytes) -> socket.socket | None:
     try:
         made.setblocking(False)
         made.connect(path)
-        made.send(greeting)  # a new connection always has space for it
+        made.send(greeting)  # the buffer of a new connection always has space for the greeting
     except OSError:
         made.close()
         return None

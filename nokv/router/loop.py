@@ -94,12 +94,17 @@ class Loop:
         self._statm_fd: Final = os.open("/proc/self/statm", os.O_RDONLY | os.O_CLOEXEC)
         """The file is kept open, because clients may take all free descriptors."""
         self._send_to_client: Final = partial(zmq.backend.Socket.send, sockets.client)
-        """The method without pyzmq's wrapper for draft options, which adds 60 % to the cost of a call."""
+        """The client socket's `send`, without pyzmq's wrapper for draft options.
+
+        The wrapper would make a call 60 % more expensive.
+        """
 
         self._reply_bytes: Final = UnreadBytes(config, dispatcher.index, partial(os.eventfd_write, self._wake_fd, 1))
         self._told_replies = UnreadReplies(dispatcher.index)
         self._told_bytes = 0
-        """The last report about unread replies that the workers got, and the size of these replies when last checked.
+        """`_told_replies` is the last report about unread replies that the workers got.
+
+        `_told_bytes` is the size of the unread replies at the last check.
         """
         self._stopping = False
         self._busy_ns = 0
@@ -117,7 +122,10 @@ class Loop:
             sockets.peer.fileno(): self._drain_peer,
             self._client_fd: self._drain_client,
         }
-        """Descriptor -> function that reads it and returns whether messages may be left. Requests come last."""
+        """Maps each descriptor to a function that reads it, and returns whether messages may be left.
+
+        A pass calls the functions in this order, so requests are read last.
+        """
         self._unread = set(self._readers)
         """Descriptors that the next pass reads without waiting for a signal."""
         for descriptor in (*self._readers, self._wake_fd):
@@ -248,7 +256,8 @@ class Loop:
 
     def _drain_client_events(self, now_ms: int) -> bool:
         self._connections += self._drain_events(self._sockets.client_events, "client plane", now_ms)
-        # One I/O thread can report the end of a connection before another has reported its beginning.
+        # The count can be negative for a moment, because one I/O thread can report the end of a connection before
+        # another thread has reported its beginning.
         self._dispatcher.counters.clients = max(0, self._connections)
         return has_message(self._sockets.client_events)
 
@@ -275,8 +284,10 @@ class Loop:
                 counters.auth_refused += 1
                 self._log_refusal(plane, "a connection", _CONNECTION_FAULTS[value], now_ms)
             elif event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL and value == errno.ECONNRESET:
-                continue  # no refusal: `doctor` and load balancers check a port in this way
-            elif event != zmq.EVENT_HANDSHAKE_FAILED_AUTH:  # the ZAP handler has already counted this event
+                # Not counted as a refusal, because `doctor` and load balancers check a port by connecting and leaving.
+                continue
+            # An authentication failure is skipped, because the ZAP handler has already counted it.
+            elif event != zmq.EVENT_HANDSHAKE_FAILED_AUTH:
                 counters.handshakes_failed += 1
                 self._log_refusal(
                     plane, "a connection", "the ZeroMQ handshake is invalid or late", now_ms, logging.INFO
@@ -327,7 +338,8 @@ class Loop:
                 if error.errno != zmq.EHOSTUNREACH:
                     raise
                 dispatcher.client_gone(client, message)
-        if has_message(self._sockets.client):  # sending may have consumed the signal
+        # Sending may have consumed the edge-triggered signal for a message that has arrived.
+        if has_message(self._sockets.client):
             self._unread.add(self._client_fd)
 
     def _tell_unread(self, *, again: bool = False) -> None:
@@ -352,7 +364,11 @@ class Loop:
         self._read_allow_files()
 
     def _log_if_out_of_descriptors(self, now_ms: int) -> None:
-        """Log that no more clients can connect. libzmq would report each attempt, thousands of times a second."""
+        """Log if no more clients can connect for lack of file descriptors.
+
+        The router tests this itself, because libzmq's events would report each failed attempt, thousands of times a
+        second.
+        """
         try:
             os.close(os.open("/", os.O_RDONLY))
         except OSError as error:

@@ -18,8 +18,10 @@ from nokv.runtime.backoff import Backoff
 DUE_CLIENTS_MAX: Final = 64
 """Maximum number of slow clients that are tried again in one pass, so that they do not delay other clients."""
 SPARE_DIVISOR: Final = 16
-"""When the queues of slow clients are full, this fraction of their limit is freed, so that the search for the longest
-queues is not repeated for each reply."""
+"""When the queues of slow clients are full, replies are dropped until 1 / SPARE_DIVISOR of their limit is free.
+
+So the search for the longest queues is not repeated for each further reply.
+"""
 
 
 def link_bytes(config: NodeConfig) -> int:
@@ -152,8 +154,10 @@ class LinkQueue:
 
 
 class _Slow:
-    """A client that accepts no messages. `trying`: a message was sent to the client, and no failure
-    was reported yet."""
+    """A client that accepts no messages.
+
+    `trying` is True if a message was sent to the client, and no failure has been reported yet.
+    """
 
     __slots__ = ("backoff", "bytes", "due_ms", "messages", "trying")
 

@@ -7,7 +7,8 @@ connection. A test reads the options back from the open sockets.
 - Only this user can access the directory of the links to other processes.
 - No socket of NoKV uses ZMTP heartbeats; TCP keepalive finds dead connections. libzmq 4.3.5 aborts the process if it
   sends or answers a heartbeat on a connection that broke while its receive queue was full (zeromq/libzmq#4364).
-  Answers cannot be turned off, so `receive_hwm` has room for all requests of an older client, which sends heartbeats.
+  Older clients send heartbeats, and libzmq always answers them. So `receive_hwm` is large enough that the requests of
+  such a client never fill the receive queue.
 
 Known weakness: a connection may choose a routing id that libzmq is about to generate for another connection. If two
 connections have the same routing id, libzmq aborts the process. The generated ids start at a random 32-bit number that
@@ -39,7 +40,10 @@ number of connections is limited by file descriptors and not by this value."""
 KEEPALIVE_PROBES: Final = 3
 KEEPALIVE_INTERVAL_S: Final = 10
 LINK_SHARE_MIN: Final = 4
-"""Smallest share of `router.link_send_hwm`, in messages, so that a burst need not wait for another pass."""
+"""The fewest messages of `router.link_send_hwm` that each router gets when the routers divide that limit.
+
+With fewer, a burst would have to wait for another pass.
+"""
 ZAP_ENDPOINT: Final = "inproc://zeromq.zap.01"
 """The address of the ZAP handler, fixed by RFC 27."""
 
@@ -74,7 +78,7 @@ class Sockets:
         self.poll: Final = select.epoll()
         """Watches the links. The loop adds its other descriptors, so that it waits with one system call."""
         try:
-            # The handler must exist before the first connection.
+            # The ZAP handler (auth.py) must exist before the first connection arrives.
             self.zap: Final = _open_zap(self.context)
             self.client: Final = _open_plane(self.context, config.router, keys, CLIENT_DOMAIN)
             self.client.sndhwm = config.router.client_send_hwm
@@ -134,7 +138,7 @@ def _open_plane(context: Context, limits: RouterSection, keys: KeyPair | None, d
     socket.tcp_keepalive_cnt = KEEPALIVE_PROBES
     socket.tcp_maxrt = limits.stall_ms
 
-    # set even without CURVE, because libzmq then refuses ZMTP 1 and 2, whose handshakes never end
+    # The ZAP domain is set even without CURVE. With a domain, libzmq refuses ZMTP 1 and 2, whose handshakes never end.
     socket.zap_domain = domain
     socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
     if keys is not None:

@@ -4,8 +4,8 @@ for the whole cluster, so its cost must not grow with the number of calls.
 A timestamp must be issued after its request has arrived (see nokv.control). So a request never joins a combined request
 that was already sent, and no timestamp is kept for a later request.
 
-- A request is sent in the pass in which it arrives, unless a combined request is in flight. Then it is sent with all
-  others that arrive until the reply, or until PATIENCE_MS have passed.
+- A request is sent in the pass in which it arrives, unless a combined request is in flight. In that case, new requests
+  are collected, and are sent together when the reply arrives or PATIENCE_MS have passed.
 - While many clients queue at a worker, combined requests are sent only at intervals (`_Pace`).
 - Every request gets one reply: its share of the timestamps, or the error of the combined request.
 - Issuing more than 16,384 timestamps in a millisecond would move the cluster's time ahead. So each router has a budget
@@ -29,7 +29,10 @@ PATIENCE_MS: Final = 10
 """Longest time for which an unanswered combined request delays the next one. The manifest may have died with the
 request, or may be waiting for other stores."""
 LOST_MS: Final = 1000
-"""Time after `limits.read_timeout_ms` at which a combined request counts as lost. The manifest answers earlier."""
+"""A combined request counts as lost if it has no reply after `limits.read_timeout_ms` plus this time.
+
+A running manifest would have answered by then.
+"""
 
 BUDGET_PER_MS: Final = 256
 BUDGET_MAX: Final = 1000 * BUDGET_PER_MS
@@ -90,9 +93,9 @@ class _Pace:
         self._interval_ms = 1
         self._until_ms = 0
         self.askers: Final[set[bytes]] = set()
-        """The clients that have asked for timestamps in this observation."""
+        """The clients that have asked for timestamps in the current period of OBSERVE_MS."""
         self.batch = 0
-        """The most clients that a worker has answered in one message in this observation."""
+        """The most clients that a worker has answered in one message during the current period of OBSERVE_MS."""
 
     def next_ms(self, now_ms: int) -> int:
         """The time at which to send a request that arrives now."""

@@ -1,7 +1,8 @@
 """Counts the bytes of the replies that wait in libzmq, whose own limits count only messages. The workers learn which
 clients are behind, and let the large reads of these clients wait (nokv.workers.fairness.reply_budget).
 
-A client that has read its replies can always get another one. So clients that never read cannot block the others.
+A client that has read its replies can always get a further reply, even if the total limit is reached. So clients that
+never read cannot block the others.
 """
 
 import weakref
@@ -16,7 +17,11 @@ from nokv.proto.replication.link import client_prefix
 from nokv.proto.replication.memory import UnreadReplies
 
 COUNTED_BYTES_MIN: Final = zmq.COPY_THRESHOLD
-"""Smaller messages are copied into libzmq, which is faster. `router.client_send_hwm` limits their number."""
+"""Only messages of at least this size are counted.
+
+Smaller messages are copied into libzmq, which is faster than tracking them, and `router.client_send_hwm` limits their
+number.
+"""
 
 
 class UnreadBytes:
@@ -32,7 +37,8 @@ class UnreadBytes:
         self.bytes = 0
         self._by_client: Final = Counter[bytes]()
         self._released: Final[deque[tuple[bytes, int]]] = deque()
-        # This starts the thread in which pyzmq releases messages. Later, clients may have taken all descriptors.
+        # Creating a frame starts the thread in which pyzmq releases messages. The thread must start now, because it
+        # needs file descriptors, and clients may later take all of them.
         zmq.Frame(bytes(1), copy=False)
 
     def accepts(self, client: bytes) -> bool:

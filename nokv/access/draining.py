@@ -15,7 +15,10 @@ from nokv.proto import kv
 from nokv.region.structures import defines_table, tracks_collection
 
 DEFINITION_BYTES_MAX: Final = 64 << 10
-"""The largest definition of a table that counts as part of a drop. An index takes about 100 bytes."""
+"""The largest table definition that may be written as part of a drop, and so counts as Purpose.REMOVES.
+
+Each index adds about 100 bytes to a definition.
+"""
 
 _STORING_OPS: Final = frozenset({kv.MutationOp.PUT, kv.MutationOp.INSERT, kv.MutationOp.UPDATE})
 

@@ -7,8 +7,9 @@ Clients of all versions work with the results, because the replies keep their ty
   regions, and the regions still cover all keys, so a request for a foreign key reaches a node and is refused there.
 - Only the last region is shown without an end. A request without an end stops at the end of its region, so a client
   that later gets more rights would otherwise miss the keys of all further regions.
-- A lock that the user cannot resolve is shown as its own primary. The client then waits as for a live transaction, and
-  the region's leader resolves the lock. The leader also resolves a large transaction, whose size is hidden.
+- A lock that the user cannot resolve is shown with its own key in place of the transaction's primary key. The client
+  then waits as for a live transaction, and the region's leader resolves the lock. The leader also resolves a large
+  transaction, whose size is hidden.
 """
 
 import re
@@ -59,7 +60,8 @@ def _shown_border(border: bytes, readable: KeySet, number: int | None = None) ->
     low, high = readable.gap_around(border)
     if number is not None:
         for stem in (low, low + b"\0"):
-            if not high or stem + b")" <= high:  # above every placeholder with this stem
+            # ")" follows "(", so `stem + b")"` sorts above every placeholder with this stem.
+            if not high or stem + b")" <= high:
                 return stem + b"(hidden %07d)" % number
     return low
 

@@ -8,7 +8,7 @@ Records (values in msgpack)::
     access/last-change   proto.access.LastChange
 
 - A key belongs to at most one user, and every role of a user exists.
-- While the policy is enabled, an administrator has a key.
+- While the policy is enabled, at least one administrator has a key.
 - Adding a user, role or right that already exists in the same form succeeds, so a client can repeat a request whose
   answer was lost.
 - Removing something that does not exist is an error. Otherwise a misspelt name would look as if a right had been
@@ -221,7 +221,8 @@ def _changed_user(policy: AccessPolicy, user: User, change: ChangeUser) -> User:
     if len(password_hash) > PASSWORD_HASH_CHARS_MAX:
         reason = f"the hash has {len(password_hash)} characters, and the limit is {PASSWORD_HASH_CHARS_MAX}"
         raise PolicyError("password_hash", reason)
-    if change.password_hash and not change.password_hash.startswith(_HASH_SCHEME):  # it may be the password itself
+    # The error does not quote the text, which may be the password itself.
+    if change.password_hash and not change.password_hash.startswith(_HASH_SCHEME):
         raise PolicyError("password_hash", "this is no scrypt hash: give the result of hash_password, not the password")
     keys = _edited(user.keys, change.add_keys, change.remove_keys)
     roles = _edited(user.roles, change.add_roles, change.remove_roles)

@@ -39,7 +39,7 @@ AUXILIARY_PER_S_MIN: Final = 1000
 """Requests that end transactions or wait have their own rate limit. It is AUXILIARY_FACTOR times the role's rate, and
 at least AUXILIARY_PER_S_MIN."""
 EARLY_REPORT_MS: Final = 20
-"""Shortest time between two additional reports."""
+"""Shortest time between two early reports, which a router sends when a role becomes busy (`Quotas.early_rates`)."""
 
 UNMEASURED_REPORTS: Final = 3
 """The measured size of a role usually includes a write after this many reports of the router."""
@@ -48,8 +48,8 @@ UNMEASURED_BYTES_MIN: Final = 1 << 20
 this many bytes."""
 UNMEASURED_WAIT_MS: Final = 200
 RESERVE_BYTES_MIN: Final = 16 << 20
-"""Minimum size of the reserve for writes that drain data (draining.py). Otherwise the reserve is half of the role's
-limit. Garbage collection makes the reserve available again."""
+"""Minimum size of the reserve for writes that drain data (draining.py). The reserve is half of the role's limit if that
+is more. Garbage collection makes the reserve available again."""
 CLEANUP_BYTES_MAX: Final = 16 << 20
 """Requests with Purpose.REMOVES may write this many bytes beyond the reserve, so that a role can still remove data when
 the reserve is used up."""
@@ -194,7 +194,10 @@ class Quotas:
         """The roles that have become busy since the last report. This router claims the full rate limit of each."""
 
     def set_policy(self, policy: AccessPolicy) -> None:
-        """Use other users and roles. Unchanged roles keep their state. Afterwards, look up all accounts again."""
+        """Switch to the users and roles of a new policy.
+
+        Unchanged roles keep their state. The caller must then get each account again with `account`.
+        """
         roles = {role.name: role for role in policy.roles}
         kept = {name for name, role in roles.items() if self._roles.get(name) == role}
         self._rates = {
@@ -221,7 +224,11 @@ class Quotas:
                 self._rates[name].limit.share_with([rate for store, at, rate in used.rates if (store, at) != own])
 
     def account(self, caller: Caller) -> Account:
-        """The account of a caller. A gateway writes for all users with a password, so their limits of bytes apply."""
+        """The account of a caller.
+
+        A Redis gateway writes on behalf of all users who have a password. So the byte limits of these users' roles
+        apply to the gateway's account too.
+        """
         account = self._accounts.get(caller.user)
         if account is None:
             name = caller.user if caller.user and len(self._loads) < COUNTED_USERS_MAX else OTHER_USERS

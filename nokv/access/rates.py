@@ -13,7 +13,10 @@ from typing import Final
 BURST_MS: Final = 1000
 """After a pause, a burst may use the whole allowance for this much time at once."""
 EVEN_BURST_MS: Final = 21
-"""The burst for work that is spread evenly, so that it delays nothing else. It makes up for 20 ms of late timers."""
+"""Replaces BURST_MS for work that must be spread evenly, so that it delays no other work.
+
+The burst is just large enough to catch up after a timer that is 20 ms late.
+"""
 TURN_MS_MAX: Final = 3000
 """A turn is at most this far in the future. Calls time out after 5 s by default, so a later turn could be wasted."""
 NO_TURN_MS: Final = 250
@@ -66,7 +69,7 @@ class _Call:
         """The time from which the call's waiting request may pass, or 0 if no request waits. That request is already
         counted."""
         self.extra = 0
-        """The keys that were counted in addition to one for each request."""
+        """The keys that were charged for this call, apart from the first key of each request."""
         self.has_locks = False
 
 
@@ -104,7 +107,8 @@ class RateLimit:
             self._bucket.charge(1 + extra, now_ms)
             self.used += 1 + extra
             call.extra += extra
-            call.turn_ms = now_ms if call.has_locks else now_ms + wait_ms  # other calls may wait for its locks
+            # A call that holds locks gets its turn at once, because other calls may wait for its locks.
+            call.turn_ms = now_ms if call.has_locks else now_ms + wait_ms
         self._calls[call_id] = call
         return max(0, call.turn_ms - now_ms)
 

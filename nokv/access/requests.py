@@ -68,7 +68,11 @@ _NO_KEYS: Final = "send a request without keys"
 ANY_RIGHT: Final = Rule(lambda rights, _body: "use this cluster" if rights.is_empty else "")
 READER: Final = Rule(lambda rights, _body: "read any key" if rights.read.is_empty else "")
 MONITOR: Final = Rule(lambda rights, _body: "" if rights.monitor else "see this without the right monitor")
-"""If the reply can contain keys, list it in `_REPORTS` of nokv.manifest.group_zero.access."""
+"""For requests that need the right to monitor.
+
+If the reply to such a request can contain keys, it needs an entry in `_REPORTS` of nokv.manifest.group_zero.access,
+which hides the keys.
+"""
 ADMIN: Final = Rule(lambda rights, _body: "" if rights.admin else _NOT_ADMIN)
 """For requests that change the cluster. Routers log such requests."""
 ADMIN_READ: Final = Rule(ADMIN.check)
@@ -202,7 +206,10 @@ def _delete_range(rights: Rights, request: kv.DeleteRangeRequest) -> str:
 
 
 def _any_write(rights: Rights, keys: Sequence[bytes]) -> str:
-    """The rule of a request that has no effect on keys if it names none."""
+    """The rule for a request that is harmless if it names no keys.
+
+    Named keys must be writable. Without keys, the right to write any key is enough.
+    """
     if keys:
         return _keys("write", rights.write, keys)
     return "write any key" if rights.write.is_empty else ""

@@ -18,7 +18,7 @@ class KeySet:
         bounds: list[bytes] = []
         for prefix in sorted(prefixes):
             if bisect_right(bounds, prefix) % 2:
-                continue  # a shorter prefix includes it
+                continue  # a shorter prefix already covers this prefix
             if bounds and bounds[-1] == prefix:
                 bounds.pop()  # the range continues the previous one
             else:

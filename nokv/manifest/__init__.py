@@ -20,13 +20,15 @@ run                 The time from one start of a node to its end. Runs are numbe
 Modules
 -------
 `core`              Receives messages and the time, and returns effects. Connects all other modules.
+`client_requests`   Answers the requests of clients.
+`status_reporter`   Builds the node's status for clients, store heartbeats and the status page.
 `__main__`          Opens the data directory, and starts the loop and the status page.
 `bootstrap`         Founds, joins or reopens the store; `identity` records its ids and number of workers.
-`processes`         Communicates with workers and routers; `status` builds the node's status from their reports.
+`processes`         Communicates with workers and routers; `status` keeps their last reports.
 `catalog`           The replicas on this store; `reconciliation` compares them with group 0's directory.
 `repairs`           Decides what a worker with damaged files does, and asks for new replicas.
 `group_zero`        The replica of group 0, the work of its leader, and requests of region leaders.
-`stores`            The addresses and runs of other stores, and how stores found the cluster, join and leave.
+`stores`            Heartbeats, addresses and runs of other stores, and how stores found the cluster, join and leave.
 `moves`             Replicas that move between the workers of this node.
 
 Like the core of a worker, `core` does no I/O and runs in `nokv.workers.loop`, so the simulator can run it with virtual

@@ -73,7 +73,7 @@ class StatusThread:
         core, monitor, clock = self._core, self._monitor, self._node.clock
         running = [one for one in self._node.processes() if not one.stopped and getattr(one.core, "assigned", True)]
         monitor.update({one.name: self._status_of(one) for one in running}, clock.boot_ms(), clock.wall_ms(), {})
-        state = core._cluster_state(monitor.now_ms)
+        state = core._reporter.cluster_state(monitor.now_ms)
         core._exchange.problems = self._problems.detect(monitor, state)
         return view_of(state, monitor.summary(()), monitor.now_ms).health
 

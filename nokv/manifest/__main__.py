@@ -108,8 +108,8 @@ def run(config: NodeConfig) -> bool:
         workers=config.node.workers,
         random_cluster_id=ClusterId(entropy.getrandbits(62) | 1),
         nonce=joined.nonce if joined is not None and joined.complete else entropy.randbytes(NONCE_BYTES),
-        # With --join, the store is never founded. If it has a JoinRecord, it is joining. Otherwise it has lost its
-        # data, including the JoinRecord.
+        # A node with --join never founds a store, so it counts as new only if it has a JoinRecord. Without a
+        # JoinRecord, such a node has lost its data.
         is_new=not opened.directory.stamp.cluster_id and (joined is not None or not config.node.join),
     )
     for note in started.notes:
@@ -154,7 +154,7 @@ def run(config: NodeConfig) -> bool:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     status = StatusService(config, started.identity.workers, exchange)
     status.start()
-    gc.freeze()  # a full collection would visit all modules, and stop the timestamps for 20 ms
+    gc.freeze()  # without this call, Python's garbage collector would visit all modules and delay timestamps by 20 ms
     try:
         loop.run()
     except OutdatedDataError:

@@ -2,7 +2,7 @@
 
 If someone edited the topology file on one node, this node must still use the same members, regions and workers as the
 rest of the cluster: two different sets of voters could elect two leaders. Addresses are an exception, because a wrong
-one only fails to connect. So the addresses of the file are tried first.
+address only makes a connection fail. So the addresses of the file are tried first.
 
 - Identity, catalog and the first state of group 0 become durable in one checkpoint. So a crash never leaves a partly
   founded store.
@@ -62,9 +62,9 @@ class Founding(Struct, frozen=True):
     """Set if the store has joined an existing cluster. Then `stores` contains only the store itself."""
     bound: StoreInfo | None = None
     """The addresses to which this store is bound, if they differ from its addresses in `stores`. The addresses in
-    `stores` can be correct (a host name, a mapped port) or out of date."""
+    `stores` may be out of date, but may also be correct, for example as a host name or a mapped port."""
     start: StoreStart = StoreStart()
-    """The run of the node that begins now."""
+    """The number and token that identify this start of the node (stores/runs.py)."""
     absent: tuple[StoreId, ...] = ()
     """Founders for which a new store does not wait."""
 

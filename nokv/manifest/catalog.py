@@ -4,8 +4,8 @@ The catalog keeps a region on the same worker after a restart. It also tells a w
 whether this is the first start of the replica or a loss of data.
 
 - Each region id has one entry for ever, because a removed replica leaves its tombstone.
-- Only `move` changes the worker of a replica. The checkpoint after `move` decides which of the two copies is the
-  replica.
+- Only `move` changes the worker of a replica. During a move, the old and the new worker both have the data. The new
+  worker's copy becomes the replica when a checkpoint has made the changed entry durable.
 - The epoch of an entry never goes back, and its state changes only as `nokv.region.lifecycle` allows.
 - Changes are in the open transaction of the engine until the next checkpoint.
 """
@@ -75,7 +75,7 @@ class Catalog:
         self._unsaved: set[RegionId] = set()
         """Regions whose entry is only in the open transaction."""
         self.changes = 0
-        """Rises with every change of an entry."""
+        """A counter that rises with every change of an entry, so that callers can skip work if nothing has changed."""
         self._placement: tuple[tuple[RegionId, WorkerId], ...] | None = None
 
     # ---- questions --------------------------------------------------------------------------------------------------
@@ -123,8 +123,10 @@ class Catalog:
         """Regions whose replica is or was on another worker. This worker must delete any data that it still has for
         them.
 
-        A tombstone counts only if its worker is one of `workers`. If that worker does not exist any more, the region
-        may have come back to another worker, and a crash may have undone its new entry.
+        A region with a tombstone is listed only if the tombstone names one of the existing `workers`. A region that
+        returns to this store gets its former worker again if that worker exists (`reconciliation.place_replicas`).
+        Otherwise `worker_id` may have received the region, and must keep the data even if a crash has undone the new
+        catalog entry.
         """
         return tuple(
             region_id
@@ -135,7 +137,8 @@ class Catalog:
     # ---- changes ----------------------------------------------------------------------------------------------------
 
     def checkpointed(self) -> None:
-        """Record that a checkpoint has made all changes durable. REQUIRES: there was no change since it began."""
+        """Record that a checkpoint has made all changes durable. REQUIRES: the catalog has not changed since the
+        checkpoint began."""
         self._unsaved.clear()
 
     def place(
@@ -166,7 +169,7 @@ class Catalog:
         """Record that the worker has a durable replica. Returns False if that was known.
 
         If a crash undoes the confirmation, the replica counts as new again. That does no harm, because the worker finds
-        its replica.
+        the replica in its own data and does not create an empty one.
 
         Raises:
             CatalogError: there is no such replica.

@@ -272,7 +272,8 @@ class ClientRequests:
             return
         if not self._replies.admit(address, frame):
             return
-        # Try to answer at once. With the read queue, this pass of the loop would also have to process the replica.
+        # Try to answer at once. A queued read costs more, because this pass of the loop would then have to process the
+        # replica too.
         granted = None if self._replica.reads else self._replica.read_at_once(request, now_ms, self._clock_ms)
         if granted is None:
             deadline_ms = now_ms + min(frame.deadline_ms, self._host.config.limits.read_timeout_ms)
@@ -320,7 +321,8 @@ class ClientRequests:
         """Answer a request that changes cluster records.
 
         `changes` is the result of checking the request against the current records: the new values, or a refusal. If
-        necessary, the data format is raised first, and the client repeats its request meanwhile.
+        the cluster does not have `data_format` yet, this method begins to raise the format and refuses the request for
+        now, so that the client repeats it.
         """
         state = self._machine.state
         replica = self._replica

@@ -1,7 +1,7 @@
 """Passes an operator's requests for compactions to the workers of this node, and passes their reports back.
 
-Routers cannot deliver these requests, because they find workers only by their regions. A worker without regions may
-have the largest file.
+Routers cannot deliver these requests, because they find workers only by their regions. But a worker without regions
+must get the request too, because it may have the largest file.
 """
 
 from typing import Final

@@ -81,7 +81,7 @@ _drained: Final = msgspec.msgpack.Decoder(control.Drained)
 _peer_txn_status: Final = msgspec.msgpack.Decoder(control.PeerTxnStatusRequest)
 
 STORE_GONE_MS: Final = 200
-"""Time between two messages that tell a refused run of a store (stores/runs.py) to stop."""
+"""Time between two messages that tell a node to stop because its disk is a clone or is outdated (stores/runs.py)."""
 
 
 class ManifestCore:
@@ -220,8 +220,8 @@ class ManifestCore:
         """Worker heartbeats that arrived during a checkpoint, when the catalog could not be written."""
         self._followed_index = -1
         self._has_control_work = False
-        """Whether this pass of the loop has more to do than to issue timestamps. This is the case after a tick, after
-        any frame other than a request for timestamps, and while the schedulers have paused in their own pass."""
+        """Whether this pass of the loop has more to do than to issue timestamps. The flag is set by a tick and by any
+        frame other than a request for timestamps. It stays set while the schedulers have unfinished work."""
         self._reconcile_due = False
         self._next_state_ms = 0
         self._next_gone_ms = 0
@@ -336,17 +336,18 @@ class ManifestCore:
 
     @property
     def checkpoint_blocks_engine(self) -> bool:
-        """See Core. Checkpoints are small, and the catalog relies on them, so they usually block the engine.
+        """Whether the engine accepts no writes during a checkpoint (see `nokv.workers.loop.Core`). Usually True: the
+        checkpoints of this process are short, and the catalog must not change until its checkpoint is durable.
 
         On a slow disk, a checkpoint blocks the engine only if something waits for the checkpoint. If every checkpoint
-        blocked there, the oracle's windows would expire before they can be applied.
+        blocked the engine of a slow disk, the oracle's windows would expire before their log entries are applied.
         """
         is_awaited = self.wants_checkpoint or self._catalog.has_unsaved or bool(self.host.new_replicas)
         return is_awaited or not self.host.meter.slow_syncs_us
 
     @property
     def idle_ticks(self) -> int:
-        """Group 0 does not hibernate, so each tick counts."""
+        """Always 1: group 0 does not hibernate, so the loop must not skip ticks while the process is idle."""
         return 1
 
     def hello_to(self, store_id: StoreId) -> bytes:
@@ -354,14 +355,15 @@ class ManifestCore:
         own = self.processes
         to = StoreId(store_id % ALIAS_STEP)
         hello = control.PeerHello(VERSION, self.cluster_id, self.store_id, to, own.nonce, own.start, reconnects=True)
-        # The lost store knows only the nonce that this store had before the recovery, so send no nonce.
+        # A store that a recovery has given up knows this store only by its nonce from before the recovery. It would
+        # refuse the new nonce, so send none.
         if self._store_lifecycle.is_lost(to):
             hello = control.PeerHello(VERSION, self.cluster_id, self.store_id, to)
         return encode(Kind.HELLO, 0, 0, encode_body(hello))
 
     def set_disk(self, *, free_bytes: int, full: bool) -> None:
-        """Do nothing, because the control plane writes few records, even to a full disk. The workers watch the same
-        disk."""
+        """Ignore the loop's report of the free disk space. The control plane writes so few records that it continues on
+        a full disk, and the workers report the state of the same disk."""
 
     def apply_settings(self, config: NodeConfig) -> None:
         """Use settings that were changed while the node runs (nokv.node.runtime_settings)."""
@@ -377,7 +379,8 @@ class ManifestCore:
         self.processes.set_settings(self._settings.current, self.host.effects)
 
     def stop(self, now_ms: int) -> None:
-        """Drain the node, then end."""
+        """Begin to stop the node: the workers and this replica transfer their leaderships. `tick` sets `stopped` when
+        the workers have finished."""
         self.processes.begin_drain(self.host.effects, now_ms)
         self.moves.draining = True
         target = self._replica.transfer_target()
@@ -570,9 +573,10 @@ class ManifestCore:
             logged |= self.host.jobs.step(self.host.effects, now_ms)
         if self._followed_index != self._replica.applied:
             self._follow_state(now_ms)
-        # If `reads` is empty, the request that needed a window has timed out.
+        # A new window is urgent only while a request waits in `reads`. If `reads` is empty, the request has timed out.
         if self.machine.oracle.has_waiting_request and self._replica.reads and not self._replica.pipeline.full:
-            self._oracle_driver.has_deferred_window = True  # proposed in the next pass, which begins at once
+            # `propose` proposes the window in the next pass of the loop, which begins at once.
+            self._oracle_driver.has_deferred_window = True
             self.host.touch(self._replica)
         return self._take_effects(), logged
 
@@ -589,7 +593,7 @@ class ManifestCore:
         directory = self.machine.state.directory
         replica = self._replica
         if not self._changes.unchanged("publish", directory, directory.description_changes) and replica.leads:
-            # send appends at once, not only in the next tick
+            # Followers need the changed directory at once, so send the Raft messages that would wait for the next tick.
             replica.sender.flush(replica.region, replica.term, self.host.effects)
 
     def _take_effects(self) -> Effects:
@@ -649,7 +653,7 @@ class ManifestCore:
                     directory.note_leader(status.region.id, leader.store_id, status.term)
         elif frame.kind == Kind.REGISTER:
             register = _register.decode(frame.body)
-            # A worker repeats its request until it gets its regions.
+            # The request may be ignored for now, because a worker repeats it until the worker gets its regions.
             if not self.founders.is_waiting and self.moves.registered(register.worker_id, self.host.effects, now_ms):
                 self.processes.register(register, self.host.effects)
         elif frame.kind == Kind.DAMAGE:

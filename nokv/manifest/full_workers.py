@@ -1,4 +1,4 @@
-"""Chooses a worker that gives up its replicas when a full disk keeps them from following their leaders.
+"""Chooses a worker that gives up its replicas when a full disk keeps these replicas from storing new log entries.
 
 Such replicas receive no deletes either, so nothing else would free their space. repairs.py removes the replicas of the
 chosen worker and asks for new replicas.
@@ -7,8 +7,9 @@ chosen worker and asks for new replicas.
 - One worker is chosen at a time, because the space that it frees may be enough for the other workers.
 - The node first waits about as long as it would take to copy the replicas again. Meanwhile space may become free, or
   the replicas may move to other stores. The wait only saves work: no guarantee depends on it.
-- Nothing is given up unless new copies of all the node's replicas would fit, with their present sizes on the leaders.
-  Until then the old replicas are worth more: they vote, and they catch up as soon as other files are removed.
+- No replica is given up unless the freed disk could hold new copies of all the node's replicas, measured by the sizes
+  that the leaders report. Until then the old replicas are worth more: they vote, and they catch up as soon as other
+  files are removed.
 """
 
 from collections.abc import Callable
@@ -19,8 +20,8 @@ from nokv.proto.ids import WorkerId
 from nokv.proto.stats import WorkerStats
 
 WAIT_MS_MIN: Final = 5_000
-"""Shortest wait before a worker is chosen. Stores on the same file system need this time to report that they are full
-too."""
+"""Shortest wait before a worker is chosen. Other stores on the same file system need this time to report that they are
+full too, so that this store does not rely on their replicas."""
 COPY_BYTES_PER_MS: Final = 20_000
 """Assumed rate at which a busy cluster copies replicas."""
 

@@ -19,7 +19,8 @@ from nokv.storage.keys import STORE_IDENTITY_KEY
 IDENTITY_FORMAT: Final = 1
 """Format of everything that the manifest process stores in its engine."""
 RECOVERING_FORMAT: Final = 1000
-"""Replaces the identity while a recovery rewrites the store. Older versions refuse it as an unknown format."""
+"""This format number is stored in place of the identity while a recovery rewrites the store. Older versions refuse it
+as an unknown format."""
 
 
 class StoreIdentity(Struct, array_like=True, frozen=True):
@@ -107,7 +108,7 @@ class OutdatedDataError(IdentityError):
     """The cluster has seen a later state of this store than its data directory has."""
 
     def __init__(self, store_id: StoreId) -> None:
-        # Scripts search logs for the words "set back".
+        # Keep the words "set back" in this text, because scripts search logs for them.
         super().__init__(
             f"the cluster knows newer data of store {store_id} than this data directory has: the disk was restored "
             "from an older image (set back), or cloned. Votes and writes that other stores rely on are missing, so "

@@ -43,8 +43,8 @@ STORES_INTERVAL_MS: Final = 1000
 """Interval in which the list of stores is repeated to the workers."""
 
 MERGED_AFTER_MS: Final = 30_000
-"""Time after which the replica of a merged region is removed. Reports are seconds old, and the replica may still have
-to apply the merge."""
+"""Time after which the replica of a merged region is removed. The delay is needed because the reports of workers are
+seconds old, and the replica may still have to apply the merge."""
 
 
 class Processes:
@@ -88,7 +88,7 @@ class Processes:
         self._next_push_ms = 0
         self._changes: Final = ChangeDetector()
         self._merged_since_ms: dict[RegionId, int] = {}
-        """Region -> time at which `merged_replicas` first returned the region's replica."""
+        """For each region, the time at which `merged_replicas` first returned the region's replica."""
         self._next_stores_ms = 0
         self._drain_until_ms = 0
         self._drained: set[WorkerId] = set()
@@ -132,7 +132,8 @@ class Processes:
         self.push_stores(self.stores, effects)
 
     def set_disks(self, degraded: tuple[StoreId, ...], space: dict[StoreId, StoreSpace], effects: Effects) -> None:
-        """Tell the workers which stores have a slow or full disk and should not lead, and how full they are."""
+        """Tell the workers which stores have a slow or full disk and should not lead (`degraded`), and how much disk
+        space each store has left (`space`)."""
         if degraded != self._degraded_disks or space != self._space:
             self._degraded_disks = degraded
             self._space = space
@@ -263,8 +264,8 @@ class Processes:
         """Update the catalog from the heartbeat of a worker. Returns whether the range of a region has changed.
 
         Replicas that are not in the catalog were created by a split, or were created again after a removal that a crash
-        has undone. If the engine is not `writable` because of a checkpoint, the catalog is not updated. A skipped
-        update is no problem, because the next heartbeat contains the same information.
+        has undone. If the engine is not `writable` because of a checkpoint, the catalog is not updated.
+        `ManifestCore.end_checkpoint` then passes the same heartbeat again.
         """
         self._note_serving(heartbeat, effects)
         if not self._status.record_worker(heartbeat, now_ms) or not writable:

@@ -2,7 +2,8 @@
 
 Usually the log of a region creates and removes its replicas. But it cannot do so in these cases:
 
-- The region has a new learner on this store. No replica on this store has the region's log.
+- The region has a new learner on this store. No replica on this store has the region's log yet, so the entry that adds
+  the learner is not applied here.
 - The region was split off while a replica here was down, and that replica was restored from a later snapshot. So it
   never applies the split.
 - A replica here was removed, or its region was merged away, while it was down. No leader sends that log entry to the
@@ -33,8 +34,8 @@ def missing_replicas(
 ) -> list[Region]:
     """Regions that should have a replica on this store and have none.
 
-    A replica that is moving between two workers counts as existing, although neither reports it. REQUIRES: every worker
-    has sent a heartbeat lately.
+    A replica that is moving between two workers counts as existing, although neither worker reports it. REQUIRES: every
+    worker has sent a heartbeat lately.
     """
     known = {status.region.id for status in reported}
     missing = [
@@ -52,7 +53,8 @@ def missing_replicas(
 
 
 def _between_workers(reported: Sequence[RegionStatus], catalog: Catalog) -> list[Region]:
-    """Replicas with data that no worker reports because they are moving. They may still apply a split."""
+    """Replicas with data that no worker reports because they are moving. Such a replica may still apply a split, so no
+    other replica may be created in its range."""
     known = {status.region.id for status in reported}
     entries = (entry for entry in catalog.entries() if entry.confirmed and entry.region.state.is_here)
     return [entry.region for entry in entries if entry.region.id not in known]
@@ -149,7 +151,9 @@ def place_replicas(missing: Iterable[Region], catalog: Catalog, workers: int) ->
         entry = catalog.get(region.id)
         worker_id = min(counts, key=lambda worker: (counts[worker], worker))
         if entry is not None and entry.worker_id in counts:
-            worker_id = entry.worker_id  # a crash may bring the older entry back, which must not name another worker
+            # A crash may bring the older catalog entry back. If that entry named another worker, the new worker would
+            # delete its replica (`Catalog.placed_elsewhere`).
+            worker_id = entry.worker_id
         if entry is None or entry.region.state is RegionState.TOMBSTONE:
             catalog.place(new, worker_id, by_split=True)
             site("arrival.placed")

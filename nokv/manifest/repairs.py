@@ -10,7 +10,8 @@ region has removed it. Here the rule applies to one worker, so the rest of the n
 4. When the tombstones are durable, the worker may replace its files.
 5. The store asks to become a voter of these regions again, and gets learners with new peer ids.
 
-- Only step 3 protects data. It rests on committed descriptions, and not on heartbeats or times.
+- The safety of the data depends only on the check in step 3 (`is_dispensable`). This check uses committed descriptions,
+  and neither heartbeats nor times.
 - The catalog may lack a region that the worker has just split off. So step 3 waits until each replica of the store is
   known to be on another worker.
 - Only the worker keeps a durable record of the damage, so a restarted manifest process begins at step 1. If step 3
@@ -60,7 +61,7 @@ KEEP_DATA: Final = (
 
 
 class _Obstacle(Struct, frozen=True):
-    """Why a worker is not repaired, and what it does instead."""
+    """Why a damaged worker cannot be repaired now. `action` is the order that the worker gets meanwhile."""
 
     cause: str
     remedy: str
@@ -102,7 +103,8 @@ class Repairs:
         self._full: Final = FullWorkers(config)
         self._incarnations: Final[dict[WorkerId, Incarnation]] = {}
         self._closed: Final[set[WorkerId]] = set()
-        """The workers that have closed intact files."""
+        """The workers that have closed their undamaged files on the order CLOSE, so that the files can be deleted to
+        free a full disk."""
         self._lacked_space = False
         """Whether the last replicas were given up for space, and not for damage."""
         self._former: dict[RegionId, Region] = {}
@@ -127,7 +129,8 @@ class Repairs:
         self._damaged[report.worker_id] = _DamagedWorker(serves=False, is_usable=report.is_usable)
 
     def heartbeat(self, heartbeat: WorkerHeartbeat) -> bool:
-        """Handle the heartbeat of a worker that serves. Returns whether other stores need its news at once."""
+        """Handle the heartbeat of a worker that serves. Returns True if the worker has just run out of disk space,
+        which other stores must learn at once."""
         lacked_space = self._full.lacks_space(heartbeat.worker_id)
         self._full.report(heartbeat.worker_id, heartbeat.stats)
         self._incarnations[heartbeat.worker_id] = heartbeat.incarnation
@@ -220,7 +223,8 @@ class Repairs:
         if not (self.settings.repair and self.settings.repair_damage):
             remedy = f"switch schedule.repair and schedule.repair_damage on, or {RESTORE}"
             return _Obstacle("the repair is off", remedy, Action.SERVE_OR_END)
-        if self._state.data_format < SCRUB_FORMAT:  # older nodes do not report their own damage
+        # Older nodes do not report their own damage, so no majority is known to be intact.
+        if self._state.data_format < SCRUB_FORMAT:
             action = Action.SERVE_OR_END if directory_format < SCRUB_FORMAT else Action.SERVE
             remedy = f"complete the upgrade, replace the node, or {RESTORE}"
             return _Obstacle(f"a repair needs data format {SCRUB_FORMAT}", remedy, action)
@@ -316,7 +320,9 @@ class Repairs:
         """Whether the directory proves that all replicas in the files of a worker were removed."""
         directory = self._state.directory
         if self._replica.applied < min(self._opened_index, self._replica.log.last_index()):
-            return False  # before a crash, a newer directory may have given the worker a replica
+            # The log of group 0 is still being replayed. An entry that is not applied yet may have given the worker a
+            # replica before the restart.
+            return False
         if directory.fault() is not None or self._regions_of(worker_id):
             return False
         elsewhere = {region_id for region_id, worker in self._catalog.placement() if worker != worker_id}

@@ -1,7 +1,8 @@
 """Adds up what each role with a limit uses in the whole cluster, for the routers of this node.
 
-Every manifest gets the heartbeats of all stores, so it needs no leader for this. Leaders of regions report the stored
-bytes, and routers report the rates. A region without a leader keeps its last size.
+Every manifest gets the heartbeats of all stores, so each manifest computes the sums itself, without the leader of group
+0. Leaders of regions report the stored bytes, and routers report the rates. A region without a leader keeps its last
+size.
 """
 
 from collections import Counter
@@ -32,14 +33,14 @@ class UsageBoard:
         self.roles: dict[str, RoleUsage] = {}
         """The result of the last update. It is never changed in place."""
         self.safe_points: dict[str, Ts] = {}
-        """See SafePoints.of_roles."""
+        """The result of `own_safe_point` by role, which the workers get as `SafePoints.of_roles`."""
 
     def record_router(self, report: RouterReport, now_ms: int) -> None:
         """Record the rates of a router of this node."""
         self._routers[report.index] = now_ms, report.role_rates
 
     def own_rates(self, now_ms: int) -> tuple[tuple[str, int, float], ...]:
-        """See StoreHeartbeat.role_rates."""
+        """The recent rates of this node's routers, as (role, index of the router, requests per second)."""
         return tuple(
             (role, index, rate)
             for index, (seen_ms, rates) in self._routers.items()
@@ -48,7 +49,8 @@ class UsageBoard:
         )
 
     def has_news(self, store_id: int, rates: Iterable[tuple[str, int, float]]) -> bool:
-        """Whether a router of a store has become busy with a role since the last update."""
+        """Whether a router of a store has begun to use at least BUSY_SHARE of a role's request rate since the last
+        update."""
         for name, index, rate in rates:
             usage = self.roles.get(name, RoleUsage())
             known = sum(was for store, router, was in usage.rates if (store, router) == (store_id, index))
@@ -82,7 +84,8 @@ class UsageBoard:
             role.name: RoleUsage(stored[role.name], tuple(rates.get(role.name, ())), role.max_rate, role.max_bytes)
             for role in limited
         }
-        # Workers scan the keys of these roles, which is not worth the time while half of a quota is free.
+        # A role's own safe point makes the workers scan the role's keys. The scan is expensive, so a role gets such a
+        # safe point only when it has used half of its quota.
         filling = [role.name for role in limited if 0 < role.max_bytes <= 2 * stored[role.name]]
         self.safe_points = {name: ts for name in filling if (ts := own_safe_point(self._state, policy, name))}
 

@@ -38,7 +38,7 @@ from nokv.proto.stats import (
 )
 
 DOWN_AFTER_MS: Final = 3_000
-"""Time without a heartbeat after which a process is "down". Two heartbeats were lost, and the third is late."""
+"""Time without a heartbeat after which a process is "down". By then two heartbeats were lost, and the third is late."""
 
 NEVER_MS: Final = -1
 """Age of a process or store that has never sent a heartbeat."""
@@ -82,7 +82,8 @@ class _Worker:
         self.restarts = 0
         self.statuses: dict[RegionId, RegionStatus] = {}
         self.regions: tuple[RegionStatus, ...] = ()
-        """The values of `statuses`. The object changes only if a value does."""
+        """The values of `statuses`. The tuple is replaced only if a value changes, because ChangeDetector compares
+        objects by identity."""
         self.region_loads: dict[RegionId, RegionLoad] = {}
         self.loads: tuple[RegionLoad, ...] = ()
 

@@ -47,10 +47,11 @@ log = logging.getLogger("nokv.access")
 BEHIND_MS: Final = 2000
 """How long a replica may lack a change that another store has applied, before its node stops serving users."""
 HOLDS_MAX: Final = HOLDERS_MAX // 4
-"""Maximum number of holds of the safe point by one user. A user is also refused once it has as many holds as remain
-free (nokv.access.shares)."""
+"""Maximum number of holds of the safe point by one user. A further hold is also refused if the user already has as many
+holds as the cluster has left, so that some remain for other users (nokv.access.shares)."""
 HOLD_AGE_MS_MAX: Final = 24 * 3_600_000
-"""Age of the oldest timestamp that a user may hold. A hold stops garbage collection for the keys of all users."""
+"""Age of the oldest timestamp that a user may hold. The age is limited because a hold stops garbage collection for the
+keys of all users."""
 
 _REPORTS: Final = (StatusReply, OperationsReply, StoresReply)
 """Replies for monitoring that can contain keys."""
@@ -138,7 +139,8 @@ class AccessDriver:
     def must_wait(self, address: bytes, kind: int) -> bool:
         """Whether a client's request must be refused for now, because this process may have outdated rights.
 
-        A node that finds no leader after its start must be able to say so. So it sends its status, without keys.
+        Requests for the status are an exception while the node has found no leader since its start, because the
+        operator must be able to see this problem. `shown` removes the keys from such a status.
         """
         return not (kind == Kind.TSO or self._knows_rights(address) or is_diagnosis(kind, self.freshness))
 
@@ -166,7 +168,7 @@ class AccessDriver:
         """The changes of the cluster records for a client's request, or its refusal."""
         caller = self.caller(address)
         records = self._state.records
-        if not caller.rights.admin:  # the router may not know the last change yet
+        if not caller.rights.admin:  # the router has checked this right too, but its policy may be older
             return denial(f"{caller.title} may not do this without the right admin")
         try:
             changes = record_changes(records, change)

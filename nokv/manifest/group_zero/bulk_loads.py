@@ -48,7 +48,7 @@ class BulkLoads:
         """The user who has announced each key. Keys of administrators are not listed."""
         self._pending: set[bytes] = set()
         self._regions: Collection[RegionView] = ()
-        """The regions of the last view."""
+        """The regions of the last ClusterView that `annotate` has received."""
         self._next_pass_ms = 0
 
     @property

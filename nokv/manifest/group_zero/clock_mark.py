@@ -41,8 +41,8 @@ class ClockMark:
 
 
 def window_age_ms(reader: Reader, window_end: Ts, wall_ms: int) -> int:
-    """The time since the oracle got the window that ends at `window_end`, or 0 if the store has no mark. The mark may
-    belong to an earlier window."""
+    """The time since the oracle got the window that ends at `window_end`, or 0 if the store has no mark. If the mark
+    belongs to an earlier window, the distance between the ends of the two windows is subtracted from the mark's age."""
     stored = reader.get(ColumnFamily.META, _KEY)
     if stored is None:
         return 0

@@ -1,6 +1,7 @@
 """Raises the data format of this node's data directory. The leader of group 0 also raises the format of the cluster.
 
-- A request does not wait here. The client repeats it until the format is recorded, so a new leader needs no state.
+- A request to raise the format is answered at once. The client repeats it until the format is recorded, so a new leader
+  needs no state.
 - A node also learns the format of the cluster from heartbeats, so it need not wait for its replica of group 0.
 
 The rules are in `nokv.control.data_format`.
@@ -95,7 +96,8 @@ class FormatDriver:
         self._follow_leader(other.wanted, other.released)
 
     def tick(self, now_ms: int) -> bool:
-        """Follow group 0. Returns whether other stores should get a heartbeat at once. Raises StorageError."""
+        """Raise the data directory to the format that group 0 has recorded, or that this leader wants. Returns whether
+        other stores should get a heartbeat at once. Raises StorageError."""
         self._learn(self._state.data_format)
         if self._wanted and not self._can_raise(now_ms):
             self._wanted = self._released = 0
@@ -108,7 +110,7 @@ class FormatDriver:
         """The command to propose at once, if this replica leads and all directories have a higher format.
 
         A node with an older version of NoKV exits when it meets this command. So the command is proposed only when all
-        earlier entries are applied, because an unapplied entry may register such a node.
+        earlier entries are applied, because an unapplied entry may add a node with an older version to the cluster.
         """
         if self._directory <= self._cluster or not self._replica.serves_reads or len(self._replica.pipeline):
             return None
@@ -134,11 +136,13 @@ class FormatDriver:
 
     def _learn(self, recorded: int) -> None:
         self._cluster = max(self._cluster, recorded)
-        self._follow(self._cluster)  # the directory is lower if it was restored from an older image
+        # A data directory that was restored from an older image can have a lower format than the cluster.
+        self._follow(self._cluster)
 
     def _follow_leader(self, wanted: int, released: int) -> None:
         """Raise the data directory to the format that the leader wants. A node with `node.hold_data_format` accepts
-        only the format that an operator has released, because the leader may not know about that setting yet."""
+        only the format that an operator has requested (`released`). The node checks the setting itself, because the
+        leader may not have learned about the setting yet."""
         self._follow(released if self._holds else wanted)
 
     def _follow(self, data_format: int) -> None:

@@ -8,8 +8,9 @@ That manifest *relays* the request: it replaces the requester's address with its
 arrives. Questions about transactions (PEER_TXN_STATUS) are relayed in the same way.
 
 - Region leaders are served like clients: a timestamp is issued as a read under group 0's lease, and ids are allocated
-  by a log entry. Prefetched writes wait for their timestamps, so a leader with a lease replies without queuing the
-  read (`./run bench --compare etcd`, puts of blocking clients).
+  by a log entry. A prefetched write (see `nokv.control`) waits until its region leader has a timestamp. To keep this
+  wait short, a leader of group 0 that has its lease replies without queuing the read (`./run bench --compare etcd`,
+  puts of blocking clients).
 - A request is relayed only once, so it cannot loop. Relayed frames have the request id RELAYED.
 - This module never retries, because the region leaders repeat their requests.
 """
@@ -43,16 +44,17 @@ ANSWERS: Final = frozenset({Kind.PEER_TSO_GRANT, Kind.PEER_IDS_GRANT, Kind.PEER_
 
 GRANT_ADDRESS: Final = Layout(">cQQQQ")
 """Encodes a waiting region leader as a client address. The fields are TIMESTAMP or IDS, store, region, term,
-version. The link address for a local answer follows."""
+version. These fields are followed by the link address to which the answer goes if the region leader is on this node."""
 TIMESTAMP: Final = b"L"
 IDS: Final = b"I"
 GRANT_TIMEOUT_MS: Final = 2000
 """How long a request waits here. The region leader repeats it every few ticks."""
 ANNOUNCEMENTS: Final = 32
 LISTENERS_MAX: Final = 4
-"""After a worker of another node has asked to confirm a timestamp, it is told the next ANNOUNCEMENTS timestamps that
-clients get, so that reads at these timestamps need not wait. Only the last LISTENERS_MAX workers that have asked are
-told, which bounds the oracle's work."""
+"""A worker may have to confirm that the oracle has issued the timestamp of a read. After a worker of another node has
+asked for such a confirmation, the oracle tells it the next ANNOUNCEMENTS timestamps that clients get. Reads at these
+timestamps then need no confirmation. Only the last LISTENERS_MAX workers that have asked are told, which bounds the
+oracle's work."""
 
 _peer_tso: Final = msgspec.msgpack.Decoder(control.PeerTsoRequest)
 _tso_grant: Final = msgspec.msgpack.Decoder(control.PeerTsoGrant)
@@ -83,7 +85,8 @@ class Grants:
         self.placement: Final = OraclePlacement(store_id)
         self._next_id = 0
         self._listeners: Final[dict[tuple[StoreId, RegionId], int]] = {}
-        """The number of announcements that are left for the worker of a region."""
+        """How many more timestamps each listening worker is told. The key identifies the worker by its store and by one
+        of its regions."""
 
     def request(self, frame: Frame, effects: Effects, now_ms: int, local: bytes = TO_OWN_STORE) -> None:
         """Handle a PEER_TSO or PEER_IDS frame: answer it if this replica leads, else forward it.
@@ -180,7 +183,8 @@ class Relays:
     """Relayed requests that have no answer yet."""
 
     def __init__(self, store_id: StoreId, incarnation: Incarnation) -> None:
-        """`incarnation` identifies this process, so that answers for an earlier process do not match."""
+        """`incarnation` identifies this process, and relay numbers count up from it. So a late answer to an earlier
+        process matches no request."""
         self._store_id: Final = store_id
         self._waiting: Final[dict[tuple[Kind, int], tuple[_Asker, ...]]] = {}
         """The relayed requests. The key is the kind of the answer and a number that both request and answer contain."""
@@ -200,7 +204,8 @@ class Relays:
         return replace(request, store_id=self._store_id, region_id=GROUP_ZERO, term=number, version=0)
 
     def relay_status(self, request: control.PeerTxnStatusRequest) -> control.PeerTxnStatusRequest:
-        """Like `relay`. Here the number is the start_ts of the transaction."""
+        """Return the request with this process as its sender. The answer is matched by the transaction's start_ts, so
+        the request needs no relay number."""
         self._wait(Kind.PEER_TXN_STATUS_REPLY, request.start_ts, _Asker(request.store_id, request.region_id))
         return replace(request, store_id=self._store_id, region_id=GROUP_ZERO)
 

@@ -4,7 +4,8 @@ If the oracle followed only the clock of its own store, a leader whose clock is 
 values that are due in those hours, and timestamps never go back. So the oracle follows the median clock of group 0's
 voters.
 
-- The oracle runs only while this replica serves reads in its term, and begins with the state of that moment.
+- The oracle runs only while this replica serves reads in its term, and each time starts from the windows that the
+  replica has applied by then.
 - A leader that transfers its leadership or stops releases its window. If the transfer fails, the oracle starts again.
 - A minority of wrong clocks, ahead or behind, has no effect. While some clocks are unknown, a clock that is behind can
   slow the oracle down, but the oracle never follows a wrong clock that is ahead.
@@ -24,11 +25,12 @@ from nokv.workers.replica.replica import Replica
 
 CLOCKS_TIMEOUT_MS: Final = 2000
 """How long a new leader waits until enough clocks are known: two heartbeats. Usually the clocks are known before the
-election. If all stores have just started, the oracle would otherwise begin with the time at which the cluster was
-stopped."""
+election. If all stores have just started, an oracle that did not wait would begin with the time at which the cluster
+was stopped."""
 
 RELEASE_TIMEOUT_MS: Final = 500
-"""How long a stopping leader waits for the commit of its release. Without a quorum, the commit never comes."""
+"""How long a stopping leader waits for the commit of the entry that releases its window. Without a quorum, the commit
+never comes."""
 
 AHEAD_MS_MAX: Final = 30_000
 """A problem is reported if the oracle is ahead of the voters' clocks by more than one window plus this time. Each crash
@@ -79,7 +81,7 @@ class OracleDriver:
         """Start or stop the oracle, and propose a window if it needs one.
 
         If the log accepts no more proposals, windows and other commands take turns (see ManifestCore.propose).
-        Otherwise one kind could starve the other.
+        Without turns, windows could starve the other commands, or the other way round.
         """
         replica = self._replica
         oracle = self._oracle
@@ -90,7 +92,8 @@ class OracleDriver:
             return
         if self._term != replica.term:
             oracle.stop()
-            self._term, self._machine.is_releasing = replica.term, False  # all entries of earlier terms are settled
+            # A release that was proposed in an earlier term is applied or lost by now.
+            self._term, self._machine.is_releasing = replica.term, False
         if not oracle.leading:
             if self._machine.is_releasing or self._stop_by_ms is not None or replica.node.is_transferring:
                 return

@@ -1,6 +1,7 @@
 """Connects the safe point of group 0 with the workers of this node, and advances it while this replica leads.
 
-Workers know neither group 0 nor the regions of other stores, and group 0's leader knows no locks.
+The manifest process must mediate: only workers know the locks, but they know neither the state of group 0 nor the
+regions of other stores.
 
 - The workers get the safe point every PUSH_MS, so that a worker that restarts learns it.
 - Only the leader of group 0 proposes changes, and it uses the oracle's clock.
@@ -59,7 +60,8 @@ class SafePointDriver:
         self.schedule.set_intervals(lifetime_ms=config.lifetime_ms, interval_ms=config.interval_ms)
 
     def tick(self, effects: Effects, of_roles: dict[str, Ts], now_ms: int) -> list[control.ControlCommand]:
-        """Tell the workers the safe point. Returns the commands to propose, which only the leader of group 0 has."""
+        """Tell the workers the safe point. Returns the commands to propose, or an empty list unless this store runs the
+        oracle."""
         safe_point = self._state.safe_point
         if now_ms >= self._next_push_ms or safe_point != self._pushed:
             self._push(effects, safe_point, of_roles, now_ms)

@@ -4,7 +4,8 @@ Once a second, the leader makes a `ClusterView` of the directory and the store h
 (`nokv.control.schedulers`), and adds their plans to the operation queue (`nokv.control.operations`).
 
 - A pass pauses every SLICE_US, so that the process issues timestamps meanwhile. The pass works on the regions as they
-  were at its beginning. Their leaders refuse a split, merge or change of members with an older epoch.
+  were at its beginning. A plan for a region that has changed since is harmless: the region's leader refuses a split,
+  merge or change of members with an older epoch.
 - Nothing here is replicated. A new leader begins with an empty queue, and with the schedulers that the settings enable.
 - For a store that has not sent a heartbeat to this leader, the silence counts from the beginning of the leadership.
 """
@@ -128,14 +129,16 @@ class SchedulerDriver:
         self._queue: OperationQueue | None = None
         self._pass: Work[None] | None = None
         self._requests: Final[list[tuple[StoreId, bytes]]] = []
-        """The requests of the current slice of the pass."""
+        """The requests that the pass has made since its last pause, as (receiving store, frame). `resume` sends
+        them."""
         self._term = Term(0)
         self._since_ms = 0
         self._next_check_ms = 0
         self._enabled: dict[str, bool] = {}
         self._plan_counts: dict[str, int] = {}
         self._epochs: dict[RegionId, tuple[RegionEpoch, int, int]] = {}
-        """The epoch of each region, since when it is known, and since when its `conf_ver` is known."""
+        """Three values for each region: its epoch, the time at which this leader first saw that epoch, and the time at
+        which this leader first saw the epoch's `conf_ver`."""
         self._history = LoadHistory()
         self._last_move_ms: dict[StoreId, int] = {}
         self._copy_timeout_ms: dict[StoreId, int] = {}
@@ -151,8 +154,8 @@ class SchedulerDriver:
     def may_hand_over(self) -> bool:
         """Whether the leadership of group 0 may be transferred automatically.
 
-        The settings must let the cluster choose its leaders. And the transfer must lose nothing: no pending operation,
-        no split trial, and no scheduler that an administrator has switched on or off.
+        The settings must let the cluster choose its leaders. And this leader must have no state that a transfer would
+        lose: no pending operation, no split trial, and no scheduler that an administrator has switched on or off.
         """
         settings = self._applied_settings
         chooses_leaders = settings.spread_leaders or settings.balance_leaders or settings.leader_zone
@@ -252,7 +255,7 @@ class SchedulerDriver:
         limited, because some plans become due merely because time passes."""
         vacated = stores_to_vacate(view, settings)
         if vacated or self._bulk_loads.announced:
-            return 0  # a gone store may return any time
+            return 0  # skip no pass, because a store that is gone may return at any time
         has_peaks = not self._history.is_cool
         loads = (store.loads.values() for store in view.stores.values())
         if has_peaks and (yield from select(loads, lambda of_store: needs_attention(of_store, settings))):
@@ -383,12 +386,15 @@ class SchedulerDriver:
             stores[info.id] = self._store_view(info, now_ms)
         if self._state.data_format >= DISK_SHARES_FORMAT:
             stores = with_byte_weights(stores)
-        yield from select(stores.values(), lambda store: store.worker_costs)  # fills the caches, one store at a time
+        # Compute the cached property `worker_costs` now, while the pass can pause after each store.
+        yield from select(stores.values(), lambda store: store.worker_costs)
         for region in listed:
             yield
             regions[region.id] = self._region_view(before_split.get(region.id, region), stores, now_ms)
         for region_id, store_ids in self.learners.existing().items():
-            if region_id in regions:  # if its operation is still pending, the region is busy
+            # A learner whose operation is still pending is marked too. The mark is harmless, because schedulers skip
+            # busy regions.
+            if region_id in regions:
                 regions[region_id] = msgspec.structs.replace(regions[region_id], abandoned=store_ids)
         for region_id in self._epochs.keys() - regions.keys():
             del self._epochs[region_id]
@@ -402,8 +408,9 @@ class SchedulerDriver:
         return {one.region_id for seen in reports if seen is not None for one in seen.heartbeat.node.differences}
 
     def _regions_before_split(self) -> dict[RegionId, Region]:
-        """The earlier descriptions of regions whose new parts are not listed yet. The parts are reported one after the
-        other, and in between a split that has succeeded would look impossible."""
+        """The earlier descriptions of regions whose new parts are not listed yet. The parts of a split are reported one
+        after the other. In between, no listed region contains the split key, so `step_fault` would cancel a split that
+        has succeeded."""
         found: dict[RegionId, Region] = {}
         directory = self._state.directory
         if self._queue is not None:

@@ -30,7 +30,8 @@ class ControlMachine:
     def __init__(
         self, state: ControlState, region: Region, oracle: Oracle, incarnation: Incarnation, wall_ms: Callable[[], int]
     ) -> None:
-        """`wall_ms` reads the wall clock. Each grant reads it, so that a timestamp is not older than its request."""
+        """`wall_ms` reads the wall clock. The clock is read each time that timestamps are issued, so that a timestamp
+        is not older than its request."""
         self.state: Final = state
         self.oracle: Final = oracle
         self._incarnation: Final = incarnation
@@ -76,7 +77,8 @@ class ControlMachine:
         """Pass the window to the oracle if this process has proposed it, else stop the oracle: another leader may use
         the window.
 
-        This must happen when the entry is applied. The next entry may already allow this replica to serve reads again.
+        The oracle must stop while this entry is applied, and not in the next tick. The next entry may allow this
+        replica to serve reads again, and the oracle would then issue timestamps from its outdated window.
         """
         if origin.incarnation != self._incarnation:
             self.oracle.stop()
@@ -86,7 +88,8 @@ class ControlMachine:
             self.oracle.window_committed(window.until)
 
     def hand_over(self, propose: Callable[[bytes], bool]) -> None:
-        """See Machine.hand_over. Stop the oracle and release the rest of its window, so that time does not jump."""
+        """See Machine.hand_over. Stop the oracle and release the rest of its window, so that the next leader need not
+        skip the unused timestamps."""
         release = self.oracle.release()
         if release is not None:
             self.is_releasing = propose(encode_body(release))
@@ -96,7 +99,8 @@ class ControlMachine:
         return None
 
     def restored(self, region: Region) -> None:
-        """See Machine.restored. The skipped entries may contain the window of another leader, so the oracle stops."""
+        """See Machine.restored. The entries that the snapshot replaces may contain the window of another leader, so the
+        oracle stops."""
         self.region = region
         self.state.reload()
         self.oracle.stop()

@@ -145,13 +145,14 @@ class Rehoming:
         here = {region_id for region_id, placed in self._catalog.placement() if placed == worker_id}
         elsewhere = frozenset(self._catalog.placed_elsewhere(worker_id, self._parts))
         recover_moves(part.engine, part.wal, here=here, elsewhere=elsewhere, checkpoint_bytes=self._checkpoint_bytes)
-        # A snapshot that is restored only in part has keys outside the range of its region.
+        # Finish interrupted restores of snapshots first. A partly restored snapshot can have keys outside the stored
+        # range of its region, and a move copies only that range.
         restore_all(part.engine, part.wal, self._checkpoint_bytes)
         held = {region.id for region in stored_regions(part.engine)}
         for region in stored_regions(part.engine):
             known = self._catalog.get(region.id)
             if known is not None and known.exists and not region.state.is_here:
-                self._catalog.update(region)  # merged, but not reported yet
+                self._catalog.update(region)  # the region was merged away, and the worker stopped before reporting it
             elif (known is None or region.epoch > known.region.epoch) and self._has_replica(region):
                 self._catalog.place(region, worker_id, by_split=True)
                 self._catalog.update(region)
@@ -181,7 +182,8 @@ class Rehoming:
             for region in ended:
                 write_move_record(part.engine, region.id, MoveRecord(region.start, region.end))
             if ended:
-                part.engine.checkpoint()  # before their logs are deleted
+                # The removals must be durable before `_settle` deletes the logs of these regions.
+                part.engine.checkpoint()
                 self._settle(worker_id, part)
 
     def _has_replica(self, region: Region) -> bool:
@@ -224,7 +226,9 @@ class Rehoming:
         copied: list[Region] = []
         for region_id in region_ids:
             region = stored_region(source.engine, region_id)
-            if region is not None and region.state.is_here:  # otherwise it is created later, by the worker or by a log
+            # A replica without data needs no copy. The target worker creates it later, when it starts or replays a
+            # split.
+            if region is not None and region.state.is_here:
                 self._copy(source, target, region)
                 copied.append(region)
         if frozenset(region_ids) & frozenset(self._dependent_regions(source_id)):
@@ -270,7 +274,7 @@ class Rehoming:
 
     def _copy_orphans(self, source: Part, target: Part) -> None:
         """Copy the logs of new regions whose creation a crash has undone. These logs must be on the same worker as the
-        parent's log."""
+        parent's log, because replaying the parent's split creates the regions again."""
         orphans = orphan_logs(source)
         for region_id in orphans:
             delete_log(target.wal, region_id)

@@ -97,7 +97,9 @@ class _Parts:
         is_new = worker_id >= self._identity.workers
         opened = open_part(self._config, worker_directory(worker_id), DirectoryKind.WORKER, make=is_new)
         opened.directory.claim(self._identity.cluster_id, self._identity.store_id)
-        garbage_map_of(opened.engine)  # the map, the sizes and the range index are kept up to date during the moves
+        # Open the garbage map (with the sizes) and the range index before the first write, so that the moves update
+        # them.
+        garbage_map_of(opened.engine)
         index_of(opened.engine)
         self._opened.append(opened)
         return opened
@@ -113,8 +115,9 @@ class _Parts:
 def remove_directories(data_dir: Path, workers: int) -> None:
     """Delete the directories of workers that do not exist any more. Raises StorageError.
 
-    A directory that is deleted only in part would be refused later, so it is renamed first. Directories that an earlier
-    start has renamed are deleted before that, because the same worker may have been added again since.
+    A directory that is deleted only in part would be refused by a later start, so each directory is renamed before it
+    is deleted. Renamed directories of an earlier start are deleted first: if the same worker was added and removed
+    again, its directory needs the same new name.
     """
     try:
         _remove_remains(data_dir)

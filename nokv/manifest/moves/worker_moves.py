@@ -6,11 +6,11 @@ worker copies the replica to the target worker (`nokv.workers.region_changes.mov
 source has stopped serving, the catalog assigns the replica to the target. The checkpoint with this entry is the
 *decision* that commits the move, so a crash at any time leaves one replica.
 
-- Workers learn the decision only from the durable catalog. During that checkpoint they get neither a decision nor an
-  assignment for the region.
+- Workers learn the decision only from the durable catalog. While the deciding checkpoint is being written, workers get
+  neither a decision nor an assignment for the region.
 - After a restart of this process, workers may report a move that it does not know. The catalog then determines the
-  outcome of that move. So a move begins only if the entry of the region is durable: the entry of a new region could
-  still be lost.
+  outcome of that move. So the catalog must still know the region after a crash, and the move of a new region waits
+  until the region's entry is durable.
 - After each attempt the region stays where it is for REST_MS.
 - If the region is being split, merged or changed, the move is tried again as long as somebody asks for it.
 """
@@ -88,7 +88,8 @@ class WorkerMoves:
         self._queue: dict[RegionId, WorkerId] = {}
         self._for_merge: set[RegionId] = set()
         self._busy: dict[RegionId, tuple[str, int]] = {}
-        """Queued regions that were busy: the reason, and until when the move is tried again."""
+        """The queued regions whose last move failed because the region was busy with another change. Each value has the
+        reason, and the time until which the move is tried again."""
         self._failures: dict[RegionId, str] = {}
         self._rest_until_ms: dict[RegionId, int] = {}
         self._waits_for_entry = False
@@ -277,7 +278,7 @@ class WorkerMoves:
     def _decide(self, move: Move, *, writable: bool) -> None:
         """Assign the replica to the target worker in the catalog. The next checkpoint commits the move."""
         if not writable:
-            return  # tried again after the checkpoint
+            return  # a checkpoint is running, and `checkpointed` calls this method again
         self._catalog.move(move.region_id, move.target)
         self._catalog.confirm(move.region_id)
         move.deciding = True
@@ -291,7 +292,8 @@ class WorkerMoves:
         if move is None or not move.ready:
             return
         if not move.deciding:
-            self._decide(move, writable=True)  # the region is paused, so it must not wait for a tick
+            # The source has stopped serving the replica, so decide now instead of in the next tick.
+            self._decide(move, writable=True)
             return
         site("move.decided")
         self._failures.pop(move.region_id, None)

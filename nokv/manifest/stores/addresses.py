@@ -11,9 +11,10 @@ uses all addresses that it knows, the most reliable first:
 
 - A newly learned address is used at once. At startup the node uses the address in the topology file, or else the one in
   the registry.
-- An address stays in use while the heartbeats of the store show that it receives ours. After TRY_MS without such a
-  heartbeat, the node tries the next known address, round-robin.
-- Each announced address belongs to a run of the store. Runs are numbered, so a delayed announcement is recognised.
+- An address stays in use while the heartbeats of the store show that the store receives this node's heartbeats. After
+  TRY_MS without such a heartbeat, the node tries the next known address, round-robin.
+- Each announced address belongs to a *run* of the store, which lasts from one start of its node to the end (runs.py).
+  Runs are numbered, so a delayed announcement is recognised.
 - This module only chooses addresses. An address never decides which stores belong to the cluster.
 """
 
@@ -42,7 +43,7 @@ class _Entry:
         self.announced: StoreInfo | None = None
         """The last address that the store itself has announced."""
         self.hinted: StoreInfo | None = None
-        """The last hint."""
+        """The last address that another node has reported for the store."""
         self.start = StoreStart()
         """The newest known run of the store."""
 

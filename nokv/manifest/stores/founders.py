@@ -14,7 +14,8 @@ agree on their data directories in store heartbeats:
   prevents a second founding.
 - A waiting founder also stops waiting if one store that has completed the founding knows its nonce. So the loss of
   another founder cannot block it any more.
-- A store that has completed the founding but does not know the nonce counts only as one consent in step 2.
+- If a store has completed the founding but does not know the waiting founder's nonce, that store does not end the wait.
+  It only counts as one of the stores that agree in step 2.
 - A store that knows this store by another nonce belongs to *another history* of the cluster. If that store is a
   founder, the nonces in the registry exclude it (membership.py). This module excludes the stores that had joined the
   other history later.
@@ -77,12 +78,14 @@ class Founders:
         self._state: Final = state
         self._engine: Final = engine
 
-        # An older version ignores the flag, and may have served the cluster since.
+        # An older version ignores `awaits_founders`, and may have served the cluster without clearing the flag. A
+        # window of the oracle (`tso_ahead`) proves that the cluster has run, so the store does not wait.
         self.is_waiting = identity.awaits_founders and not state.tso_ahead
         self._pinned = dict(state.nonces())
         """The pinned nonces that are durable. They are used only while the store waits."""
         self._unsaved: FoundingReport | None = None
-        """The report that becomes true with the next checkpoint."""
+        """The step of the founding that is written but not durable yet. Heartbeats report it only after the next
+        checkpoint."""
         self._heard: Final[dict[StoreId, _Heard]] = {}
         self._founded_seen_ms: Final[dict[StoreId, int]] = {}
         self._foreign: Final[dict[StoreId, tuple[StoreInfo, int]]] = {}
@@ -152,7 +155,7 @@ class Founders:
 
     @property
     def wants_checkpoint(self) -> bool:
-        """Whether a step waits until it is durable."""
+        """Whether a step of the founding is written and waits for a checkpoint."""
         return self._unsaved is not None
 
     def advance(self, now_ms: int) -> None:
@@ -171,7 +174,9 @@ class Founders:
             self._write({}, is_founded=True)
         elif all(store_id in heard for store_id in self._awaited):
             self._write({self._own: self._nonce} | {id_: heard[id_].nonce for id_ in self._awaited}, is_founded=False)
-        elif witnesses:  # that founder awaits fewer stores, or reaches more of them
+        # Another founder has already pinned this store, because it awaits fewer stores or reaches more of them. Pin the
+        # same nonces.
+        elif witnesses:
             self._write(witnesses[0].known, is_founded=False)
 
     def _write(self, nonces: Mapping[StoreId, bytes], *, is_founded: bool) -> None:

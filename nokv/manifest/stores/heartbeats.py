@@ -85,13 +85,15 @@ class HeartbeatRecorder:
         degraded_disks = self._heartbeats.degraded_disks()
         space = self._heartbeats.space(since_ms=now_ms - self._host.config.manifest.down_after_ms)
         self._processes.set_disks(degraded_disks, space, self._host.effects)
-        # A store that leaves would give the leadership back at once (nokv.control.voters.successor).
+        # Do not transfer the leadership of group 0 to a store that is leaving the cluster, because that store would
+        # give the leadership back at once (nokv.control.voters.successor).
         leaving = self._store_lifecycle.others_leaving()
         self._host.leader_eviction.set_degraded_stores((*degraded_disks, *leaving), self._store_id)
         state = self._state
         replica = self._replica
         store_id = heartbeat.store.id
-        if store_id == self._store_id:  # only workers get the group heartbeats that show packet loss
+        # This process cannot detect packet loss, because only workers get group heartbeats. So use their result.
+        if store_id == self._store_id:
             self._host.leader_eviction.lossy_network = any(one.stats.lossy_network for one in heartbeat.node.workers)
         if not self._changes.unchanged(("cleared", store_id), heartbeat.leads):
             self._safe_point.schedule.record_reports(heartbeat.leads)
@@ -102,7 +104,7 @@ class HeartbeatRecorder:
             regions = state.directory.new_descriptions(route.region for route in heartbeat.leads)
             commands += [control.PutRegion(region) for region in regions]
             if regions:
-                # repeat this pass until the proposed descriptions are applied
+                # A proposal can be lost, so compare again at each heartbeat until the directory has the descriptions.
                 self._changes.reset(("regions", store_id))
         self._proposals.propose(commands)
 
@@ -323,7 +325,7 @@ class HeartbeatReceiver:
             self._update_connections()
         if self._store_lifecycle.is_gone(heartbeat.store.id):
             return
-        # this is the only source for the leaders of regions without a replica on this store
+        # If a region has no replica on this store, only heartbeats tell this store who leads the region.
         for route in heartbeat.leads:
             self._state.directory.note_leader(route.region.id, heartbeat.store.id, route.leader_term)
         heartbeat = self._delta.incoming(heartbeat, now_ms)
@@ -339,7 +341,8 @@ class HeartbeatReceiver:
             self._update_connections()
 
     def receive_misdirected(self, frame: Frame, key: bytes, now_ms: int) -> None:
-        """Handle a heartbeat that the router has marked FROM_MISDIRECTED. Only its run and its addresses are used."""
+        """Handle a heartbeat whose sender expects another store at this address, or uses the id of another store. Only
+        the sender's run and addresses are recorded."""
         self._observe_run(self._decode(frame, key), now_ms)
 
     def _decode(self, frame: Frame, key: bytes) -> control.StoreHeartbeat:
@@ -356,7 +359,8 @@ class HeartbeatReceiver:
         store = next((at.store for at in heartbeat.locations if at.store.id == heartbeat.store.id), heartbeat.store)
         is_registered = store == self._state.store(heartbeat.store.id)
         record = self._state.store_record(heartbeat.store.id)
-        # If the store's disk is already known to be rolled back, its replicas are being removed.
+        # The logs are compared to detect a disk that was rolled back. Skip the comparison if the registry has already
+        # recorded the rollback, because the store's replicas are then being removed.
         logs = () if record is not None and record.disk_reverted else heartbeat.logs
         status = self._runs.observe(
             store, heartbeat.start, now_ms, echoed_ms=echoed_ms, is_registered=is_registered, logs=logs

@@ -1,7 +1,7 @@
 """Keeps track of the labels of all stores, including the stores that are down.
 
 A node announces its labels in each heartbeat, so a change needs only a restart of this node. The leader of group 0 also
-writes them to a cluster record, for nodes that start while another one is down.
+writes them to a cluster record, so that a node that starts also learns the labels of stores that are down.
 
 - The last heartbeat of a store takes precedence over the record.
 - Labels do not raise the data format, so an upgrade that adds them can still be undone. Below RECORDS_FORMAT there is
@@ -27,7 +27,7 @@ log = logging.getLogger("nokv.manifest")
 RECORD: Final = "labels/stores"
 """The cluster record: a MessagePack map from store id to [zone, rack, host]. It exists only if a store has a label."""
 RETRY_MS: Final = 1000
-"""Time between two proposals of the record. Within this time the previous one is applied or lost."""
+"""Time between two proposals of the record. Within this time the previous proposal is applied or lost."""
 
 
 class StoreLabels:

@@ -180,8 +180,8 @@ class StoreLifecycle:
         return ReadmitReply(record.start.count, self._replicas_in_use(store_id))
 
     def _replicas_in_use(self, store_id: StoreId) -> str:
-        """Describe the replicas of a store whose old votes still count, "" if there are none. The only replica of a
-        region is left out."""
+        """Describe the replicas of a store whose old votes still count, "" if there are none. Regions with only one
+        voter are left out, because that voter cannot be removed."""
         shared = [region for region in self._state.directory if region.peer_on(store_id) and not _is_lone(region)]
         if shared:
             text = f"{len(shared)} replicas of the store must be removed from their regions"
@@ -263,9 +263,8 @@ class StoreLifecycle:
         known = self._state.store(store_id)
         record = self._state.store_record(store_id) or StoreRecord()
         is_new_run = heartbeat.start.count > 0 and heartbeat.start != record.start
-        is_back = (
-            record.disk_reverted and heartbeat.start.count > 0
-        )  # its replicas were to be removed, but it still runs
+        # If a store is marked as rolled back but a valid run sends heartbeats, the mark is cleared.
+        is_back = record.disk_reverted and heartbeat.start.count > 0
         has_news = known != heartbeat.store or is_new_run or is_back or (bool(heartbeat.nonce) and not record.nonce)
         if known is None or not has_news:
             return []
@@ -330,14 +329,16 @@ class StoreLifecycle:
         return [id_ for id_ in voters if id_ != self._own and self._state_as_voter(id_) is not StoreState.UP]
 
     def _state_as_voter(self, store_id: StoreId) -> StoreState:
-        """The state of a store for the votes of group 0. A store whose disk was reverted must lose its vote."""
+        """The state that decides whether a store may vote in group 0. A store whose disk was rolled back counts as
+        OFFLINE, so that it loses its vote."""
         record = self._state.store_record(store_id) or StoreRecord()
         return StoreState.OFFLINE if record.disk_reverted else record.state
 
     def _members(self, now_ms: int) -> GroupZeroMembers:
         stores = [info.id for info in self._state.stores()]
         ages = {store_id: self._silent_ms(store_id, now_ms) for store_id in stores}
-        never_ms = max(ABSENT_MS, now_ms - self._since_ms)  # silent since this process began to listen, or longer
+        # A store without any heartbeat has been silent at least since this process started, and never counts as alive.
+        never_ms = max(ABSENT_MS, now_ms - self._since_ms)
         silent_ms = {store_id: never_ms if age == NEVER_MS else age for store_id, age in ages.items()}
         replica = self._replica
         states = {store_id: self._state_as_voter(store_id) for store_id in stores}

@@ -1,12 +1,13 @@
 """Keeps this node's list of stores up to date, and ends the node when its own store has left the cluster.
 
 Stores join and leave while all nodes run, and every node follows the registry. A store that was removed while it was
-down does not know that. So other stores answer its heartbeats with STORE_REMOVED. They send the same message to a store
-that has lost its data, and to a run that was refused (runs.py).
+down does not know about its removal. So other stores answer its heartbeats with STORE_REMOVED. They send the same
+message to a store that has lost its data, and to a node that runs on a cloned or outdated disk (a *refused run*, see
+runs.py).
 
 - Router, workers and this process always have the same list of stores.
-- A store ends only if group 0 allows it, according to its own replica or to another store, or if it has just founded a
-  cluster that exists already (founders.py).
+- A store ends only if group 0 allows it. The store learns this from its own replica or from another store. The
+  exception is a store that has just founded a cluster that exists already (founders.py).
 - The process ends only after it has durably recorded that the store has left.
 """
 
@@ -107,8 +108,9 @@ class StoreMembership:
     def received_from(self, store: StoreInfo, effects: Effects, now_ms: int) -> bool:
         """Handle a heartbeat of a store. Returns whether a new connection is needed to answer it.
 
-        If the sender has left the cluster, this node tells it so. A store that is not in the registry yet may be the
-        leader of group 0, which sends its registry only to stores that answer.
+        If the sender has left the cluster, this node tells it so. A sender that this node's registry does not list yet
+        gets a connection too. It may be the leader of group 0, which can send the newer registry only to stores that
+        answer.
         """
         gone = self._lifecycle.is_gone(store.id)
         if not gone and any(info.id == store.id for info in self._processes.stores):
@@ -125,7 +127,9 @@ class StoreMembership:
         store_id = heartbeat.store.id
         record = self._state.store_record(heartbeat.store.id)
         if record is None:
-            self._founders.is_foreign(heartbeat, now_ms)  # the id may belong to a store that has joined since
+            # Let `founders` check the sender again, because a valid store may have joined with an id that was refused
+            # before.
+            self._founders.is_foreign(heartbeat, now_ms)
             return False
         if record.last is not None:
             return self.received_from(record.last, effects, now_ms)

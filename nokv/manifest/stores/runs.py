@@ -3,8 +3,8 @@
 A disk can be copied, together with a virtual machine for example. If both copies start, both vote as the same member.
 Or an older copy replaces the disk, and the store has lost votes and writes that others rely on.
 
-Every run of a node has a number, which is counted on its disk, and a random token (nokv.storage.datadir). If a
-heartbeat comes from a run other than the accepted run of its store, that run is
+A *run* lasts from one start of a node to its end. Every run has a number, which is counted on its disk, and a random
+token (nokv.storage.datadir). If a heartbeat comes from a run other than the accepted run of its store, that run is
 
 - *outdated*, if its number is not higher than the number in the registry, or if one of its logs is shorter than before.
   Its disk was restored from an older image, or is a copy.
@@ -31,8 +31,8 @@ from nokv.proto.stores import LogExtent, StoreLocation, StoreStart
 from nokv.proto.vitals import SILENT_MS
 
 GONE_MS: Final = 2 * SILENT_MS
-"""After the accepted run has been silent for this long, another run may ask for the removal of the store's replicas. A
-mere pause of the accepted run must not allow that."""
+"""After the accepted run has been silent for this long, another run may ask for the removal of the store's replicas.
+The time is long, so that a mere pause of the accepted run does not cause the removal."""
 FORGET_MS: Final = 60_000
 """How long a copy is remembered after its last heartbeat."""
 
@@ -88,7 +88,7 @@ class _StoreRuns:
 
     def record(self, now_ms: int, logs: Sequence[LogExtent]) -> None:
         """Record a heartbeat of the accepted run. If its manifest has just started, it does not know all logs of its
-        workers yet."""
+        workers yet, so the highest known end of each log is kept."""
         known = [log.durable for log in self.logs[: len(logs)]] + [0] * (len(logs) - len(self.logs))
         self.heartbeat_ms = now_ms
         self.logs = tuple(LogExtent(new.opened, max(old, new.durable)) for old, new in zip(known, logs, strict=True))
@@ -97,7 +97,9 @@ class _StoreRuns:
         """Whether a run has opened a log that is shorter than it was before."""
         if start.layout != self.start.layout:
             return False
-        is_same = start.token == self.start.token  # within one run, a log that was opened only once has grown since
+        # Within one run, an unchanged `opened` means that the log was not opened again. Such a log has only grown, so a
+        # higher `durable` shows no loss.
+        is_same = start.token == self.start.token
         return any(
             0 <= new.opened < old.durable and not (is_same and new.opened == old.opened)
             for old, new in zip(self.logs, logs, strict=False)
@@ -166,7 +168,7 @@ class Runs:
         return RunStatus.REFUSED if start.count <= known.start.count else RunStatus.WAITS
 
     def update_registry(self, runs: Mapping[StoreId, StoreStart], now_ms: int) -> None:
-        """Follow the registry. The leader of group 0 has decided about new runs there.
+        """Accept the runs that the leader of group 0 has recorded in the registry.
 
         The registry may lag behind. If it still has the predecessor of the accepted run, the accepted run stays.
         """
@@ -177,7 +179,8 @@ class Runs:
             if known is None:
                 self._stores[store_id] = _StoreRuns(start, now_ms)
             elif start.token not in (known.start.token, known.start.previous):
-                is_later = start.count > known.start.count  # an earlier run did not have these logs yet
+                # Keep the known ends of the logs only for a later run, because an earlier run rightly has shorter logs.
+                is_later = start.count > known.start.count
                 self._stores[store_id] = _StoreRuns(start, now_ms, known.logs if is_later else ())
         self._registered = dict(runs)
 

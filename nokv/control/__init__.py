@@ -94,8 +94,10 @@ have issued. The next leader begins at `unused_from` if `until` is still the `ts
 
 - The oracle stops before the release is proposed, and starts again only after the release is applied or lost. So
   nothing from `unused_from` on was issued from a window that precedes the release in the log.
-- Every later window ends above `until`. So a release is void before any leader issues a timestamp again.
-- If the release is lost, or the next leader does not know releases, that leader begins at `tso_ahead`.
+- Every later window ends above `until`. A leader must commit such a window before it issues a timestamp, and that
+  window raises `tso_ahead`. So no further leader can begin at the same `unused_from`.
+- If the release is lost, or the next leader runs an older version that ignores releases, that leader begins at
+  `tso_ahead`.
 
 Clocks
 ------
@@ -107,8 +109,8 @@ expire all values that are due in the next two hours.
 
 - The median is ahead of the oracle: the oracle's clock jumps to it. The cluster may have been off for a month.
 - The median is behind, after a crash of the leader for example: the oracle's clock runs at half speed until the median
-  has caught up. The oracle's clock must not stand still. A quiet cluster would need hours to use up the 16,384
-  timestamps of a millisecond, and until then no lock would expire.
+  has caught up. The oracle's clock must not stand still. If the clock stood still, a quiet cluster would need hours to
+  use up the 16,384 timestamps of a millisecond, and until then no lock would expire.
 - Too few clocks are known, because the leader has just started: the oracle waits for up to two heartbeats, and then
   continues from its last window at normal speed. A new cluster starts with the clock of its leader.
 - Most clocks jump ahead by a year: the oracle follows, because this looks like a cluster that was off for a year.
@@ -142,8 +144,9 @@ log entry has its usual form.
 
 - Order. A write that was acknowledged before this call began has committed below every timestamp issued since, and so
   below T. This holds in all regions, so no snapshot shows the later write without the earlier one.
-- Exactly once. Every attempt gets another T, but has the same S, and regions recognise a write only by key and S. This
-  does not depend on the age of S, on the leader, or on splits and merges. CheckTxnStatus settles S as usual.
+- Exactly once. Every attempt gets another T, but has the same S, and regions recognise a write only by key and S.
+  Recognising a repeated write does not depend on the age of S, on the leader, or on splits and merges. If the outcome
+  is unknown, CheckTxnStatus finds it by S, as for any other write.
 - Reads and watches. The commit timestamp is chosen when the entry is proposed, above all reads until then. So a read
   need not wait for a write that waits for T.
 - Frequent writes of one key. Each write has its own T, and so has 15 possible commit timestamps.

@@ -5,7 +5,8 @@ or an administrator has added a learner, and an administrator's learner must sta
 its own schedulers in its heartbeats, and a new leader takes over these lists.
 
 - A learner is forgotten when it has become a voter or was removed.
-- The lists are not stored. If all stores restart during a replacement, its learner stays until it is removed by hand.
+- The lists are not stored. If all stores restart while a replica is being replaced, the new learner stays until it is
+  removed by hand.
 """
 
 from collections.abc import Callable, Iterable
@@ -15,7 +16,8 @@ from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.region import PeerRole, Region
 
 APPEARS_WITHIN_MS: Final = 30_000
-"""Time from the request for a learner until the directory lists it, if the request has any effect."""
+"""Longest expected time from the request for a learner until the directory lists the learner. After this time the
+request counts as failed, and the learner is forgotten."""
 
 
 class AddedLearners:

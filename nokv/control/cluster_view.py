@@ -84,7 +84,8 @@ class StoreView(Struct, frozen=True, dict=True):
     capacity_bytes: int = 0
     """Size that the files of its workers can have before the disk is full; 0 if unknown."""
     byte_weight: float = 1.0
-    """How much more a byte counts here than on the largest disks (see disk_shares)."""
+    """The factor by which the store's data is multiplied when stores are compared. It is 1 for the largest disks and
+    higher for smaller disks, which therefore get less data (disk_shares.py)."""
     allowed_bytes: int = UNLIMITED_BYTES
     """How much more data the store may get. There is a limit only if its disk was full repeatedly (see disk_shares)."""
 
@@ -160,7 +161,7 @@ class RegionView(Struct, frozen=True, gc=False):
 
     @property
     def size_bytes(self) -> int:
-        """The last measured size, or UNKNOWN_BYTES if there is none. At least `expected_bytes`."""
+        """The last measured size, or UNKNOWN_BYTES if there is none. The result is never below `expected_bytes`."""
         return max(UNKNOWN_BYTES if self.load is None else self.load.size_bytes, self.expected_bytes)
 
     @property
@@ -170,7 +171,8 @@ class RegionView(Struct, frozen=True, gc=False):
 
     @property
     def live(self) -> tuple[int, int]:
-        """The bytes and the keys, without old versions if the leader has reported that (RegionLoad.live)."""
+        """The region's numbers of bytes and keys. Old versions are left out if the leader has reported an estimate
+        without them (RegionLoad.live)."""
         return (self.load and self.load.live) or (self.size_bytes, self.keys)
 
     @property
@@ -189,10 +191,11 @@ class ClusterView(Struct, frozen=True, dict=True):
     unmeasured: frozenset[Worker] = frozenset()
     """The workers whose measurements do not show their present replicas yet (see load_history)."""
     is_at_rest: bool = True
-    """Whether no worker has been unmeasured for a while."""
+    """Whether `unmeasured` has been empty for a while (load_history.REST_COOLDOWNS)."""
     unsplittable: frozenset[Structure] = frozenset()
     harmful_borders: frozenset[bytes] = frozenset()
-    """The structures that must not be split by load, and the splits that have not helped (see split_trials)."""
+    """`unsplittable` has the structures (such as tables) that must not be split by load. `harmful_borders` has the keys
+    of splits that have not helped and should be undone (split_trials.py)."""
     on_trial: frozenset[Structure] = frozenset()
     """The structures whose splits may still be undone."""
 

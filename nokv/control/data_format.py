@@ -7,16 +7,17 @@ format is raised only when such an older program can never run again.
 2. A client requests a format. If all stores know it and send heartbeats, the leader of group 0 asks them to raise their
    directories. From then on an older program refuses to start there.
 3. When all directories have the format, the leader proposes RaiseFormat. The directories of a new cluster have the
-   newest format from the beginning, so it needs no request.
+   newest format from the beginning, so a new cluster skips step 2.
 4. Workers accept the requests of the format when their manifest has learned that it is recorded.
 
 - The formats of directories and of the cluster never decrease. So an old report is still true, and a new leader or a
   repeated request can continue after any step.
-- A store with the setting `node.hold_data_format` prevents step 2, unless an operator has made the request. This is a
-  setting of the node, because a record in group 0 would itself need a higher format.
-- Every store that has not left counts. This includes a store without replicas, because it may get replicas later.
-- An older program cannot come back with another directory. Group 0 refuses to let it join, and refuses to readmit it
-  with an older image of a disk.
+- A store with the setting `node.hold_data_format` prevents step 2, unless an operator has made the request. The hold is
+  a setting of each node, because a record in group 0 would itself need a higher format.
+- Every store that has not left must have the format. This includes a store without replicas, because it may get
+  replicas later.
+- An older program cannot come back with another data directory, which would lack the raised format. Group 0 refuses to
+  let it join, and refuses to readmit it with an older image of a disk.
 """
 
 from collections.abc import Iterable

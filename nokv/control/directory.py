@@ -8,8 +8,8 @@ regions report changes.
   directory and its clients never disagree about which region is newer.
 - Leaders are hints. The hint with the highest term counts, and hints are not replicated.
 - Clients (`routes`, `first`) never see a gap after a split or a merge. The regions of a split are reported one
-  after the other. Until all new regions are listed, clients get the old region. Its leader then tells them about the
-  new regions.
+  after the other. Until all new regions are listed, clients get the old region. The leader of the old region then tells
+  the clients about the new regions.
 """
 
 from collections.abc import Iterable, Iterator
@@ -73,8 +73,8 @@ class Directory:
         self.description_changes = 0
         """A number that rises when the description of a region changes, but not with leader hints."""
         self._outdated: list[_Outdated] = []
-        """Outdated routes that clients get instead of gaps: disjoint ranges in key order. No region of the table
-        crosses the border of such a range."""
+        """The ranges in which `_table` has a gap, each with the outdated routes that clients get instead. The ranges
+        are disjoint and in key order. No region of the table crosses the border of such a range."""
         self._first: tuple[int, int, tuple[RegionRoute, ...]] = (-1, 0, ())
         for region in regions:
             replaced = self.put(region)
@@ -168,7 +168,7 @@ class Directory:
         """Add a description. Returns the regions that it replaced, or None if the directory has a newer one.
 
         All overlapping regions with lower versions are replaced. Regions that a merge has replaced no longer exist.
-        After a split, the leaders of the other resulting regions report them.
+        After a split, the directory has a gap until the leaders of the other new regions have reported their regions.
         """
         assert region_fault(region) is None
         known = self._table.get(region.id)

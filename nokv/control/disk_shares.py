@@ -2,9 +2,9 @@
 whose disk was full repeatedly is also limited to less data than it held at that time.
 
 The free space does not show how much the logs and old versions of a replica will take. So a store that is too small
-could lose a replica and get it back without end. To prevent that, the store gets a temporary limit from the second such
-loss on. The duration of the limit doubles with each further loss. Replicas that have shrunk enough to fit within the
-limit can still return, and the limit ends if the disk is enlarged.
+could fill up, lose a replica, and get the replica back because space is free again, without end. To prevent that, the
+store gets a temporary limit from the second such loss on. The duration of the limit doubles with each further loss.
+Replicas that have shrunk enough to fit within the limit can still return, and the limit ends if the disk is enlarged.
 """
 
 from collections.abc import Mapping

@@ -5,7 +5,8 @@ each store, `HeartbeatDelta` leaves out information that the receiver already ha
 measure the network.
 
 - Heartbeats are not replicated. A new leader of group 0 has complete information after one heartbeat interval.
-- Of two heartbeats from different runs of a node, the one that arrives last wins, because their clocks may differ.
+- Of two heartbeats from different starts of a node, the heartbeat that arrives last wins. Their times of sending cannot
+  be compared, because the node's monotonic clock may have restarted.
 - Ages are measured with the clock of the receiver.
 """
 
@@ -27,8 +28,8 @@ NEVER_MS: Final = -1
 """Age of a store without a heartbeat."""
 
 ROUND_TRIP_US_MAX: Final = 60_000_000
-"""Maximum duration of a valid round trip. A longer one is an error. For example, the timestamp of a heartbeat may be
-from before a restart of the machine."""
+"""Maximum duration of a valid round trip. A longer measurement is ignored as an error. For example, the timestamp of a
+heartbeat may be from before a restart of the machine."""
 
 
 class RegionSeen(Struct, frozen=True):
@@ -100,7 +101,8 @@ class Heartbeats:
         )
 
     def space(self, since_ms: int) -> dict[StoreId, StoreSpace]:
-        """The disk space of the stores that have reported since a time, and that serve or are exhausted. Empty if no
+        """The disk space of the stores that have sent a heartbeat after `since_ms`. A store is listed if all its
+        workers serve requests, or if its disk has only the reserve left (Space.EXHAUSTED). The result is empty if no
         disk is exhausted."""
         nodes = {id_: seen.heartbeat.node.workers for id_, seen in self._stores.items() if seen.seen_ms > since_ms}
         if not any(one.stats.disk_exhausted for workers in nodes.values() for one in workers):
@@ -215,7 +217,8 @@ class RoundTrips:
         return 0
 
     def echoes(self, at_us: int) -> tuple[tuple[StoreId, int, int], ...]:
-        """The stopwatch values to return in a heartbeat that is sent now: (store, its value, time held)."""
+        """The stopwatch values to return in a heartbeat that is sent now. Each item has a store, the `sent_us` of its
+        last heartbeat, and the microseconds since that heartbeat arrived."""
         return tuple((store_id, sent, at_us - heard) for store_id, (sent, heard) in sorted(self._received.items()))
 
     def measured_us(self) -> tuple[tuple[StoreId, int], ...]:

@@ -2,11 +2,11 @@
 
 Group 0's leader passes each view of the cluster through `LoadHistory.annotate`, which adds:
 
-- `ClusterView.overloaded`: workers that have been overloaded for two cooldowns. A short peak moves nothing.
+- `ClusterView.overloaded`: workers that have been overloaded for two cooldowns. So a short peak causes no move.
 - `ClusterView.unmeasured`: workers whose load has been changed by a split, a merge, a move or a transfer within the
   last cooldown, or will be changed by a pending operation. Their measurements are out of date.
 - `ClusterView.is_at_rest`: whether the last such change is long ago.
-- `RegionView.peak_us_per_s`: the highest recent load. A pause in the load merges nothing.
+- `RegionView.peak_us_per_s`: the highest recent load. So a pause in the load causes no merge.
 - `RegionView.follower_peak_us_per_s`: the same for followers. A pause between two writes does not make a follower count
   as *cool*, that is, as having negligible load (schedulers/worker_loads.py).
 
@@ -27,10 +27,10 @@ from nokv.proto.ids import RegionId
 OVERLOAD_COOLDOWNS: Final = 2
 """A worker must be overloaded for this many times `schedule.cooldown_ms`: by default 10 s."""
 REST_COOLDOWNS: Final = 6
-"""The cluster is at rest if all workers have been measured for this many cooldowns."""
+"""The cluster is at rest if no worker has been in `ClusterView.unmeasured` for this many cooldowns."""
 PEAK_HALVINGS: Final = 4
-"""A peak is halved this often in `schedule.merge_after_s`. By then the peak of a full core no longer prevents a
-merge."""
+"""The recorded peak of a region's load is halved this many times within `schedule.merge_after_s`. After that time, even
+a peak of a full CPU core is too low to prevent a merge."""
 
 Role = tuple[RegionId, int, bool]
 """The properties of a replica that determine the load of its worker: its region, the version of the range, and whether
@@ -43,9 +43,9 @@ class LoadHistory:
     def __init__(self) -> None:
         self._seen_ms = self._rests_from_ms = 0
         self._peaks: dict[RegionId, float] = {}
-        """The regions that are not cool, with their peaks."""
+        """The highest recent CPU time of each region's leader. Cool regions, whose load is negligible, are left out."""
         self._follower_peaks: dict[RegionId, float] = {}
-        """The peaks of the followers of these regions."""
+        """The highest recent CPU time of any follower, for each region in `_peaks`."""
         self._roles: dict[Worker, set[Role]] = {}
         self._changed_ms: dict[Worker, int] = {}
         self._overloaded_since_ms: dict[Worker, int] = {}

@@ -57,8 +57,8 @@ TIMEOUT_MS: Final[dict[OperationKind, int]] = {
     OperationKind.MOVE_WORKER: 600_000,  # copies the data of a region, after the other moves of its node
     OperationKind.ADD_PEER: 1_800_000,  # copies the data of a region
 }
-"""Longest duration of an operation, from its beginning or the last progress of its copy. If the change is still needed
-after this time, a scheduler plans it again."""
+"""Longest duration of an operation, counted from its beginning, or from the last time that it made progress in copying
+data. If the change is still needed after this time, a scheduler plans it again."""
 assert set(TIMEOUT_MS) == set(OperationKind)
 
 REPORT_TIMEOUT_MS: Final = 300_000
@@ -300,7 +300,8 @@ class OperationQueue:
         if copied > operation.copied_bytes:
             operation.copied_bytes = copied
             operation.progress_ms = now_ms
-        # Each attempt of a transfer may pause the writes, so this step has its own limit in a long operation too.
+        # Each attempt of a transfer may pause the writes, so a transfer keeps its short timeout even as a step of an
+        # operation with a long timeout.
         due_ms = operation.progress_ms + TIMEOUT_MS[plan.kind]
         if isinstance(step, TransferLeader):
             due_ms = min(due_ms, operation.step_began_ms + TIMEOUT_MS[OperationKind.TRANSFER_LEADER])

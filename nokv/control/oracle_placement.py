@@ -1,5 +1,6 @@
 """Moves the leadership of group 0 to a store whose region leaders send nearly all requests for timestamps. Each
-prefetched write waits for such a request, which is cheaper and faster within a node than between two nodes.
+prefetched write (see `nokv.control`) waits for such a request, which is cheaper and faster within a node than between
+two nodes.
 
 - The leadership stays where it is if the requests are few, or come from several stores.
 - A transfer stops the oracle for a few round trips. So after any change of the leader, the leadership stays for
@@ -51,5 +52,6 @@ class OraclePlacement:
             return None
         if count < max(REQUESTS_MIN, SHARE_MIN * total):
             return None
-        self._stays_until_ms = now_ms + COOLDOWN_MS  # the transfer may fail
+        # Begin the cooldown now, so that a failed transfer is not repeated at once.
+        self._stays_until_ms = now_ms + COOLDOWN_MS
         return busiest

@@ -5,7 +5,7 @@ Vocabulary
 safe point  Regions refuse reads and new transactions below the safe point.
 holder      A client that still needs to read old versions, for a long snapshot or a backup. A holder holds a timestamp
             for a limited time, and can renew this hold.
-cleared     A region is cleared up to T if it has no lock that can commit below T, and can get none.
+cleared     A region is cleared up to T if it has no lock that can commit below T, and will never accept such a lock.
 collection  Regions delete the versions that are invisible for reads at the collection's timestamp and above.
 
 Why there are two timestamps
@@ -137,11 +137,12 @@ class SafePointSchedule:
 
     @property
     def lifetime_ms(self) -> int:
-        """How far the safe point follows behind the clock. 0: it does not advance."""
+        """How far the safe point follows behind the clock. The result is 0 if the safe point does not advance."""
         return self._lifetime_ms if self._interval_ms else 0
 
     def set_intervals(self, *, lifetime_ms: int, interval_ms: int) -> None:
-        """Change the settings while the node runs. The new values apply at once, but see LOWERED_MS."""
+        """Change the settings while the node runs. The new values apply at once, but a shorter lifetime first pauses
+        the safe point (LOWERED_MS)."""
         self._is_lowered |= lifetime_ms < self._lifetime_ms
         self._lifetime_ms = lifetime_ms
         self._interval_ms = interval_ms
@@ -183,7 +184,7 @@ class SafePointSchedule:
         if safe_point.collect_ts >= safe_point.ts or now_ms < self._next_collect_ms:
             return None
         if not self._has_new_reports and now_ms < self._next_check_ms:
-            return None  # the check visits every region
+            return None  # the check visits every region, so without new reports it runs only every RETRY_MS
         self._has_new_reports = False
         self._next_check_ms = now_ms + RETRY_MS
         cleared = self.cleared_ts(directory)

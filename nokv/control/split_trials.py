@@ -29,13 +29,14 @@ COST_MAX: Final = 1.1
 """A rate must rise by the factor GAIN_MIN, and a CPU time by the factor COST_MAX, to count as higher. Smaller changes
 may be errors of measurement."""
 SHARE_MIN: Final = 0.1
-"""Kinds of calls with a smaller share have too few samples for a comparison."""
+"""A kind of call (see `RegionLoad.served_per_s`) with less than this share of all calls has too few samples for a
+comparison."""
 REST_COOLDOWNS: Final = 3
 TRIAL_COOLDOWNS: Final = 60
 PAUSE_COOLDOWNS: Final = 360
-"""Multiples of `schedule.cooldown_ms`. With the default settings, regions must be unchanged for 15 s and are then
-measured for another 15 s. A trial allows no more splits after 5 min. The pause after the first failed trial takes 30
-min."""
+"""These three times are multiples of `schedule.cooldown_ms`. Regions must be unchanged for REST_COOLDOWNS (15 s by
+default), and are then measured for the same time. A trial allows no more splits after TRIAL_COOLDOWNS (5 min). The
+pause after the first failed trial takes PAUSE_COOLDOWNS (30 min)."""
 FAILURES_MAX: Final = 4
 """Up to this number of failed trials, each pause is four times as long as the previous pause."""
 
@@ -146,7 +147,8 @@ class SplitTrials:
 
 
 def _measure(view: ClusterView, start: bytes, end: bytes) -> Work[tuple[_Usage, int]]:
-    """The usage of a range, and a hash of its regions and their places. The hash is 0 while they change."""
+    """The usage of a range, and a hash of its regions and of the workers that lead them. The hash is 0 while the load
+    of one of these workers is not measured yet."""
     usage = [0.0, 0.0]
     layout = 1
     for region in view.between(start, end):

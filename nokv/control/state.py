@@ -144,7 +144,7 @@ class ControlState:
     ) -> "ControlState":
         """Write the first state of a new cluster. All founding stores must use the same arguments.
 
-        `next_id`: first id to allocate. `next_id` is raised above all ids that the stores and regions use. REQUIRES:
+        `next_id` is the first id to allocate. It is raised above all ids that the stores and regions use. REQUIRES:
         the engine has no state yet.
 
         Raises:
@@ -171,7 +171,8 @@ class ControlState:
     def tso_unused_from(self) -> Ts:
         """No timestamp at or above this one was issued. It is `tso_ahead`, unless the newest window was released.
 
-        Every later window raises `tso_ahead` and so voids the release, also on a node that does not know releases.
+        Every later window raises `tso_ahead` and so voids the release, even if an older version that ignores releases
+        has applied that window.
         """
         until, unused_from = self._release
         return unused_from if until == self.tso_ahead else self.tso_ahead

@@ -32,8 +32,8 @@ class TransferLeader(Struct, frozen=True):
 
 
 class SplitAt(Struct, frozen=True):
-    """A region begins at each of `keys`, which are inside the region when the operation is planned. The new borders
-    are automatic."""
+    """A region begins at each of `keys`, which are inside the region when the operation is planned. The new borders are
+    automatic, which means that a scheduler may remove them again."""
 
     keys: tuple[bytes, ...]
 
@@ -161,7 +161,9 @@ def step_fault(step: Step, region_id: RegionId, view: ClusterView) -> str:
             right = max(region, view.regions[step.target], key=lambda one: one.description.start)
             if not (right.automatic_start or step.even_if_fixed):
                 return f"the border at {printable(right.description.start)} is fixed"
-            for store_id in region.stores:  # the merge would keep the region busy, so its replica would stay
+            # A merge that waits for a leaving store keeps the region busy, so `repair` could not move that store's
+            # replica.
+            for store_id in region.stores:
                 if _leaves(store_id, view) and (_is_silent(store_id, view) or view.stores[store_id].disk_full):
                     return f"store {store_id} is leaving and cannot take part in the merge"
         case MoveToWorker():

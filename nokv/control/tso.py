@@ -28,8 +28,8 @@ TSO_COUNT_MAX: Final = 65_536
 """Maximum number of timestamps in one reply. These timestamps span 4 ms, which is much less than half a window."""
 
 JUMP_MS: Final = 5_000
-"""Maximum step between two readings of the wall clock. A larger step is an error of the clock, because the leader
-would have lost its lease if so much time had really passed."""
+"""Maximum step between two readings of the wall clock. A larger step is an error of the clock, because the leader would
+have lost its lease if so much time had really passed."""
 
 WINDOW_RETRY_MS: Final = 2_000
 """Time after which an ExtendTsoWindow is proposed again if it has not been applied. Two committed proposals of the
@@ -41,8 +41,8 @@ for a commit."""
 
 PROPOSED_MAX: Final = 16
 """Maximum number of proposed windows that are remembered. A leader that cannot commit loses its leadership before it
-has proposed more. A window that is forgotten and then committed is treated like the window of another leader, which
-is safe."""
+has proposed more. A window that is forgotten and then committed is treated like the window of another leader. That is
+safe, because the oracle then stops and starts again above the window."""
 
 PHYSICAL_MS_MAX: Final = 1 << 45
 """Readings of the wall clock from this value on (year 3084) are ignored. This limit is half of the range of a

@@ -42,7 +42,7 @@ entries in about a second."""
 
 
 SPREAD_VOTERS_MIN: Final = 3
-"""Fewer voters survive no failure, wherever they are."""
+"""Smallest number of voters that is spread over failure domains. Fewer voters survive no failure, wherever they are."""
 
 
 class GroupZeroMembers(Struct, frozen=True):
@@ -126,8 +126,8 @@ def spread_voters(members: GroupZeroMembers, *, voters_max: int, gone_ms: int) -
     possible; among equally good numbers, the highest wins. For example, with four stores in one zone and one store in
     each of two other zones, three voters survive the loss of a zone, and five do not.
 
-    Among equally good stores, this leader and the other voters are taken first. A voter that is down but not gone
-    counts like the others, so a short loss of a zone changes nothing.
+    Among equally good stores, this leader and the other voters are taken first. A voter that has been silent for less
+    than `gone_ms` remains a candidate, so a short loss of a zone changes nothing.
     """
     spread = Spread(members.labels, members.leader_zone)
     voters = members.voters
@@ -158,7 +158,7 @@ def successor(members: GroupZeroMembers, degraded: Container[StoreId] = ()) -> S
     none.
 
     A leader that is LEAVING transfers only to a store that stays. Otherwise two leaving stores would transfer the
-    leadership back and forth. For the same reason it avoids a `degraded` store, which gives leaderships away because of
+    leadership back and forth. It also avoids a `degraded` store, which would give the leadership away again because of
     its disk or network. A leader that is OFFLINE must lose its vote, which needs another leader. So it may transfer to
     leaving and degraded stores too.
     """

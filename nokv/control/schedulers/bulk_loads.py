@@ -8,7 +8,8 @@ that is about to write much announces the keys at which regions should begin (`P
   could move a region with data instead of the empty region.
 - A replica moves only while its region is nearly empty. Not counting the replica, the target must have less data than
   the source, by at least half of a filled region. So the differences shrink with each move, and the moves end.
-- The plans carry the names of the schedulers whose work they anticipate, and are made only if these schedulers are on.
+- Each plan carries the name of the scheduler that would otherwise make the change after the load, such as
+  `split-by-size`. A plan is made only if that scheduler is on.
 """
 
 from bisect import bisect_right

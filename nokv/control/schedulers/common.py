@@ -23,7 +23,7 @@ network."""
 COPY_TIMEOUT_PAUSE_MS: Final = 3_600_000
 """After a store has failed to create a replica in time, it gets no new replica for this long, or until it does create
 one. The store may only be slow. But it could also be a store whose heartbeats arrive while no other store can reach it.
-Such a store never has data, so the schedulers would choose it again and again."""
+An unreachable store stays empty, so without the pause the schedulers would choose it again and again."""
 
 LEARNER_STAYS_MS: Final = TIMEOUT_MS[OperationKind.REPLACE_PEER]
 """A region with a learner is left alone for this long after its last change, because the learner may belong to a
@@ -31,11 +31,11 @@ replacement in progress. After this time the learner counts as left over or inte
 changed."""
 
 LEARNER_COPIES_MS: Final = 120_000
-"""Time in which a learner has usually copied its region. If the region is split earlier, an administrator's replacement
-leaves a learner in the new part."""
+"""Time in which a learner has usually copied its region. Splits wait this long. If a region were split while an
+administrator replaces a replica, the new region would inherit the learner, and nobody would promote it."""
 
 BYTES_SLACK: Final = 20
-"""Two amounts of data may differ by the larger one divided by this number, because sizes are estimates."""
+"""Sizes are estimates, so `evens_bytes` ignores a difference of up to 1/BYTES_SLACK of the larger amount."""
 
 US_PER_S: Final = 1_000_000
 
@@ -155,12 +155,14 @@ def spread_of(view: ClusterView, settings: ScheduleSection) -> Spread:
 
 
 def may_change_worker(region: RegionView, store: StoreView) -> bool:
-    """Whether a store has space to move a replica between its workers. The source's file shrinks only later."""
+    """Whether a store has space to move a replica between its workers. The move needs space for a second copy, because
+    the file of the source worker shrinks only later."""
     return not store.disk_full and has_room(store, region)
 
 
 def is_upgrading(view: ClusterView, settings: ScheduleSection) -> bool:
-    """Whether stores run different versions. Older versions would turn automatic borders into fixed ones."""
+    """Whether stores run different versions. Splits for overloaded workers and for bulk loads wait meanwhile: older
+    versions drop `Region.automatic_start`, so the new borders would become fixed and would not be merged again."""
     return any(store.other_version and not is_gone(store, settings) for store in view.stores.values())
 
 

@@ -8,7 +8,7 @@ in an idle cluster and the CPU time in a busy one.
   leaders than the source had, so the sum of the squared leader counts never rises and the transfers come to an end.
 - The cluster's total CPU time decides whether leaders are balanced by count or by CPU time. Transfers do not change
   this total, so the two modes cannot undo each other's work.
-- Transfers by number leave a busy region where it is if `balance-workers` would bring it back.
+- Balancing by count does not move the leader of a busy region if `balance-workers` would move the load back.
 - Only `limit_leaders` transfers a leadership out of the preferred zone.
 """
 
@@ -84,7 +84,8 @@ def _is_idle(cost_us_per_s: float, settings: ScheduleSection) -> bool:
 
 
 def _by_cost(view: ClusterView, costs: dict[StoreId, float], most: int, spread: Spread) -> Work[list[OperationPlan]]:
-    """Transfer one leader from the busiest store that can give one. The next plan waits until the new load is measured.
+    """Transfer one leader from the busiest store that has a useful transfer. The next plan waits until the new load is
+    measured.
 
     `most` is the maximum number of leaders of a store, or 0 for no limit.
     """

@@ -2,7 +2,7 @@
 
 Every region costs heartbeats, memory and an entry in each table, even if it is empty. Two neighbours are merged if
 
-- the border between them is automatic, or `merge_fixed` is on;
+- the border between them is automatic (a scheduler has made it), or `merge_fixed` is on;
 - they were measured and have not changed for `merge_after_s`;
 - together they are far below the limits at which a region is split again, and have been so for some time;
 - no bulk load has announced one of them;
@@ -121,7 +121,7 @@ def _is_unneeded(left: RegionView, right: RegionView, view: ClusterView, setting
     if left.size_bytes + right.size_bytes > settings.merge_bytes:
         return False
     if left.keys + right.keys > settings.split_keys // 2:
-        return False  # split-by-size also counts keys
+        return False  # `split-by-size` would soon split the merged region again for its number of keys
     if left.requests_per_s + right.requests_per_s > settings.merge_requests_per_s:
         return False
     if not settings.split_by_load or settings.split_requests_per_s:

@@ -1,7 +1,7 @@
 """Explains why regions lack replicas, for `nokv-node status` and `nokv-node ctl operations`.
 
 A scheduler that can do nothing returns no plan and gives no reason. This module applies the rules of `add-replicas` and
-`repair` to each region that lacks a replica, and names the first one that holds the region back.
+`repair` to each region that lacks a replica, and names the first rule that prevents a new replica.
 
 - A region lacks replicas if it has fewer voters than the stores allow, or a voter on a store that is gone.
 - Every such region gets exactly one reason. Regions with the same reason are listed together.

@@ -5,16 +5,17 @@ administrator.
 
 - One replica of a region is replaced at a time, and the new one is added first. So a region never has fewer replicas
   than before. The exception is a leaving store when all other stores already have a replica.
-- The new replica goes where it spreads the region best. If a whole zone is gone, that is another zone, until
-  `spread-replicas` can move it back.
+- The new replica goes where it spreads the region best. If a whole zone is gone, the replica goes to another zone, and
+  `spread-replicas` moves it back when the zone returns.
 - A store is gone after `store_gone_s` without a heartbeat, and not earlier: copying replicas that come back is a waste.
 - A learner that an interrupted replacement has left behind takes the place of the lost replica. A learner is not
   removed for its age alone, because copying can take hours, and some learners are permanent. But if its store has not
   even begun to copy in time, and another store accepts a replica, the learner is removed.
-- A learner that a scheduler has added is removed if its operation was lost and the region has all its voters, or
-  its disk is full.
-- A replica that its store has given up is removed first, as on a store that was rolled back. When the store asks for
-  the region again, it gets a learner with a new peer id (nokv.manifest.repairs). Neither step has a cooldown.
+- A learner that a scheduler has added is removed if its operation was lost and the region has all its voters, or if the
+  learner's disk is full.
+- A replica that its store has given up is removed before its replacement is added, as on a store that was rolled back.
+  When the store asks for the region again, it gets a learner with a new peer id (nokv.manifest.repairs). Neither step
+  has a cooldown.
 """
 
 from collections.abc import Mapping, Set
@@ -75,7 +76,7 @@ def repair(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationP
         elif returning := _returning_stores(region, stores):
             plan = _return_plan(region, returning[0], stores)
         elif region.differs:
-            continue  # only proven damage justifies a removal
+            continue  # any of the differing replicas may be the only correct one, so none is replaced
         elif has_learner:
             unfit = dict.fromkeys(filter(view.is_too_small, set(region.abandoned) - set(region.voters)), "is full")
             plan = _learner_plan(region, unfit | bad, stores)
@@ -140,7 +141,8 @@ def _replacement_plan(
     if not possible:
         # If all other stores already have a replica, the one on the leaving store is removed without a replacement:
         # the administrator who decommissioned the store has accepted that. Otherwise wait, because a store without a
-        # replica may get space or come back. If that store is gone, wait only if the region has more than two voters.
+        # replica may get space or come back. If all stores without a replica are gone, wait only if the region has more
+        # than two voters.
         others = [store for id_, store in stores.items() if id_ not in region.stores and not store.leaving]
         waits = any(store.id not in bad or len(region.voters) > 2 for store in others)
         if not waits and gone in stores and stores[gone].leaving and len(lost) < len(region.voters):

@@ -1,9 +1,10 @@
 """Moves replicas so that all stores hold about the same amount of data, or the same share of unequal disks.
 
 The fullest disk limits how much a cluster can hold, and a new store is useful only when it has data. A replica moves
-only if the difference between the two stores becomes clearly smaller, so no replica ever moves back. Learners stay
-where they are, and so do regions that will soon be merged, and busy replicas that `balance-workers` would bring back.
-No move narrows the spread of a region over failure domains, so the stores of a small zone hold more than the others.
+only if the difference between the two stores becomes clearly smaller, so no replica ever moves back. Three kinds of
+replicas do not move: learners, replicas of regions that will soon be merged, and busy replicas that `balance-workers`
+would move back. No move narrows the spread of a region over failure domains, so the stores of a small zone hold more
+than the others.
 
 A full store comes first. Its replicas move to any store with room, until it is no longer full.
 """
@@ -55,7 +56,8 @@ def balance_replicas(view: ClusterView, settings: ScheduleSection) -> Work[list[
     stores = dict(view.stores)
 
     def movable(source: StoreId) -> Work[Iterator[RegionView]]:
-        region_ids = view.regions if source in full else view.stores[source].loads  # a full store may miss splits
+        # A full store may not have applied recent splits, so its own list of regions can be incomplete.
+        region_ids = view.regions if source in full else view.stores[source].loads
         regions = yield from select(
             filter(None, map(view.regions.get, region_ids)),
             lambda one: one.id not in staying and source in one.voters and is_settled(one, view),
@@ -95,7 +97,9 @@ def _best(
     for source in reversed(emptiest):
         if not evens_bytes(REPLICA_BYTES, weights[source], weights[emptiest[0]]):
             break
-        allowed: dict[frozenset[StoreId], list[StoreId]] = {}  # no replica may leave a small zone, so all are tried
+        # Cache the allowed targets for each set of voters. If no replica may leave the source's zone, the loop visits
+        # all regions of the source.
+        allowed: dict[frozenset[StoreId], list[StoreId]] = {}
         for region in (yield from movable(source)):
             yield
             voters = frozenset(region.voters)

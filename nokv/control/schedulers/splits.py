@@ -11,7 +11,7 @@ overloaded, no whole replica can move instead, and another worker has room for a
 - A structure is cut for its size only above `structure_bytes`, and its old versions do not count.
 - A structure is cut for its load only if other workers have room for the CPU time that the cut adds.
   nokv.control.split_trials checks the result. A hot partition first gets a region of its own. A queue stays whole,
-  because all its calls meet at its head and its tail.
+  because all its calls use its first or its last keys.
 - The new regions are measured before they are split again, so there are no unnecessary splits.
 """
 
@@ -50,8 +50,8 @@ OTHER_NODE_FACTOR: Final = 3
 `schedule.worker_busy_min`. The other nodes already apply all writes as followers, so they relieve the worker less than
 another worker of its own node does."""
 BUSIER_FACTOR: Final = 1.4
-"""If a worker serves this many times as many calls of a table as another worker, its regions are split first. The value
-lies between 1 and 2, which are the ratios that result from halving regions."""
+"""If a worker serves this many times as many calls of a table as another worker, the regions of the busier worker are
+split first. The value lies between 1 and 2, which are the ratios that result from halving regions."""
 TABLE_CUT: Final = 3.0, 2.2
 OTHER_CUT: Final = 4.5, 3.0
 """Parameters for the first split inside a table or a partition (TABLE_CUT), and inside another structure (OTHER_CUT).
@@ -109,7 +109,7 @@ def split_by_load(view: ClusterView, settings: ScheduleSection) -> Work[list[Ope
             why = f"{source.describe()} uses {ours}, {shift.target.describe()} {theirs}"
             step = SplitAt(_load_keys(shift.region))
             plans.append(OperationPlan(OperationKind.SPLIT, shift.region.id, (step,), "split-by-load", why))
-            loads.apply(shift)  # the room of the target is taken
+            loads.apply(shift)  # so that later plans do not count on the same spare CPU time of the target
             taken.add(shift.region.id)
     return plans
 
@@ -137,7 +137,8 @@ def _shifts_of_parts(
             continue
         if not _may_cut(region, source, view, loads, busy) or _has_busier_part(region, view):
             continue
-        # If no worker has room for a half, a second split makes a quarter.
+        # If no worker can take half of the load, the split is still useful if a worker can take a quarter after a
+        # second split.
         shares = (0.5, 0.25) if region.peak_us_per_s >= 2 * SPLIT_COST_MIN * busy else (0.5,)
         for shift in (shift for share in shares for shift in loads.shifts(source, region, load, share=share)):
             is_worth_it = shift.target.store == source.store or cost >= OTHER_NODE_FACTOR * busy
@@ -209,7 +210,7 @@ def _may_cut(region: RegionView, source: Worker, view: ClusterView, loads: Worke
     if structure.kind is StructureKind.QUEUE or not view.unsplittable.isdisjoint(cut):
         return False
     if not structure.lies_in(region.description):
-        return True  # the calls cross a border already
+        return True  # the structure already spans several regions, so the cost of its first split is paid
     if structure.kind is StructureKind.TABLE:
         percent = min(percent, region.load.multi_partition_percent)
     is_table = cut[0].kind is StructureKind.TABLE
@@ -218,5 +219,6 @@ def _may_cut(region: RegionView, source: Worker, view: ClusterView, loads: Worke
     replicas = (store.loads[region.id] for store in view.stores.values() if region.id in store.loads)
     added = sum(load.cost_us_per_s for load in replicas) * (cost_factor - 1) * percent / 100
     free = [max(0.0, (1 - SPLIT_GAIN_MIN) * cost - other) for other in loads.costs.values()]
-    # The parts of a table can use all workers. The calls of the other structures meet at a few keys.
+    # The parts of a table can use the spare CPU time of all workers. The calls of other structures all use the same few
+    # keys, so a single worker must be able to take the added CPU time.
     return cost >= busy_factor * busy and added <= (sum(free) if is_table else max(free))

@@ -34,7 +34,8 @@ from nokv.proto.placement.scheduling import OperationKind
 
 GAIN_MIN: Final = 0.02
 """Smallest gain of a shift (see `worker_loads`), as a share of the source's load. If a worker serves very many regions,
-each replica may use less than this share. Then any shift is accepted whose gain equals the load that it removes."""
+each replica may use less than this share. Such a worker may make any shift whose target has enough spare CPU time, so
+that the gain equals the whole load that the source loses."""
 GAP_BYTES_MIN: Final = 128 * MIB
 """Workers count as balanced if their data differ by less than this. If load arrives, this much can be moved within
 seconds."""
@@ -72,7 +73,7 @@ def _by_load(view: ClusterView, settings: ScheduleSection, loads: WorkerLoads) -
 
     def is_possible(shift: Shift) -> bool:
         if settings.balance_leaders and isinstance(shift.steps[-1], TransferLeader):
-            return False  # that scheduler chooses the leaders
+            return False  # while `balance-leaders` is on, this scheduler leaves transfers to it
         return shift.target not in view.unmeasured and (shift.kind != OperationKind.REPLACE_PEER or copies_left > 0)
 
     def rank(shift: Shift) -> tuple[float, RegionId, Worker]:
@@ -105,8 +106,8 @@ def _by_bytes(
     """Move the largest replica that helps from the fullest worker of a node to the emptiest. A node moves one replica
     at a time, and none while it sends or receives one.
 
-    The file of the source shrinks only when most of it is free. So these moves end when less space is free than the
-    node has data.
+    The file of the source shrinks only when most of it is free. So each move uses additional disk space, and no move is
+    planned if the node has less free space than data.
     """
     if store.workers < 2 or not is_fresh(store) or store.disk_full:
         return None

@@ -31,8 +31,9 @@ from nokv.proto.placement.scheduling import OperationKind, RegionLoad
 
 ABOVE_MEAN: Final = 1.17
 ABOVE_MEAN_AT_REST: Final = 1.27
-"""A worker is overloaded only above this multiple of the mean: removing smaller differences would need many more
-regions. The limit is higher once the cluster is at rest, so that noise starts no new changes."""
+"""A worker is overloaded only above ABOVE_MEAN times the mean load of all workers: removing smaller differences would
+need many more regions. ABOVE_MEAN_AT_REST applies when no load has been moved for a while (`ClusterView.is_at_rest`),
+so that noise starts no new changes."""
 ERROR_SHARE: Final = 0.05
 """Assumed error of the difference between two loads, as a share of the higher load."""
 COOL_SHARE: Final = 0.02
@@ -145,8 +146,8 @@ class WorkerLoads:
     def disturbs(self, cost: float, source: Worker, target: Worker) -> bool:
         """Whether moving `cost` could overload the target, and so make `balance-workers` act.
 
-        The measurements of an unmeasured worker are not trusted: the new part of a split, for example, seems cool even
-        if it is busy.
+        The load of a worker whose replicas have just changed (`ClusterView.unmeasured`) is not trusted: the new part of
+        a split, for example, seems cool even if it is busy.
         """
         if not self._settings.balance_workers:
             return False

@@ -3,9 +3,9 @@ change schedulers, garbage collection and limits once, for all present and futur
 
 - The cluster's value has priority over a node's file, environment and flags. Only `nokv-node config set` on a running
   node has a higher priority.
-- A setting of the cluster never stops a node. If it does not fit the node's own settings, the node computes its
-  dependent settings again and ignores its own values for them. If the conflict remains, the node keeps its own values
-  for the whole section and reports the conflict.
+- A setting of the cluster never stops a node. If the setting conflicts with the node's own settings, the node ignores
+  its own values for the dependent settings (dependent_defaults.py), and derives them from the cluster's values. If the
+  conflict remains, the node keeps its own values for the whole section and reports the conflict.
 - The name of a record is "settings/" followed by the dotted path, and its value is JSON. A node ignores settings of
   later versions.
 """
@@ -33,7 +33,8 @@ from nokv.settings.values import (
 
 PREFIX: Final = "settings/"
 SECTIONS: Final = ("gc", "limits", "schedule")
-"""The sections that the cluster can set. No check of nokv.config compares settings from two of these sections."""
+"""The sections that the cluster can set. No check of nokv.config compares settings from two of these sections, so each
+section can be applied or ignored separately."""
 _FOLLOW_LIMITS: Final = frozenset(
     {
         "raft.uncommitted_bytes",
@@ -49,7 +50,8 @@ _LEAST_MS: Final = {
     "limits.command_timeout_ms": (100, "a write waits for the disks of a majority"),
     "limits.read_timeout_ms": (100, "a read may wait for a round trip between nodes"),
 }
-"""Setting -> its minimum for the cluster, and the reason. A lower value would make requests fail on all nodes."""
+"""For each of these settings, the lowest value that the cluster accepts, and the reason for the error message. A lower
+value would make requests fail on all nodes."""
 
 
 class Effective(Struct, frozen=True):
@@ -106,7 +108,8 @@ def record_changes(
     stored = settings_in(records)
     converted: dict[str, object | None] = {}
     for path, raw in changes.items():
-        if raw is not None or path not in stored:  # a setting of a later version can be removed
+        # Removing a stored setting needs no check, so that even an unknown setting of a later version can be removed.
+        if raw is not None or path not in stored:
             _refuse_other(path)
         converted[path] = None if raw is None else convert(path, raw, types[path], CLUSTER_ORIGIN)
         _refuse_short(path, converted[path])

@@ -4,7 +4,8 @@ of them should not have to find and change the others.
 A dependent setting keeps its default as long as that default fits, and always keeps a value that the operator chose.
 
 Two schedulers of version 0.2 were off by default and followed other rules. A configuration that switches one of them on
-keeps these rules, unless it also has the setting that chooses between the rules (`defaults_of_switches`).
+explicitly keeps the rules of version 0.2, unless it also has the setting that chooses between the old and the new rules
+(`defaults_of_switches`).
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -31,7 +32,7 @@ Rule = Callable[[Values, Any], object]
 
 VALUE_BYTES_MAX: Final = 31 * MIB
 """The highest `limits.value_bytes_max` to which the other defaults can adapt. `cas` and watches send two values in one
-frame of 64 MiB."""
+frame, so a value must be smaller than half of the frame limit of 64 MiB."""
 
 _SWITCHES: Final[Mapping[tuple[str, str], Values]] = {
     ("schedule.split_by_load", "schedule.split_requests_per_s"): {"schedule.split_requests_per_s": 3000.0},
@@ -42,7 +43,8 @@ _SWITCHES: Final[Mapping[tuple[str, str], Values]] = {
         "schedule.merge_after_s": 3600.0,
     },
 }
-"""(switch, setting that chooses the rule) -> the defaults of version 0.2."""
+"""The defaults of version 0.2 for two schedulers. Each key has two settings: the first switches the scheduler on, and
+the second chooses between its old and its new rules."""
 
 
 def defaults_of_switches(values: Values, given: Collection[str]) -> dict[str, Any]:

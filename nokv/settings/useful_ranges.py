@@ -1,8 +1,9 @@
 """Finds values of settings that are valid but probably not meant, such as regions of 512 bytes. They cause a warning,
 not an error, because tests use them on purpose.
 
-A number is useful within a factor of 50 of its default, unless `_RANGES` has its range. So a forgotten unit, which is a
-factor of 60 or more, is usually noticed. 0 switches something off, and never causes a warning.
+A value causes no warning if it lies within a factor of 50 of the setting's default, or within the range that `_RANGES`
+gives instead. So a forgotten unit, which is a factor of 60 or more, is usually noticed. 0 switches something off, and
+never causes a warning.
 """
 
 from collections.abc import Mapping
@@ -49,10 +50,10 @@ _RANGES: Final[Mapping[str, tuple[str, str]]] = {
     "schedule.merge_after_s": ("5s", "7d"),
     "log.slow_ms": ("10ms", "10min"),
 }
-"""Setting -> its lowest and its highest useful value."""
+"""The lowest and the highest useful value of each setting to which FACTOR does not apply."""
 _NO_AMOUNTS: Final = frozenset({"node.store_id"})
 _LIKELY_UNITS: Final = {"B": ("MiB", "GiB", "KiB"), "ms": ("s", "min", "h"), "s": ("min", "h", "ms")}
-"""The unit of a setting -> the units that an operator may have had in mind, the most likely one first."""
+"""For each unit of settings, the units that an operator may have meant by a plain number, the most likely one first."""
 _UNIT_NAMES: Final = {"B": "bytes", "ms": "milliseconds", "s": "seconds"}
 
 

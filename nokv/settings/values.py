@@ -1,7 +1,7 @@
 """The settings of a NodeConfig by dotted path, such as "raft.tick_ms", and their conversion from text.
 
-If the name of a setting ends in a unit, its value may have one: "200ms" for `tick_ms`, "64MiB" for `segment_bytes`.
-nokv.settings.units has the syntax.
+If the name of a setting ends in a unit, its value may have a unit too: "200ms" for `tick_ms`, "64MiB" for
+`segment_bytes`. nokv.settings.units has the syntax.
 """
 
 import difflib
@@ -50,7 +50,8 @@ def config_from(values: Mapping[str, Any]) -> NodeConfig:
 
 
 def with_overrides(config: NodeConfig, overrides: Mapping[str, Any]) -> NodeConfig:
-    """`config` with the values that the manifest has sent. A manifest of a later version may send unknown settings."""
+    """`config` with the values that the manifest has sent. A manifest of a later version may send unknown settings,
+    which are ignored."""
     if not overrides:
         return config
     return config_from({path: overrides.get(path, value) for path, value in flatten(config).items()})

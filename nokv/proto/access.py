@@ -1,6 +1,7 @@
 """Users, roles and the requests that manage them. nokv.access has the rules.
 
-`User`, `Role` and `LastChange` are stored in the cluster records, so a new field needs a data format.
+`User`, `Role` and `LastChange` are stored in the cluster records, so a new field needs a new data format
+(nokv.proto.formats).
 """
 
 from enum import IntEnum
@@ -15,7 +16,7 @@ from nokv.proto.replication.cluster_records import RECORDS_FORMAT
 PERMISSION: Final = "permission denied"
 """`InvalidArgument.field` has this value if the sender lacks the rights for a request.
 
-Clients of all versions know this error type, and do not repeat the request.
+A denial is an InvalidArgument because clients of all versions know this error type, and do not repeat the request.
 """
 RIGHTS_UNKNOWN: Final = ServerIsBusy("this node does not know the current access rights yet", 100)
 """The refusal while the `Freshness` of a node is not CURRENT."""

@@ -33,7 +33,7 @@ class RegionRoute(Struct, array_like=True, frozen=True, gc=False):
     region: Region
     leader_store: StoreId = StoreId(0)
     cleared_ts: Ts = Ts(0)
-    """Used only in heartbeats (see RegionStatus)."""
+    """The leader's `RegionStatus.cleared_ts`. The field is set only in store heartbeats."""
     leader_term: Term = Term(0)
     """Used only in heartbeats: the term in which the sender leads the region."""
 
@@ -78,8 +78,8 @@ class PeerHello(Struct, array_like=True, frozen=True):
     start: StoreStart = StoreStart()
     """The number and token of the sender's last start."""
     reconnects: bool = False
-    """The sender wants a reply if it has reached the wrong node, and then connects again. Older nodes never read from
-    their connections."""
+    """Whether the sender wants a reply if it has reached the wrong node, so that it can connect again. Older nodes do
+    not set the field, because they never read replies on these connections."""
 
 
 class RoutesRequest(Struct, array_like=True, frozen=True):
@@ -158,14 +158,15 @@ class RegionStatus(Struct, array_like=True, frozen=True):
     collected_ts: Ts = Ts(0)
     """Versions that no read at or above this timestamp can see are being collected, or were collected."""
     durable: bool = True
-    """A checkpoint contains the replica. If a crash comes before a checkpoint contains the replica, the replica is
-    lost, and the log of its parent region repeats the split that creates it."""
+    """Whether a checkpoint contains the replica. If not, a crash loses the replica, and the log of its parent region
+    repeats the split that creates it."""
     snapshot_range: Region | None = None
     """While a snapshot is received or installed: a range that covers all keys of the snapshot. No other replica may be
     created in this range."""
     split_off: bool = False
-    """This store led the parent region when this region was split off, and the region has had no leader yet. So this
-    store's description of the region is as reliable as that of a leader, and this store is the first to campaign."""
+    """True if this store led the parent region when this region was split off, and the region has had no leader yet. So
+    this store's description of the region is as reliable as that of a leader, and this store is the first to
+    campaign."""
 
 
 class StatusRequest(Struct, array_like=True, frozen=True):
@@ -185,7 +186,7 @@ class StatusReply(Struct, array_like=True, frozen=True):
     loads: tuple[RegionLoad, ...] = ()
     """The loads and sizes of the regions that the node leads. They are present together with `regions`."""
     layout: Layout | None = None
-    """None if the node runs an older version."""
+    """The labels of all stores and the members of group 0, or None if the node runs an older version."""
     rtt_us: tuple[tuple[StoreId, int], ...] = ()
     """The round trip to each other store that has answered."""
 
@@ -257,7 +258,7 @@ class ReplicaHashReply(Struct, array_like=True, frozen=True):
     pairs: tuple[tuple[bytes, bytes], ...] = ()
     """The pairs that were hashed, if the request has `with_pairs`.
 
-    The key of a raw record has the form of a cursor. Nodes before version 0.7 send none.
+    The key of a raw record has the form of a cursor. Nodes before version 0.7 send no pairs.
     """
 
 
@@ -285,7 +286,7 @@ class ExtendTsoWindow(Struct, array_like=True, frozen=True, omit_defaults=True, 
     was issued. The next leader may begin there. Older nodes ignore the field and begin at `until`, which is also safe.
 
     If `origin` is above all earlier windows, it becomes the cluster's origin (see TsoReply). Older nodes ignore the
-    field, and the result of no command depends on it.
+    field, which is safe because no command's result depends on the origin.
     """
 
     until: Ts
@@ -442,7 +443,7 @@ class PeerTxnStatusReply(Struct, array_like=True, frozen=True):
 
 
 class StoreHeartbeat(Struct, array_like=True, frozen=True):
-    """A manifest's report to group 0's leader: its node's addresses, status and regions."""
+    """A manifest's report to the manifests of all other stores: its node's addresses, status and regions."""
 
     store: StoreInfo
     incarnation: Incarnation
@@ -464,7 +465,7 @@ class StoreHeartbeat(Struct, array_like=True, frozen=True):
     nonce: bytes = b""
     """The nonce of the sender's data directory (see PeerHello)."""
     wall_ms: int = 0
-    """The sender's wall clock, milliseconds since the epoch; 0: not included."""
+    """The sender's wall clock, milliseconds since 1970, or 0 if the sender does not report its clock."""
     start: StoreStart = StoreStart()
     """The number and token of the sender's last start."""
     locations: tuple[StoreLocation, ...] = ()
@@ -525,7 +526,8 @@ class Register(Struct, array_like=True, frozen=True):
 class AssignedRegion(Struct, array_like=True, frozen=True):
     """A region that a worker must serve.
 
-    `fresh` says that the replica was never confirmed, so the worker may create an empty one.
+    `fresh` says that the worker has never reported the replica as durable. So a missing replica is no loss of data, and
+    the worker may create an empty one.
     """
 
     region: Region
@@ -582,8 +584,8 @@ class Routing(Struct, array_like=True, frozen=True):
     """The router's table of regions and workers. The manifest sends the whole table when it changes.
 
     `removed_store_keys` are the CURVE keys of stores that have left. The router ignores all messages of such a store
-    except heartbeats, and the store is told that it has left. The same applies to a store whose nonce differs from
-    `nonces`, and to a process that uses a copy of a store's data. A process counts as a copy if its token is in
+    except heartbeats, and the store is told that it has left. The router also refuses a store whose nonce differs from
+    `nonces`, and a process that uses a copy of a store's data. A process counts as a copy if its token is in
     `copied_runs`, or if its token differs from the one in `runs` and its start count is not higher.
     """
 
@@ -614,11 +616,13 @@ class SafePoints(Struct, array_like=True, frozen=True):
     safe_point: Ts = Ts(0)
     collect_ts: Ts = Ts(0)
     incarnation: Incarnation = Incarnation(0)
-    """The manifest's incarnation. A new manifest has no state, so workers report every replica to it."""
+    """The manifest's incarnation. A new value shows that the manifest has restarted and lost the workers' reports, so
+    the workers report every replica again."""
     of_roles: dict[str, Ts] = {}
     """Maps a role to the safe point that would apply without the holds of other users.
 
-    A role is listed only if these holds could fill its quota.
+    A role is listed only if it has used half of its quota, which the old versions kept for these holds could fill
+    (nokv.manifest.role_usage).
     """
 
 
@@ -659,12 +663,13 @@ class RouterReport(Struct, array_like=True, frozen=True):
 
 
 class Drain(Struct, array_like=True, frozen=True):
-    """Shut down: transfer leaders, refuse new requests, make a checkpoint, and reply with Drained."""
+    """Tells a worker to shut down: it must transfer leaders, refuse new requests, make a checkpoint, and reply with
+    Drained."""
 
     budget_ms: int
 
 
 class Drained(Struct, array_like=True, frozen=True):
-    """The worker has finished and exits after this."""
+    """The worker's reply to Drain. The worker exits after sending it."""
 
     worker_id: WorkerId

@@ -265,8 +265,8 @@ class CommitTsTooLow(Struct, array_like=True, frozen=True, tag=38):
 class TxnNotFound(Struct, array_like=True, frozen=True, omit_defaults=True, tag=39):
     """A heartbeat found no lock of the transaction, or a status request found no record of it at all.
 
-    `withheld` says that the status was not checked at all. A check can roll the transaction back, and the sender only
-    has the right to read the key. Clients of all versions then wait for the lock.
+    `withheld` says that the status was not checked at all. The node withholds the check if the sender may only read the
+    key, because a check can roll the transaction back. Clients of all versions then wait for the lock.
     """
 
     primary: bytes

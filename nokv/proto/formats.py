@@ -54,11 +54,11 @@ class NodeFormats(Struct, array_like=True, frozen=True):
     known: int = FIRST_FORMAT
     """The highest format that all processes of the node know, or 0 until every worker has reported.
 
-    A node that holds its format (HOLD_SETTING) reports the format of its data directory instead. So even a leader of
-    version 0.3 does not raise the format.
+    A node that holds its format (HOLD_SETTING) reports the format of its data directory instead. A leader of version
+    0.3, which does not know the setting, then takes the node for an older version and does not raise the format.
     """
     directory: int = FIRST_FORMAT
-    """The format in the stamp of the node's data directory.
+    """The format that is recorded in the node's data directory.
 
     A version that does not know this format refuses to start.
     """

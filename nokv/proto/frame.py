@@ -41,7 +41,8 @@ LOW_PRIORITY: Final = 1 << 31
 Nodes of version 0.3 read the bit as part of a long deadline, which they shorten to their own limit.
 """
 DRAINS: Final = 1 << 30
-"""This bit of `deadline_ms` lets a write use the reserve of a full quota or disk (nokv.access.draining).
+"""This bit of `deadline_ms` lets a write use the reserve of a full quota or disk, because the write helps to remove
+data (nokv.access.draining).
 
 Nodes up to version 0.4 read the bit as part of a long deadline.
 """
@@ -91,9 +92,10 @@ class Kind(IntEnum):
     KV_AWAIT_UNLOCK = 32
     """Answered when a lock has ended, or after a time (reservations.AwaitUnlockRequest)."""
     KV_ONE_PHASE_PREFETCHED = 33
-    """KV_ONE_PHASE for which the leader takes a timestamp (kv.STAMPED_KINDS)."""
+    """Like KV_ONE_PHASE, but the region's leader requests a new timestamp from the oracle for the write
+    (kv.STAMPED_KINDS)."""
     KV_ATOMIC_PREFETCHED = 34
-    """KV_ATOMIC for which the leader takes a timestamp."""
+    """Like KV_ATOMIC, but the region's leader requests a new timestamp from the oracle for the write."""
     KV_EXTENDED_ONE_PHASE = 35
     KV_PREWRITE_UPDATES = 36
     KV_REFRESH = 37
@@ -101,7 +103,8 @@ class Kind(IntEnum):
     KV_SEQUENCE = 39
     KV_LOOKUP = 40
     KV_LEASED_WRITE = 41
-    """KV_CONDITIONAL_WRITE with conditions on keys of other regions, which the leader checks by its leases."""
+    """KV_CONDITIONAL_WRITE with conditions on keys of other regions, which the leader checks against values that those
+    regions have promised not to change (kv.ValueLease)."""
 
     # -- client plane, control and administration: 48..79. Region id 0 addresses the manifest. TRANSFER_LEADER,
     # REPLICA_HASH, SPLIT_REGION, CHANGE_PEERS and MERGE_REGION go to a worker if they name a data region.
@@ -153,7 +156,8 @@ class Kind(IntEnum):
     CHANGE_ACCESS = 77
     NOTE = 78
 
-    # -- peer plane: 95..111, one-way; only a wrong node replies on the same connection (control.PeerHello)
+    # -- peer plane: 95..111, one-way; a node replies on the same connection only if the sender wanted to reach another
+    # node (control.PeerHello)
     PEER_SCRUB = 95
     """Compares the replicas of a region (replication/scrub.py)."""
     RAFT = 96

@@ -19,7 +19,7 @@ STEM_DIGEST_BYTES: Final = 28
 RECORDS: Final = b"\xff\xffdb."
 """Prefix of the gateways' own records.
 
-It lies among the prefixes of the other databases, so database 0 does not list these records.
+It lies in the key range of the Redis databases other than 0, so database 0 does not list these records.
 """
 SWEEPS: Final = RECORDS + b"sweep:"
 MESSAGES: Final = RECORDS + b"message:"
@@ -37,6 +37,6 @@ GROUPS: Final = b"g"
 FENCE: Final = MARK + b"\0"
 """A collection's name followed by these bytes is a key that never has a value.
 
-Sweeps and restores delete this key in their commits, so they conflict with each other, but not with commands. Unlike a
-lock, a delete works on a full disk.
+Sweeps and restores delete this key in their commits, so they conflict with each other, but not with commands. They
+delete the key instead of locking it, because a full disk still accepts deletes.
 """

@@ -35,8 +35,8 @@ U64_MAX: Final = (1 << 64) - 1
 TS_LOGICAL_BITS: Final = 18
 TS_STEP: Final = 16
 """Distance between two timestamps of the oracle. A region leader may assign the timestamps between them to one-phase
-writes, so such a commit timestamp is never equal to a timestamp of the oracle. It may be equal to the start timestamp
-of a repeated commit, see `repeated_start_ts`."""
+writes, so such a commit timestamp is never equal to a timestamp of the oracle. Such a commit timestamp may be equal to
+the start timestamp of a repeated commit, see `repeated_start_ts`."""
 LATEST: Final = Ts(U64_MAX)
 """Timestamp of a linearizable read of a single key: the read returns the newest committed version, whatever its
 timestamp."""

@@ -164,9 +164,9 @@ class LookupRequest(Struct, array_like=True, frozen=True):
     """Read `keys`, up to `limit` pairs of `start <= key < end`, and the keys that these pairs name, from one snapshot.
 
     If `ts` is 0, the leader takes a timestamp after the request has arrived, and nobody else gets this timestamp.
-    LATEST has the same effect, but also allows the leader to answer without a timestamp. Such a reply must be complete.
-    With `may_continue`, it may lack keys, but no pairs of the range. From data format 5 on, `keys` may lie in any
-    region.
+    LATEST has the same effect, but also allows the leader to answer without a timestamp. A reply without a timestamp
+    must contain everything that was requested. If `may_continue` is set, such a reply may lack keys, but must still
+    have all pairs of the range. From data format 5 on, `keys` may lie in any region.
 
     `stable` is a key of another region that seldom changes. The reply has its value if the leader has a lease on the
     key. `pages` has the ranges of concurrent calls that share this request, and these ranges cannot be read at LATEST.
@@ -208,7 +208,8 @@ class LookupReply(Struct, array_like=True, frozen=True):
     complete reply to a request with a range.
     """
     group: int = 0
-    """If regions of a node reply with the same number, one lookup can probably read all of them.
+    """A number for the regions that a node can read together. If regions of a node reply with the same number, one
+    lookup can probably read all of them.
 
     0 means that a lookup can read only this region.
     """
@@ -229,8 +230,9 @@ class ChangesRequest(Struct, array_like=True, frozen=True, gc=False):
     changes at or below `start_ts`. 0 means `ts`. With `previous`, the reply also has the previous values.
 
     `recorder` is the id of the leader's in-memory record of recent changes, from the last changes.AwaitChangeReply, or
-    0. With it the client confirms that it took `ts` after the record began. The leader then knows that the record has
-    all changes above `ts`, and answers later requests from it instead of searching the range.
+    0. By sending the id, the client confirms that it took `ts` after the record began. The leader then knows that the
+       record has
+    all changes above `ts`, and answers later requests from the record instead of searching the range.
     """
 
     epoch: RegionEpoch
@@ -427,14 +429,15 @@ This needs data format 5.
 SECONDARIES_MAX: Final = 64
 """Maximum number of keys in `Secondaries`.
 
-A read that meets their locks commits them in memory, which takes about a millisecond.
+A read that meets the locks of these keys commits the locks in memory, which takes about a millisecond for this many
+keys.
 """
 
 
 class ConditionalWriteRequest(ExtendedOnePhaseRequest, frozen=True):
     """The general one-phase commit, of which OnePhaseRequest and ExtendedOnePhaseRequest are special cases.
 
-    It may be blind if it has no `reads`.
+    The request may set `blind` if it has no `reads`.
 
     The reply is ReadConflict if a condition does not hold, or if the commit timestamp would not be below
     `commit_before` (0: no limit).
@@ -446,7 +449,8 @@ class ConditionalWriteRequest(ExtendedOnePhaseRequest, frozen=True):
 
 
 REFRESH_VISITED_MAX: Final = 2048
-"""Records that a one-phase commit may read to refresh its reads. Replicas of all versions must agree on this number."""
+"""Maximum number of records that a one-phase commit may visit to check that its `reads` have not changed. Replicas of
+all versions must agree on this number."""
 REFRESH_LIMIT: Final = "refresh_visited_max"
 """`LimitExceeded.what` has this value if a commit has too many reads to check in one log entry.
 
@@ -657,8 +661,8 @@ class AtomicOp(IntEnum):
     APPEND = 3
     COMPARE_AND_SET = 4
     TOUCH = 5
-    """Writes the existing value again with a new time to live of ttl_ms. 0: the value does not expire. The operation
-    has no operand."""
+    """Writes the existing value again with a new time to live of ttl_ms. With a ttl_ms of 0, the value does not expire.
+    The operation has no operand."""
 
 
 class AtomicRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
@@ -771,9 +775,9 @@ class Claim(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     the claim a pop.
 
     If `listed_ts` is above 0, the items may lie in another region. Such a claim needs data format 6. The client has
-    listed them at this timestamp, and offers them in the request's `names`. An item is then free only if the keys of
-    its marks have not been written since, so each removal of an item must write one of these keys. The reply has no
-    values.
+    listed the items at `listed_ts`, and offers them in the request's `names`. An item is then free only if the keys of
+    its marks have not been written since `listed_ts`. The region cannot see the items themselves, so each removal of an
+    item must write one of these keys. The reply has no values.
 
     A claim with a `line` needs data format 7, and the whole sequence must lie in one region.
     """
@@ -849,7 +853,7 @@ class SequenceReply(Struct, array_like=True, frozen=True):
     commit_ts: Ts
     claimed: tuple[ClaimedItem, ...] | None
     ticket: bytes = b""
-    """The key with which the claim has joined its line."""
+    """The key of the ticket that the claim has added to its `Line`, or empty if it has added none."""
 
 
 class GcRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
@@ -943,7 +947,8 @@ FORMAT_OF: Final[dict[int, int]] = dict.fromkeys(FORMAT_2_KINDS, 2) | {
     Kind.KV_CONDITIONAL_WRITE: 4,
     Kind.KV_SEQUENCE: 4,
 }
-"""Kind -> the data format that the cluster must have (nokv.proto.formats). Other kinds need only the first format."""
+"""For each kind of request, the data format that the cluster must have (nokv.proto.formats). Other kinds need only the
+first format."""
 
 PLAIN_KINDS: Final[dict[int, int]] = {
     Kind.KV_ONE_PHASE_PREFETCHED: Kind.KV_ONE_PHASE,
@@ -956,7 +961,8 @@ Both kinds have the same request and reply.
 """
 STAMPED_KINDS: Final = frozenset({*PLAIN_KINDS, Kind.KV_CONDITIONAL_WRITE, Kind.KV_SEQUENCE})
 """Writes that commit above a timestamp which the leader requests after they have arrived. The start_ts of such a write
-may be *prefetched*: if the write is blind, its start_ts only identifies it."""
+may be *prefetched*, that is, taken from the oracle before the call began: if the write is blind, its start_ts only
+identifies it."""
 COMMIT_KINDS: Final = (
     Kind.KV_ONE_PHASE,
     Kind.KV_EXTENDED_ONE_PHASE,
@@ -970,7 +976,8 @@ ORACLE_IS_SILENT: Final = "the region's leader gets no timestamp from the oracle
 NO_LEASE: Final = "the region's leader has no lease that shows the expected value"
 """The reason in ServerIsBusy for a KV_LEASED_WRITE whose client should check the keys of other regions itself."""
 OVERTAKEN: Final = "a later request of the same connection writes one of the keys"
-"""The reason in ServerIsBusy for a prefetched write that must not commit after a transaction or delete_range."""
+"""The reason in ServerIsBusy for a prefetched write that was still waiting when a later transaction or delete_range of
+the same connection wrote one of its keys. The earlier write must not commit after the later one."""
 UNISSUED_START_TS: Final = InvalidArgument("start_ts", "the oracle of this cluster has not issued the timestamp")
 """The refusal of a prefetched write whose start_ts is from the history of another cluster."""
 

@@ -31,7 +31,7 @@ class NoteStore:
 
     def __init__(self) -> None:
         self._subjects: Final[dict[bytes, dict[bytes, tuple[bytes, int]]]] = {}
-        """Value and expiry time by subject and author."""
+        """For each subject, the note of each author. A note is its value and the time at which it expires."""
         self._sizes: Final[OrderedDict[tuple[bytes, bytes], int]] = OrderedDict()
         self._size_bytes = 0
 

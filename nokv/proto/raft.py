@@ -2,7 +2,8 @@
 core, the log and the transport share these types, so none of them needs a separate codec.
 
 - Numbers are 0 for "none" and below 2**63. Decoding checks the range of numbers. So sums of a few numbers fit
-  into 64 bits, and no message from a socket can name a local storage thread as its sender.
+  into 64 bits, and no message from a socket can name a local storage thread as its sender, because the ids of these
+  threads lie outside the range.
 - Enum values must not change.
 
 Snapshot chunks: a lagging replica receives the state of its region in chunks, numbered from 0. Each acknowledgement has
@@ -37,7 +38,7 @@ class EntryType(IntEnum):
     """Type of an entry's data. The values of this enum are on disks, so they must not change."""
 
     NORMAL = 0
-    """Data of the owner. The first entry of a new leader has no data."""
+    """Data of the *owner*, the code that uses the Raft core. The first entry of a new leader has no data."""
     CONF_CHANGE = 1
     """A ConfChange."""
     CONF_CHANGE_V2 = 2
@@ -79,7 +80,7 @@ class ConfChangeType(IntEnum):
     ADD_VOTER = 0
     REMOVE = 1
     UPDATE = 2
-    """No change for Raft: only the owner's context changes."""
+    """No change for Raft: the entry only carries a `context` for the code that uses the Raft core."""
     ADD_LEARNER = 3
 
 
@@ -133,7 +134,7 @@ class SnapshotMetadata(Struct, array_like=True, frozen=True, gc=False):
 class Snapshot(Struct, array_like=True, frozen=True, gc=False):
     """The state after all entries up to `metadata.index`.
 
-    `data` belongs to the owner. An index of 0 means that there is no snapshot.
+    The Raft core does not interpret `data`. An index of 0 means that there is no snapshot.
     """
 
     data: bytes = b""

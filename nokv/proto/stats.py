@@ -150,7 +150,8 @@ def total_router_stats(stats: Iterable[RouterStats]) -> RouterStats:
 
 
 class UserLoad(Struct, array_like=True, gc=False):
-    """The requests of one user. A router counts in this object, and a summary has the counts per second.
+    """The requests of one user. In a router, the fields are running totals. In a NodeSummary, they are counts per
+    second.
 
     In `reads` and `writes`, each key of a request counts, and a range counts once. `throttled` counts the requests that
     had to wait for a limit. `refused` counts the requests that lacked a right or exceeded a storage quota.
@@ -313,7 +314,7 @@ class NodeStatus(Struct, array_like=True, frozen=True):
     leaders: int
     regions_without_leader: int
     peers_seen_ms: tuple[tuple[StoreId, int], ...] = ()
-    """(store, milliseconds since its last message); -1 = never."""
+    """Each other store with the milliseconds since its last heartbeat, or with -1 if it has sent none."""
     oracle: OracleStats = OracleStats()
     gc: GcStats = GcStats()
     problems: tuple[Problem, ...] = ()
@@ -472,8 +473,9 @@ class NodeSummary(Struct, array_like=True, frozen=True):
     reads: Histogram = Histogram()
     writes: Histogram = Histogram()
     queue_us: float = 0.0
-    """Mean durations of the stages of a write in microseconds: waiting until it is proposed, replication without the
-    leader's own sync, sync, and applying."""
+    """`queue_us` and the next three fields are the mean durations of the stages of a write, in microseconds. `queue_us`
+    is the wait until the write is proposed. `propose_us` is the replication without the leader's own sync, `sync_us` is
+    that sync, and `apply_us` is the time for applying."""
     propose_us: float = 0.0
     sync_us: float = 0.0
     apply_us: float = 0.0

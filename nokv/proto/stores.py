@@ -129,7 +129,8 @@ class StoreRefusalReason(IntEnum):
 
 
 LOST_NONCE_PREFIX: Final = b"lost "
-"""A recovery puts this before the nonce of each store that it gives up. So routers refuse the store's messages."""
+"""A recovery puts this prefix before the recorded nonce of each store that it gives up. The store's own nonce then
+differs from the recorded nonce, so routers refuse the store's messages."""
 
 
 class StoreRecord(Struct, array_like=True, frozen=True):
@@ -170,7 +171,8 @@ class RegisterStore(Struct, array_like=True, frozen=True, tag=16):
 class ChangeStore(Struct, array_like=True, frozen=True, tag=17):
     """Apply an event to a store.
 
-    With `forced`, the event is applied even if not all replicas of the store fit on other stores.
+    `forced` records that the leader has skipped its checks before proposing a decommission (see DecommissionRequest).
+    The field has no effect when the command is applied.
     """
 
     store_id: StoreId

@@ -12,13 +12,15 @@ _SCALAR: Final = re.compile(
     % (re.escape(bytes(range(0, 256, 16))), re.escape(bytes(range(15, 256, 16)))),
     re.DOTALL,
 )
-"""Bytes or a text, a positive or a negative number, a time, a UUID, or a constant."""
+"""Matches one encoded column that is not a tuple: bytes or a text, a positive or a negative number, a time, a UUID, or
+a constant."""
 _TUPLE: Final = b"\x50"
 _TUPLE_END: Final = b"\x00"
 
 
 def column_end(data: bytes, at: int = 0) -> int:
-    """The position after the ascending column that begins at `at`. 0: the bytes have no complete column there."""
+    """The position after the ascending column that begins at `at`. Returns 0 if the bytes have no complete column
+    there."""
     depth = 0
     while True:
         if (scalar := _SCALAR.match(data, at)) is not None:

@@ -19,7 +19,8 @@ from nokv.proto.kv import INTEGER_MAX, INTEGER_MIN, integer_of
 STEPS_MAX: Final = 256
 """Maximum number of steps in one update. Every replica evaluates them in one pass, at about 1 µs each."""
 APPEND_BYTES_MAX: Final = 1 << 20
-"""Longest value that an append may produce. It is equal on all replicas."""
+"""Longest value that an append may produce. The limit is not a setting, because all replicas must get the same
+result."""
 
 _Integer = Annotated[int, Meta(ge=INTEGER_MIN, le=INTEGER_MAX)]
 

@@ -38,7 +38,7 @@ class Speed(IntEnum):
 SYNC_US: Final = {Speed.MODEST: 10_000, Speed.SLOW: 20_000, Speed.LAGGING: 1_000_000, Speed.HUNG: 5_000_000}
 """The duration of a sync at which each level begins."""
 SLOW_SYNC_TICKS: Final = 2
-"""Duration of a sync from which a leader compares its disk with those of its followers."""
+"""If a sync takes at least this many ticks, a leader compares its disk with those of its followers."""
 HUNG_CHECKPOINT_US: Final = 15_000_000
 """Age from which a checkpoint counts as hung. A large checkpoint takes seconds on a healthy disk."""
 SIGNS_OF_HANGING: Final = (
@@ -114,7 +114,7 @@ STATUS_STALE_MS: Final = 2_000
 SILENT_MS: Final = 2_500
 """After this time, two heartbeats are lost and the third is late.
 
-`top` and the event log show the silence, and the node's current run counts as ended.
+`top` and the event log show the silence, and other stores accept a new start of the node (nokv.manifest.stores.runs).
 """
 STALLED_MS: Final = 3_000
 """`doctor` reports a worker that has been silent for this long."""

@@ -1,7 +1,8 @@
 """Messages with which an operator makes the workers of a node return disk space (nokv.workers.compaction).
 
 The client repeats one request until all workers have ended. The manifest passes each request on to its workers, and
-replies with the reports that have arrived since its last reply. So any process may restart in between.
+replies with the reports that have arrived since its last reply. A process that restarts meanwhile learns the command
+again from the next request.
 """
 
 from enum import IntEnum
@@ -13,7 +14,7 @@ from msgspec import Struct
 from nokv.proto.ids import WorkerId
 
 COMMANDS_MAX: Final = 16
-"""Number of commands that a process remembers.
+"""Number of compaction commands (`CompactRequest.id`) that a process remembers.
 
 If a client repeats a command that was forgotten, the command begins again.
 """
@@ -45,7 +46,7 @@ class CompactionReport(Struct, array_like=True, frozen=True):
     worker_id: WorkerId
     stage: CompactionStage = CompactionStage.WAITING
     before_bytes: int = 0
-    """0 until the worker has measured its files."""
+    """The size before the compaction, or 0 until the worker has measured its files."""
     after_bytes: int = 0
     """The current size. In the last report, this is the size after the compaction."""
     percent: int = 0

@@ -42,7 +42,8 @@ class RegionLoad(Struct, array_like=True, frozen=True, gc=False):
     The key is empty if there are too few requests, or nearly all are for one key.
     """
     role_bytes: tuple[tuple[str, int], ...] = ()
-    """(role, the part of `size_bytes` under its prefixes) for the roles with a limit of bytes."""
+    """For each role with a storage quota: its name, and the part of `size_bytes` that lies under the role's
+    prefixes."""
     served_per_s: tuple[float, ...] = ()
     """The rates of keys read, ranges read, and keys committed; empty if unknown.
 
@@ -142,7 +143,7 @@ class QueueStatus(Struct, array_like=True, frozen=True):
     dropped: int = 0
     doubled: int = 0
     cooling: int = 0
-    """Number of plans that were refused because the region had an operation of the same type a moment ago."""
+    """Number of queued operations that wait because their region had an operation of the same type a moment ago."""
 
 
 class MissingReplicas(Struct, array_like=True, frozen=True):
@@ -213,7 +214,8 @@ def stored_bytes(keys: int, key_bytes: int, value_bytes: int) -> int:
 
 class PrepareLoadRequest(Struct, array_like=True, frozen=True):
     """Ask group 0's leader for regions that begin at `starts`, placed where the least data is. A repeated request
-    returns the progress and renews the hold. A request without keys only asks for the size of regions."""
+    returns the progress and protects the regions from merges for another LOAD_HOLD_MS. A request without keys only asks
+    for the size of regions."""
 
     starts: tuple[bytes, ...] = ()
 
@@ -244,8 +246,8 @@ class PrepareLoadReply(Struct, array_like=True, frozen=True):
 class OperationStep(Struct, array_like=True, frozen=True):
     """Group 0's leader asks another store to execute a client request. The reply to the request is sent to `store_id`.
 
-    The frame header has the region id, or 0 for the store's manifest. `number` identifies the attempt and is returned
-    with the result.
+    The frame header has the region id, or 0 for the store's manifest. `number` identifies the operation and its step,
+    and is returned with the result.
     """
 
     store_id: StoreId

@@ -15,9 +15,9 @@ names the sender.
 | R | all routers | a router |
 | O | the oracle, followed by the asking worker's number; from the manifest: that worker | the other side |
 
-Frames with the address O use the link between the worker and the manifest. They are numbered and need no order. The
-first router passes on all other messages between the processes of the node. So these messages keep their order, even
-across different senders.
+Frames with the address O use the link between the worker and the manifest. These requests and grants carry numbers, so
+they need not stay in order with other messages. The first router passes on all other messages between the processes of
+the node. So these messages keep their order, even across different senders.
 """
 
 from collections.abc import Sequence
@@ -39,8 +39,8 @@ FROM_CLIENT: Final = ord(TO_CLIENT)
 FROM_COMBINER: Final = ord(TO_COMBINER)
 FROM_STORE: Final = ord(TO_OWN_STORE)
 FROM_FORMER_STORE: Final = ord(FORMER_STORE)
-"""First byte of the address of a store that was removed from the cluster, or that has lost its votes. Only the
-heartbeats of a removed store are delivered."""
+"""First byte of the address of a store that was removed from the cluster, or whose disk has lost votes that it had
+cast. Only the heartbeats of such a store are delivered."""
 FROM_MISDIRECTED: Final = ord(MISDIRECTED)
 """First byte of the address of a misdirected sender. Such a sender expects a different store at this node's network
 address, or uses the id of another store."""

@@ -11,7 +11,8 @@ from nokv.proto.frame import Kind
 from nokv.proto.kv import COMMIT_KINDS, PLAIN_KINDS
 
 LARGE_BYTES: Final = 16 << 10
-"""Size from which a request or reply needs space in a budget. Smaller ones are limited in number."""
+"""Size from which a request or reply counts towards a memory budget. For smaller messages, only their number is
+limited."""
 VALUE_KINDS: Final = frozenset({*COMMIT_KINDS, *PLAIN_KINDS, Kind.KV_PREWRITE, Kind.KV_PREWRITE_UPDATES})
 """The requests that contain values.
 

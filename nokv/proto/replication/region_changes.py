@@ -30,8 +30,8 @@ DIFFERENT_WORKERS: Final = "workers"
 move one of the regions. All other refusals have the field "target"."""
 
 SPLIT_KEYS_MAX: Final = 64
-"""Maximum number of split keys in one command. Each split key creates a Raft group on every member, while other
-regions wait."""
+"""Maximum number of split keys in one command. Each split key creates a Raft group on every store of the region, and
+the other regions of the worker wait meanwhile."""
 
 # ---- splits ---------------------------------------------------------------------------------------------------------
 
@@ -50,7 +50,8 @@ class SplitRequest(Struct, array_like=True, frozen=True):
     If so, new borders are automatic, and an existing border stays as it is.
     """
     automatic_start: bool = False
-    """`Region.automatic_start` as the caller knows it. The leader's replica may have lost this field."""
+    """`Region.automatic_start` as the caller knows it. The leader's replica may have lost the value, because older
+    versions drop that field of a region."""
 
 
 class SplitReply(Struct, array_like=True, frozen=True):

@@ -1,4 +1,5 @@
-"""Messages of the scrub (nokv.workers.scrub). Nodes send them to each other only from SCRUB_FORMAT on."""
+"""Messages of the scrub, which checks the files of workers and compares replicas (nokv.workers.scrub). Nodes send them
+to each other only from SCRUB_FORMAT on."""
 
 from typing import Final
 
@@ -25,7 +26,7 @@ class Difference(Struct, array_like=True, frozen=True):
     groups: tuple[tuple[StoreId, ...], ...] = ()
     """The stores, grouped so that the stores of each group have equal data."""
     in_log: bool = False
-    """This replica has committed another entry at `index` than its leader has. There are no `groups`."""
+    """Whether this replica and its leader have committed different entries at `index`. If so, `groups` is empty."""
 
 
 class ScrubStatus(Struct, array_like=True, frozen=True):
@@ -36,9 +37,9 @@ class ScrubStatus(Struct, array_like=True, frozen=True):
     is_checked: bool = False
     running: tuple[int, ...] = ()
     finished: tuple[int, ...] = ()
-    """The ids of the latest requests."""
+    """`running` and `finished` have the ids of the latest ScrubRequests, by the state of their scrub."""
     steps: int = 0
-    """Rises while a scrub makes progress."""
+    """A counter that rises while a scrub makes progress."""
     is_damaged: bool = False
     differences: tuple[Difference, ...] = ()
 

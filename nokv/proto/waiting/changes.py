@@ -55,9 +55,9 @@ class AwaitChangeReply(Struct, array_like=True, frozen=True, gc=False):
     reply is above all changes that the record lacks. So a client sends the id with its next ChangesRequest, and later
     requests need not search the whole range for changes. The id is 0 if there is no record.
 
-    For a turn, `free_item` is the checksum of the name of an item that a claim will probably get. `changed` without a
-    `free_item` means that the client must read the line and the items. If `due_ms` is above 0, an item may become free
-    at that time without any write. That time is before `until_ms`.
+    If the request has a `turn`, `free_item` is the checksum of the name of an item that a claim will probably get.
+    `changed` without a `free_item` means that the client must read the line and the items. If `due_ms` is above 0, an
+    item may become free at that time without any write. That time is before `until_ms`.
     """
 
     changed: bool

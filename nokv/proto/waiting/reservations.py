@@ -16,7 +16,8 @@ from nokv.proto.region import KEY_BYTES_MAX, RegionEpoch
 RESERVED_KEYS_MAX: Final = 10_000
 """Maximum number of keys in one request. A larger reservation has several parts."""
 RESERVED_RANGES_MAX: Final = 32
-"""Maximum number of ranges in one reservation. The leader compares every write with them."""
+"""Maximum number of ranges in one reservation. The limit is low because the leader compares every write with each
+range."""
 CONTENDED_KEYS_MAX: Final = 64
 """Maximum number of contended keys that one reply names."""
 WAIT_MS_MAX: Final = 2000
@@ -42,8 +43,8 @@ class ReserveRequest(Struct, array_like=True, frozen=True):
     the reply. With `hold_ms` 0, the caller only waits for the older reservations. With `outlasts_writes`, no write ends
     the reservation, because the commit may need many requests.
 
-    With `strict`, the leader also refuses the writes of callers that do not queue. A client sets `strict` after an
-    attempt has failed although its reservation was granted.
+    With `strict`, the leader also refuses the writes of callers that have not asked for a reservation. A client sets
+    `strict` after an attempt has failed although its reservation was granted.
 
     `ranges` has the (start, end) of keys that the call only reads. While the reservation is granted, younger calls do
     not write these keys, but may read them too. Nodes of older versions ignore the field.

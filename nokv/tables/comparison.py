@@ -8,9 +8,9 @@ Without a record type, a check reads the fields as the annex describes them. If 
 index, it still confirms that each entry has a record, and that each record has one entry where that must be so.
 """
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from enum import Enum, auto
 from itertools import islice
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
@@ -105,6 +105,37 @@ class Details:
             yield Difference(index, shown(fact.primary), kind, value), fact
 
 
+class _Outcome(Enum):
+    """The result of comparing an entry with the record that it names, in `Findings.add_followed`."""
+
+    AGREES = auto()
+    STALE = auto()
+    """The record is missing, or has another value than the entry."""
+    LEFT_TO_PASSES = auto()
+    """The record is missing. The passes report the entry too, so `add_followed` does not report it."""
+    UNDECIDED = auto()
+    """The record exists, but this check cannot tell which value it has in the index."""
+
+
+class _IndexCheck(Generic[R]):
+    """The state of the check of one ready index."""
+
+    def __init__(self, indexer: Indexer[R] | None, reason: str = "") -> None:
+        self.indexer: Final = indexer
+        """Computes the entries of a record. It is None if this check cannot compute them, and `reason` says why."""
+        self.reason: Final = reason
+        self.is_followed = False
+        """Whether the check reads the record of each entry, and compares both in `Findings.add_followed`."""
+        self.current_pass: Sums | Details | None = None
+        """The pass that collects the facts. It is None if the index needs no further pass."""
+        self.entries = 0
+        self.undecided = 0
+        """The number of followed entries whose outcome is UNDECIDED."""
+        self.unreadable: Final[set[bytes]] = set()
+        """The primary keys of the records that cannot be decoded or indexed. The passes ignore their entries."""
+        self.wrong_entries: Final[list[tuple[Difference, Fact]]] = []
+
+
 class Findings(Generic[R]):
     """The state of one check. `_async/check.py` reads the records and entries, and adds them."""
 
@@ -120,64 +151,60 @@ class Findings(Generic[R]):
         self._checks_keys = has_type or self._are_described(definition.key)
 
         # Volatile
-        self.passes: dict[str, Sums | Details] = {}
-        """The current pass of each index that is compared by facts."""
-        self._indexers: dict[str, Indexer[R]] = {}
-        self._unknown: dict[str, set[bytes]] = {}
-        """For each of these indexes, the primary keys whose entries cannot be computed."""
+        self._indexes: dict[str, _IndexCheck[R]] = {}
         self._records = self._other_versions = 0
-        self._entries: dict[str, int] = {}
         self._differences: dict[str, Difference] = {}
         """The differences, keyed by their text because both passes may find the same difference."""
-        self.wrong_entries: Final[dict[str, list[tuple[Difference, Fact]]]] = {}
-        """For each index, the differences that show that the program computes other entries."""
         self._unchecked: dict[str, str] = {}
-        self._reasons: dict[str, str] = {}
-        self._undecided: Counter[str] = Counter()
-        """For each index that `add_followed` checks, `_reasons` says why its entries cannot be computed, and
-        `_undecided` counts the values that could not be compared.
-        """
+        """The texts for `CheckReport.unchecked`, which also cover the records and the indexes that are not ready."""
+
+    @property
+    def passes(self) -> list[str]:
+        """The names of the indexes whose entries the current pass needs."""
+        return [name for name, check in self._indexes.items() if check.current_pass is not None]
+
+    @property
+    def wrong_entries(self) -> dict[str, list[tuple[Difference, Fact]]]:
+        """The differences which show that the program computes other entries, for each index that has any."""
+        return {name: check.wrong_entries for name, check in self._indexes.items() if check.wrong_entries}
 
     def add_index(self, name: str) -> bool:
-        """Include an index in the check. Returns whether it needs `add_followed` for all its entries."""
+        """Include an index in the check. Returns whether the caller must pass all its entries to `add_followed`."""
         index = self._definition.indexes[name]
         if index.state != "ready":
             self._unchecked[name] = f"everything, because the index is {index.state}"
-        elif (reason := self._add_indexer(name)) is None:
-            self.passes[name] = Sums()
-        else:
-            if index.has_one_entry:
-                self.passes[name] = Sums()
-            if self._is_comparable(name) or not index.has_one_entry:
-                self._reasons[name] = reason
-                self._entries[name] = 0
-            else:
-                self._unchecked[name] = f"the values, because {reason}"
-        return name in self._reasons
+            return False
+        check = self._indexes[name] = self._new_check(name)
+        if check.indexer is not None or index.has_one_entry:
+            check.current_pass = Sums()
+        if check.indexer is None:
+            check.is_followed = self._is_comparable(name) or not index.has_one_entry
+            if not check.is_followed:
+                self._unchecked[name] = f"the values, because {check.reason}"
+        return check.is_followed
 
     def add_followed(self, name: str, pairs: list[KV], found: Mapping[bytes, bytes]) -> None:
-        """Compare entries that cannot be computed with their records in `found`."""
-        compares = self._is_comparable(name)
-        self._entries[name] += len(pairs)
+        """Compare stored entries with their records in `found`, for an index whose entries cannot be computed."""
+        check = self._indexes[name]
+        is_comparable = self._is_comparable(name)
+        check.entries += len(pairs)
         for entry, holder in pairs:
             value = self.places[name].value(entry)
-            outcome = None
-            if (raw := found.get(self.layout.records + primary_in(holder))) is None:
-                # If the index has one entry for each record, the sums already report the missing record.
-                outcome = compares
-            elif compares:
-                with suppress(*DECODE_ERRORS, CodecError):  # the scan of the records reports it
-                    outcome = _agrees(value, self._definition.indexes[name].fields, self._schema.records.document(raw))
-            self._undecided[name] += outcome is None
-            if outcome is False:
+            raw = found.get(self.layout.records + primary_in(holder))
+            outcome = self._outcome(name, value, raw, is_comparable=is_comparable)
+            if outcome is _Outcome.UNDECIDED:
+                check.undecided += 1
+            elif outcome is _Outcome.STALE:
                 self._note(name, primary_in(holder), "stale", repr(shown(value)))
-        if count := self._undecided[name]:
-            self._unchecked[name] = f"{f'{count:,} of ' if compares else ''}the values, because {self._reasons[name]}"
+        if check.undecided:
+            part = f"{check.undecided:,} of " if is_comparable else ""
+            self._unchecked[name] = f"{part}the values, because {check.reason}"
 
     def begin_pass(self) -> None:
-        """Prepare for all records, and then for the entries of each index in `passes`."""
+        """Begin a pass. The caller adds all records, and then the entries of each index in `passes`."""
         self._records = 0
-        self._entries.update(dict.fromkeys(self.passes, 0))
+        for name in self.passes:
+            self._indexes[name].entries = 0
 
     def add_record(self, pair: KV) -> None:
         """Check a record, and add its facts to each pass."""
@@ -185,53 +212,74 @@ class Findings(Generic[R]):
         primary = pair.key[len(self.layout.records) :]
         if (record := self._decoded(primary, pair.value)) is not None and self._checks_keys:
             self._check_key(record)
-        for name, sink in self.passes.items():
-            for entry in self._entries_of(name, primary, record):
-                sink.add_record(Fact(primary, entry, pair.expire_ms))
+        for check in self._indexes.values():
+            if check.current_pass is not None:
+                for entry in self._entries_of(check, primary, record):
+                    check.current_pass.add_record(Fact(primary, entry, pair.expire_ms))
 
     def add_entry(self, name: str, pair: KV) -> None:
-        """Add the fact of an entry to the pass of its index."""
-        self._entries[name] += 1
-        if (primary := primary_in(pair.value)) not in self._unknown.get(name, ()):
-            self.passes[name].add_entry(Fact(primary, pair.key if name in self._indexers else b"", pair.expire_ms))
+        """Record that the index has this entry. REQUIRES: the index is in `passes`."""
+        check = self._indexes[name]
+        assert check.current_pass is not None
+        check.entries += 1
+        primary = primary_in(pair.value)
+        if primary not in check.unreadable:
+            entry = b"" if check.indexer is None else pair.key
+            check.current_pass.add_entry(Fact(primary, entry, pair.expire_ms))
 
     def end_pass(self) -> None:
         """Evaluate the passes. Afterwards, `passes` has only the indexes that need a second pass."""
-        ended = self.passes
-        self.passes = {}
         if self._other_versions:
             self._unchecked[""] = f"{self._other_versions:,} of the records, because they have another version"
             self._other_versions = 0
-        for name, one in ended.items():
-            if len(self._unknown.get(name, ())) > FACTS_MAX:
+        for name, check in self._indexes.items():
+            ended = check.current_pass
+            if ended is None:
+                continue
+            check.current_pass = None
+            if len(check.unreadable) > FACTS_MAX:
                 self._unchecked[name] = f"everything, because more than {FACTS_MAX:,} records cannot be read"
-            elif isinstance(one, Details):
-                for difference, fact in one.differences(name, self.places[name]):
+            elif isinstance(ended, Details):
+                for difference, fact in ended.differences(name, self.places[name]):
                     self._report(difference)
-                    # A restore of 0.4 may have left a second entry of a record, which says nothing about the program.
+                    # If each record has one entry, a program that computes other entries also causes a "missing"
+                    # difference. A stale entry alone proves nothing, because a restore of 0.4 may have left it.
                     is_extra = difference.kind == "stale" and not self._definition.indexes[name].has_one_entry
                     if difference.kind == "missing" or is_extra:
-                        self.wrong_entries.setdefault(name, []).append((difference, fact))
-            elif buckets := one.differing(self._records):
-                self.passes[name] = Details(buckets)
+                        check.wrong_entries.append((difference, fact))
+            elif buckets := ended.differing(self._records):
+                check.current_pass = Details(buckets)
 
     def report(self, ts: int) -> CheckReport:
-        """The result for a program."""
+        """The result of the check. It lists the indexes in the order in which they were read."""
+        followed_first = sorted(self._indexes, key=lambda name: not self._indexes[name].is_followed)
+        entries = {name: self._indexes[name].entries for name in followed_first}
         differences = tuple(self._differences.values())
-        return CheckReport(self.layout.name, ts, self._records, self._entries, differences, self._unchecked)
+        return CheckReport(self.layout.name, ts, self._records, entries, differences, self._unchecked)
 
-    def _add_indexer(self, name: str) -> str | None:
-        """Returns the reason if the entries of an index cannot be computed."""
+    def _new_check(self, name: str) -> _IndexCheck[R]:
         index = self._definition.indexes[name]
-        reason = "the function is needed" if index.needs_function else "the record type is needed"
-        if self._has_type or (not index.needs_function and self._are_described(index.used_fields)):
-            try:
-                self._indexers[name] = Indexers(self._schema, self._definition, self._annex).of(name)
-                self._unknown[name] = set()
-                return None
-            except TableError as error:
-                reason = str(error)
-        return reason
+        if not self._has_type:
+            if index.needs_function:
+                return _IndexCheck(None, "the function is needed")
+            if not self._are_described(index.used_fields):
+                return _IndexCheck(None, "the record type is needed")
+        try:
+            return _IndexCheck(Indexers(self._schema, self._definition, self._annex).of(name))
+        except TableError as error:
+            return _IndexCheck(None, str(error))
+
+    def _outcome(self, name: str, value: bytes, raw: bytes | None, *, is_comparable: bool) -> _Outcome:
+        """Compare the value of an entry with its stored record `raw`, which is None if the record is missing."""
+        if raw is None:
+            # Of the followed indexes, only the comparable ones have one entry for each record, and so have passes.
+            return _Outcome.LEFT_TO_PASSES if is_comparable else _Outcome.STALE
+        if not is_comparable:
+            return _Outcome.UNDECIDED
+        try:
+            return _compare_untyped(value, self._definition.indexes[name].fields, self._schema.records.document(raw))
+        except (*DECODE_ERRORS, CodecError):  # `add_record` reports the unreadable record
+            return _Outcome.UNDECIDED
 
     def _is_comparable(self, name: str) -> bool:
         """Whether an index that the annex does not describe can be compared with the stored fields."""
@@ -264,17 +312,17 @@ class Findings(Generic[R]):
         except (*DECODE_ERRORS, TypeError) as error:
             self._note("", record.primary, "unreadable", error)
 
-    def _entries_of(self, name: str, primary: bytes, record: Record[R] | None) -> list[bytes]:
+    def _entries_of(self, check: _IndexCheck[R], primary: bytes, record: Record[R] | None) -> list[bytes]:
         """The keys of the entries that a record must have. b"" stands for an entry whose value is not known."""
-        if name not in self._indexers:
+        if check.indexer is None:
             return [b""]
         if record is not None:
             try:
-                return self._indexers[name].entries(record)
+                return check.indexer.entries(record)
             except BAD_RECORD as error:
-                self._note(name, primary, "unreadable", error)
-        if len(self._unknown[name]) <= FACTS_MAX:
-            self._unknown[name].add(primary)
+                self._note(check.indexer.name, primary, "unreadable", error)
+        if len(check.unreadable) <= FACTS_MAX:
+            check.unreadable.add(primary)
         return []
 
     def _note(self, index: str, primary: bytes, kind: DifferenceKind, detail: object) -> None:
@@ -350,23 +398,24 @@ class Duplicates(Generic[R]):
         return error
 
 
-def _agrees(value: bytes, fields: Sequence[str], document: object) -> bool | None:
-    """Whether an encoded index value matches a record that was decoded without its type.
+def _compare_untyped(value: bytes, fields: Sequence[str], document: object) -> _Outcome:
+    """Compare an encoded index value with a record that was decoded without its type.
 
     This is needed for indexes that NoKV 0.3 has created, because the annex does not describe their fields.
 
-    Returns None if only the record type can tell, e.g. because a field has a default, or a datetime is stored as text.
+    The outcome is UNDECIDED if only the record type can tell, for example because a field has a default, or a datetime
+    is stored as text.
     """
     columns = values.columns_of(shown(value))
     if len(columns) != len(fields):
-        return None
-    outcome: bool | None = True
+        return _Outcome.UNDECIDED
+    outcome = _Outcome.AGREES
     for column, field in zip(columns, fields, strict=True):
         found = document
         for name in field.split("."):
             found = found.get(name, ...) if isinstance(found, dict) else None if found is None else ...
         if not any(isinstance(column, kind | None) and isinstance(found, kind | None) for kind in (str, int | float)):
-            outcome = None
+            outcome = _Outcome.UNDECIDED
         elif found != column:
-            return False
+            return _Outcome.STALE
     return outcome

@@ -1,7 +1,8 @@
 """A lookup with `AnyOf`, which has one *branch* for each combination of its values. `_async/merges.py` reads them.
 
-The branches are merged by the *position* of their entries: the fields after the given values, and then the primary
-key. A position does not name its branch. So a record that moves to another branch keeps its place between two pages.
+The entries of all branches are sorted by the *position* of each entry, which consists of the index fields for which the
+lookup gives no value, and then the primary key. A position does not name its branch. So a record that moves to another
+branch keeps its place between two pages.
 """
 
 import math

@@ -1,7 +1,8 @@
 """The ranges of keys that the arguments of a lookup select.
 
-Values of different types have no order, although their keys have one. So a bound selects only values of its own type.
-A bound on one field gives one range. A bound on several fields can give more, because each field has such gaps.
+Values of different types cannot be compared, although their encoded keys can. So a bound selects only values of its own
+type. A bound on one field gives one range. A bound on several fields can give more, because the values of other types
+must be cut out for each field.
 
 A key, value or bound whose type the field does not have is refused, because it would select nothing, or everything. The
 check uses the declared type of the field if there is one (records/field_types.py). Otherwise it reads stored keys, and
@@ -59,7 +60,7 @@ class Selected(Struct, frozen=True):
     """The selected ranges in ascending order. The list contains no empty range."""
     rows: list[Row]
     has_gaps: bool
-    """Whether other keys may lie in the ranges, because these span partitions."""
+    """Whether the ranges span partitions, so that records and entries of local indexes may be mixed in them."""
     searched: KeyRange | None = None
     """For a SearchedOrder: the records that may have entries in the ranges."""
 
@@ -188,7 +189,8 @@ def type_probes(order: Order, rows: Iterable[Row]) -> Iterator[TypeProbe]:
             if given is None or (use := (position, given)) in order.types_found or use in asked:
                 continue
             types = order.checked_types(position, column)
-            # Fields of dicts often mix types, and a program may look up a value that no record has yet.
+            # Fields of dicts often mix types, and a program may look up a value that no record has yet. So an exact
+            # value for an index field is not checked against the stored keys, unless it is a datetime.
             is_computed = order.index.has_function and position >= len(order.index.fields)
             may_be_absent = order.name is not None and not is_computed and not row.is_bound
             if given in _TIMES or not (types.is_declared or may_be_absent):
@@ -215,7 +217,8 @@ def _limited(order: Order, bounds: Bounds, first: Columns, base: bytes) -> tuple
     low, high = (None if bound is None else _columns(order, at, bound) for bound in (bounds.start, bounds.end))
     limits = [one for one in (None if prefix is None else (prefix,), low, high) if one is not None]
     if order.is_flat and order.types_of(0).tuple_depth and not (bounds.equal or low or prefix is not None):
-        # The entry of the empty tuple lies before that of None.
+        # The entry of the empty tuple lies before the entry of None, which a bound excludes. So the empty tuple needs a
+        # range of its own.
         empty = (base + values.END, prefix_end(base + values.END))
         ranges = [] if high == () else [empty, *_ranges(base, prefix, None, high)]
         ranges[1:] = [(max(one, base + values.ABOVE_NONE), other) for one, other in ranges[1:]]

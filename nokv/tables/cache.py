@@ -24,7 +24,10 @@ class Prepared(NamedTuple, Generic[R]):
     """The indexers whose entries the first write compares with a sample, and with the `suspects`."""
     suspects: list[Suspect]
     shared: list[tuple[Indexer[R], Indexer[R]]]
-    """The indexers of this version and of the table's version that must give the same entries."""
+    """Pairs of indexers for one index: this program's indexer, and the indexer of the table's older version.
+
+    `Plan` refuses a record for which the two compute different entries.
+    """
     pinned: Pinned
     is_building: bool
     may_assume: bool
@@ -48,7 +51,7 @@ class Accepted(Generic[R]):
     """The indexes that the next lookup without a result compares with a sample of the records."""
     prepared: Prepared[R] | None = None
     verified: Prepared[R] | None = None
-    """The same as `prepared`, once a write has compared its samples."""
+    """It is set to `prepared` when the checks of `definitions.prepare` have passed, and is None until then."""
 
 
 @dataclass

@@ -90,7 +90,8 @@ class Plan(Generic[R]):
 
         `expiring` has the stored keys of the old records that have an expiry.
         """
-        # An entry whose key contains the primary key cannot belong to another record.
+        # Of the new entries, only those of unique indexes must be checked. The key of any other entry contains the
+        # primary key, so no other record can hold it.
         probable: Values = {}
         for (entry, _), indexer in self.new.items():
             if indexer.index.unique:
@@ -208,14 +209,15 @@ def draft(schema: Schema[Any, R], accepted: Accepted[R] | None, puts: Mapping[by
         return None
     try:
         return Plan(schema, accepted.verified, puts, {})
-    except BAD_RECORD:  # the error recurs unless the definition has changed
+    except BAD_RECORD:
+        # The cached definition may be outdated. If it is current, the caller's next plan raises the same error.
         return None
 
 
 def is_predictable(plan: Plan[R]) -> bool:
     """Whether a write may rely on `plan.expected()` instead of reading its entries.
 
-    It may not during a build, because it does not know which records the builder has reached.
+    During a build, a write must read them, because it does not know which records the builder has reached.
     """
     are_distinct = len(dict(plan.old.keys())) == len(plan.old) and len(dict(plan.new.keys())) == len(plan.new)
     return are_distinct and not plan.unknown and not plan.prepared.is_building

@@ -5,7 +5,8 @@ pass adds the hash of each record's fact to a bucket, and subtracts the hash of 
 index is correct. Otherwise a second pass collects the facts of some buckets that differ, and names the records.
 
 Without a record type, a check reads the fields as the annex describes them. If it cannot compute the values of an
-index, it still confirms that each entry has a record, and that each record has one entry where that must be so.
+index, it still confirms that each entry has a record, and that each record has one entry unless the index has `each` or
+`where`.
 """
 
 from collections import defaultdict
@@ -33,16 +34,16 @@ from nokv.tables.values import shown
 R = TypeVar("R")
 
 BUCKETS: Final = 1 << 16
-"""Sums for each index, which take up to 7 MB."""
+"""The number of buckets for each index. Their sums take up to 7 MB."""
 DIFFERENCES_MAX: Final = 100
-"""Differences that a check names."""
+"""The most differences that a check reports."""
 FACTS_MAX: Final = 100_000
 """Facts that the second pass collects for each index, unless one bucket has more."""
 MARK_BITS: Final = 24
 CANDIDATES_MAX: Final = 200_000
 """The search for duplicates marks hashes in 16 MB, and then collects the entries of at most this many hashes."""
 DUPLICATES_MAX: Final = 100
-"""Values that a failed build reports, and records of each value."""
+"""The most duplicate values that a failed build reports, and the most records that it lists for each value."""
 NAMED_MAX: Final = 10
 """The duplicate values that the text of the error names."""
 

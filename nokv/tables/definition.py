@@ -1,8 +1,8 @@
 """What a table stores besides its records: the layout of its keys, its definition and annex, and positions of builds.
 
-This is a stored format, which docs/reference/tables.md describes. A version that does not know a field or a state
-of a definition refuses the table, because it could not maintain the indexes. So a definition leaves out the fields that
-have their defaults, and whatever a client may ignore is in the annex.
+This is a stored format, which docs/reference/tables.md describes. A version of NoKV that does not know a field or a
+state of a definition refuses the table, because it could not maintain the indexes. So a definition leaves out the
+fields that have their defaults, and whatever a client may ignore is in the annex.
 """
 
 import re
@@ -24,13 +24,14 @@ TABLES: Final = b"_table/"
 """The prefix of all keys of all tables."""
 PERMANENT: Final = b"\x00"
 EXPIRING: Final = b"\x01"
-"""The first byte of the value of an index entry. The primary key follows. With this byte, a writer knows whether it has
-to write an entry again although the record keeps its index value."""
+"""The first byte of the value of an index entry. The primary key follows. The byte says whether the entry expires. If a
+record keeps its index value, a writer can leave its entry alone only if the entry is permanent and stays so.
+"""
 PRIMARY_OFFSET: Final = 1
 """The position of the primary key in the value of an index entry."""
 primary_in: Final[Callable[[bytes], bytes]] = itemgetter(slice(PRIMARY_OFFSET, None))
 """Returns the encoded primary key in the value of an index entry, or b"" for b"". Lookups call this for each entry, so
-it is not a Python function."""
+it is an `itemgetter`, which is faster than a Python function."""
 
 DROPPED_MAX: Final = 16
 """Dropped indexes of one name that a table remembers."""
@@ -147,7 +148,11 @@ class Definition(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=
     indexes: dict[str, IndexDefinition]
     state: Literal["ready", "dropping"]
     created_ts: int
-    """When the table or its newest index was created. It shows writers that an index was dropped and created again."""
+    """When the table or its newest index was created.
+
+    If an index is dropped and created again, this timestamp makes the stored bytes differ, so that writers discard
+    their caches. `Trial.recorded` also raises it to make programs read the history again.
+    """
     version: int = 1
     """No program writes a record of an older version."""
     oldest: int = 1
@@ -196,7 +201,7 @@ class StoredField(Struct, frozen=True, omit_defaults=True):
         return structs.replace(self, tag_field="", kinds=())
 
     def readable(self) -> Self:
-        """The field for a reader that follows `path`."""
+        """The field with `read_as` filled in, for a reader that knows about aliases and uses `path`."""
         return structs.replace(self, read_as=self.read_as or self.path_read_as)
 
 

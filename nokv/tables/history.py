@@ -30,7 +30,10 @@ class TypeField(Struct, frozen=True, array_like=True):
     position: int | None = None
     omits_default: bool = False
     is_closed: bool = False
-    """These follow from options of its class, such as `array_like`, `omit_defaults` and `forbid_unknown_fields`."""
+    """`position`, `omits_default` and `is_closed` follow from options of the field's class.
+
+    In a Struct, these options are `array_like`, `omit_defaults` and `forbid_unknown_fields`.
+    """
     is_computed: bool = False
     """Whether a function gives its default."""
 
@@ -119,7 +122,11 @@ class History(Struct, frozen=True, omit_defaults=True):
     passed: list[str] = []
     """The fingerprints of the releases that have passed their trials; see releases/release.py."""
     pinned: list[str] = []
-    """The indexes whose fields every write stores, because the releases have different defaults."""
+    """The indexes with a field whose default differs between releases.
+
+    Every write stores the fields of these indexes explicitly. Otherwise each release would fill in its own default, and
+    compute another entry.
+    """
     searched: dict[int, list[str]] = {}
     """For each version, the indexes in which its programs may compute other entries than older writers."""
     is_complete: bool = False
@@ -143,7 +150,7 @@ class History(Struct, frozen=True, omit_defaults=True):
         """The history with new identities of migrations. `oldest` is the version of the oldest record."""
         migrations = self.migrations.copy()
         for to, identity in self.migrations.items():
-            if to <= oldest:  # no record is left for these hashes
+            if to <= oldest:  # all records are converted, so the results can no longer be compared
                 migrations[to] = structs.replace(identity, results={})
         migrations.update(identities)
         return structs.replace(self, migrations=dict(sorted(migrations.items())[-RELEASES_MAX:]))
@@ -232,7 +239,8 @@ class History(Struct, frozen=True, omit_defaults=True):
         """
         first = self.types[0].fields.get(path)
         if not self.is_complete and first is not None and first.default is not None:
-            return False  # a forgotten release may have had the form of `own`
+            # A release that is missing from the history may have had the form of `own`, so `own` may be a rollback.
+            return False
         form = own.siblings(path)
         since = next((at for at, one in enumerate(self.types) if one.siblings(path) == form), 0)
         return not any(path in one.fields for one in self.types[since:])

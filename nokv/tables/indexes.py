@@ -170,7 +170,7 @@ class Order:
             for kind in values.CLASSES.get(type_name, ())
             if field.is_declared
         }
-        """The positions and classes of the columns that the record type allows, whatever their values."""
+        """The pairs (position of a column, class) that the record type allows. Such values need no type check."""
         self.types_found: Final[set[tuple[int, str]]] = set()
         """The position and name of each type that a lookup has found in stored keys."""
         self.is_compared = False
@@ -343,7 +343,10 @@ class Indexer(Generic[R]):
         return rows, keys if len(keys) < 2 else sorted(set(keys))
 
     def _check_distinct(self, record: Record[R]) -> None:
-        """Raises RecordError for a tuple of one element whose entry in a flat index is that of another value."""
+        """Raises RecordError if the indexed value is a tuple `(x,)` where `x` is None or could be the value itself.
+
+        A flat index (`IndexDefinition.is_flat`) would store both values under the same key.
+        """
         try:
             (value,) = Fields(self.index.fields).read(record.typed)
         except MissingFieldError:  # only other kinds have the field
@@ -363,7 +366,7 @@ class SearchedOrder(Order):
         super().__init__(order.layout, order.name, order.index, order._types)
         self.indexer: Final = indexer
         self.key_fields: Final = key_fields
-        """The fields of the primary key. A lookup that names the first of them searches only one partition."""
+        """The fields of the primary key. A lookup with a value for the first field searches only one partition."""
 
 
 def checked_fields(owner: str, fields: Sequence[object]) -> tuple[str, ...]:

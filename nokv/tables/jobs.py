@@ -7,8 +7,9 @@ a range from the current time:
 - The range of a job includes the ranges of all its calls.
 - A narrower call passes through the whole range of the job. It notes the records that it does not select as *skipped*,
   and a later call that selects them changes them. The job is complete when no skipped record is left.
-- A wider `delete` begins again at the first key. A wider `update` cannot: a record in the added range may have moved
-  there after its change. So it continues at the position, with a warning.
+- A wider `delete` begins again at the first key. A wider `update` cannot begin again: the job's own change may have
+  moved a record into the added range, and the record would be changed twice. So the `update` continues at the position,
+  with a warning.
 """
 
 from hashlib import blake2b
@@ -28,7 +29,7 @@ from nokv.tables.results import TableJob
 END: Final = b"\xff"
 """The position after all encoded primary keys."""
 WINDOW_BYTES_MAX: Final = 24 << 20
-"""Memory for the primary keys of a job: about 400,000 integers. More keys take further windows."""
+"""Memory for the primary keys of a job: about 400,000 integers. A larger job fills one `Window` after another."""
 KEY_OVERHEAD_BYTES: Final = 56
 
 
@@ -150,7 +151,7 @@ def skipped_key(prefix: bytes, primary: bytes) -> bytes:
 
 
 def job_state(position: BuildPosition, *, has_skipped: bool) -> TableJob:
-    """A stored job, for a program."""
+    """Describe a stored job for `Table.jobs`."""
     assert position.selection
     deletes, index, *_values = values.decode(position.selection.call)
     is_complete = position.last == END and not has_skipped

@@ -62,7 +62,8 @@ def narrowed(earlier: Filter[R] | None, function: Callable[[R], object]) -> Filt
         result = function(record)
         if isinstance(result, bool):
             return result
-        if isinstance(result, Awaitable | Generator | AsyncGenerator):  # `delete` would remove every record
+        # An awaitable or a generator is always true, so a `delete` with this filter would remove every record.
+        if isinstance(result, Awaitable | Generator | AsyncGenerator):
             if inspect.iscoroutine(result):
                 result.close()
             raise UsageError(f"the function of filter has returned {result!r:.80}, which is always true: return a bool")

@@ -7,8 +7,8 @@ indexes. These entries lie directly before the records, so that one region can a
     r/ P further columns                                a record
 
 - No column begins with 00. So the form of a key shows whether it is an entry, and a reader needs no definition.
-- The entries of one index have the same order in both placements. Between two partitions, they have *gaps* with other
-  keys.
+- A local index has its entries in the same order as a global index. But records and the entries of other indexes lie
+  between the entries of two partitions. These stretches are the *gaps* of the index.
 """
 
 import re

@@ -120,8 +120,11 @@ class Schema(Generic[K, R]):
         return accepted
 
     def is_same(self, declared: IndexDefinition, stored: IndexDefinition, definition: Definition) -> bool:
-        """Whether a declared index is the stored one. A migration may have renamed a field without saying so, if it has
-        a function or the field has an alias."""
+        """Whether a declared index is the stored one.
+
+        The names of the fields may differ if a pending migration could have renamed them without a `Rename`. That is
+        possible if the migration has a function, or a field has an alias.
+        """
         now = self.in_own_names(stored.in_state("ready"), definition)
         if declared == now or definition.version == self.versions.newest or self._is_plain(declared, definition):
             return declared == now
@@ -211,7 +214,10 @@ class Schema(Generic[K, R]):
         return set(self.indexes) if everything else self.dropped_here | (safe if unique else set())
 
     def probable_order(self, name: str) -> Order:
-        """The order for the first request of a lookup. Raises UsageError or TypeError if the name is invalid."""
+        """Guess the order of an index, for a lookup that has not read the current definition yet.
+
+        Raises UsageError or TypeError if the name is invalid.
+        """
         accepted = self.cache.accepted
         if accepted is not None and isinstance(name, str) and name in accepted.orders:
             return accepted.orders[name]

@@ -6,7 +6,7 @@ A key or an index value is a row of *columns*: the elements of a tuple, or one o
 - No encoded column is a prefix of another one. So the rows that begin with given columns form a range of keys.
 - Numbers of all types share one encoding, because `1 == 1.0 == True`. An Enum is encoded as its value.
 - A descending column has all its bits inverted. No tag has the highest bit, so decoding recognises such a column.
-- Nodes find the end of a column too, so a new type also belongs in `nokv.proto.table_keys`.
+- Nodes also parse keys to find the end of a column, so a new type must be added to `nokv.proto.table_keys` too.
 """
 
 import math
@@ -241,7 +241,7 @@ _ENCODERS: Final[dict[type, Callable[[Any], bytes]]] = {
     NoneType: lambda _value: _NONE,
     bytes: lambda value: _BYTES + escaped(bytes(value)),
     bytearray: lambda value: _BYTES + escaped(bytes(value)),
-    datetime: _datetime,  # before its base class
+    datetime: _datetime,  # must precede its base class `date`, because `_derived` takes the first match
     date: lambda value: _DATE + _INT.encode(value.toordinal()),
     time: _time_of_day,
     timedelta: lambda value: _DURATION + _INT.encode(value // _MICROSECOND),

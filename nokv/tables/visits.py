@@ -42,7 +42,11 @@ class Iteration:
         ranges = [selected.searched] if selected.searched else selected.ranges
         self.earlier: Final = tx.writes.copy(KeyRange(ranges[0].start, ranges[-1].end))
         self._met: dict[bytes, object] = {}
-        """In an index with `each`: the transaction's write of each record when the loop first met the record."""
+        """Maps a primary key to the transaction's write of that record at the time when the loop first met it.
+
+        Only an index with `each` needs this, because it has several entries for a record. The loop skips the later
+        entries of a record that was written in between.
+        """
 
     def current(self, entry: bytes, primary: bytes, raw: bytes | None) -> bytes | None:
         """The record of an entry after the writes of the transaction. Returns None if the loop skips the record."""
@@ -68,14 +72,20 @@ class PageSeries:
     """
 
     _open: ClassVar[WeakKeyDictionary[AnyTxn, dict[object, "PageSeries"]]] = WeakKeyDictionary()
-    """For each transaction, the series by their lookup and last key. A program may ask a new selection for each
-    page."""
+    """The unfinished series of each transaction, keyed by the lookup and the last key of a page.
+
+    A selection cannot hold its series, because a program may call `find` again for each page.
+    """
 
     def __init__(self, tx: AnyTxn, records: bytes) -> None:
-        self._written = tx.writes.written  # `_open` must not keep the transaction alive
+        self._written = tx.writes.written  # a reference to `tx` itself would keep it in `_open` for ever
         self._records = records
         self._met: dict[bytes, tuple[bytes, object]] = {}
-        """The entry at which a page has first returned each record, and the transaction's write of the record then."""
+        """Maps the primary key of each returned record to a pair that describes the first time it was returned.
+
+        The pair has the key of the entry, and the transaction's write of the record at that time (None if there was no
+        write). If both differ on a later page, the transaction has moved the record, so `current` skips it.
+        """
 
     @classmethod
     def of_page(
@@ -134,7 +144,9 @@ def changed(
 def changed_in(
     tx: AnyTxn, schema: Schema[Any, R], function: Update[R], primary: bytes, raw: bytes
 ) -> NewRecord[R] | Unchanged:
-    """Like `changed`, but calls the function. It may itself write the stored record `raw` in the same transaction."""
+    """Like `changed`, but calls the function. The function may itself write the stored record `raw` in the same
+    transaction.
+    """
     key = schema.layout.records + primary
     nested: dict[bytes, object] = {}
     token = nested_writes.set(nested)
@@ -173,7 +185,8 @@ def _check_own_write(schema: Schema[Any, R], read: bytes, written: bytes | None,
 def _undoes(before: object, written: object, result: object) -> bool:
     """Whether a document `result` loses a change that leads from `before` to `written`.
 
-    A third value is no loss, because the function may have computed it from `written`.
+    A value that differs from both `before` and `written` is no loss, because the function may have computed it from
+    `written`.
     """
     if isinstance(before, dict) and isinstance(written, dict) and isinstance(result, dict):
         return any(

@@ -1,7 +1,7 @@
 """Runs long work in batches, while other programs write: builds, migrations, drops and changes of selections.
 
-- Each batch is a transaction that also stores the position. So any program can continue after a crash, and of two
-  programs only one commits a batch.
+- Each batch is a transaction that also stores the position. So any program can continue after a crash, and two programs
+  that try the same batch conflict on the position, so that only one commits.
 - Only one small batch is in flight, with a low priority. So other requests wait for at most that batch.
 """
 
@@ -57,7 +57,7 @@ class BatchJob(ABC, Generic[C]):
     has_low_priority: ClassVar[bool] = True
 
     async def prepare(self, db: AsyncClient, cursor: C) -> C:
-        """Before each batch: do the reads that would take too long in its transaction."""
+        """A hook that runs before each batch, for reads that would take too long in the batch's transaction."""
         return cursor
 
     @abstractmethod
@@ -65,7 +65,7 @@ class BatchJob(ABC, Generic[C]):
         """Handle up to `size` keys. Returns the next cursor, and whether the job has ended."""
 
     def committed(self, cursor: C, *, is_last: bool) -> None:
-        """Report the progress after a batch."""
+        """A hook that runs after each committed batch, so that a job can report its progress."""
 
     async def run(self, db: AsyncClient, cursor: C, size: int | None = None) -> C:
         """Commit batches until the job has ended, and return the last cursor."""
@@ -80,7 +80,9 @@ class BatchJob(ABC, Generic[C]):
                 if size == 1 or error.what not in COMMIT_LIMITS:
                     raise
                 size = max(1, size // 4)
-            except CommitUnknownError:  # the next batch sees the position of this batch, or conflicts with it
+            except CommitUnknownError:
+                # Continuing is safe: the next batch either reads the position that this batch has stored, or conflicts
+                # with this batch.
                 unknown_commits += 1
                 if unknown_commits > UNKNOWN_COMMITS_MAX:
                     raise
@@ -95,7 +97,8 @@ class BatchJob(ABC, Generic[C]):
                     return cursor
 
     async def _attempt(self, tx: AsyncTxn, cursor: C, size: int) -> tuple[C, bool]:
-        # A smaller batch is less likely to have a record that changes or expires.
+        # Halve the batch with each attempt. A smaller batch is less likely to contain a record that changes or expires
+        # before the commit.
         return await self.batch(tx, cursor, max(1, size >> (tx.attempt - 1)))
 
 

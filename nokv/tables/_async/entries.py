@@ -1,4 +1,5 @@
-"""Reads the entries that a lookup selects, and their records. In the primary key, the records are their own entries.
+"""Reads the entries that a lookup selects, and their records. A lookup by primary key treats each record as its own
+entry.
 
 Each read gets the definition, the entries and the records at one timestamp. So it finds either a complete index or an
 error, and every record has the value under which it was found. The entries of a SearchedOrder are computed from the
@@ -49,7 +50,7 @@ class EntryReader(Generic[R]):
         self.bounds: Final = bounds
         self.on_error: Final = on_error
         self.selected = selected(schema.key_order if index is None else schema.probable_order(index), bounds)
-        """The selected keys under the last definition."""
+        """The keys that the bounds select, according to the definition that was read last."""
 
     async def follow(self, view: Target, accepted: Accepted[R]) -> None:
         """Update `selected` for a definition that was just read.
@@ -105,7 +106,7 @@ class EntryReader(Generic[R]):
         return hits
 
     def cursor(self, view: Target, after: bytes | None, *, reverse: bool) -> "EntryCursor":
-        """Like `read`, for several chunks."""
+        """A cursor that calls `read` chunk by chunk, beginning after the key `after`."""
         return EntryCursor(self, view, after, reverse)
 
     def key_of(self, hit: Hit) -> bytes:

@@ -61,9 +61,11 @@ async def check_records(view: Target, schema: Schema[Any, R], indexer: Indexer[R
     """Raises TableError unless a ready index has the entries of the first and the last records."""
     expected = []
     with suppress(PermissionDeniedError):  # the user may read only some partitions
-        for reverse in (False, True):  # an interrupted `migrate` has converted the first records
+        # Read both ends, because after an interrupted `migrate` only the last records may be unconverted.
+        for reverse in (False, True):
             async for key, raw in sample(view, schema.layout.record_place, SAMPLE_RECORDS, reverse=reverse):
-                if isinstance(view, AsyncTxn) and view.writes.written(key):  # a loop may not see its new entries
+                # Skip the transaction's own writes: during a loop (visits.Iteration), reads may not see their entries.
+                if isinstance(view, AsyncTxn) and view.writes.written(key):
                     continue
                 primary = key[len(schema.layout.records) :]
                 with suppress(*BAD_RECORD):
@@ -98,7 +100,7 @@ async def _check_entry(
         return
     own = computed[0] if is_stored and computed else entry
     if indexer.index.has_one_entry and primary_in((await peek(view, [own])).get(own, b"")) == primary:
-        return  # a restore of 0.4 may have left a second entry
+        return  # the computed entry exists too, so `entry` is only a leftover, as from a restore of 0.4
     raise indexer.mismatch(own, primary)
 
 
@@ -134,7 +136,8 @@ async def _compare_stored_types(view: Target, order: Order) -> None:
     walk = sample(view, order.place, 1, reverse=0 not in order.index.descending, keys_only=True)
     if sampled := [key async for key, _ in walk]:
         order.compare_key(sampled[0])
-    elif not walk.rest.is_empty and order.name is not None:  # a local index with few entries
+    elif not walk.rest.is_empty and order.name is not None:
+        # The sample has ended before the first entry of a sparse local index, so use the types in the annex.
         layout = order.layout
         keys = [order.layout.definition, order.layout.annex]
         found = await peek(view, keys)

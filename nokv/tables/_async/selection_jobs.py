@@ -45,7 +45,8 @@ async def change_selection(target: Target, change: "Change[R]", name: str | None
         return count
     if not isinstance(target, AsyncClient):
         raise UsageError("a snapshot is read-only, and a transaction has no job: use the table of a client")
-    isolation = target.config.isolation if change.with_tx else "snapshot"  # for the reads of the function
+    # With `with_tx`, the user's function may read other keys, and expects the client's isolation level.
+    isolation = target.config.isolation if change.with_tx else "snapshot"
     job = _SelectionJob(change, uuid4().hex if name is None else name, report, isolation)
     try:
         return (await job.run(target, _Cursor())).records
@@ -71,7 +72,8 @@ async def list_jobs(target: Target, layout: Layout) -> dict[str, TableJob]:
             start = b""
             async for key, value in scan:
                 name, slash, _hash = key[len(layout.jobs) :].decode("latin-1").partition("/")
-                if slash:  # one skipped record is enough, so the next scan begins after all of them
+                # A key with a slash notes a skipped record. One such key is enough, so jump over the job's others.
+                if slash:
                     with_skipped.add(name)
                     start = prefix_end(layout.skipped_by(name))
                     break
@@ -162,7 +164,8 @@ class Change(Generic[R]):
         """Change those of the records that are selected now."""
         schema = self.entries.schema
         keys = [schema.layout.records + primary for primary in primaries]
-        found, accepted = await definitions.lookup(tx, schema, keys, "snapshot")  # `write` protects its records
+        # A snapshot read is enough, because `write` reads the records that it changes again, as serializable.
+        found, accepted = await definitions.lookup(tx, schema, keys, "snapshot")
         await self.entries.follow(tx, accepted)
         await definitions.prepare(tx, schema, accepted, ())
         stored = found.present(keys)
@@ -201,9 +204,11 @@ class Change(Generic[R]):
 
         unwritten = {schema.layout.records + primary for primary in records.keys() - puts.keys() - set(deletes)}
         for key, own in own_writes.items():
-            if key not in unwritten and tx.writes.written(key) != own:  # the puts would undo that write
+            # If the function has itself written this record, `write` below would overwrite that change.
+            if key not in unwritten and tx.writes.written(key) != own:
                 raise UsageError("the function of update has written a selected record: write it after the update")
-        if unwritten and tx.isolation == "serializable":  # the result depends on these records too
+        # The decision to leave these records unchanged depends on their values, so the commit must check them.
+        if unwritten and tx.isolation == "serializable":
             await tx.get_many(sorted(unwritten))
         await write(tx, schema, puts, deletes, None, "keep_ttl", postponed=postponed)
         return _Applied(set(matching), len(puts) + len(deletes))
@@ -275,7 +280,7 @@ class _SelectionJob(BatchJob[_Cursor], Generic[R]):
         self.done = 0
         self._was_stored = False
         self._total: int | None = None
-        """None until the first window has counted the selected keys."""
+        """The estimated number of records, for progress reports. It is None until the first window is filled."""
 
     async def prepare(self, db: AsyncClient, cursor: _Cursor) -> _Cursor:
         if cursor.window is not None:
@@ -297,7 +302,7 @@ class _SelectionJob(BatchJob[_Cursor], Generic[R]):
         if self._isolation == "serializable":
             tx.make_serializable()
         raw = await tx.get(self.key)
-        if raw is None and self._was_stored:  # a new beginning would change records twice
+        if raw is None and self._was_stored:  # the position is gone, and starting over would change records twice
             await definitions.read(tx, self._entries.schema)  # raises a better error if the table was dropped
             raise UsageError(f"{self._call.label} was removed while it ran, by forget_job() or a restore")
         self._was_stored |= raw is not None
@@ -310,7 +315,9 @@ class _SelectionJob(BatchJob[_Cursor], Generic[R]):
             return _Cursor(position.records), False
         primaries, last = window.batch_after(position.last, size)
         applied = await self._change.apply(tx, [primary for primary in primaries if primary not in window.skipped])
-        # A record that has left the selection meanwhile may still lie in the range of the job.
+        # A call with a narrower range than the job notes each record that it has not handled, so that a wider call can
+        # change it. This includes a record that has left the call's selection since the window was filled, because that
+        # record may still lie in the range of the job.
         skipped = set() if self._call.covers(position) else set(primaries) - applied.handled
         records = position.records + applied.written
         is_last = last == END and not await self._has_skipped(tx)
@@ -349,7 +356,7 @@ class _SelectionJob(BatchJob[_Cursor], Generic[R]):
         if not is_last:
             skipped.popitem()
         covers = self._call.covers(position)
-        # An unreadable record must not stop a narrower call, which may not select it.
+        # A call with a narrower range than the job ignores unreadable records, because they may lie outside its range.
         applied = await self._change.apply(tx, sorted(skipped.values()), ignores_errors=not covers)
         records = position.records + applied.written
         await tx.delete_many([key for key, primary in skipped.items() if covers or primary in applied.handled])

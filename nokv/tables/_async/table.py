@@ -70,7 +70,7 @@ class AsyncTable(AsyncView, Generic[K, R]):
         await users.insert(User(1, "ada@example.com"))
         ada = await users.find("email", "ada@example.com").first()
 
-    The constructor sends nothing. Keep the object: it remembers that it agrees with the stored definition.
+    The constructor sends nothing. Reuse the object, because it caches its checks of the stored definition.
 
     Args:
         target: the client, transaction or snapshot that executes the calls. See also `on`.
@@ -424,7 +424,7 @@ class AsyncTable(AsyncView, Generic[K, R]):
         await self._write([record], (), ttl, "insert")
 
     async def put_many(self, records: Iterable[R], *, ttl: float | None = None, pauses: bool = False) -> None:
-        """Put all records or none; see `put`. They may exchange their unique values.
+        """Put all records or none; see `put`. The records may swap the values of a unique index among themselves.
 
         Records and entries together must not exceed the limits of a transaction (`limits.commit_keys_max`).
 
@@ -455,10 +455,12 @@ class AsyncTable(AsyncView, Generic[K, R]):
         async def change(tx: AsyncTxn) -> R | None:
             if (raw := (await self.on(tx)._read({stored: key})).get(stored)) is None:
                 return None
-            if (new := results.get(raw)) is None:  # a failed condition must not repeat the function
+            # If an attempt is repeated although the record is unchanged, reuse the result instead of calling the
+            # function again.
+            if (new := results.get(raw)) is None:
                 new = results[raw] = changed_in(tx, schema, function, primary, raw)
             if new is UNCHANGED:
-                is_written = tx.writes.written(stored) is not None  # perhaps by the function
+                is_written = tx.writes.written(stored) is not None  # the function may have written the record
                 return await self.on(tx).get(key) if is_written else schema.records.typed(primary, raw)
             guess: Guess = "assume" if tx is self._target else "expect" if tx.attempt == 1 else "never"
             await write(tx, schema, {primary: new}, (), None, "keep_ttl", guess=guess)

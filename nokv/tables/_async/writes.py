@@ -4,10 +4,10 @@ A write depends on the definition, the old records and their entries.
 
 - In a program's transaction, it reads all these keys. It changes the transaction only after all checks, in one step. So
   a caller that catches an error can still commit. A write that takes no new unique value does not read its entries if
-  they lie in the region of the record. It *assumes* that they are correct. If they are damaged, the commit repairs them
-  and is sent again.
+  they lie in the region of the record. It *assumes* that they are correct. If the commit finds other entries, `_repair`
+  corrects the write, and the commit is sent again.
 - On a client, the first attempt reads only old records, so an insert reads nothing. The expected values of the other
-  keys are conditions of the commit. If one fails, the next attempt reads all keys, and reports the reason.
+  keys are conditions of the commit. If a condition fails, the next attempt reads all keys, and reports the reason.
 """
 
 from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence, Set
@@ -179,7 +179,8 @@ async def _plan_changes(
     try:
         writes, locks = plan.changes(stored, read.expiries, postponed)
     except UniqueError as error:
-        await tx.get(error.key)  # a caller that continues depends on this entry
+        # A caller may catch the error and commit, so the entry must count as a read of the transaction.
+        await tx.get(error.key)
         raise
     for indexer in plan.unknown:
         if indexer.is_building:

@@ -3,9 +3,12 @@
 # ruff: noqa
 """Adds the entries of a new index for the existing records, while other programs write.
 
-- A batch writes only the entries that are missing. The package documentation explains why it needs no locks.
-- A change of the definition may wait for a lease. So only a batch without other writes makes the index ready.
-- A record that expires is written again with all its entries, so they expire together also below data format 5.
+- A batch writes only the entries that are missing. It need not lock the records, because of invariant 4 in
+  tables/__init__.py.
+- A write of the definition may have to wait until the leases on it have ended (definitions.py). So the index becomes
+  ready in a batch that writes no entries.
+- A record that expires is written again with all its entries, in one transaction. So they expire together even below
+  data format 5, where a write cannot name an exact expiry.
 """
 
 from typing import Any, TypeVar
@@ -87,7 +90,8 @@ def _add_entries(
     candidates = [one for other in indexers for one in entries_of(schema, other, expiring)]
     stored.update(tx.get_many([entry for entry, _ in candidates if entry not in stored], isolation="snapshot"))
     for entry, primary in candidates:
-        if primary_in(stored.get(entry, b"")) == primary:  # another build may not have reached the record
+        # Rewrite only the entries that exist: the build of another index may not have reached this record.
+        if primary_in(stored.get(entry, b"")) == primary:
             tx.put_until(entry, EXPIRING + primary, expiring[primary].expire_ms)
     for pair in expiring.values():
         tx.put_until(pair.key, pair.value, pair.expire_ms)

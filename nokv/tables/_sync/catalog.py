@@ -4,12 +4,12 @@
 """Creates, lists and drops tables and indexes. Every step is a transaction, so any program can continue after a crash.
 
 - A new index is first tried on the record type and on some records, because all writers must maintain it. If its build
-  fails all the same, the indexes of that call are removed again.
-- An import of an older definition can leave entries of an index that the table no longer has. They are dropped before
-  an index gets that name again.
+  fails all the same, all indexes that this call of `create` was building are removed again.
+- An import of an older definition can leave entries of an index that the table no longer has. These entries are deleted
+  before an index gets that name again.
 - The annex remembers dropped indexes, so that the start of an older program does not add them again.
-- A drop first sets the state "dropping", which stops all writers. Each later step confirms this state. Otherwise a
-  slow program could delete the keys of a new table or index with the same name.
+- A drop first sets the state "dropping", which stops all writers. Each later step checks that the state is still
+  "dropping". Otherwise a slow program could delete the keys of a new table or index with the same name.
 """
 
 from collections.abc import Container
@@ -129,7 +129,7 @@ def _define(
         return stored, Annex()
     before, annex, _history = stored_or_new(schema, found)
     added = missing_indexes(schema, before, annex, restored, warns=True)
-    # If this step reads no records, the first write does the same checks.
+    # The checks that read records may be skipped here, because `definitions.prepare` runs them before the first write.
     reads = raw is not None and (added or not schema.versions.has_declarations)
     if reads and schema.key_order.types_of(0).is_declared:  # a program without a type may only want to read
         check_key_types(tx, schema)
@@ -213,7 +213,7 @@ def _finish_drop(db: Client, layout: Layout, index: str | None) -> None:
 
 
 class _DropCursor(NamedTuple):
-    """The keys that a drop has not passed, and the timestamp at which the definition was written."""
+    """The range that a drop still has to scan. `rest` is valid only for the definition that was written at `since`."""
 
     rest: KeyRange
     since: int | None
@@ -240,7 +240,8 @@ class _Drop(BatchJob[_DropCursor]):
         place = Place(layout.prefix) if index is None else layout.place(index, definition.indexes[index])
         whole = place.range.within(successor(layout.definition), b"")
         since = tx.written_at(layout.definition)
-        # After a write of the definition, the name may have been created or restored, and dropped again.
+        # If the definition was written since the last batch, start over. The table or index may have been created or
+        # restored, and dropped again, so the part that was scanned may have new keys.
         rest = cursor.rest if cursor.since == since else whole
         walk = Walk(tx, place, rest, limit=size, pages=DROP_PAGES, keys_only=True)
         keys = [key for key, _ in walk]
@@ -248,8 +249,8 @@ class _Drop(BatchJob[_DropCursor]):
         if keys or not walk.rest.is_empty:
             return _DropCursor(walk.rest, since), False
         if rest != whole and not isinstance(place, LocalPlace):
-            return _DropCursor(
-                whole, since
-            ), False  # a last pass, which is cheap here, finds keys that a restore has added
+            # Scan the whole range once more, to find keys that a restore has added meanwhile. That is cheap, except
+            # for a local index, whose range also has all records.
+            return _DropCursor(whole, since), False
         tx.write_many({layout.definition: None if index is None else definition.with_index(index, None).encode()})
         return cursor, True

@@ -50,7 +50,7 @@ from nokv.tables.schema import Schema
 R = TypeVar("R")
 
 TRUSTED_HITS: Final = 16
-"""Reads in a row that must find their records before a table reads without its definition."""
+"""After this many consecutive reads have found their records, `read_records` no longer reads the definition."""
 
 
 # ---- reading the definition ------------------------------------------------------------------------------------------
@@ -97,8 +97,9 @@ def read_records(
 ) -> dict[bytes, bytes]:
     """Read records by their stored keys.
 
-    A record that is found shows that the table exists, and plain gets are the cheapest reads. Only the definition
-    can explain a missing record. A transaction always reads the definition, because a write will need it.
+    A record that is found shows that the table exists. So after TRUSTED_HITS such reads, this uses plain gets, which
+    are cheaper. If a record is missing, it reads the definition to see whether the table was dropped. A transaction
+    always reads the definition, because a write will need it.
     """
     cache = schema.cache
     if cache.hits >= TRUSTED_HITS and not isinstance(view, Txn):
@@ -185,9 +186,10 @@ def prepare(
 
     `written` has the primary keys of the records that the write puts. It is None if they are not known.
 
-    A program may write without `create`, or run while an index is replaced. So before its first write, it compares some
-    entries of each doubtful index with the entries that it computes. A write that only deletes skips this check, and
-    the sample leaves out the records in `written`. So a damaged record can always be deleted or corrected.
+    A program can miss the trial of its indexes: it may write without calling `create`, or keep running while an index
+    is replaced. So before its first write, it compares some entries of each doubtful index with the entries that it
+    computes. A write that only deletes skips this check, and the sample leaves out the records in `written`. So a
+    damaged record can always be deleted or corrected.
     """
     if accepted.verified is not None:
         return accepted.verified

@@ -64,7 +64,8 @@ class MergedReader(Generic[R]):
         count = 0
         with one_snapshot(target) as view:
             self.follow(view, definitions.read(view, self.schema))
-            if visitor is None and self.selected.order.index.each:  # a record may be in several branches
+            # A record may be in several branches, so adding up their counts could count it twice.
+            if visitor is None and self.selected.order.index.each:
                 cursor = self.cursor(view, None, reverse=False)
                 while hits := cursor.take(COUNT_CHUNK):
                     count += len(hits)
@@ -98,7 +99,9 @@ class _Branch:
 
 
 class MergedCursor:
-    """Like an EntryCursor. It keeps the entries that it has fetched ahead, so `view` must not be a client."""
+    """Like an EntryCursor. It keeps the entries that it has fetched ahead, so all reads must see one snapshot: `view`
+    must be a snapshot or a transaction.
+    """
 
     def __init__(self, reader: MergedReader[Any], view: Target, after: Position | None, *, reverse: bool) -> None:
         # Constant

@@ -3,8 +3,9 @@
 # ruff: noqa
 """Raises the version of a table to that of the program, and writes the older records again.
 
-Raising the version stops the older programs, so no old record can appear behind the position. The records are written
-like all others, so their entries and their expiry stay right.
+Raising the version stops the older programs, so no record of an old version can appear among the keys that the
+conversion has already passed. The records are written with the usual `write`, so their entries and their expiry stay
+right.
 """
 
 from typing import Any, TypeVar
@@ -30,7 +31,8 @@ R = TypeVar("R")
 def migrate(db: Client, schema: Schema[Any, R], on_progress: OnProgress) -> None:
     """Raise the version, build the indexes that have waited for it, convert the records, and retire older releases."""
     is_older = (definitions.read(db, schema)).definition.version < schema.versions.newest
-    trial = try_release(db, schema, set(), in_full=is_older)  # nothing can undo the next step
+    # Try all records first, because raising the version cannot be undone.
+    trial = try_release(db, schema, set(), in_full=is_older)
     trial.admit_migration()
     run_step(db, _raise_version, schema)
     definition = define_and_build(db, trial, on_progress, ())
@@ -49,7 +51,9 @@ def _raise_version(tx: Txn, schema: Schema[Any, R]) -> None:
         definitions.prepare(tx, schema, accepted)
         after, annex = raised(schema, accepted.definition, layout.decoded_annex(tx.get(layout.annex)))
         tx.write_many({layout.definition: after.encode(), layout.annex: annex.encode()})
-        tx.put(layout.migration, BuildPosition().encode())  # a full disk refuses this, and so the whole step
+        # A full disk refuses this put and with it the whole transaction, so no migration begins that could not
+        # continue.
+        tx.put(layout.migration, BuildPosition().encode())
 
 
 class _Conversion(RecordJob[R]):

@@ -93,7 +93,7 @@ class Selection(Generic[R]):
         loop: Iteration | None = None
         if isinstance(self._target, Client) and isinstance(entries, EntryReader):
             hits = self._read(entries.cursor(self._target, None, reverse=self._reverse), size)
-            if len(hits) < size:  # a short selection needs no snapshot that lasts
+            if len(hits) < size:  # one read has returned everything, so no lasting snapshot is needed
                 for record in self._records(hits, self._filter):
                     yield record
                 return
@@ -168,7 +168,8 @@ class Selection(Generic[R]):
         entries = self._entries
         key = None
         if after is not None:
-            if entries.selected.order.index is UNSEEN:  # a token depends on the form of the index
+            # Decoding the token needs the definition of the index, which this program has not read yet.
+            if entries.selected.order.index is UNSEEN:
                 entries.follow(target, definitions.read(target, self._schema))
             key = key_in_token(entries.selected, after, reverse=self._reverse)
         if self._filter is None:
@@ -237,11 +238,12 @@ class Selection(Generic[R]):
 
         See `update`. A `job` starts over from the first record if it is called with a wider range than before.
         """
-        with draining():  # a full disk would refuse the position
+        # Mark the requests as freeing space; otherwise a full disk would refuse to store the job's position.
+        with draining():
             return change_selection(self._target, Change(self._entries, self._filter, None), job, on_progress)
 
     def _read(self, cursor: EntryCursor | MergedCursor, limit: int) -> list[Hit]:
-        """Observers see each chunk of an iteration as a call of this method."""
+        """Read one chunk of an iteration. This is a separate method so that `observed` reports each chunk."""
         return cursor.take(limit)
 
     def _first_match(self) -> R | None:
@@ -293,7 +295,8 @@ class Selection(Generic[R]):
     def _records(
         self, hits: list[Hit], matches: Filter[R] | None = None, loop: Iteration | PageSeries | None = None
     ) -> Iterator[R]:
-        if loop is not None:  # all at once, because the caller's writes must not change records that were fetched
+        # Resolve all hits before the first yield, so that the caller's writes do not change the records of this chunk.
+        if loop is not None:
             hits = [(entry, primary, loop.current(entry, primary, raw)) for entry, primary, raw in hits]
         for _entry, primary, raw in hits:
             if raw is not None:

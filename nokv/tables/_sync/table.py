@@ -73,7 +73,7 @@ class Table(View, Generic[K, R]):
         users.insert(User(1, "ada@example.com"))
         ada = users.find("email", "ada@example.com").first()
 
-    The constructor sends nothing. Keep the object: it remembers that it agrees with the stored definition.
+    The constructor sends nothing. Reuse the object, because it caches its checks of the stored definition.
 
     Args:
         target: the client, transaction or snapshot that executes the calls. See also `on`.
@@ -427,7 +427,7 @@ class Table(View, Generic[K, R]):
         self._write([record], (), ttl, "insert")
 
     def put_many(self, records: Iterable[R], *, ttl: float | None = None, pauses: bool = False) -> None:
-        """Put all records or none; see `put`. They may exchange their unique values.
+        """Put all records or none; see `put`. The records may swap the values of a unique index among themselves.
 
         Records and entries together must not exceed the limits of a transaction (`limits.commit_keys_max`).
 
@@ -458,10 +458,12 @@ class Table(View, Generic[K, R]):
         def change(tx: Txn) -> R | None:
             if (raw := (self.on(tx)._read({stored: key})).get(stored)) is None:
                 return None
-            if (new := results.get(raw)) is None:  # a failed condition must not repeat the function
+            # If an attempt is repeated although the record is unchanged, reuse the result instead of calling the
+            # function again.
+            if (new := results.get(raw)) is None:
                 new = results[raw] = changed_in(tx, schema, function, primary, raw)
             if new is UNCHANGED:
-                is_written = tx.writes.written(stored) is not None  # perhaps by the function
+                is_written = tx.writes.written(stored) is not None  # the function may have written the record
                 return self.on(tx).get(key) if is_written else schema.records.typed(primary, raw)
             guess: Guess = "assume" if tx is self._target else "expect" if tx.attempt == 1 else "never"
             write(tx, schema, {primary: new}, (), None, "keep_ttl", guess=guess)

@@ -88,8 +88,11 @@ def _find_mismatches(view: Readable, release: Release[R], names: set[str]) -> di
 
 
 def _without_inherited(release: Release[R], mismatches: dict[str, Difference]) -> dict[str, Difference]:
-    """Only warn about the differences that a running program may have had before an upgrade of NoKV. A unique index is
-    still refused, because it would accept duplicates."""
+    """Return the mismatches for which `create` refuses the release.
+
+    A program may already have run with a mismatch under an older NoKV, and an upgrade must not stop it. So such a
+    mismatch is only logged. A unique index is still refused, because it would accept duplicates.
+    """
     refused = {}
     for name, first in mismatches.items():
         if release.may_have_run_with(name) and not release.definition.indexes[name].unique:
@@ -125,7 +128,9 @@ def record(db: Client, trial: Trial[R], definition: Definition) -> Definition:
         found = tx.get_many([layout.definition, layout.history], isolation="serializable")
         before = layout.usable(found.get(layout.definition))
         if (before.created_ts, before.version) != (definition.created_ts, definition.version):
-            return definition  # the trial says nothing about the new indexes, so the next start repeats it
+            # The indexes or the version have changed since the trial. Store nothing, so that the next `create` repeats
+            # the trial.
+            return definition
         history, after = trial.recorded(layout.decoded_history(found.get(layout.history)), before, tx.start_ts)
         tx.put(layout.history, history.encode())
         if after != before:

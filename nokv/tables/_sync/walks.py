@@ -3,9 +3,9 @@
 # ruff: noqa
 """Reads the records of a table, or the entries of an index, from a range that may also have other keys (placement.py).
 
-A walk reads pages. A *gap* is a run of such other keys. If a page ends in a gap, the next page begins after the gap.
-Each page asks for twice as many keys as the previous page had before its final gap. So small partitions share requests,
-and a large gap costs one page.
+A walk reads pages. A *gap* is a stretch of adjacent keys that the walk does not want. If a page ends in a gap, the next
+page begins after the gap. Each page asks for twice as many keys as the previous page had before its final gap. So small
+partitions share requests, and a large gap costs one page.
 """
 
 from collections.abc import Iterator
@@ -48,7 +48,7 @@ class Walk:
     page: int = 1000
     isolation: Isolation | None = None
     rest: KeyRange = field(init=False, repr=False)
-    """After the walk: the keys that it has not passed."""
+    """The part of the range that is still unread when the walk has ended."""
 
     def __iter__(self) -> Iterator[KV]:
         self.rest = self.place.range if self.keys is None else self.keys

@@ -31,7 +31,7 @@ from nokv.tables.values import type_name
 RESULTS_MAX: Final = 256
 EXAMPLES_MAX: Final = 4
 EXAMPLE_BYTES_MAX: Final = 2048
-"""Limits that keep the history small: the results and examples of each migration."""
+"""Limits for the results and examples that are stored for each migration. They keep the history small."""
 _TIME: Final = re.compile(r"\d{4}-\d\d-\d\d([T ][\d:.]+)?|datetime\([\d, ]+|\b[12](\d{3}){3,6}\b(\.\d+)?")
 """A date or a Unix time in the text of a document."""
 
@@ -71,7 +71,8 @@ class Inferred(NamedTuple):
         older_paths = set(older.fields)
         for step in steps.values():
             older_paths = {renamed(path, step.renamed) for path in older_paths}
-        # The records show only a part of the changes, so a field that only one type has counts as changed.
+        # The records show only a part of the changes, so a field that only one of the two record types has counts as
+        # changed.
         single = older_paths ^ own.fields.keys()
         return [structs.replace(step, changes=(*self.paths[to], *single)) for to, step in steps.items()]
 
@@ -102,7 +103,7 @@ def check_repeatable(versions: Versions, raw: bytes, body: bytes) -> None:
     """Raises CodecError if the migrations give a record other values than `body` each time, apart from times."""
     if body != (second := versions.upgraded(raw)):
         texts = [_TIME.sub("", ascii(versions.format.decode(one))) for one in (body, second, versions.upgraded(raw))]
-        if texts[0] != texts[1] != texts[2]:  # one difference may be the tick of a clock
+        if texts[0] != texts[1] != texts[2]:  # require two differences, because a clock may tick between two reads
             raise CodecError("its migration gives other values in each read: call migrate(), which stores them")
 
 
@@ -145,7 +146,8 @@ class Inference:
         result = own.results[key] = self._hash(converted)
         if former.get(key, result) != result:
             self._note_other_result(to)
-        if len(own.results) > 2 * RESULTS_MAX:  # the lowest hashes are spread over the whole table
+        # Keep the records with the lowest hashes, which are an even sample of the whole table.
+        if len(own.results) > 2 * RESULTS_MAX:
             for extra in sorted(own.results)[RESULTS_MAX:]:
                 del own.results[extra]
             self._highest_key[to] = max(own.results)
@@ -155,7 +157,10 @@ class Inference:
                 own.examples.append((example, outcome))
 
     def result(self, paths: Mapping[int, Set[str]], indexed: Iterable[IndexedField]) -> Inferred:
-        """The result after the last record. `paths`: the fields that each migration has changed in the records."""
+        """The result after the last record.
+
+        `paths` has the fields that each migration has changed in the records.
+        """
         changed = {}
         exchanged = {}
         if not self._versions.are_declared(self._version):

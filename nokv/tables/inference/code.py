@@ -26,7 +26,8 @@ can cause a dangerous answer without any error. Read the changes in the document
 - `_only_looks_up` recognises `x[key]`, `x.get(key)` and `key in x`. Python 3.14 has BINARY_OP for BINARY_SUBSCR;
 - LOAD_ATTR only reads, and `argval` is still the name of the attribute or variable;
 - `_CONSTANTS` and `slice` cover the simple values in `co_consts`. Python 3.14 stores slices there;
-- literals are still in `co_consts`, where made_up.py finds values to try. In Python 3.14, small integers may not be.
+- literals are still in `co_consts`, where made_up.py finds values to try. Python 3.14 loads small integers with
+  LOAD_SMALL_INT instead, so made_up.py misses them.
 
 Then run test_code.py, test_trials.py and test_releases.py of tests/tables with the new version.
 """
@@ -57,7 +58,10 @@ _WALKED: Final = str | bytes | int | float | type | CodeType | FunctionType | _C
 _CONSTANTS: Final = NoneType | str | bytes | int | float | MethodDescriptorType
 PURE_MODULES: Final = {"builtins", "datetime", "decimal", "json", "math", "re", "string", "unicodedata", "uuid"}
 _EFFECTS: Final = {"STORE_GLOBAL", "STORE_ATTR", "IMPORT_NAME", "print", "open", "exit", "eval", "exec", "globals"}
-"""The operations and built-in functions that count as side effects."""
+"""The operations and built-in functions that count as side effects.
+
+The set is incomplete: a function that uses `del x.name`, `setattr` or `__import__` can still count as self-contained.
+"""
 
 _Line = tuple[str, str]
 """A line of a summary: an operation with its argument, ("constant", text), or ("data", hash or length)."""

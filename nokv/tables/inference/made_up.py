@@ -14,10 +14,13 @@ from nokv.tables.inference.code import PURE_MODULES, instructions, is_self_conta
 from nokv.tables.records.versions import Migration, Versions, header_of
 
 _PROBES: Final = ("", " aB  +1-(ä)@Cd.e/ ", "007", "x" * 300, 0, -7, 10_007, -1.23456789, 1e4 + 0.5, False, True)
-"""Values that the usual corrections change. The numbers are small, because a migration may use them as sizes."""
+"""Values that typical migrations change, for example by stripping, shortening or rounding them.
+
+The numbers are small, because a migration may use them as sizes.
+"""
 _LINES_MAX: Final = 20_000
 _MATCHED_CHARACTERS_MAX: Final = 18
-"""A regular expression may need two to the power of this many steps."""
+"""The longest text for a migration that uses `re`. Matching n characters may take 2 ** n steps."""
 
 
 class _TooLong(BaseException):
@@ -67,7 +70,11 @@ def changed_values(
 
 
 def masked(document: object) -> object:
-    """A document of the same form without its values, which must not outlive their record. Times stay valid."""
+    """A document of the same form, with placeholders for its values.
+
+    The history stores the result, and must not keep a user's data after the record is deleted. A date or time becomes
+    another valid date or time.
+    """
     if isinstance(document, dict):
         return {key: masked(value) for key, value in document.items()}
     if isinstance(document, list):

@@ -35,7 +35,9 @@ Captured = tuple[R, Any, bytes, R]
 
 NO_HISTORY: Final = History()
 LOGGED_FIELDS_MAX: Final = 100
-"""Kept or erased fields that a table logs. Their paths may contain keys of dicts, whose number has no limit."""
+"""The most names of kept or erased fields that a table logs. Their paths may contain keys of dicts, whose number has no
+limit.
+"""
 
 
 class Record(Struct, Generic[R], frozen=True):
@@ -134,7 +136,10 @@ class RecordCodec(Generic[K, R]):
             raise self._layout.record_error(primary, str(error)) from error
 
     def decoded(self, primary: bytes, raw: bytes) -> Record[R]:
-        """Like `typed`, for an indexer or a writer, which stores the result of a migration."""
+        """Like `typed`, but for indexers and writers.
+
+        It does not check that the migrations give the same values in each read, because a writer stores their result.
+        """
         try:
             return Record(primary, raw, call_program(self._codec.decode, self._versions.upgraded(raw)))
         except CodecError as error:
@@ -215,7 +220,8 @@ class RecordCodec(Generic[K, R]):
                 for steps, defaults in pinned:
                     store_default(document, steps, defaults)
                 raw = FORMATS[self._codec_name].encode(document)
-            # The function of an index may tell equal values apart.
+            # An index function may distinguish equal values, such as the decimals 1.0 and 1.00. So with such an index,
+            # a downgrade must keep the exact form of each value.
             is_exact = not self._versions.has_functions or any(
                 one.needs_function for one in definition.indexes.values()
             )
@@ -270,7 +276,8 @@ class RecordCodec(Generic[K, R]):
         except CodecError as error:
             text = f"the write would erase fields that the record type refuses ({error})"
             raise CodecError(f"{text}: update the program, or pass unknown_fields='drop' to the table") from error
-        # A field that the type reads under another name is not unknown. Some types differ in each read anyway.
+        # If the kept fields change the decoded record, the type reads them under another name. They are not unknown
+        # then, and are dropped. This test is meaningless if two reads of the same bytes differ too.
         if difference(plain, record, data_fields) and not difference(plain, self._codec.decode(body), data_fields):
             return body
         text = "%s keeps stored fields that its record type lacks (%s): if obsolete, pass unknown_fields='drop'"

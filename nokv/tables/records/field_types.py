@@ -37,7 +37,7 @@ class FieldTypes(NamedTuple):
     is_declared: bool
     """Whether the record type restricts the field. If it does not, `names` has the types that the codec can decode."""
     tuple_depth: int = 0
-    """How many tuples a value can begin with, one inside the other."""
+    """How deeply tuples can be nested at the start of a value: 1 for `(a, b)`, and 2 for `((a, b), c)`."""
     is_always_tuple: bool = False
 
 

@@ -2,7 +2,8 @@
 have counts as None.
 
 A kind may also lack a field because this release is older than the field. None would then be a wrong entry. So the
-field counts as missing if the kind had it when the index was added, or if the stored record has a value for it.
+field counts as missing, which is an error, if the kind had it when the index was added, or if the stored record has a
+value for it.
 """
 
 import types

@@ -14,7 +14,10 @@ from nokv.tables.history import TypeField, digest
 
 EMPTY_FACTORIES: Final = (list, dict, set, frozenset, tuple)
 _LEVELS_MAX: Final = 5
-"""Levels of a stored type. Classes that refer to each other have exponentially many paths."""
+"""The most levels of nested classes that a stored type describes.
+
+Classes that refer to each other have exponentially many paths.
+"""
 _NAMES: Final = {"none": "NoneType", "any": "Any", "uuid": "UUID", "decimal": "Decimal", "vartuple": "tuple"}
 _PARTS: Final = ("key_type", "value_type", "item_type", "item_types", "keys_schema", "values_schema", "items_schema")
 _LIMITS: Final = (
@@ -29,7 +32,7 @@ class _Field(NamedTuple):
     name: str
     node: Any
     default: object
-    """NODEFAULT: the field is required, or has a factory. UNSET: a writer may leave the field out."""
+    """It is NODEFAULT if the field is required or has a factory, and UNSET if a writer may leave the field out."""
     factory: Any
 
 
@@ -119,11 +122,11 @@ class Description:
             for one in choices:
                 yield from self._of_pydantic(one[0] if isinstance(one, tuple) else one)
         elif inner := inner or self._references.get(node.get("schema_ref", "")):
-            # A limit after a validator is a function with a keyword argument.
+            # If a limit follows a validator, pydantic stores the limit as a keyword argument of a function.
             limits = _plain(name, getattr(node.get("function", {}).get("function"), "keywords", {})).limits
             yield from (one._replace(limits={**one.limits, **limits}) for one in self._of_pydantic(inner))
             yield from [_Member("NoneType")] * (name == "nullable")
-        elif name == "bytes":  # msgspec stores them in another form
+        elif name == "bytes":  # pydantic and msgspec store bytes differently, so the types must differ too
             yield _Member(name, {**_plain(name, node).limits, "form": "pydantic"})
         else:
             yield _plain(name, node)

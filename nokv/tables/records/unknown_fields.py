@@ -61,7 +61,7 @@ def with_unknown_fields(stored: Any, known: Any, new: Any, typed: tuple[object, 
     """The new document with the unknown fields of the stored document.
 
     `typed` has the decoded objects of `known` and `new`, or None where decoding has failed. An object of another class,
-    such as another member of a union, inherits nothing.
+    such as another member of a union, gets none of the unknown fields of the object that it replaces.
 
     Raises:
         ErasingError: an object has unknown fields, and was moved, or cannot be recognised in its list.

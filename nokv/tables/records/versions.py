@@ -148,7 +148,10 @@ class Versions:
         return self._converted(body, self.migrations[to].upgrade, f"the migration to version {to}")
 
     def renames(self, to: int, body: bytes) -> Iterator[tuple[str, bool, bool]]:
-        """Each field that one upgrade renames, whether a record has it, and whether it overwrites another value."""
+        """Yield a tuple for each field that the migration to version `to` renames.
+
+        The tuple has the old name, whether the record has this field, and whether the rename overwrites another value.
+        """
         for old, new in self.steps[to].renamed.items():
             owners = list(_owners(self.format.decode(body), path := old.split(".")))
             name = new.rpartition(".")[2]
@@ -171,7 +174,8 @@ class Versions:
                 given = self.format.decode(body)
                 read = self.format.decode(again)
                 header = header_of(version)
-                typed = decode(header + again)  # 1.0 is equal to 1, but it is no int
+                # Decode with the type even if the documents are equal: 1.0 equals 1, but an int field refuses it.
+                typed = decode(header + again)
                 if given != read and (
                     is_exact
                     or difference(given, read, lambda _, one, other: (_as_number(one), _as_number(other)))
@@ -215,7 +219,8 @@ class Versions:
             return body
         try:
             result = call_program(function, document := self.format.decode(body))
-            is_changed_in_place = isinstance(result, Constant)  # such as the result of `pop`
+            # A scalar result, as from `lambda row: row.pop("x")`, is not the new record.
+            is_changed_in_place = isinstance(result, Constant)
             return self.format.encode(document if is_changed_in_place else result)
         except (*DECODE_ERRORS, TypeError, OverflowError) as error:
             raise CodecError(f"{subject} has failed: {error}") from error

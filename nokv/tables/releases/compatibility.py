@@ -288,7 +288,10 @@ def _without_limits(text: str) -> str:
 
 
 def _are_unrelated(one: Step, other: Step) -> bool:
-    """Whether two migrations name no common field. A corrected declaration keeps some of its names."""
+    """Whether two migrations name no common field.
+
+    Migrations with a common field count as the same migration, whose `changes` a later release has corrected.
+    """
     names, others = ({*(step.changes or ()), *step.renamed} for step in (one, other))
     return bool(names and others) and not any(overlaps(name, others) for name in names)
 

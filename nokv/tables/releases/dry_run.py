@@ -98,7 +98,8 @@ class DryRun(Generic[R]):
                 body, document = self._upgraded(primary, to, body)
             record = Record(primary, header_of(versions.newest) + body, call_program(schema.codec.decode, body))
             is_plain = self._is_plainly_written(record, document)
-            # In the other case, the downgrade has already shown that the result is repeatable.
+            # Convert again to see whether the result is repeatable. This is unnecessary if `_is_plainly_written` has
+            # already downgraded the record and upgraded it to the same result.
             if not (is_plain and self._is_reversible):
                 self.unstable += body != versions.upgraded(header_of(version) + stored)
         except CodecError as error:
@@ -141,7 +142,7 @@ class DryRun(Generic[R]):
                 self._may_vary.append(indexer)
 
     def _is_plainly_written(self, record: Record[R], document: object) -> bool:
-        """Whether `_try_writes` would find nothing. A shortcut: see ops/bench/table_changes.py."""
+        """Whether `_try_writes` would find nothing. This test is faster (ops/bench/table_changes.py)."""
         schema = self._schema
         try:
             body = schema.codec.encode(record.typed)
@@ -152,7 +153,7 @@ class DryRun(Generic[R]):
         return has_key and not may_lose_fields(document, self._versions.format.decode(body))
 
     def _try_writes(self, record: Record[R]) -> None:
-        """Try what `migrate` does with a record, and what a write does before that. Raises BAD_RECORD."""
+        """Try what `migrate` does with a record, and a write of the record before `migrate`. Raises BAD_RECORD."""
         schema = self._schema
         primary = record.primary
         key = schema.records.key_of(record.typed)

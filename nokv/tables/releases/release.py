@@ -63,7 +63,7 @@ class Release(Generic[R]):
         """The definition after `migrate`."""
         self.final_indexers: Final[list[Indexer[R]]] = []
         self.write_errors: Final[list[TableError]] = []
-        """Why the release cannot write. A program that only reads needs no index functions."""
+        """Why the release cannot write. These errors do not refuse the release, because it may only want to read."""
         for name in final.maintained:
             try:
                 self.final_indexers.append(Indexers(schema, final, final_annex).of(name))
@@ -111,7 +111,8 @@ class Release(Generic[R]):
         """The doubtful indexes that this release may compute in another way than the previous release."""
         names = set() if self._has_started else self.changed_defaults.copy()
         for name in self.doubtful & self.schema.index_codes.keys():
-            # No hash is stored if the index had plain fields, or if a client of 0.6 has written the history.
+            # No hash is stored if the index had plain fields, or if a client of 0.6 has written the history. A missing
+            # hash counts as a change only at the first start of the release.
             stored = self.history.index_codes.get(name)
             if stored != self.schema.index_codes[name] and (stored is not None or not self._has_started):
                 names.add(name)

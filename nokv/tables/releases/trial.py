@@ -184,8 +184,11 @@ class Trial(Generic[R]):
             yield f"a migration gives {count:,} records other values in each read, so they need migrate()"
 
     def _by_rules(self) -> dict[str, Severity]:
-        """The obstacles of all stored releases that may still run. A program need not retire a release, so only the
-        release that has called `create` last can stop this release."""
+        """The obstacles of all stored releases that may still run.
+
+        Programs need not retire their old releases, so most stored releases have probably ended. Therefore only the
+        release that has called `create` last can stop this release.
+        """
         history = self.release.history
         if not self.release.definition.created_ts:
             return {}

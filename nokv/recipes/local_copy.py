@@ -1,7 +1,8 @@
 """A dict that only its owner changes, while other threads read it.
 
-Reads use the method of `dict` itself. Looking up that method through a subclass adds about 30 ns. A check in
-each read would cost more, so a copy that must not be read has another class for that time, whose reads raise an error.
+Reads use the method of `dict` itself. Looking up that method through a subclass adds about 30 ns. Checking in each read
+whether the copy was started would cost more. So while a copy must not be read, its `__class__` is a subclass whose
+reads raise an error.
 """
 
 from collections.abc import Iterable, Mapping
@@ -37,7 +38,7 @@ class LocalCopy(dict[K, V]):
 
     def _forbid_reads(self, reason: str) -> None:
         """Drop the content, and let reads raise UsageError. REQUIRES: no other thread uses the copy."""
-        self._changing = Guard()  # a signal handler may read during a read
+        self._changing = Guard()  # reentrant, because a signal handler may read while its thread holds the lock
         self._unreadable = reason
         dict.clear(self)
         dict.__setitem__(self, _PLACEHOLDER, _PLACEHOLDER)

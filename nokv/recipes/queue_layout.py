@@ -52,7 +52,10 @@ BACKOFF_S_MAX: Final = 600.0
 V = TypeVar("V")
 
 _numbers: Final = count()
-"""Shared by all queues, because a transaction may use several objects for one queue."""
+"""The counter of `new_suffix`.
+
+It is global so that jobs keep their order even if a transaction puts them through several objects for one queue.
+"""
 
 
 class QueueKeys:
@@ -73,7 +76,8 @@ class QueueKeys:
         """A key that no other request uses. If `beside` is a job ID, the key lies next to that job's claim, so that
         both are in one region.
 
-        The time only keeps the receipts in order, so that checkpoints and garbage collection touch few pages.
+        The key contains the time only to keep the receipts in order, so that checkpoints and garbage collection touch
+        few pages.
         """
         prefix = self.claims + beside + b":" if beside else self._receipts
         return b"%s%011x%s" % (prefix, int(time() * 1000), os.urandom(10).hex().encode())

@@ -153,7 +153,8 @@ class AsyncJob(Generic[V]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._is_finished or self._entered_pid not in (0, os.getpid()):  # the parent of a fork ends its own block
+        # The child of a fork must not end the job, which belongs to the parent.
+        if self._is_finished or self._entered_pid not in (0, os.getpid()):
             return
         self._lease.stop()
         finishing = self._lease.ends_with
@@ -166,7 +167,9 @@ class AsyncJob(Generic[V]):
             await self._end_unfinished("postponing the job has failed", None)
         elif finishing is None or (self._is_postponed and finishing.outcome == "rolled_back"):
             await self._finish_block()
-        elif finishing.outcome != "open":  # else the transaction decides later, and the claim expires
+        elif finishing.outcome != "open":
+            # The finishing transaction has ended. If it were still open, it could yet finish the job, and the claim
+            # would be left to expire.
             await self._end_unfinished("the transaction that finishes the job has not committed", None)
 
     async def _finish_block(self) -> None:
@@ -207,7 +210,8 @@ class AsyncJob(Generic[V]):
                 await self._move(tx, reason)
 
         within_s = self._lease.terms.ttl
-        if error is not None and not isinstance(error, Exception):  # the program may end next
+        # After an error that is no Exception, the program may be about to exit. `clean_up` waits only briefly.
+        if error is not None and not isinstance(error, Exception):
             await clean_up(partial(transact, self._db, end), after=error, within_s=within_s)
             return
         terms = self._lease.terms
@@ -217,7 +221,7 @@ class AsyncJob(Generic[V]):
                 await transact(self._db, end)
         except BaseException as failure:
             await clean_up(partial(transact, self._db, end), after=failure, within_s=within_s)
-            if not isinstance(failure, NokvError):  # else the claim expires by itself
+            if not isinstance(failure, NokvError):  # a NokvError is ignored, because the claim expires by itself
                 raise
 
     @property

@@ -88,7 +88,7 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
             ttl: seconds after which others can take the job of a worker that has died.
             backoff: seconds before a job that has failed is tried again. The default is `ttl`. The pause doubles with
                 each further attempt, up to 10 minutes.
-            max_attempts: how often the workers of this object try a job before it is dead. None: no limit.
+            max_attempts: how often the workers of this object try a job before it is dead. None means no limit.
 
         Raises:
             UsageError: an argument is invalid.
@@ -151,7 +151,8 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
             raise UsageError("replace=True needs the key of the job that it replaces")
         if at is not None:
             return (await self.put_many((value,), tx=tx, delay=delay, at=at))[0]
-        return (await self.put_many((value,), tx=tx, delay=delay))[0]  # a subclass may not know `at`
+        # `at` is left out, because a subclass may override `put_many` without this argument.
+        return (await self.put_many((value,), tx=tx, delay=delay))[0]
 
     async def put_many(
         self, values: Iterable[V], *, tx: AsyncTxn | None = None, delay: float = 0.0, at: datetime | None = None
@@ -353,7 +354,9 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
             result = await Waiter(db, keys.tickets, wanted, retries).take()
         except UnreachableError as outage:
             if was_idle and wanted.tried is not None and wanted.tried.joins:
-                outage.outcome = "not_applied"  # as for a worker in the line: the cleanup undoes the request
+                # The request would have joined the line, and `Waiter` undoes it in the background. So report the same
+                # outcome as for a worker that was already waiting in the line.
+                outage.outcome = "not_applied"
             raise
         self._hints.met_repeated = wanted.met_repeated
         if result is None:

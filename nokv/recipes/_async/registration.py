@@ -70,7 +70,7 @@ class AsyncRegistration(Generic[K, V]):
             self._lease = AsyncLease(self._db, terms, written, keeper := Keeper(), restores=True)
             keeper.start(self._db, terms.ttl, written)
         except NokvError:
-            raise  # a cleanup could remove the entry of the program's next attempt
+            raise  # do not clean up: the program may call `start` again, and a late cleanup would remove the new entry
         except BaseException as error:
             await clean_up(partial(transact, self._db, remove_lease, terms), after=error, within_s=0.0)
             raise

@@ -1,7 +1,7 @@
 """Runs a handler for the jobs of some queues, so that a program needs no loop of its own.
 
-Each runner is a thread or task that claims a job and then runs it; `slots` tells it which queue to ask. The caller only
-supervises the runners, so it can return after the grace period whatever they do.
+Each runner is a thread or task that claims a job and then runs it; `slots` tells it which queue to ask. The calling
+thread or task runs no job itself. So it can return after the grace period even if a handler hangs.
 """
 
 import math
@@ -207,7 +207,7 @@ class Worker(Generic[V]):
             return
         runner.begin_job()
         if self._is_stopping():
-            with suppress(NokvError):  # the claim expires
+            with suppress(NokvError):  # if the job cannot be given back, its claim expires
                 async with jobs:  # frees the job, and its attempt does not count
                     pass
             return
@@ -238,9 +238,11 @@ class Worker(Generic[V]):
         try:
             await call_handler(self._handler, job, self._timeout)
         except WrongHandler:
-            self._has_stopped = True  # before the job is free for another runner
+            self._has_stopped = True  # stop now, so that no other runner takes the job when it is given back
             raise
-        except SystemExit as stop:  # the attempt counts, or the job would stop one worker after the other
+        except SystemExit as stop:
+            # Turn the exit into a failed attempt. Otherwise the job would be free at once, and stop one worker after
+            # another.
             self._has_stopped = True
             self._error = self._error or stop
             raise RuntimeError(f"the handler has raised {stop!r}") from stop

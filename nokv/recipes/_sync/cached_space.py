@@ -7,9 +7,9 @@ The copy begins with a snapshot. The watch starts at the snapshot's timestamp, s
 pauses for so long that garbage collection removes unread changes, or if the cluster is founded again, the copy is
 loaded again. If the right to read is withdrawn, the watch starts again at its position when the right has returned.
 
-The age of the copy is measured without comparing clocks: the helper requests a timestamp from the cluster and records
-the local time of the request. As soon as the watch has passed this timestamp, the copy has everything that was
-committed before the request.
+The age of the copy is measured without comparing clocks: the helper (the background thread or task that follows the
+changes) requests a timestamp from the cluster and records the local time of the request. As soon as the watch has
+passed this timestamp, the copy has everything that was committed before the request.
 """
 
 import math
@@ -183,7 +183,9 @@ class CachedSpace(LocalCopy[K, V]):
             return
         until = min(helper.now() + self._db.config.timeout, block_deadline())
         began = helper.now()
-        old_position = self._position  # it may be higher than any new timestamp if the cluster was founded again
+        # `is_complete` also requires that the position has changed. If the cluster was founded again, the old position
+        # may be above `wanted_ts` although the copy is outdated.
+        old_position = self._position
         wanted_ts = self._db.now()
         old_denial = self._denial
         self._is_awaited = True
@@ -276,7 +278,7 @@ class CachedSpace(LocalCopy[K, V]):
         self._complete_at = max(self._complete_at, self._measured_at)
         began = helper.now()
         if began >= self._measured_at + MEASURE_S:
-            with suppress(UnreachableError):  # the copy becomes older
+            with suppress(UnreachableError):  # without a new measurement, `age` keeps growing
                 self._measured_ts = self._db.now()
                 self._measured_at = began
 

@@ -156,7 +156,8 @@ class Job(Generic[V]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._is_finished or self._entered_pid not in (0, os.getpid()):  # the parent of a fork ends its own block
+        # The child of a fork must not end the job, which belongs to the parent.
+        if self._is_finished or self._entered_pid not in (0, os.getpid()):
             return
         self._lease.stop()
         finishing = self._lease.ends_with
@@ -169,7 +170,9 @@ class Job(Generic[V]):
             self._end_unfinished("postponing the job has failed", None)
         elif finishing is None or (self._is_postponed and finishing.outcome == "rolled_back"):
             self._finish_block()
-        elif finishing.outcome != "open":  # else the transaction decides later, and the claim expires
+        elif finishing.outcome != "open":
+            # The finishing transaction has ended. If it were still open, it could yet finish the job, and the claim
+            # would be left to expire.
             self._end_unfinished("the transaction that finishes the job has not committed", None)
 
     def _finish_block(self) -> None:
@@ -210,7 +213,8 @@ class Job(Generic[V]):
                 self._move(tx, reason)
 
         within_s = self._lease.terms.ttl
-        if error is not None and not isinstance(error, Exception):  # the program may end next
+        # After an error that is no Exception, the program may be about to exit. `clean_up` waits only briefly.
+        if error is not None and not isinstance(error, Exception):
             clean_up(partial(transact, self._db, end), after=error, within_s=within_s)
             return
         terms = self._lease.terms
@@ -220,7 +224,7 @@ class Job(Generic[V]):
                 transact(self._db, end)
         except BaseException as failure:
             clean_up(partial(transact, self._db, end), after=failure, within_s=within_s)
-            if not isinstance(failure, NokvError):  # else the claim expires by itself
+            if not isinstance(failure, NokvError):  # a NokvError is ignored, because the claim expires by itself
                 raise
 
     @property

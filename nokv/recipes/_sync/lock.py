@@ -60,8 +60,8 @@ class Lock:
                 tx.put(b"report", b"...")
 
     - The lock is a lease: it expires `ttl` seconds after its holder has died, and is renewed while the holder lives.
-    - A holder that was paused or cut off for longer does not know that it has lost the lock. `guard` and `token` stop
-      its late writes.
+    - A holder that was paused or cut off for longer than `ttl` does not know that it has lost the lock. `guard` and
+      `token` stop its late writes.
     - Waiters get the lock in the order in which they asked, and keep waiting during an outage.
     - Tasks or threads may share an object. They wait for each other.
     - Keep a reference to the object while it has the lock. The lock of a dropped object expires.
@@ -97,8 +97,10 @@ class Lock:
         self._replaced: WeakKeyDictionary[object, Holding] = WeakKeyDictionary()
         """Threads or tasks that have lost the lock to another user of this object, and have not released it yet."""
         self._leftover: tuple[int, TriedLease | None] = 0, None
-        """A process id, and the last lease of that process if the lease may still be stored. The next `acquire` removes
-        it."""
+        """The pair (process id, lease) for the last lease that this object has tried to take.
+
+        The lease may still be stored after a failure, so the next `acquire` in the same process removes it.
+        """
 
     @property
     def is_held(self) -> bool:
@@ -221,7 +223,7 @@ class Lock:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self._holding is not None and self._holding.lease.is_inherited:
-            return  # the parent of a fork ends its own block
+            return  # the child of a fork must not release the lock of its parent
         try:
             self.release()
         except NokvError:
@@ -320,8 +322,8 @@ class _FreeLock:
     def take_at_once(self, *, may_wait: bool) -> tuple[TriedLease, Written] | None:
         """Try to take the lock with one conditional write.
 
-        A short lease uses `take` instead. Its deleted markers would soon be too many for the condition that no marker
-        exists.
+        A short lease, which has a marker, uses `take` instead. Each release leaves a deleted marker, and the condition
+        that no marker exists fails if it has to read too many records (nokv.mvcc.conditions).
         """
         db = self._db
         keys = self._keys
@@ -372,7 +374,9 @@ class _FreeLock:
         return self._keys.new_terms(self._owner, self._ttl, self._db.expiry_clock().jump_s)
 
     def give_back(self, tx: Txn, tried: TriedLease) -> None:
-        if tried.blind_write is not None:  # it would not conflict with this transaction
+        # A blind write that is still in flight would not conflict with this transaction, and could take the lock
+        # afterwards. So settle its outcome first.
+        if tried.blind_write is not None:
             self._db.settle(tried.blind_write)
         remove_lease(tx, tried.terms)
 

@@ -73,7 +73,7 @@ class Registration(Generic[K, V]):
             self._lease = Lease(self._db, terms, written, keeper := Keeper(), restores=True)
             keeper.start(self._db, terms.ttl, written)
         except NokvError:
-            raise  # a cleanup could remove the entry of the program's next attempt
+            raise  # do not clean up: the program may call `start` again, and a late cleanup would remove the new entry
         except BaseException as error:
             clean_up(partial(transact, self._db, remove_lease, terms), after=error, within_s=0.0)
             raise

@@ -31,8 +31,9 @@ CLEANUP_WAIT_S: Final = 0.5
 UNANSWERED_PAUSE_S: Final = 1.0
 """Pause before the cleanup after a write that the cluster has not answered."""
 ISOLATION: Final = "snapshot"
-"""The level of all transactions of recipes, whatever the level of the client. Recipes lock the keys that they depend
-on, and serializable scans of a queue would only add conflicts."""
+"""The isolation level of all transactions of recipes, whatever the level of the client. Recipes lock the keys that they
+depend on, and serializable scans of a queue would only add conflicts.
+"""
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -43,7 +44,11 @@ log: Final = logging.getLogger("nokv.recipes")
 def transact(
     db: Client, function: Callable[Concatenate[Txn, P], R], *args: P.args, **kwargs: P.kwargs
 ) -> R:
-    """Run a lazy transaction. It may use the reserve of a full quota or disk, so it must add no job."""
+    """Run a transaction that gets its timestamp only with its first read.
+
+    The transaction is marked as freeing space, so it may use the reserve of a full quota or disk. Therefore it must not
+    be used to put new jobs.
+    """
     with Flagged(DRAINS_TRACE):
         return db.attempts(isolation=ISOLATION, lazy=True).run(function, *args, **kwargs)
 
@@ -175,7 +180,8 @@ def clean_up(work: Callable[[], R], *, after: BaseException, within_s: float) ->
     """
     if isinstance(after, GeneratorExit):  # a coroutine is being destroyed, maybe without its loop
         return
-    if isinstance(after, DeclinedError):  # a usual event, and a new thread would need new connections
+    # A gate declines often, so clean up in the caller: each new thread would need new connections.
+    if isinstance(after, DeclinedError):
         try:
             work()
         except BaseException as error:

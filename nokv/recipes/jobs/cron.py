@@ -1,5 +1,9 @@
 """The times of a schedule. The library cronsim evaluates the expression, with the rules of Debian's cron for daylight
-saving time. It is loaded on first use, because most programs have no schedule."""
+saving time. It is loaded on first use, because most programs have no schedule.
+
+This module only computes times. The rule that several missed times give only one job is decided by `following_ms` in
+recipes/_async/jobs/schedules.py, which asks for the first time after the previous job was taken.
+"""
 
 from datetime import UTC, datetime, tzinfo
 

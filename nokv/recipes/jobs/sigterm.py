@@ -23,8 +23,8 @@ class Sigterm:
     def __enter__(self) -> None:
         self._open_in_pid = os.getpid()
         self._former = signal.getsignal(signal.SIGTERM)
-        if self._former is not None:  # Python cannot restore the handler of a program in C
-            with suppress(ValueError):  # this is not the main thread
+        if self._former is not None:  # None means a handler that was installed from C, which Python could not restore
+            with suppress(ValueError):  # only the main thread may install a handler
                 signal.signal(signal.SIGTERM, self)
 
     def __exit__(self, *_error: object) -> None:

@@ -5,7 +5,8 @@ claimed job waits for its start.
 
 - A runner that finds its queue empty or unreachable releases its slot, and waits for that queue. No other runner asks
   the queue meanwhile, so empty queues do not slow down the others.
-- When a job is free, the waiting runner needs a slot again. If there is none, it leaves the job to other processes.
+- When a job is free, the waiting runner needs a slot again. If no slot is free, the runner leaves the job to other
+  processes.
 - At most one runner waits for each queue. So with `concurrency + queues - 1` runners, a free slot always has a runner.
 """
 
@@ -72,7 +73,9 @@ class Slots:
         return not self.used and all(source.empty_after == self.ended_jobs for source in self.sources)
 
     def assign(self) -> None:
-        """Give the free slots to idle runners. The last runner comes first, because it is usually still awake."""
+        """Give the free slots to idle runners. The runner that became idle last comes first, because it is usually
+        still awake.
+        """
         with self.lock:
             while self.idle and self.has_free_slot and (source := self._next_source()):
                 self.idle.pop().ask(source)
@@ -135,7 +138,8 @@ class Runner:
             if self.may_take:
                 return
             if not self._slots.has_free_slot:
-                self._become(State.IDLE)  # the next free slot must not skip this queue
+                # Stop counting as the queue's waiter, so that `assign` considers this queue for the next free slot.
+                self._become(State.IDLE)
                 raise DeclinedError
             self._become(State.WOKEN)
 

@@ -1,8 +1,8 @@
 """The keys and the value of a lock.
 
-The key of a lock has a value while somebody holds it: a unique number and the name of the owner. The token is the
-commit timestamp of this value. Holders of version 0.3 use the start timestamp of their transaction, which fails if the
-key was written since. So each token is higher than all earlier ones. Further keys begin with the key and SUFFIX:
+The key of a lock has a value while somebody holds it: a unique number and the name of the owner. The fencing token is
+the commit timestamp of this value. Holders of version 0.3 use the start timestamp of their transaction, which fails if
+the key was written since. So each token is higher than all earlier ones. Further keys begin with the key and SUFFIX:
 
     fence         has no value. Every new holder locks it, and so does a guarded transaction that overlaps a renewal
     marker:NUMBER the marker of a short lease, see `lease`

@@ -1,5 +1,7 @@
 """The requests with which a queue adds, claims, schedules and sweeps its jobs.
 
+The parts that send no requests, such as the evaluation of cron expressions, are in recipes/jobs/.
+
 job_writes   adds, moves and removes one job
 job_keys     puts and cancels jobs by their key
 schedules    stores schedules, and adds their next jobs

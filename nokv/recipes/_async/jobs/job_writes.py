@@ -62,7 +62,8 @@ async def read_label(tx: AsyncTxn, keys: QueueKeys, job_id: bytes) -> Label | No
     if encoded is None:
         return None
     label = decode_label(encoded)
-    return label if label.job_id[TS_DIGITS:] == job_id[TS_DIGITS:] else None  # else its schedule has continued
+    # Another suffix means that the label belongs to a schedule, and has moved on to the schedule's next job.
+    return label if label.job_id[TS_DIGITS:] == job_id[TS_DIGITS:] else None
 
 
 async def remove_job(tx: AsyncTxn, keys: QueueKeys, job_id: bytes) -> None:
@@ -114,4 +115,4 @@ async def give_back_job(tx: AsyncTxn, keys: QueueKeys, job_id: bytes, claim: Ter
         await tx.put(keys.attempts(job_id), b"%d" % (attempt - 1))
     else:
         await tx.delete(keys.attempts(job_id))
-    await tx.put(keys.jobs + job_id, value)  # wakes an idle worker
+    await tx.put(keys.jobs + job_id, value)  # idle workers watch the jobs, so rewriting the job wakes one

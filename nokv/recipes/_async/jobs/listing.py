@@ -1,5 +1,7 @@
 """Claims jobs that lie in another region than their claims. The worker lists the IDs of the first jobs, and the leader
-of the claims chooses among these IDs. So workers do not conflict in a queue that is cut."""
+of the region with the claims chooses among these IDs. So workers do not conflict even if a queue is split over several
+regions.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -72,7 +74,7 @@ class Listing:
     async def _with_values(
         self, claimed: Sequence[ClaimedItem], jobs: dict[bytes, bytes | None]
     ) -> tuple[ClaimedItem, ...]:
-        """Add the values, which the leader of the claims does not have."""
+        """Add the values, which the reply lacks because the jobs lie in another region than the claims."""
         prefix = self.keys.jobs
         unread = [prefix + item.name for item in claimed if jobs[item.name] is None]
         if unread:

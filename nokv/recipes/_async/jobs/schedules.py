@@ -1,10 +1,12 @@
-"""Schedules of a queue. A schedule is the label of its next job, and that job waits like any other delayed job. So
-workers need no timers or requests for schedules that are not due.
+"""Schedules of a queue. A schedule is stored as the `Label` (see `queue_layout`) of its next job, and that job waits
+like any other delayed job. So workers need no timers or requests for schedules that are not due.
 
 - A worker that takes the job *continues* the schedule before its program gets the job: one transaction adds the next
   job, and moves the label to it. So each scheduled time gives at most one job.
-- The next time is the first one after the job was taken. So the times that pass while a job waits give no further job.
-- The label stays if the worker dies first or has an older version. `sweeping` then continues the schedule.
+- Missed times give only one job. While no worker takes the waiting job, no further job is added. The next job is then
+  due at the first time after the waiting job was taken (`following_ms`). recipes/jobs/cron.py computes that time.
+- The label stays on the old job if the worker dies before that transaction, or if its NoKV is too old to know
+  schedules. `sweeping` then continues the schedule.
 """
 
 from datetime import UTC, datetime
@@ -75,8 +77,11 @@ async def remove_schedule(tx: AsyncTxn, keys: QueueKeys, name: str) -> bool:
 
 
 def following_ms(schedule: Label, taken_ms: int) -> int | None:
-    """The time of the job that follows the label's job. Returns None if this process cannot evaluate the schedule, for
-    example because its list of time zones is older. The label then stays for other workers."""
+    """The time of the schedule's next job. Times up to `taken_ms` are skipped, so missed times add no jobs.
+
+    Returns None if this process cannot evaluate the schedule, for example because its list of time zones is older. The
+    label then stays for other workers.
+    """
     try:
         return next_time_ms(schedule.cron, schedule.zone, max(taken_ms, due_ms(schedule.job_id)))
     except UsageError as error:

@@ -1,4 +1,4 @@
-"""Finds the first free jobs in a transaction. This works with all data formats, wherever the regions are cut.
+"""Finds the first free jobs in a transaction. This works with all data formats, and with any region boundaries.
 
 The search reads only up to the first job that is not due yet, and the store skips the keys of finished jobs. So its
 time does not grow with the number of jobs.

@@ -68,8 +68,9 @@ class Sweeper:
         self.due_at = min(self.due_at, self._db.expiry_clock().now() + PERIOD_S)
 
     async def sweep_before_claim(self) -> None:
-        """Sweep before a claim. The first call does not sweep, because a program may create a new queue object for each
-        job."""
+        """Sweep before a claim. The first call does not sweep, because a program that creates a new queue object for
+        each job would otherwise pay for a sweep with every job.
+        """
         if self.due_at:
             await self.sweep()
         else:
@@ -142,7 +143,8 @@ class Sweeper:
         """Handle the label of a job that is claimed or gone. Returns whether a schedule has got a new job."""
         keys = self._keys
         label = await read_label(tx, keys, job_id)
-        if label is None or label.job_id != job_id:  # after a restore that has kept newer keys
+        # No label names this job, which can happen after a restore that has kept newer keys.
+        if label is None or label.job_id != job_id:
             await tx.delete(keys.label_times + job_id)
         elif job_id[KIND] == SCHEDULED:
             taken_ms = await self._overdue_claim_ms(tx, label) if is_claimed else due_ms(job_id)

@@ -6,11 +6,12 @@ the lease valid for SAFE_PART of the TTL, counted from the start of the last ren
 - After a crash of the control plane's leader, the oracle's clock may jump forward. With a long TTL, the margin after
   SAFE_PART covers the jump. A short lease also has a *marker*: a second key that outlives the estimate even after a
   jump. An owner that ends its lease removes the marker. The next owner waits for markers (`Predecessors`), so two
-  estimates never overlap.
+  owners never consider the lease valid at the same time.
 - Leases that were taken together are renewed together (`Keeper`).
-- A repeated transaction may reserve the key of a lease for longer than its TTL. So a renewal goes ahead of reservations
-  if the lease guards transactions, or if the previous renewal has waited in vain. Other renewals wait, because they
-  would end a serializable transaction that has read the key.
+- A transaction that is repeated after a conflict *reserves* its keys, so that other writers wait for it. It may reserve
+  the key of a lease for longer than the TTL. So a renewal goes ahead of reservations if the lease guards transactions,
+  or if a conflict has made the previous renewal fail. Other renewals wait, because their write would abort a
+  serializable transaction that has read the key.
 - Renewal stops when the program drops the lease object. The value then expires.
 - A lease is valid only in the process that took it.
 """
@@ -92,7 +93,7 @@ class AsyncLease:
     """A lease that this process has."""
 
     ends_with: AsyncTxn | None = None
-    """A transaction whose commit makes the lease unnecessary."""
+    """A transaction whose commit makes the lease unnecessary, for example because it finishes the claimed job."""
 
     def __init__(
         self, db: AsyncClient, terms: Terms, written: Written, keeper: "Keeper", *, restores: bool = False
@@ -129,7 +130,8 @@ class AsyncLease:
         keeper.leases[terms.key] = weakref.ref(self)
 
     def __del__(self) -> None:
-        # The keeper must not warn about this lease. `Keeper.remove` takes a lock, which a finalizer must not do.
+        # Unregister a lease that is no longer needed, so that the keeper does not warn that it was dropped. This
+        # bypasses `Keeper.remove`, because a finalizer must not take a lock.
         if self._is_unnecessary():
             self._keeper.leases.pop(self.terms.key, None)
 
@@ -252,7 +254,9 @@ class AsyncLease:
         for ended in [other for other in self._committing if other.outcome != "open"]:
             with suppress(ValueError):  # another thread was faster
                 self._committing.remove(ended)
-        self._committing.append(tx)  # before the check, because a renewal in another thread does the reverse
+        # Append before checking `_written_ts`. `_renew_all` sets `_written_ts` before it reads this list, so at least
+        # one of two racing threads sees the other.
+        self._committing.append(tx)
         if self._written_ts > tx.start_ts or self.is_inherited:
             self._committing.remove(tx)
             return False
@@ -266,7 +270,7 @@ class AsyncLease:
         """Do not renew the lease any more, and consider it lost."""
         self._written_ts = math.inf
         self._is_stopped = True
-        if not self.is_inherited:  # the thread or task does not exist here
+        if not self.is_inherited:  # the keeper does not run in the child of a fork
             self._keeper.remove(self.terms.key)
 
     async def end(self) -> bool:
@@ -294,7 +298,7 @@ class AsyncLease:
 
     async def _remove(self, tx: AsyncTxn) -> bool:
         if self._renewer is not None and self._renewer.is_foreign(await tx.written_at(self.terms.key)):
-            await tx.lock(self.terms.key)  # a renewal that is still in flight fails
+            await tx.lock(self.terms.key)  # keep the entry, but make our renewals in flight fail
             return False
         return await remove_lease(tx, self.terms)
 

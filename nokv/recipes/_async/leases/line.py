@@ -5,11 +5,12 @@ Each waiter stores a *ticket*: a key that ends with a timestamp. The first waite
 one watches the ticket before its own. Of the waiters that share a client, only the first one sends requests.
 
 - For the jobs of a queue, the region's leader can watch on behalf of the waiter (`turns`).
-- The line decides only the order. Exclusion comes from the transaction that takes the resource. So a program that
-  ignores the line, as a call with `timeout=0` does, is safe.
+- The line decides only the order. The transaction that takes the resource ensures that only one waiter gets it. So a
+  program that ignores the line, as a call with `timeout=0` does, is safe.
 - Tickets are not leases, because renewing them would cost more than the turns. Instead, waiters check now and then
-  whether the resource stays free while the line does not move. A waiter that sees this removes all tickets before its
-  own. Living waiters write their tickets again, under the same keys, and so keep their order.
+  whether the resource stays free while the line does not move. If so, the first waiter is probably dead, and the waiter
+  that has noticed it removes all tickets before its own. Living waiters write their tickets again, under the same keys,
+  and so keep their order.
 - Every watch begins at the timestamp at which its keys were read, so it misses no change.
 """
 

@@ -19,7 +19,7 @@ from nokv.recipes.leases.lease_terms import seconds_until
 CHECK_S: Final = 3.0
 """How often a waiter checks for dead waiters before it."""
 POLL_S: Final = 1 / 128
-"""How often a waiter asks a store that cannot wait, or reads a clock that a test moves."""
+"""How often a waiter asks a store that cannot wait, or checks a manual clock, which a test may advance at any time."""
 
 
 class Turns:
@@ -56,7 +56,8 @@ class Turns:
         the keys itself.
 
         Args:
-            read_ts: reads from the region at a new timestamp. That also finds the new leader if the old one is cut off.
+            read_ts: reads from the region at a new timestamp. The read also finds the new leader if the old leader is
+                cut off.
 
         Raises:
             NokvError: a request has failed, or the program's `deadline` has passed.

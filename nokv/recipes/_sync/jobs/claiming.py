@@ -9,7 +9,8 @@ first jobs lie in another region than their claims, the worker lists their IDs f
 If no job is free, the same request joins the line of idle workers. The worker then waits at the leader (`turns`), and
 its next claim leaves the line.
 
-In all other cases, a transaction reads the claims and the jobs (`search`). It also finds out how long to wait.
+In all other cases, a transaction reads the claims and the jobs (`search`). If no job is free, the transaction also
+finds out how long to wait.
 
 A request to the leader has one of four results:
 
@@ -72,7 +73,9 @@ from nokv.recipes.queue_layout import (
 )
 
 CHOICE: Final = 32
-"""After a conflict with another worker, a transaction picks at random among this many further jobs."""
+"""After a conflict with another worker, a transaction picks at random among this many further jobs, so that the two
+workers are unlikely to choose the same job again.
+"""
 NO_RESULT: Final = "the claim has expired: the worker has died, was cut off, or has dropped the job"
 
 
@@ -127,7 +130,8 @@ class NextJobs(Generic[V]):
 
         - It has found a job: claim at once.
         - It has waited: claim only if the same request can also join the line.
-        - It has timed out: read first. An outage then does not leave the outcome of a poll unknown.
+        - It has timed out: read first. The program probably polls an empty queue, and a read that fails in an outage
+          has no unknown outcome, unlike a claim.
         """
         hints = self.hints
         since = self.db.expiry_clock().now()
@@ -198,7 +202,8 @@ class NextJobs(Generic[V]):
         except PermissionDeniedError as error:
             if error.outcome != "not_applied":
                 raise
-            self.hints.may_write_tickets = False  # a worker that always finds a job needs no right for tickets
+            # Continue without joining the line: a user without the right to write tickets may still claim jobs.
+            self.hints.may_write_tickets = False
             self.tried = None
             return None
 
@@ -214,7 +219,9 @@ class NextJobs(Generic[V]):
 
     def _accept(self, reply: SequenceReply | None, since: float) -> tuple[Taken[V], Written] | None:
         """Decode the jobs that the leader has claimed, and give back those that the worker cannot use."""
-        if reply is not None and reply.claimed is None:  # the first reply was lost, so the jobs are given back
+        # `claimed` is None if an earlier attempt was applied, but its reply was lost. `tried` then stays set, so
+        # `Waiter` gives its jobs back.
+        if reply is not None and reply.claimed is None:
             return None
         if reply is None or not reply.claimed or (taken := self.tried) is None:
             self.tried = None
@@ -316,9 +323,9 @@ class NextJobs(Generic[V]):
         except ValueError as error:
             policy = self.policy
             reason = f"cannot be decoded: {error}"
-            if policy.max_attempts is None:  # a damaged job would return for ever
+            if policy.max_attempts is None:  # without a limit, an undecodable job would be retried for ever
                 make_dead(tx, keys, job_id, raw, attempts, reason)
-            else:  # a worker of a newer release may know the job
+            else:  # retry the job, because a worker of a newer release may be able to decode it
                 fail_job(tx, keys, policy, job_id, raw, attempts + 1, reason)
             return [Undecodable(job_id, error, policy.max_attempts is None or policy.is_exhausted(attempts + 1))]
         if attempts:  # jobs that keep killing their workers must not stay at the front

@@ -7,7 +7,8 @@
 - Every claim writes the job's count of attempts. A transaction that keeps or removes a job conflicts on that count, so
   a worker gets the job either before the transaction's snapshot or after its commit.
 - Transactions that add or remove jobs of a key lock the prefix of its labels. So two of them cannot both add a job.
-- Workers of older versions leave labels behind. So only the keys of the job show whether it still waits.
+- Workers of older versions leave labels behind. So a label does not prove that its job still waits, and `_waiting_jobs`
+  also reads the job and its claim.
 """
 
 from typing import Final, NamedTuple
@@ -90,7 +91,8 @@ def _find_labels(tx: Txn, keys: QueueKeys, key: str) -> list[Label]:
     start = keys.labels + key_prefix(key)
     end = prefix_end(start)
     labels: list[Label] = []
-    while True:  # unlike a scan, a lookup also takes the snapshot of a lazy transaction
+    # Use lookups: unlike a scan, a lookup gets the start timestamp of a lazy transaction in the same request.
+    while True:
         page = tx.lookup(Query((), KeyRange(start, end), LABELS_PER_PAGE), isolation="snapshot")
         labels += [decode_label(pair.value) for pair in page.pairs]
         if len(page.pairs) < LABELS_PER_PAGE:

@@ -65,7 +65,8 @@ def read_label(tx: Txn, keys: QueueKeys, job_id: bytes) -> Label | None:
     if encoded is None:
         return None
     label = decode_label(encoded)
-    return label if label.job_id[TS_DIGITS:] == job_id[TS_DIGITS:] else None  # else its schedule has continued
+    # Another suffix means that the label belongs to a schedule, and has moved on to the schedule's next job.
+    return label if label.job_id[TS_DIGITS:] == job_id[TS_DIGITS:] else None
 
 
 def remove_job(tx: Txn, keys: QueueKeys, job_id: bytes) -> None:
@@ -117,4 +118,4 @@ def give_back_job(tx: Txn, keys: QueueKeys, job_id: bytes, claim: Terms, attempt
         tx.put(keys.attempts(job_id), b"%d" % (attempt - 1))
     else:
         tx.delete(keys.attempts(job_id))
-    tx.put(keys.jobs + job_id, value)  # wakes an idle worker
+    tx.put(keys.jobs + job_id, value)  # idle workers watch the jobs, so rewriting the job wakes one

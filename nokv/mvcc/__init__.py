@@ -20,7 +20,8 @@ Vocabulary
   again.
 - *blind write*: the writer has read nothing. So a newer version does not conflict with a blind write, and the write
   gets a higher commit_ts than that version.
-- *safe point*: no read uses a timestamp below it, and no lock can commit below it when garbage collection begins.
+- *safe point*: no read uses a timestamp below it, and by the time that garbage collection uses it, no lock is left that
+  could commit below it.
 
 Where the records are (bytes in records/encoding.py, keys in nokv.storage.keys)
 -------------------------------------------------------------------------------
@@ -35,20 +36,21 @@ Invariants
    commits it. A prewrite requires that the newest commit is at or below its start_ts, and its transaction commits above
    start_ts. All other writes commit above the newest commit.)
 2. So a transaction that found no newer commit is always the first commit above its own start_ts, and one seek shows
-   whether it committed. A blind write that found newer commits leaves a RAISED record, which one get finds.
+   whether it committed. A blind write that found newer commits stores its commit_ts in a RAISED record at (key,
+   start_ts), so one get shows whether it committed.
 3. Rollback records are at (key, start_ts) in DEFAULT, where no commit record can be. So a rollback record and another
    transaction's commit record with the same timestamp are two records, and neither can overwrite the other.
 4. A committed LOCK stores the commit_ts of the newest version below it. So a read never walks over versions: it needs
-   one lock lookup, one seek, at most one jump and at most one fetch of a long value, however long the history of the
-   key is.
+   one lock lookup, one seek, at most one jump from a LOCK to that version, and at most one fetch of a long value,
+   however long the history of the key is.
 5. A refused request changes nothing: everything is checked before anything is written. There is one exception: a blind
    write or atomic operation that is refused for good leaves a rollback record, so that a late duplicate is refused too.
 6. Each write takes effect exactly once: it is identified by (key, start_ts), and a repeated request finds the outcome
    of the first one.
 
 Percolator and TiKV keep rollback records among the commit records. In the format of Percolator and TiKV, a rollback and
-a commit can have the same key and must be merged, and a key whose transactions keep failing gets a run of rollback
-records that every reader steps over until collection: 10,000 of them cost a read about 10 ms. NoKV avoids both
+a commit can have the same key and must be merged, and a key whose transactions keep failing gets a long series of
+rollback records that every reader steps over until collection: 10,000 of them cost a read about 10 ms. NoKV avoids both
 problems, because its rollback records are separate from the commit records. Separate records cost one more lookup for
 each write, which takes about a microsecond. `tests/server/mvcc/test_cost.py` counts the engine calls.
 
@@ -90,13 +92,15 @@ timestamp when it proposes the entry:
     commit_ts < every future           so a transaction that starts after the reply sees the write, and no
     timestamp of the oracle            timestamp of the oracle can be equal to it (proto.ids.TS_STEP)
 
-The start_ts of a write may be seconds old, so the leader also commits the write above a timestamp that it has requested
-after the write arrived (nokv.workers.timestamps.write_timestamps).
+The start_ts of a write may be seconds old, so a commit just above it would lie in the past. Therefore the leader also
+commits the write above a timestamp that it has requested after the write arrived
+(nokv.workers.timestamps.write_timestamps).
 
 A conflict (a commit above start_ts) refuses the request, unless it is blind. All mutations of a blind request are
 committed at max(commit_ts, newest commit + 1), as long as the result is at most `ts_limit`. Up to `ts_limit`, the
-leader guarantees the third rule above. Two more rules handle duplicates: a request that finds its own commit on all
-keys returns it and writes nothing; one that finds it on only some keys, or a rollback record on any key, is refused.
+leader guarantees that the commit stays below every future timestamp of the oracle. Two more rules handle duplicates: a
+request that finds its own commit on all keys returns it and writes nothing; a request that finds its commit on only
+some keys, or a rollback record on any key, is refused.
 
 Transactions over several regions: the primary's region decides
 ---------------------------------------------------------------
@@ -136,7 +140,8 @@ come from the oracle, so another transaction may have committed at exactly this 
 
 - No other transaction has the same id, because the oracle has issued the original start_ts only to this transaction.
 - The snapshot is the same, because nothing commits at the original start_ts. After a further repetition, a commit
-  between the new and the original start_ts counts as newer. This can add a conflict, but cannot hide one.
+  between the new and the original start_ts counts as newer. So the lower start_ts can add a conflict, but cannot hide
+  one.
 - A commit at the new start_ts belongs to the snapshot. Invariants 1 and 2 concern only the commits above start_ts.
 - The transaction's records in DEFAULT cannot overwrite that commit (invariant 3).
 
@@ -152,7 +157,7 @@ as well have run at commit_ts. The *refresh* (refresh.py) confirms this, in one 
   read at commit_ts. So it meets the lock or the commit of every writer at or below commit_ts, and later writers commit
   above it.
 - In the log entry of a one-phase commit (one_phase.py). Such commits may share a timestamp of the oracle, and an
-  update may raise the commit timestamp when the entry is applied. So the guarantee is one of steps:
+  update may raise the commit timestamp when the entry is applied. So the leader guarantees an order only between steps:
   later writes of the region commit in the same step or in a later one.
 
 The serial order is that of the steps. Within a step, the two-phase commit at its first timestamp comes first, and then

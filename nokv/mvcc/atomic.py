@@ -6,8 +6,8 @@ the first execution has left:
 
 - a commit record, if the operation changed the key;
 - otherwise a REFUSED record, which names the version that was read. A repeated operation is evaluated on the
-  version that the first execution has read. If the value had expired at the first execution, the record says
-  so. So the reply to a repeated request does not change with time.
+  version that the first execution has read. If the value had expired at the first execution, the record names no
+  version, so a repetition finds no value either. So the reply to a repeated request does not change with time.
 
 If garbage collection has removed the version that was read, the reply is WriteConflict. WriteConflict is a correct
 reply too: the operation had no effect and never will have one, so the caller may start again with another start_ts.
@@ -49,7 +49,7 @@ AtomicRefusal = KeyIsLocked | WriteConflict | SnapshotTooOld | StepRefusal
 
 
 class Swap(Struct, frozen=True, gc=False):
-    """The operation succeeds: the key's new value, None to delete it."""
+    """The operation succeeds. `value` is the key's new value, or None if the key is deleted."""
 
     value: bytes | None
 

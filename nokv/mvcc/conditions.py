@@ -25,7 +25,7 @@ from nokv.storage.keys import decode_key, encode_bounds, encode_key
 VISITED_MAX: Final = 128
 """Maximum number of records that one commit reads to check its ranges.
 
-Replicas of all versions must agree on this number.
+The limit decides whether a commit is refused, so replicas of all versions must agree on it.
 """
 
 _LOCK: Final = ColumnFamily.LOCK

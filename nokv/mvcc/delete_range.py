@@ -3,8 +3,8 @@ deletes a bounded number of keys. Deleting key by key would cost one request for
 
 - The deletion is ordered before every concurrent write. So the deletion never conflicts, and a repeated request
   never deletes later writes.
-- A transaction that committed a LOCK on a key was promised that the key does not change before this commit. The
-  deletion of a key with a LOCK is committed above the LOCK.
+- A transaction that committed a LOCK on a key was promised that the key does not change before this commit. So the
+  deletion of such a key gets a higher commit_ts than the LOCK.
 - Each key is deleted exactly once.
 - The whole request is refused if a key to be deleted is locked, or if a lock in the range may still commit a change
   that is visible at start_ts.
@@ -144,8 +144,9 @@ def _delete(engine: Engine, encoded: bytes, start_ts: Ts, commit_ts: Ts, *, rais
 def _first_lock(
     reader: Reader, request: DeleteRangeRequest, low: bytes, high: bytes, targets: _Targets, limits: ApplyLimits
 ) -> KeyIsLocked | None:
-    """The first lock that refuses the request. If there are too many locks to check, the request ends before the next
-    lock."""
+    """The first lock that refuses the request. If there are too many locks to check, this shortens `targets`, so that
+    the request ends before the first unchecked lock.
+    """
     bound = targets.resume or high
     for visited, (encoded, raw) in enumerate(reader.scan(ColumnFamily.LOCK, low, bound)):
         if visited >= limits.delete_range_visited_max:

@@ -94,7 +94,7 @@ def evaluate(
         commit_ts: assigned by the leader for the requests in NEEDS_COMMIT_TS: above start_ts and every read timestamp.
         ts_limit: highest commit timestamp of a blind write or an atomic operation: below every future start_ts.
         safe_point: the region's safe point, from its own log. New writes below the safe point are refused, because
-            their duplicates could not be recognised.
+            garbage collection may have removed the records that identify a duplicate.
         collected: records of transactions that began below this timestamp may have been removed by garbage collection.
         region_start, region_end: the region's range (b"": unbounded), for requests that name no keys.
         limits: equal on all replicas.

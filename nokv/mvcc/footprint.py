@@ -53,7 +53,7 @@ class Footprint(Struct, gc=False):
     observes: bool = True
     """Whether the request depends on the data at `read_ts`.
 
-    If a write does not, it commits above all existing versions.
+    A write without this dependency, such as a blind put, commits above all existing versions.
     """
     has_snapshot: bool = True
     """Whether start_ts is a snapshot.
@@ -163,7 +163,9 @@ def _one_phase(write: kv.OnePhaseRequest) -> Footprint:
         return found
     conditions = write.conditions if isinstance(write, kv.ConditionalWriteRequest) else ()
     spans = found.spans = (*write.reads, *map(_span, conditions))
-    found.read_ts = max(write.start_ts, start_of_step(write.min_commit_ts))  # reads are refreshed in this step
+    # The entry refreshes the reads in the step (proto.ids.TS_STEP) of min_commit_ts or later, so the request counts as
+    # a read at the start of that step.
+    found.read_ts = max(write.start_ts, start_of_step(write.min_commit_ts))
     found.observes = bool(spans) or not _UPDATES.issuperset(ops)
     found.refreshes = type(write) is kv.ExtendedOnePhaseRequest and bool(spans)
     ends = [end for _, end in spans if end is not None]

@@ -17,7 +17,7 @@ from nokv.storage.keys import TS_BYTES, after_versions, decode_ts, encode_ts
 
 NEVER: Final = LATEST
 RUN_KEYS_MIN: Final = 16
-"""Minimum number of adjacent deleted keys that are collected together. Shorter runs are collected key by key."""
+"""Minimum number of adjacent deleted keys that are collected together. Fewer keys are collected one by one."""
 VERSIONS_READ_MAX: Final = 6
 """Number of versions of a key that are read one by one before a seek skips to the oldest ones."""
 
@@ -82,7 +82,9 @@ def survey(reader: Reader, low: bytes, high: bytes, keys_max: int) -> tuple[dict
 def dead_run(
     reader: Reader, low: bytes, high: bytes, safe_point: Ts, keys_max: int, records_max: int
 ) -> tuple[list[bytes], list[_Record]]:
-    """Return the run of keys at the start of a range whose commit records are all garbage, and these records.
+    """Find the *run* of adjacent keys at the start of a range whose commit records are all garbage.
+
+    Returns the keys and their commit records.
 
     A key belongs to the run if its newest commit is below the safe point, and if that commit is either a deletion or a
     LOCK without older records.

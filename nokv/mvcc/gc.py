@@ -92,8 +92,11 @@ class _TxnRecords:
 
 
 class _Garbage(Struct):
-    """The records of one key that one call removes. `commits` has commit records, each with its start_ts if it has a
-    transaction record. `txn_records` has rollback records, which belong to no commit."""
+    """The records of one key that one call removes.
+
+    `commits` has a pair for each commit record: its stored key, and the start_ts of its transaction record, or None if
+    it has no transaction record. `txn_records` has rollback records, which belong to no commit.
+    """
 
     commits: list[tuple[bytes, Ts | None]]
     txn_records: list[bytes]
@@ -187,7 +190,8 @@ def _garbage_of(
 
     A read at the safe point sees the newest PUT or DELETE at or below the safe point. All older records are removed,
     and so are committed LOCKs between this record and the safe point. If this record is a DELETE, or a PUT that has
-    expired at the safe point, no later read finds a value in it. It is then removed too, after all older records.
+    expired at the safe point, no later read finds a value in it. Such a record is removed too, but only after all older
+    records. Otherwise a call that stops early would make an older value visible again.
     """
     garbage = _Garbage([], [])
     tombstone: tuple[bytes, CommitRecord] | None = None
@@ -258,7 +262,8 @@ class GcState(Struct, array_like=True, frozen=True):
     `collected` is the safe point of the latest pass, and is at most `safe_point`. `cursor` is the key at which this
     pass continues, or None when the pass is complete.
 
-    Only leaders of versions up to 0.3 make passes. All replicas keep the cursor, so that their records are equal.
+    Only leaders of versions up to 0.3 make passes. Newer versions still update the cursor, so that the stored state is
+    equal on replicas of all versions.
     """
 
     safe_point: Ts = NO_TS

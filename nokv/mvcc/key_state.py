@@ -10,7 +10,7 @@ of calls possible:
 2. The only exceptions are writes that were committed above newer commits. A write that was committed above
   newer commits leaves a RAISED record at (key, start_ts).
 3. Rollback records are not among the commit records, so no reader steps over them. A committed LOCK names the
-  newest PUT or DELETE beneath it (`last_change`), so a reader skips a run of LOCKs.
+  newest PUT or DELETE beneath it (`last_change`), so a reader skips any number of consecutive LOCKs with one get.
 """
 
 from collections.abc import Sequence
@@ -107,7 +107,10 @@ def read_key_state(reader: Reader, key: bytes, start_ts: Ts) -> KeyState:
 
 
 def committed_keys(reader: Reader, keys: Sequence[bytes], start_ts: Ts, commit_ts: Ts) -> dict[bytes, bool] | None:
-    """Map each encoded key that has a commit to whether another transaction has committed the key above start_ts.
+    """A quick check of the encoded keys of a write, which avoids `read_key_state`.
+
+    The result has the keys that have any commit. A key maps to True if another transaction has committed it above
+    start_ts.
 
     Returns None if the keys need the full check: a commit above start_ts is at or above `commit_ts`, or a key is
     locked, or a key has a record of this transaction.

@@ -1,9 +1,9 @@
 """Reads keys, a page of a range, and the keys that the values of the page name, in one step. An index lookup then needs
 one request. FoundationDB calls this a mapped range.
 
-At LATEST a lookup reads the newest state. That state equals a snapshot only if neither time nor locks affect it. So a
-lookup at LATEST has no result if it meets a lock or a value that expires, or if the result is incomplete and the client
-could not read the rest.
+At LATEST a lookup reads the newest state. Without a timestamp, it cannot decide whether a value has expired, or whether
+a locked change is visible. So a lookup at LATEST must be repeated with a timestamp if it meets a lock or a value that
+expires, or if the result is incomplete and the client could not read the rest.
 """
 
 from collections.abc import Mapping
@@ -34,7 +34,7 @@ NEWEST_VALUE_BYTES_MAX: Final = 4096
 NewestValues = dict[bytes, GetReply | None]
 """A cache of the newest versions of some keys without a lock or an expiry.
 
-Lookups fill the cache, and each write must empty it.
+Lookups fill the cache, and each write to the region must empty the cache.
 """
 
 
@@ -132,7 +132,8 @@ def lookup(
         if not isinstance(found, GetReply):
             if start == region_start or ts == LATEST:
                 return found
-            # The lock is in another region. That region must report the lock, because the report speeds up its cleanup.
+            # The locked key lies outside the region that got this request, so leave the key out. The client then asks
+            # the key's own region, whose report of the lock speeds up the lock's cleanup.
             continue
         if found.passed_ts:
             continue

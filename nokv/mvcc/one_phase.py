@@ -7,7 +7,7 @@ evaluated as a ConditionalWriteRequest.
 - Blind writes and updates do not conflict with newer commits of their keys. The whole transaction commits above these
   commits, up to `ts_limit`. An update is evaluated on the newest value.
 - The request is refused if a key that the transaction has read has any version above start_ts, even a version above the
-  commit timestamp. So this refusal is final.
+  commit timestamp. So a duplicate with any other commit timestamp is refused too, and the refusal is final.
 - A refused request changes nothing, unless a duplicate could succeed later. A duplicate could succeed if the request is
   blind or has a condition or an update. So the final refusal of such a request leaves a rollback record.
 - Three refusals are not final: KeyIsLocked; CommitTsTooLow, after which the request needs a new timestamp; and
@@ -103,7 +103,8 @@ def one_phase(
     if are_short_puts(write) and start_ts >= safe_point and commit_short_puts(engine, write, commit_ts, limits):
         return OnePhaseReply(commit_ts)
     if isinstance(request, ConditionalWriteRequest) and (write.reads or write.conditions):
-        # The leader protects the reads of a ConditionalWriteRequest only within the step of its commit timestamp.
+        # The leader protects the reads of a ConditionalWriteRequest only within the step (proto.ids.TS_STEP) of its
+        # commit timestamp. So the commit must not be raised beyond that step.
         ts_limit = end_of_step(commit_ts)
     states = [read_key_state(engine, mutation.key, start_ts) for mutation in write.mutations]
     effective_ts = commit_ts
@@ -157,7 +158,9 @@ def _check_dependencies(
     limits: ApplyLimits,
 ) -> Ts | OnePhaseRefusal:
     """Check the reads, the conditions, the keys that must have no value, and `commit_before`. Returns the first
-    refusal, or `effective_ts` raised above the versions that satisfy the conditions. Short puts need no `states`."""
+    refusal, or `effective_ts` raised above the versions that satisfy the conditions. `commit_short_puts` passes no
+    `states`, because a put does not require its key to be absent.
+    """
     if write.reads and (stale := refresh_in_entry(engine, write, commit_ts, limits)) is not None:
         return stale
     if write.conditions:
@@ -215,7 +218,7 @@ def _repeated(
     """The reply if the key `committed` has a commit with the request's start_ts.
 
     Clients choose the start_ts, so the commit may belong to another request, even of another user. The request is a
-    repetition only if all keys that it writes have the same commit, or a lock that this commit decides.
+    repetition only if all keys that it writes have the same commit, or still have a lock of the same transaction.
 
     The caller must write nothing, not even a rollback record: replicas of version 0.3 write nothing for such a request,
     and differ only in their reply. The refusal is final nevertheless, because the commit refuses every duplicate.

@@ -46,7 +46,7 @@ def refresh(
         versions_ts: versions up to this timestamp count as changes. It is at least `ts`.
         visited_max: number of records after which the check ends.
         index: lets the check skip dead keys. The index differs between replicas and affects where the check ends, so a
-            log entry must not use it.
+            refresh within a log entry must pass None, or replicas could diverge.
 
     REQUIRES: the spans lie in the region.
     """

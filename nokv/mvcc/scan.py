@@ -2,12 +2,12 @@
 versions. So a page ends when it reaches a limit on pairs, bytes or records read, and says where the next page starts.
 The scan is complete only when `more` is False. An empty page does not mean the end of the range.
 
-- Every page makes progress. `versions_up` and `_versions_down` yield each key at most once, because a page may end
-  before any yielded key.
+- Every page makes progress. `versions_up` and `_versions_down` yield each key at most once, because the next page may
+  begin at any yielded key. A key that was yielded twice could be the start of every further page.
 - A lock refuses the scan if the scan reaches its key before another limit ends the page. The first lock that
   refuses the scan, in scan direction, is reported.
 - The scan reads a limited number of records for each key, however many versions the key has. An index lets
-  scans skip runs of dead keys.
+  scans skip *runs* of dead keys, which are adjacent keys whose values were deleted or have expired.
 
 evaluate.py clips the range to the region.
 """
@@ -151,7 +151,7 @@ class Locks:
 
 
 class Skips:
-    """Finds the runs of dead keys that one scan can skip."""
+    """Finds the runs of adjacent deleted or expired keys that one scan can skip."""
 
     __slots__ = ("_empty_since", "_index", "_position", "dead", "explored", "ts")
 

@@ -2,10 +2,14 @@
 concurrent clients do not conflict. `kv.SequenceRequest` defines the terms.
 
 - The leader looks for free items when it proposes the request (`free_names`), and writes their names into the entry.
-  Replicas check only these names, because the search uses the scan index, which differs between replicas.
-- If the items lie in another region, the client lists them, and the leader chooses among these names. In this way, a
-  queue that is split over several regions stays free of conflicts (benchmark: ops/bench/scaling/queue_costs.py).
-- An item that is no longer free is left out. So a claim may return fewer items than the sequence has.
+  Replicas only check these names and do not repeat the search, because the search uses the scan index, which differs
+  between replicas.
+- A claim writes *marks*, which are keys that show that an item is taken. After a split, the items and their marks may
+  lie in different regions. The client then reads the names of the first items, and sends them to the leader of the
+  marks' region, which chooses among them (recipes/_async/jobs/listing.py). In this way, a queue that is split over
+  several regions stays free of conflicts (benchmark: ops/bench/scaling/queue_costs.py).
+- An item that is no longer free when the entry is applied is left out. So a claim may return fewer items than the
+  sequence has.
 - A claim can join or leave the line of the clients that wait for items (`kv.Line`), so a client needs no separate log
   entry for that.
 - Each attempt of a request may write different keys. So only the receipt key shows whether the request was applied.
@@ -124,7 +128,8 @@ def write_sequence(
     for suffix, value in request.appended:
         key = request.prefix + name_at(commit_ts) + suffix
         mutations[key] = Mutation(MutationOp.PUT, key, value)
-    # If the items were listed below the safe point, later writes of their marks may have been collected.
+    # If the items were listed below the safe point, later writes of their marks may have been collected. A finished
+    # item would then look free, so the request claims nothing.
     is_outdated = claim is not None and 0 < claim.listed_ts < safe_point
     claimed = [] if claim is None or is_outdated else _claimable(engine, request, claim, ts_limit, region_end)
     for _name, _value, marks in claimed:

@@ -191,7 +191,8 @@ def _names_expiry(request: KvRequest) -> bool:
 
 
 def _one_phase(request: OnePhaseRequest, limits: Limits) -> Refusal | None:
-    # A request without mutations leaves no record, so a repeated request could not be recognised.
+    # At least one mutation is required. Otherwise the request would leave no record by which a repetition is
+    # recognised.
     refusal = (
         _at_least("mutations", len(request.mutations), 1)
         or _mutations(request.mutations, limits, updates=type(request) is not OnePhaseRequest)

@@ -42,8 +42,8 @@ class TxnRecordTag(IntEnum):
 
 class LockRecord(Struct, frozen=True, gc=False):
     """A prewritten change whose transaction is undecided. `value` is None for a PUT of a long value, which is in the
-    transaction record. `value_ttl_ms` of a PUT is the time to live of the value after its commit. 0: the value does
-    not expire.
+    transaction record. `value_ttl_ms` of a PUT is the time to live of the value after its commit. It is 0 if the value
+    does not expire.
 
     Three fields need data format 2. `value_expire_ms` is a fixed expiry that replaces the time to live: an update keeps
     the expiry of the old value, and a put may name an expiry. `raised` says that the key of an update has a commit
@@ -70,8 +70,8 @@ class LockRecord(Struct, frozen=True, gc=False):
     def may_be_pushed(self) -> bool:
         """Whether a reader may raise min_commit_ts.
 
-        If a lock has no min_commit_ts, its owner does not expect that a commit timestamp can be refused. In a `raised`
-        lock, min_commit_ts serves only to keep the commit above the key's other commits.
+        A reader must not give a min_commit_ts to a lock that has none, because its owner does not expect
+        CommitTsTooLow. In a `raised` lock, min_commit_ts serves only to keep the commit above the key's other commits.
         """
         return bool(self.min_commit_ts) and not (self.raised or self.is_closed)
 
@@ -82,7 +82,7 @@ class CommitRecord(Struct, frozen=True, gc=False):
     - Only a PUT has a `value`. If a PUT has no `value`, its value is in the transaction record.
     - Only a LOCK has `last_change`: the commit timestamp of the newest PUT or DELETE beneath it, 0 for none.
     - `raised`: the key already had a commit above start_ts, so a RAISED record points to this commit record.
-    - Only a PUT has `expire_ms`, the physical time of the oracle at which the value expires; 0: never.
+    - Only a PUT has `expire_ms`, the physical time of the oracle at which the value expires, or 0 for never.
     """
 
     kind: WriteKind

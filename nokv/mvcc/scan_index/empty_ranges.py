@@ -27,8 +27,11 @@ PAGE_RANGES_MAX: Final = 256
 
 
 class EmptyRange(Struct, frozen=True, array_like=True, gc=False):
-    """The range start <= encoded key < end. `keys`: approximate number of its dead keys. The class is also the stored
-    form of a range."""
+    """The range start <= encoded key < end.
+
+    No read at or above `since` finds a value in the range. `keys` is the approximate number of its dead keys. The class
+    is also the stored form of a range.
+    """
 
     start: bytes
     end: bytes
@@ -151,7 +154,9 @@ class EmptyRanges:
         return found if key < found.end else None
 
     def skip_up(self, key: bytes, ts: Ts) -> bytes:
-        """The end of the contiguous empty range that contains `key`, for a read at `ts`; b"" if `key` is in none."""
+        """The end of the contiguous empty range that contains `key`, for a read at `ts`; b"" if no such range contains
+        `key`.
+        """
         at = bisect_right(self._firsts, key) - 1
         if at < 0:
             return b""

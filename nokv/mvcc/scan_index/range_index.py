@@ -8,18 +8,19 @@ change of a commit record to the range index:
 
 - A put of a value that does not expire removes its key from the range that contains it.
 - A deletion next to an empty range extends the range. For one in `explore_every` of the other deletions, the index
-  reads the neighbouring keys. If `run_keys_min` keys in a row are dead, they become a range. Both ends of a new range
-  are keys with a value, so later deletions next to it are found.
+  reads the neighbouring keys. If `run_keys_min` keys in a row are dead (deleted or expiring), this *run* of keys
+  becomes a range. A new range reaches up to the nearest key with a value on each side, so the later deletion of such a
+  key touches the range and extends it.
 - A value that expires counts as deleted from its expiry on. So a range is empty only for reads at or above its
   timestamp `since`, which may be in the future. A range that is already empty never takes in a value that has yet to
   expire, because scans could then no longer skip the range.
-- If a scan still reads `run_keys_min` dead keys in a row, the index learns them, so the next scan does not read them
-  again. Such keys were deleted before their expiry, or their range was removed, or they come from a version without an
-  index.
+- If a scan still reads `run_keys_min` dead keys in a row, the index adds a range for these keys (`learn`), so the next
+  scan does not read them again. Such keys were deleted before their expiry, or their range was removed, or they come
+  from a version of NoKV without this index.
 
-Each checkpoint stores the index in the same transaction as the data, together with the transaction's number. So after a
-crash the index matches the data. If a program without the index, such as an older version, has changed the data, the
-numbers differ and the index is dropped.
+Each checkpoint stores the index in the same engine transaction as the data, together with the transaction's number. So
+after a crash the index matches the data. If a program without the index, such as an older version, has changed the
+data, the numbers differ and the index is dropped.
 
 Invariant: every range is correct (see empty_ranges.py) after every single write in any order, also while a snapshot is
 installed or a replica is deleted.
@@ -111,7 +112,7 @@ class RangeIndex:
         """The sorted keys that no scan may skip. `stopping_at` sets them."""
         self._isolated = 0
         self._stored = False
-        """Whether the open transaction contains an index."""
+        """Whether the engine has stored records of the index, so that each checkpoint must update their stamp."""
         self.ranges = self._load()
         engine.watch(_WRITE, self)
 
@@ -183,13 +184,16 @@ class RangeIndex:
             if self.ranges.pages and (found := self.ranges.covering(key := stored[:-TS_BYTES])) is not None:
                 if self._engine.seek_key(_WRITE, key) == stored:
                     self._remove_key(found, key)
-                else:  # a snapshot is being installed: it writes the newest record of a key first
+                else:
+                    # The key has a newer record, which decides whether the key is dead. This happens while a snapshot
+                    # is installed, because a snapshot writes the newest record first.
                     self._update_range(found, key)
             return
         if is_lock(raw):
             return  # a LOCK changes no value
         key = stored[:-TS_BYTES]
-        self._now = decode_ts(stored)  # The time may also go back, because a scan may have set it far into the future.
+        # This may lower `_now` on purpose, because a scan may have set it far into the future.
+        self._now = decode_ts(stored)
         if not is_deletion(raw) and (found := self.ranges.covering(key)) is not None:
             self._add_expiring(found, stored)
         else:
@@ -291,8 +295,11 @@ class RangeIndex:
         self._keep_parts(found, bounds, found.keys)
 
     def _keep_parts(self, found: EmptyRange, bounds: list[tuple[bytes, bytes]], keys: int) -> None:
-        """Replace a range by up to two parts that have `keys` keys together. No key is lost to rounding, because a
-        range that is split and merged for each new key would then never become full."""
+        """Replace a range by up to two parts that have `keys` keys together.
+
+        The two counts must add up exactly. If both were rounded down, a range that is split and merged for each new key
+        would never reach `range_keys_max`.
+        """
         shares = (keys // 2, keys - keys // 2) if len(bounds) == 2 else (keys,)
         parts = [EmptyRange(*part, found.since, share) for part, share in zip(bounds, shares, strict=False)]
         self.ranges.replace(found, *parts)
@@ -346,8 +353,10 @@ class RangeIndex:
         return 2
 
     def _cut_out(self, found: EmptyRange, key: bytes) -> int:
-        """Remove the run around `key` that is already dead from a range that is not yet empty. Returns the number of
-        keys that were read."""
+        """Cut the keys around `key` that are already dead out of a range whose `since` is still in the future.
+
+        Returns the number of keys that were read.
+        """
         since = self._key_dead_since(key)
         if since is None or since > self._now:
             return 1

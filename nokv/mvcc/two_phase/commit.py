@@ -75,8 +75,10 @@ def check_commit_ts(key: bytes, lock: LockRecord, commit_ts: Ts) -> CommitTsTooL
 
 
 def expiry_ms(commit_ts: Ts, value_ttl_ms: int | Until) -> int:
-    """The expiry of a value that is committed at `commit_ts`, in the oracle's physical milliseconds. 0: never
-    expires."""
+    """The expiry of a value that is committed at `commit_ts`, in the oracle's physical milliseconds.
+
+    Returns 0 if the value never expires.
+    """
     if isinstance(value_ttl_ms, Until):
         return max(value_ttl_ms.expire_ms, physical_ms(commit_ts) + 1)
     return physical_ms(commit_ts) + value_ttl_ms if value_ttl_ms else 0

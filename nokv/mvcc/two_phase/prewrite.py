@@ -24,7 +24,7 @@ KIND_OF: Final = {
     MutationOp.DELETE: WriteKind.DELETE,
     MutationOp.LOCK: WriteKind.LOCK,
 }
-"""Mutation -> kind of the record that it writes. CHECK_NOT_EXISTS writes no record."""
+"""The kind of record that each mutation writes. CHECK_NOT_EXISTS writes no record."""
 NEEDS_ABSENCE: Final = frozenset({MutationOp.INSERT, MutationOp.CHECK_NOT_EXISTS})
 """Mutations that are refused if the key has a value."""
 
@@ -71,7 +71,7 @@ def prewrite(
 def _are_free(reader: Reader, request: PrewriteRequest, keys: list[bytes]) -> bool:
     """A quick check that all encoded keys can be locked.
 
-    It decodes no record, so False only asks for the full check.
+    False does not mean that a key is refused, but only that the caller must do the full check.
     """
     committed = committed_keys(reader, keys, request.start_ts, request.start_ts)
     if committed is None:

@@ -1,7 +1,8 @@
 """The prewrite of updates, for transactions that cannot commit them in one phase. An update is evaluated on the newest
 value of its key, and the result is locked like a put. The lock keeps the value unchanged until the commit.
 
-- Newer commits of the key are no conflict. The lock's flag `raised` records that it will commit above them.
+- Newer commits of the key are no conflict. The lock's flag `raised` records that the update will commit above these
+  commits.
 - The result keeps the expiry of the value. The client must not commit at or after this time, because the update would
   then have read a value that has expired.
 - If one key is refused, no key is changed. A repeated request does not evaluate a locked key again.

@@ -21,7 +21,7 @@ from nokv.storage.engine import ColumnFamily, Engine, Reader
 from nokv.storage.keys import decode_key, encode_bounds, encode_key
 
 Held = dict[bytes, tuple[bytes, LockRecord, Ts]]
-"""Encoded key -> (key, lock, commit_ts or 0) of the locks to resolve."""
+"""The locks to resolve, by encoded key. Each has its key, its record, and the commit_ts, or 0 for a rollback."""
 
 
 def resolve(
@@ -68,8 +68,9 @@ def _find(reader: Reader, decided: TxnOutcome, held: Held) -> None:
 def _held_in(
     reader: Reader, request: ResolveLockRequest, start: bytes, end: bytes, visited_max: int
 ) -> tuple[Held, bytes]:
-    """The transaction's locks among the first `visited_max` locks of a range, and the key at which to continue. b"":
-    the range is finished."""
+    """The transaction's locks among the first `visited_max` locks of a range, and the key at which to continue. That
+    key is b"" if the range is finished.
+    """
     held: Held = {}
     low, high = encode_bounds(start, end)
     for visited, (encoded, raw) in enumerate(reader.scan(ColumnFamily.LOCK, low, high)):

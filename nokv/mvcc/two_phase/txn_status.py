@@ -38,8 +38,8 @@ def check_txn_status(
       has locked the key.
     - KeyIsLocked is also the answer if the transaction's lock names another key as primary: this key cannot decide
       the outcome.
-    - SnapshotTooOld: the transaction began below `collected` and has no record, so its record may have been
-      collected.
+    - The answer is SnapshotTooOld if the transaction began below `collected` and has no record, so its record may have
+      been collected.
 
     REQUIRES: validate(request) found nothing.
     """
@@ -88,7 +88,9 @@ def _alive(engine: Engine, encoded: bytes, lock: LockRecord, request: CheckTxnSt
 
 
 def heartbeat(engine: Engine, request: TxnHeartbeatRequest) -> TxnHeartbeatReply | TxnNotFound:
-    """Extend the lock's TTL, and close the lock if requested. A heartbeat never shortens a TTL or reopens a lock.
+    """Extend the lock's TTL, and close the lock if requested.
+
+    Readers cannot raise the min_commit_ts of a closed lock. A heartbeat never shortens a TTL or reopens a lock.
 
     REQUIRES: validate(request) found nothing.
     """

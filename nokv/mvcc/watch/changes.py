@@ -6,8 +6,8 @@ to watch a range.
 - A delete of a key without a value is no change, and neither is a committed LOCK.
 - A page ends when it reaches a limit on changes, bytes or records read, even between the changes of one key, and says
   where the next page starts. Every page makes progress.
-- If the region has a record of recent changes, only the recorded commits are read. Otherwise the search reads the
-  newest commit of each key in the range.
+- If the region keeps its recent commits in memory (recent_changes.py), only the recorded commits are read. Otherwise
+  the search reads the newest commit of each key in the range.
 
 evaluate.py clips the range to the region and refuses requests whose changes may have been collected.
 """

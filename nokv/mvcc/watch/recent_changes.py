@@ -1,8 +1,8 @@
 """Records the latest commits of a region, so that reads of changes need not search the whole range.
 
-The leader of a region keeps such a record while clients watch keys of the region. `writer` takes the place of the
-engine for commands of the region, and records each commit that they write. Without watchers there is no record, and
-writes have no additional cost.
+The leader of a region keeps this *record* (`RecentChanges`) in memory while clients watch keys of the region. `writer`
+takes the place of the engine for commands of the region, and records each commit that they write. Without watchers
+there is no record, and writes have no additional cost.
 
 - A record has all commits above the timestamp `since`. When recording begins, `since` is unknown, because earlier
   commits may have any timestamp that the oracle has issued. Later a client sends a timestamp together with the record's
@@ -10,7 +10,8 @@ writes have no additional cost.
   below this timestamp.
 - A record has at most `entries_max` entries. A full record drops its older half, and `since` rises.
 - An entry is a commit record as it is stored. A commit record never changes, so reads need not fetch it again.
-- If many commits are newer than a request, the record is also sorted by key, so that the request visits only its range.
+- If many commits are above the `after_ts` of a request, the record is also sorted by key, so that the request visits
+  only its range.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -129,9 +130,8 @@ class RecentChanges:
         if self._by_key:
             self._unsorted += added
         added.sort(key=_commit_ts)
-        if (
-            entries and added[0][0] < entries[-1][0]
-        ):  # commits are applied only roughly in the order of their timestamps
+        # Commits are applied only roughly in the order of their timestamps, so the tail may need sorting.
+        if entries and added[0][0] < entries[-1][0]:
             first = bisect_right(entries, added[0][0], key=_commit_ts)
             entries[first:] = sorted(entries[first:] + added, key=_commit_ts)
         else:

@@ -77,7 +77,8 @@ def _search_items(
 
     The search reads at LATEST, because a two-phase commit may have a timestamp above `ts`.
     """
-    # Scans do not get `now`, because the client's timestamp is unchecked and must not influence the scan index.
+    # `now` may come from the client and is unchecked. So the scans below get `ts` instead, because the scan index takes
+    # their timestamp for the present time.
     now = max(ts, request.after_ts)
     due_ms = turn.until_ms
     start = request.start

@@ -42,6 +42,7 @@ from nokv.gateway.progress import Progress
 from nokv.gateway.request_timer import QUEUE_REQUEST_S, REQUEST_S, RequestTimer
 from nokv.gateway.resp import (
     LINE_BYTES_MAX,
+    MAY_BE_APPLIED,
     OBJECT_BYTES,
     REQUEST_BYTES_MAX,
     ErrorReply,
@@ -90,6 +91,8 @@ GRACE_S: Final = 0.1
 
 The client may have given up during the stall, and its close may not have arrived yet.
 """
+DROPPED: Final = f"ERR command abandoned: the client closed its side during an outage or a pause{MAY_BE_APPLIED}"
+"""The outcome is unknown, because the command may have been sent for commit before its client closed."""
 _TCP_LAST_DATA_SENT: Final = struct.Struct("44xI")
 """A field of Linux's `tcp_info`. Until the first data are sent, it has the milliseconds since the handshake."""
 CLOSE_S: Final = 15.0
@@ -300,7 +303,8 @@ class Connection(asyncio.Protocol):
 
         Returns whether the connection stays open for these replies, which is impossible with TLS.
         """
-        self._presence.closed(may_half_close=self._session.library.may_half_close)
+        may_write = self._requests.pending_bytes or self._session.pipeline.effects & WRITES
+        self._presence.closed(may_half_close=self._session.library.may_half_close, only_reads=not may_write)
         self._wake()
         return self._transport.get_extra_info("ssl_object") is None
 
@@ -411,10 +415,19 @@ class Connection(asyncio.Protocol):
             await self._serve()
         except LimitError as error:
             self._refuse(f"ERR {error}")
-        except (ConnectionError, TimeoutError):
-            pass  # the client has disconnected, is silent or reads too slowly
+        except ConnectionError:
+            self._report_dropped()
+        except TimeoutError:
+            pass  # the client is silent or reads too slowly
         finally:
             await self._close()
+
+    def _report_dropped(self) -> None:
+        """Send an error for a command that was dropped after a stall, because its client may still read."""
+        if self._left_in_stall() and not self._is_replying and not self._transport.is_closing():
+            for reply in self._signs.release(0):
+                self._transmit(encode(reply, self._session.protocol))
+            self._refuse(DROPPED)
 
     async def _serve(self) -> None:
         session = self._session

@@ -7,8 +7,9 @@ circumstances:
 - A close right after a request counts as a *half close*: the client sends no more, but still reads. A later close means
   that the client has given up.
 - After a stall (stalls.py), the gateway does not know when the client has closed. So after a stall, every close means
-  that the client has given up, whatever its library.
-- A client that has given up never returns, and none of its commands starts or commits.
+  that the client has given up, whatever its library, unless all its requests only read.
+- A client that has given up never returns, and none of its commands starts or commits. Only a flush that has begun
+  continues (commands/keys.py).
 
 A commit calls `may_commit` as its *fence*, which is its last check before it takes effect
 (nokv.client._async.transactions.commits). That module also handles a pause of the gateway after the check.
@@ -70,7 +71,7 @@ class Work(Enum):
 
     PLAIN = "the state decides"
     BLOCKING = "it starts only while the connection is open, so that it takes no element for nobody"
-    FLUSHING = "it cannot be undone, so only a stall ends it without its client"
+    FLUSHING = "it cannot be undone, so it commits without its client until there is a stall"
 
 
 class Presence:
@@ -100,9 +101,14 @@ class Presence:
 
     # ---- events -----------------------------------------------------------------------------------------------------
 
-    def closed(self, *, may_half_close: bool = False, is_lost: bool = False) -> None:
-        """Record the end of the client's data. `is_lost` means that no reply can be sent either."""
-        is_half = may_half_close and self._quiet_s() <= CLOSED_S and not self._left_in_stall()
+    def closed(self, *, may_half_close: bool = False, is_lost: bool = False, only_reads: bool = False) -> None:
+        """Record the end of the client's data.
+
+        Args:
+            is_lost: no reply can be sent either.
+            only_reads: it is certain that no remaining request writes.
+        """
+        is_half = may_half_close and self._quiet_s() <= CLOSED_S and (only_reads or not self._left_in_stall())
         self._move(Event.HALF_CLOSE if is_half else Event.CLOSE)
         if is_lost:
             self._move(Event.DISCONNECT)

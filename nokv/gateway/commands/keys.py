@@ -33,6 +33,8 @@ SCAN_EXTRA_KEYS_MAX: Final = 1000
 """Keys beyond COUNT that SCAN takes to keep long names with the same beginning in one page."""
 FLUSHED_KEYS: Final = 1000
 """Number of keys that FLUSHDB deletes together."""
+CHECKED_KEYS: Final = 64
+"""Number of keys that an abandoned flush deletes together. Each key needs a read of its own."""
 SAMPLE_KEYS: Final = 1000
 """Number of keys from which RANDOMKEY chooses."""
 MEMORY_SAMPLES: Final = 5
@@ -242,15 +244,24 @@ async def flushdb(call: Call, request: Request) -> Reply:
     """FLUSHDB and FLUSHALL. Both wait for the deletion, even with ASYNC."""
     if len(request) > 2 or (len(request) == 2 and request[1].upper() not in (b"SYNC", b"ASYNC")):
         raise CommandError(SYNTAX_ERROR)
-    databases = map(Database, range(DATABASES)) if request[0].upper() == b"FLUSHALL" else [call.database]
+    databases = list(map(Database, range(DATABASES))) if request[0].upper() == b"FLUSHALL" else [call.database]
     if call.keyspace is not None:
         await _flush(call, databases)
         return OK
+    presence = call.session.presence
     # The flushes of a user run one at a time. Otherwise a client that repeats its flush could get a reply while its
     # first flush still deletes keys.
     async with call.services.flushes[call.session.share.user]:
-        with call.session.presence.working(Work.FLUSHING):
-            await _flush(call, databases)
+        with presence.working(Work.FLUSHING):
+            began_ts = await call.services.db.now()
+            presence.fence(is_late=False)  # a client that leaves in a later stall writes only after `began_ts`
+            try:
+                await _flush(call, databases)
+                return OK
+            except ConnectionError:
+                if presence.may_commit():
+                    raise
+    await _finish_abandoned_flush(call, databases, began_ts)
     return OK
 
 
@@ -282,6 +293,39 @@ async def _delete_page(call: Call, page: list[Listed]) -> None:
             async with attempt as tx:
                 tx.fence = call.session.presence.fence
                 await tx.delete_many(strings)
+
+
+async def _finish_abandoned_flush(call: Call, databases: Iterable[Database], began_ts: int) -> None:
+    """Finish a flush whose client has left in a stall, and may have written new values through another gateway."""
+    page: list[Listed] = []
+    for start, end in (part for database in databases for part in database.ranges()):
+        async for found in stored_names(call.services.db, start, end, call.now_ms):
+            page.append(found)
+            if len(page) == CHECKED_KEYS:
+                await _delete_unchanged(call, page, began_ts)
+                page = []
+    await _delete_unchanged(call, page, began_ts)
+
+
+async def _delete_unchanged(call: Call, page: list[Listed], since_ts: int) -> None:
+    """Delete the listed names that nobody has written after `since_ts`. A changed collection stays as a whole."""
+    db = call.services.db
+    async for attempt in db.attempts():
+        async with attempt as tx:
+            unchanged = []
+            for found in page:
+                written_ts = await tx.written_at(found.key)
+                if written_ts is not None and written_ts <= since_ts:
+                    unchanged.append(found)
+            store = Keyspace(tx, db.limits, call.now_ms, call.session.share, None, call.session.timer.prolong)
+            await store.load(found.name for found in unchanged)
+            for found in unchanged:
+                # A name may have both stored keys. Only the key of its visible value is written with each change.
+                string_key, metadata_key = layout.stored_keys(found.name)
+                visible_key = string_key if isinstance(store.value(found.name), bytes) else metadata_key
+                if found.key == visible_key:
+                    store.delete(found.name)
+            await store.write(locks_reads=True)
 
 
 async def _keys_of(

@@ -6,7 +6,7 @@ accesses them through an Environment, so that a simulator can run the same loop.
 - A pass reads a bounded number of messages, runs the core, writes its log records and sends its messages.
 - The log is written once for each sync, so the records of all regions share one write and one sync. Records stay in the
   buffer while a sync is in progress. If the second half of a pass proposes further entries, the records of the first
-  half stay in the buffer until the pass ends.
+  half stay in the buffer until the pass ends. A record that needs no sync is written with the next tick.
 - Sending never blocks. Log syncs and checkpoints run on helper threads.
 - Time is CLOCK_BOOTTIME, which includes suspension.
 """
@@ -15,6 +15,7 @@ import logging
 import select
 import signal
 from collections.abc import Callable, Container, Sequence
+from contextlib import suppress
 from types import FrameType
 from typing import Final, Protocol
 
@@ -347,6 +348,7 @@ class Loop:
             meter.loop_lag_us_max = max(meter.loop_lag_us_max, lag_ms * 1000)
             if lag_ms > self._config.raft.tick_ms * self._config.raft.heartbeat_ticks // 2:
                 log.warning("a tick was %d ms late, which delays heartbeats", lag_ms)
+        self._write_commit_indexes()
         was_lossy = core.host.leader_eviction.lossy_network
         core.tick(now_ms, self._environment.wall_ms(), timer.ticks)
         if core.host.leader_eviction.lossy_network and not was_lossy:
@@ -369,6 +371,15 @@ class Loop:
             self._collect()
             ended_ms = self._boot_ms()
             self._next_collect_ms = ended_ms + COLLECT_PAUSE_FACTOR * (ended_ms - now_ms)
+
+    def _write_commit_indexes(self) -> None:
+        """Write the buffered records for which no flush is due, without a sync, so that they survive a crash of the
+        process. A replica notices that its leader has lost entries only if it knows that they were committed
+        (replica/log_conflict.py)."""
+        wal = self._core.wal
+        if wal.has_unflushed and not (self._needs_flush or self._syncer.busy or self._core.host.log_full):
+            with suppress(OutOfSpaceError):  # the records stay in the buffer, and `_flush` reports the full disk
+                wal.flush()
 
     def _flush(self) -> None:
         """Write the log's buffer to its file and request a sync. If the disk is full, the next pass tries to write

@@ -186,6 +186,11 @@ class Wal:
         """Sequence number up to which records are durable."""
         return self._durable
 
+    @property
+    def has_unflushed(self) -> bool:
+        """Whether records were appended since the last flush."""
+        return self._flushed < self._sequence
+
     def flush(self) -> int:
         """Write the buffered records. Returns the position that a sync must reach.
 

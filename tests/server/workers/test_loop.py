@@ -3,6 +3,7 @@ replies to clients."""
 
 import select
 from collections.abc import Callable, Sequence
+from copy import deepcopy
 
 import pytest
 from hypothesis import given
@@ -139,6 +140,31 @@ def test_all_writes_that_arrive_during_a_sync_share_the_next_one() -> None:
     run_pass()
     assert here.syncs[1:] == [core.wal.position]
     assert [len(replica.pipeline) for replica in core.host.replicas.values()] == [1, 1]
+
+
+@pytest.mark.pure_python
+@pytest.mark.parametrize("was_full", [False, True])
+def test_a_tick_writes_a_new_commit_index_without_a_sync(was_full: bool) -> None:
+    cluster, here, run_pass = two_regions(stores=1)
+    core = cluster.core(1)
+    disk = cluster.stores[StoreId(1)].disk
+    run_pass(b"a")
+    here.busy = False
+    core.host.synced(core.wal.sync())
+    run_pass()
+    here.syncs.clear()
+
+    if was_full:
+        disk.capacity_bytes = sum(map(disk.size, disk.names()))
+        here.now_ms += CONFIG.raft.tick_ms
+        run_pass()
+        disk.capacity_bytes = None
+    here.now_ms += CONFIG.raft.tick_ms
+    run_pass()
+
+    after_crash = RaftLog(Wal(deepcopy(disk)), RegionId(1))
+    assert after_crash.initial_state()[0].commit == after_crash.last_index()
+    assert not here.syncs
 
 
 @pytest.mark.pure_python

@@ -31,7 +31,8 @@ def check_host(facts: HostFacts) -> list[Finding]:
 def _interpreter(facts: HostFacts) -> list[Finding]:
     missing = sorted(name for name, version in facts.libraries.items() if not version)
     if missing:
-        return [fail("libraries", f"cannot load {', '.join(missing)}", "python -m pip install --force-reinstall nokv")]
+        remedy = f"python -m pip install --force-reinstall {' '.join(missing)}"
+        return [fail("libraries", f"cannot load {', '.join(missing)}", remedy)]
     if tuple(int(part) for part in facts.python.split(".")[:2]) < PYTHON_MIN:
         return [fail("python", f"python {facts.python} is too old", "apt install python3.11")]
     versions = ", ".join(f"{name} {version}" for name, version in sorted(facts.libraries.items()))

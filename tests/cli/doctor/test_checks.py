@@ -63,6 +63,11 @@ def found(findings: list[Finding], check: str) -> Finding:
     return own[0]
 
 
+def test_the_remedy_for_broken_libraries_installs_only_these_libraries() -> None:
+    host = msgspec.structs.replace(HOST, libraries={"lmdb": "", "pyzmq": "27", "uvloop": ""})
+    assert found(check_host(host), "libraries").fix == ("python -m pip install --force-reinstall lmdb uvloop",)
+
+
 def test_a_healthy_host_has_no_findings() -> None:
     assert {finding.level for finding in check_host(HOST)} == {Level.OK}
 

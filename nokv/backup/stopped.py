@@ -23,6 +23,7 @@ from nokv.backup.errors import BackupRefusedError
 from nokv.backup.files import Directory, write_part
 from nokv.backup.index import PARTIAL_FORMAT, BackupIndex, parts_of
 from nokv.backup.locations.location import Location
+from nokv.backup.selection import Warn
 from nokv.backup.setup import Setup
 from nokv.mvcc.key_state import newest_version, outcome_of, read_value
 from nokv.mvcc.records import decode_commit, decode_lock
@@ -43,7 +44,12 @@ _LOCK: Final = ColumnFamily.LOCK
 
 
 def back_up_stopped(
-    data_dirs: Sequence[Path], path: Location, progress: Progress, *, with_users: bool = False
+    data_dirs: Sequence[Path],
+    path: Location,
+    progress: Progress,
+    *,
+    with_users: bool = False,
+    warn: Warn = lambda _text: None,
 ) -> tuple[BackupIndex, Plan]:
     """Back up stopped nodes into a directory. Returns the index, and the plan that says what the backup may lack.
 
@@ -55,7 +61,7 @@ def back_up_stopped(
         OSError: the disk of the backup failed.
     """
     directory = Directory(path)
-    _check_target(directory, data_dirs)
+    _check_target(directory, data_dirs, warn)
     with ExitStack() as stack:
         nodes = [stack.enter_context(read_node(data_dir, untouched=True)) for data_dir in data_dirs]
         plan = make_plan([survey_node(node) for node in nodes], above=Ts(0), secret=b"", needs_loss=False)
@@ -90,14 +96,16 @@ def back_up_stopped(
     return index, plan
 
 
-def _check_target(directory: Directory, data_dirs: Sequence[Path]) -> None:
-    """Accept an empty directory, or one with an interrupted backup of stopped nodes."""
+def _check_target(directory: Directory, data_dirs: Sequence[Path], warn: Warn) -> None:
+    """Accept an empty directory, or one with an interrupted backup of stopped nodes. The index does not distinguish
+    such a backup from an interrupted backup of some prefixes."""
     path = directory.path
     index = directory.read_index()
     for data_dir in data_dirs:
         if path.local is not None and path.local.resolve().is_relative_to(data_dir.resolve()):
             raise BackupRefusedError(f"{path} lies in the data directory {data_dir}: choose another directory")
     if index is not None and index.format == PARTIAL_FORMAT and not index.complete:
+        warn(f"{path} has an incomplete backup of cluster {index.cluster_id} from {index.made}, which will be replaced")
         return
     if directory.has_other_files():
         raise BackupRefusedError(f"{path} is not empty: choose an empty directory")

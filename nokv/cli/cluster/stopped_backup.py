@@ -12,6 +12,7 @@ from nokv.backup.locations.location import Location
 from nokv.backup.stopped import back_up_stopped
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.output import range_text
+from nokv.cli.common.questions import warn
 from nokv.cli.recover.text import describe_transactions
 from nokv.manifest.identity import IdentityError
 from nokv.recovery.plan import Loss, Plan, RecoveryRefusedError
@@ -28,7 +29,7 @@ def read_stopped(
 ) -> tuple[BackupIndex, Plan]:
     """Like `back_up_stopped`, but raises CommandError for the faults of data directories."""
     try:
-        return back_up_stopped(data_dirs, folder, progress, with_users=with_users)
+        return back_up_stopped(data_dirs, folder, progress, with_users=with_users, warn=warn)
     except RecoveryRefusedError as error:
         raise CommandError(str(error), EXIT_DEGRADED) from error
     except DataDirLockedError as error:

@@ -195,6 +195,19 @@ async def test_an_interrupted_backup_is_not_restored_and_can_be_repeated(stopped
     assert await restored(tmp_path) == stopped.state
 
 
+def test_replacing_an_interrupted_backup_gives_a_warning(
+    stopped: Stopped, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    back_up(tmp_path, stopped.data_dirs[0])
+    assert "replaced" not in capsys.readouterr().err
+    index_path = tmp_path / "backup.json"
+    index_path.write_text(index_path.read_text().replace('"done": true', '"done": false'))
+
+    assert back_up(tmp_path, stopped.data_dirs[0]) == 0
+
+    assert "will be replaced" in capsys.readouterr().err
+
+
 def test_running_nodes_and_wrong_directories_are_refused(stopped: Stopped, tmp_path: Path) -> None:
     first, target = stopped.data_dirs[0], tmp_path / "backup"
     assert (stopped.refused_while_running, back_up(target, tmp_path.parent / "none")) == (6, 2)

@@ -4,18 +4,22 @@ An entry that cannot be applied would stop every replica of its region, and a cl
 that its request cannot be served.
 
 - Checks go from cheap to expensive: duplicate id, full queue, deadline, limits; then region, epoch, key
-  range and data format; for writes also a full disk, a drain and the write rate of the keys; finally timestamps,
-  reserved keys and leadership. The refusal names the first check that fails. A refused request has changed nothing.
+  range and data format; for writes also a full disk, a shutdown of the node and the write rate of the keys; finally
+  timestamps, reserved keys and leadership. The refusal names the first check that fails. A refused request has changed
+  nothing.
 - A request that older nodes do not know is refused until the cluster has its data format (nokv.proto.formats).
-- While the disk is full, a leader accepts only writes that lead to less data (nokv.access.draining), and refuses the
-  others with DiskFull. A follower replies NotLeader. Half of the remaining free space is a reserve for the accepted
-  writes. Deletes also take space at first, so they are refused when they would leave no space for garbage collection
-  (compaction/policy.py). base/disk_reserve.py has the rule for the disks of followers.
+- While the disk is full (`Loop._check_disk` in loop.py), a leader accepts only writes that lead to less data
+  (nokv.access.draining), and refuses the others with DiskFull. A follower replies NotLeader. Half of the remaining free
+  space is a reserve for the writes that clients declare to lead to less data. Deletes also take space at first, so they
+  are refused when they would leave no space for garbage collection (compaction/policy.py). base/disk_reserve.py has the
+  rule for the disks of followers, which keep a different reserve.
 - The epoch in the request is compared with the applied description of the region. The epoch is checked again
   when the entry is applied (state_machine.py).
 - The leader gets a timestamp from the oracle for the kinds in kv.STAMPED_KINDS (*stamped* requests), and for lookups
   that arrive without a timestamp. A small lookup needs no timestamp while no write is in progress. After such a lookup,
   the next commit waits for a new timestamp, even if its client has already taken a timestamp.
+- A write is *prefetched* if its client has fetched the start_ts in advance. The write waits at the leader for a new
+  timestamp (timestamps/write_timestamps.py). The next rule keeps later writes from passing it during this wait.
 - A write never overtakes a blind prefetched write of the same connection and key. (A write is *blind* if it does not
   depend on the stored values.) The caller of the earlier write may have given up, and may be cleaning up with the later
   write. If the later write is blind too, it also waits for a new timestamp, which keeps the order. A prewrite or
@@ -190,6 +194,7 @@ class Admission:
         self._throttle = _throttle_of(config)
         self.free_bytes = -1  # the disk was not checked yet
         self.disk_full = False
+        """Whether the disk is full. Unlike the other flags of this name (`Worker.set_disk`), damage does not set it."""
         self.reusable_bytes = 0
         """Size of the free pages in the data file.
 
@@ -204,9 +209,11 @@ class Admission:
         """Stores with a slow or nearly full disk. Such a store would pass on any leadership that it receives
         (leader_eviction.py)."""
         self.draining = False
+        """Whether the node is shutting down (`Worker._drain`). This flag is unrelated to nokv.access.draining."""
         self.wall_ms = 0
         self.oracle_clock: OracleClock | None = None
-        """The limit for timestamps of requests while access rights are enabled."""
+        """The estimate of the oracle's time, which limits the timestamps of requests. None unless access rights are
+        enabled."""
         self.data_format = FIRST_FORMAT
         """The data format that the cluster is known to have."""
 
@@ -243,7 +250,7 @@ class Admission:
         prefetched = kind in STAMPED_KINDS
         if prefetched and kind in PLAIN_KINDS:
             kind = PLAIN_KINDS[kind]
-            frame = frame.with_kind(kind)  # replicas of older versions can apply only this kind
+            frame = frame.with_kind(kind)  # replicas of older versions can apply only the plain kind
         meter.requests += 1
         waiting = (address, frame.request_id)
         if waiting in effects.pending:
@@ -311,7 +318,8 @@ class Admission:
     def _accepted_purpose(self) -> Purpose:
         """Decide which writes a full disk still accepts, and return the highest accepted Purpose.
 
-        A write that the log cannot store would block the scans and snapshots of its region.
+        `purpose_of` (nokv.access.draining) finds the Purpose of a write. Fewer writes are accepted as the space runs
+        out, because a write that the log cannot store would block the scans and snapshots of its region.
         """
         if self.refuses_deletes or not self.free_bytes:
             return Purpose.ENDS
@@ -379,6 +387,15 @@ class Admission:
         now_ms: int,
         prefetched: bool,
     ) -> errors.ErrorDetail | None:
+        """Check a write and give it to its replica. Returns the refusal, or None if the replica has accepted the write.
+
+        "Draining" has two unrelated meanings here:
+
+        - `frame.drains` is about data. The client declares that the write leads to less data, for example because it
+          helps to empty a queue. Such a write may use the reserve of a full disk (nokv.access.draining).
+        - `self.draining` is about this node, which is shutting down and transfers its leaderships (`Worker._drain`). A
+          leader then refuses every write, even with `frame.drains`, unless its region has no other replica.
+        """
         request = footprint.request
         start_ts = footprint.read_ts
         commit_ts = footprint.commit_ts
@@ -389,6 +406,7 @@ class Admission:
                 return replica.not_leader()
             return errors.DiskFull(self._store_id, self.free_bytes, self._config.storage.free_bytes_resume)
         if self._reserve.stores and replica.leads and not self.disk_full:
+            # This disk has space, but a commit may need a follower whose disk is exhausted (base/disk_reserve.py).
             lack = self._reserve.refusal(replica.region)
             if lack is not None and purpose_of(request, drains=frame.drains) is Purpose.ADDS:
                 return lack
@@ -436,7 +454,7 @@ class Admission:
                 prefetched = next(overwritten_by(footprint, earlier), None) is not None
         if write.assign_ts and not prefetched and replica.proposals.must_stamp:
             prefetched = not isinstance(request, PrewriteRequest) and not self._timestamps.is_silent
-            if not prefetched:  # see LookupReply.issued_ts
+            if not prefetched:  # the write must commit above the LookupReply.issued_ts of earlier lookups
                 replica.proposals.note_read(self._issued.passed_ts())
         if user_clock and isinstance(request, PrewriteRequest):
             write.frame = above_earlier_reads(frame, request, self._issued.limit_ts, user_clock.time_ms(now_ms))

@@ -8,7 +8,8 @@ region is not served.
   store.
 - A checkpoint hangs, or none can be written, and the engine cannot be used: leaderships of regions with entries to
   apply are transferred at once.
-- The disk is nearly full, so writes are refused: leaderships go to stores with space.
+- The disk is nearly full, so writes are refused: leaderships go to stores with space. Damaged files are treated like a
+  full disk (`Worker.set_disk`).
 - Syncs take much longer than on the other stores, and each write waits for this disk: leaderships go to faster
   stores.
 
@@ -24,8 +25,8 @@ Limits:
 - Delays are counted in ticks. A process or a machine that is suspended has no ticks, so it does not mistake the
   suspension for a slow disk.
 
-Stores learn about the disks of other stores through their manifests. A drain of a node uses `Replica.transfer_target`
-instead.
+Stores learn about the disks of other stores through their manifests. Before a shutdown, leaderships are transferred by
+`Worker._drain` and not by this module.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -82,11 +83,11 @@ class LeaderEviction:
         self.unavailable = False
         """Whether this store could serve nothing at the last tick."""
         self.disk_full = False
-        """Whether writes are refused for lack of space. Set by the owner."""
+        """Whether the disk is full or the worker's files are damaged. Set by `Worker.set_disk`."""
         self.slow = False
         """Whether the disk is much slower than those of the other stores."""
         self.lossy_network = False
-        """Whether the network of this store loses packets. Set by the owner."""
+        """Whether the network of this store loses packets. Set by RegionHost."""
         self._degraded_stores: frozenset[StoreId] = frozenset()
         """Stores whose disks are slow or nearly full, or whose networks lose packets."""
         self._degraded = False
@@ -242,7 +243,7 @@ class LeaderEviction:
             self._transfer_ticks[replica.region_id] = wait - 1
 
     def _better_store(self, replica: Replica, *, needs_majority: bool = True) -> StoreId | None:
-        """The store that should lead the region instead, or None. `needs_majority`: most voters must be on stores
+        """The store that should lead the region instead, or None. With `needs_majority`, most voters must be on stores
         without a problem, because each write waits for the disks of a majority."""
         voters = [peer for peer in replica.region.peers if peer.role is PeerRole.VOTER]
         node = replica.node

@@ -9,6 +9,7 @@ accesses them through an Environment, so that a simulator can run the same loop.
   half stay in the buffer until the pass ends. A record that needs no sync is written with the next tick.
 - Sending never blocks. Log syncs and checkpoints run on helper threads.
 - Time is CLOCK_BOOTTIME, which includes suspension.
+- The loop decides when the disk counts as full (`_check_disk`). admission.py decides which writes are then refused.
 """
 
 import logging
@@ -54,7 +55,7 @@ Early checks are at least EARLY_CHECK_MS_MIN apart.
 CHECKPOINT_RETRY_MS: Final = 1000
 """Time until the next attempt after a checkpoint failed because the disk was full."""
 COLLECT_PAUSE_FACTOR: Final = 10
-"""A step of log collection is followed by a pause of this many times its duration, because removing a file waits for
+"""A step of log reclamation is followed by a pause of this many times its duration, because removing a file waits for
 the disk."""
 
 
@@ -236,7 +237,7 @@ class Loop:
         self._blocked_us = 0
         self._next_checkpoint_ms = environment.boot_ms() + config.storage.checkpoint_ms
         self._next_collect_ms = 0
-        """Time of the next step of log collection, see COLLECT_PAUSE_FACTOR."""
+        """Time of the next step of log reclamation, see COLLECT_PAUSE_FACTOR."""
         self._unreachable: set[StoreId] = set()
         self._lag_tracker: Final = LagTracker()
 
@@ -502,8 +503,16 @@ class Loop:
             log_slow_request(slow)
 
     def _check_disk(self, now_ms: int, *, stays_full: bool) -> None:
-        """Check the free space of the disk. The disk counts as full when less than `free_bytes_min` is free or the log
-        cannot be written. It stays full until `free_bytes_resume` is free at a regular check."""
+        """Measure the free space, and tell the core whether the disk counts as full.
+
+        The disk counts as full when less than `free_bytes_min` is free. `_flush` and `_end_checkpoint` also report a
+        full disk when they run out of space. The disk stays full until `free_bytes_resume` is free at a regular check.
+        `Worker.set_disk` passes the result on, and `Admission._accepted_purpose` decides which writes are accepted.
+
+        Args:
+            stays_full: report a full disk however much is free. This is set while the log cannot be written, and for
+                an early check (EARLY_CHECK_MS_MIN) of a disk that is already full.
+        """
         storage = self._config.storage
         free_bytes = self._free_bytes()
         mark = storage.free_bytes_resume if self._disk_full else storage.free_bytes_min

@@ -124,7 +124,8 @@ class ReplicaHost:
         self._sync_ended = False
         self._slow_ticks = 0
         self._has_ticked = False
-        self._in_checkpoint: list[tuple[Replica, LogIndex]] = []  # with their applied indexes
+        # The changed replicas in the running checkpoint, each with its applied index when the checkpoint began.
+        self._in_checkpoint: list[tuple[Replica, LogIndex]] = []
         self.durable_position = 0
         """The end of the last sync that the loop has reported."""
         self.requests_due_ms = NOTHING_DUE_MS
@@ -245,6 +246,7 @@ class ReplicaHost:
             elif message.type is _TIMEOUT_NOW and self._cannot_lead:
                 return False  # the leader picks another successor after an election timeout
             if self.reserve.is_exhausted and message.type is _APP:
+                # A follower protects the last space of its disk by ignoring entries (base/disk_reserve.py).
                 lacks_committed = message.commit > replica.log.last_index()
                 if self.reserve.ignores_entries(replica.region, lacks_committed=lacks_committed):
                     return True
@@ -437,7 +439,7 @@ class ReplicaHost:
         return logged
 
     def _before_reads(self, replica: Replica, now_ms: int) -> None:
-        """Called before a replica answers reads."""
+        """A hook that is called before a replica answers reads. RegionHost overrides it to renew the lease."""
 
     def _collect(self, replica: Replica, effects: Effects) -> bool:
         logged = replica.collect(effects)

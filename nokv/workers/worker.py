@@ -6,7 +6,8 @@ data directory and prepares its replicas (`_assign`).
 
 - A worker serves no region before the manifest has assigned its regions.
 - A worker reports a new replica as durable only after a checkpoint contains the replica.
-- During a drain, a worker refuses new writes and transfers its leaderships.
+- A *drain* prepares the worker for the shutdown of its node. In regions that have other replicas, the worker refuses
+  new writes and transfers its leaderships.
 """
 
 from collections.abc import Callable
@@ -264,21 +265,29 @@ class Worker:
         return bool(self._drain_until_ms) and not self._drained and not self._leads_shared_region()
 
     def set_disk(self, *, free_bytes: int, full: bool) -> None:
-        """Use the result of the loop's check of the disk. While the disk is `full`, writes that need space are
-        refused."""
+        """Pass the result of the loop's check of the disk (`Loop._check_disk`) to the parts of the worker.
+
+        Four parts have a flag named `disk_full`, with two meanings:
+
+        - In Admission, the flag means only that the disk is full, so that writes which add data are refused. Status
+          reports and the compactor read this flag.
+        - In LeaderEviction, SnapshotReceiver and WorkerMoves, the flag means that the disk is full *or* that the
+          worker's files are damaged (damage/findings.py). In both cases, the worker tries to transfer its leaderships,
+          and refuses snapshots and replicas from other workers.
+        """
         exhausted = full and self._is_exhausted(free_bytes)
         if exhausted != self.host.reserve.is_exhausted:
             self.host.reserve.is_exhausted = exhausted
             self._next_heartbeat_ms = 0  # leaders on other stores may have to refuse writes
         self.admission.set_disk(free_bytes=free_bytes, full=full, log_full=self.host.log_full)
-        # A worker with damaged files accepts no leaderships, snapshots or moved replicas either.
+        # The next three `disk_full` flags are also set for damaged files, however much space is free.
         is_unfit = full or self.findings.is_damaged
         self.host.leader_eviction.disk_full = is_unfit
         self.host.snapshot_receiver.disk_full = self._changes.moves.disk_full = is_unfit
 
     def _is_exhausted(self, free_bytes: int) -> bool:
-        """Whether a full disk has only its reserve left. A worker keeps a reserve only if its store can give up the
-        replicas that fall behind."""
+        """Whether a full disk has only its reserve left (base/disk_reserve.py). A worker keeps a reserve only if its
+        store can give up the replicas that fall behind."""
         host = self.host
         schedule = host.config.schedule
         if self.admission.data_format < SCRUB_FORMAT or not (schedule.repair and schedule.repair_full_disk):
@@ -648,7 +657,7 @@ class Worker:
             # the message was meant for the previous process of this worker, and the assignment for this process follows
             return
         if self.host.checkpoint.is_running:
-            return  # the worker registers again
+            return  # the worker registers again, so the manifest repeats the assignment
         assert assign.store_id == self.store_id and assign.worker_id == self._worker_id
         self.cluster_id = assign.cluster_id
         self._nonce = assign.nonce

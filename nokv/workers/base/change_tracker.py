@@ -1,4 +1,5 @@
-"""Tells background jobs which replicas have changed, so that their cost does not grow with the number of idle ones."""
+"""Tells background jobs which replicas have changed, so that their cost does not grow with the number of idle
+replicas."""
 
 from collections.abc import Mapping
 from enum import IntEnum
@@ -30,7 +31,7 @@ class Subscription(Generic[R]):
     def __init__(self, replicas: Mapping[RegionId, R]) -> None:
         self._replicas: Final = replicas
         self.changed: Final = dict(replicas)
-        """In the order of their first change. Stopped replicas are included."""
+        """The changed replicas, in the order of their first change. Stopped replicas are included."""
 
     def take(self) -> dict[RegionId, R]:
         """Return the changed replicas that still run, and forget all changes."""

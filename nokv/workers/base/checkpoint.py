@@ -11,7 +11,7 @@ The rest depends on the phase:
     POSTPONED   is usable (2)               the loop tries again, after a second
     RETRYING    is blocked                  as WRITING
 
-    (1) It is blocked again as soon as the next transaction is full.
+    (1) The engine is blocked again as soon as the next transaction is full.
     (2) No range is deleted, because a deletion needs space. A full transaction accepts no further entries. Snapshots
         and moves are not received either while the disk is full.
 
@@ -22,8 +22,8 @@ admitted.
 
 A worker's checkpoint usually passes through SYNCING, so that the engine is blocked only briefly. Entries that are
 applied during the sync belong to the next checkpoint. Some work needs a *complete* checkpoint, which contains all
-applied entries when it ends: a new replica, a received snapshot, a move, a drain (`Core.checkpoint_blocks_engine`). A
-complete checkpoint stays in WRITING until it is durable. The manifest's checkpoints are complete unless its disk is
+applied entries when it ends: a new replica, a received snapshot, a move, a shutdown (`Core.checkpoint_blocks_engine`).
+A complete checkpoint stays in WRITING until it is durable. The manifest's checkpoints are complete unless its disk is
 slow.
 """
 

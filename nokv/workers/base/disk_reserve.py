@@ -1,13 +1,23 @@
 """Prevents writes that leaders on other stores accept from using up the last space of a follower's disk.
 
-A worker without any space could not even delete data. A disk is *exhausted* when only this reserve is left.
+A worker without any space could not even delete data, so it keeps a *reserve* of free space. A disk is *exhausted* when
+only this reserve is left (`Worker._is_exhausted`).
 
-- A follower on an exhausted disk ignores new entries as long as the other replicas can commit them. To Raft, the
-  ignored entries look like lost messages. If the disk stays exhausted, the store gives the replica up
-  (nokv.manifest.full_workers).
-- If the region needs that follower, the follower stores all entries, and the leader refuses new data instead.
-- If the disks of all voters are full, neither rule applies. The leader then refuses new data because its own disk is
-  full, and every replica must get the deletes.
+This module has only the rule for exhausted followers. The general rule for full disks is decided in three other places:
+
+- `Loop._check_disk` (nokv/workers/loop.py) decides when a disk counts as *full*.
+- `purpose_of` (nokv/access/draining.py) classifies a write by whether it adds or removes data.
+- `Admission._accepted_purpose` (nokv/workers/admission.py) decides which of these classes a full disk still accepts.
+
+The rule for exhausted followers:
+
+- A follower on an exhausted disk ignores new entries as long as the other replicas can commit them
+  (`ReplicaHost._handle`). To Raft, the ignored entries look like lost messages. If the disk stays exhausted, the store
+  gives the replica up (nokv.manifest.full_workers).
+- If the region needs that follower, the follower stores all entries, and the leader refuses new data instead
+  (`Admission._offer_write`).
+- If the disks of all voters are full, neither of these two cases applies. The leader then refuses new data because its
+  own disk is full, and every replica must get the deletes.
 """
 
 from collections.abc import Mapping
@@ -28,9 +38,9 @@ class DiskReserve:
         self.is_exhausted = False
         """Whether the worker's own disk has only its reserve left."""
         self.stores: Mapping[StoreId, StoreSpace] = {}
-        """See Stores.space."""
+        """The disk space of each running store, from the manifest (Stores.space). Empty while no disk is exhausted."""
         self.degraded: tuple[StoreId, ...] = ()
-        """See Stores.degraded_disks."""
+        """The stores that the manifest reports as degraded, for example by a full disk (Stores.degraded_disks)."""
 
     def ignores_entries(self, region: Region, *, lacks_committed: bool) -> bool:
         """Whether a follower on this exhausted disk ignores an append.

@@ -15,7 +15,11 @@ from nokv.proto.replication.link import TO_MANIFEST
 from nokv.workers.base.meter import Ended, outcome_of
 
 Pending = dict[tuple[bytes, int], tuple[int, int, int, int]]
-"""(client address, request id) -> (kind, arrival time of the meter in us, trace, number of calls that it contains)."""
+"""The admitted requests without a reply, by client address and request id.
+
+Each value has the kind of the request, its time of arrival (`Meter.now_us`), its trace id, and the number of calls that
+the client has combined in the request.
+"""
 
 
 class Effects:
@@ -24,7 +28,7 @@ class Effects:
     __slots__ = ("answered", "group_messages", "local", "peers", "pending", "replies")
 
     def __init__(self, pending: "Pending", *, group_heartbeats: bool = False) -> None:
-        """`group_heartbeats`: collect the heartbeats of all groups, to be sent in one frame (store_heartbeats.py)."""
+        """With `group_heartbeats`, the heartbeats of all groups are collected for one frame (store_heartbeats.py)."""
         self.pending: Final = pending
         """All admitted requests without an answer. All passes share this table."""
         self.replies: dict[bytes, list[bytes]] = {}
@@ -32,7 +36,8 @@ class Effects:
         self.peers: dict[StoreId, list[bytes]] = {}
         """Other store -> frames for its workers and manifest."""
         self.group_messages: dict[StoreId, list[GroupMessage]] | None = {} if group_heartbeats else None
-        """Other store -> contents of the next group heartbeats. None: each heartbeat is sent as a separate frame."""
+        """Other store -> contents of the next group heartbeats. The attribute is None if each heartbeat is sent as a
+        separate frame."""
         self.local: list[tuple[bytes, bytes]] = []
         """(link address, frames) for other processes of this node."""
         self.answered: list[Ended] = []

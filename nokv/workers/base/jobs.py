@@ -2,7 +2,7 @@
 only the jobs on this list, so an idle job costs nothing.
 
 - A job adds itself when it gets work, or names a time at which it must be asked.
-- It then takes part in each pass, until it has no work after a step.
+- A job that was added takes part in each pass, until it has no work after a step.
 - Jobs run in the order in which they were added. No job relies on this order.
 """
 

@@ -44,7 +44,7 @@ one byte."""
 _ERROR: Final = int(Kind.ERROR)
 
 Ended = tuple[tuple[int, int, int, int], int, int, bytes]
-"""((kind of request, arrival time, trace, number of calls), outcome, request id, client address)."""
+"""An answered request: its value from `effects.Pending`, its outcome, its id and the address of its client."""
 
 SLOW_KEPT_MAX: Final = 16
 """Maximum number of slow requests that are logged per second. Further slow requests are only counted, because logging
@@ -235,7 +235,7 @@ class TxnStatistics:
         """Applied steps of garbage collection, which are commands without a client."""
 
     def note(self, request: WriteRequest, outcome: Struct, *, ends_primary: bool) -> None:
-        """Count an applied request. `ends_primary`: the result of `ends_primary()`, which the caller evaluates before
+        """Count an applied request. `ends_primary` is the result of `ends_primary()`, which the caller evaluates before
         it applies the request."""
         if type(outcome) in REMEDY:
             return

@@ -31,7 +31,7 @@ SHARE_MIN: Final = 0.1
 COPY_PER_REQUEST_TIME: Final = 1 / 3
 """Guaranteed time for snapshots and deletions, relative to the time for requests: a quarter of a saturated worker."""
 MOVE_SHARE: Final = 0.5
-"""Share of a saturated worker for a move to another worker. The move relieves this worker, so it is urgent."""
+"""Share of a saturated worker for a move to another worker. The move is urgent, because it relieves the source."""
 SCRUB_SHARE: Final = 0.08
 """Share of the time for a scrub while the node serves requests. No scrub is urgent (`python -m ops.bench.scrub`)."""
 SCRUB_SHARE_IDLE: Final = 0.5
@@ -49,7 +49,7 @@ RUN_RECORDS_MAX: Final = 128
 Each record may be a large value that is not in memory.
 """
 DELETION_MS_MAX: Final = 5
-"""A step begins no further run of deletions after this time."""
+"""A step deletes records in batches, called *runs*. After this time, the step begins no further run."""
 
 UNSAVED_BYTES_SERVING: Final = MIB
 """A worker that serves requests begins a checkpoint after this much copied data.
@@ -88,7 +88,7 @@ class Pacer:
         self.background_ms = 0
         """Duration of all steps so far."""
         self.request_share = 0.0
-        """Share of the last period that the loop has spent on other work than these steps."""
+        """Share of the last period that the loop has spent on other work than background steps."""
         self._window_ms = self._window_requests = self._window_busy_ms = 0
         self._running_us = self._waiting_us = 0
         self._cpu_availability = 1.0

@@ -2,8 +2,8 @@
 lock on a file in the run directory, so it ends with the process that holds it.
 
 The file contains the disk space that the compaction has borrowed, as a decimal number: the size of its copy, less the
-holes in the old file. All workers add it to the free space. So a compaction never makes a node refuse writes, and the
-node does not begin to accept writes that would take the space of the copy.
+holes in the old file. All workers add this number to the free space. So a compaction never makes a node refuse writes,
+and the node does not begin to accept writes that would take the space of the copy.
 """
 
 import fcntl

@@ -43,7 +43,7 @@ class Findings:
         """Begin with the stored condition of the files.
 
         Args:
-            run: the number of the node's current run, which counts the starts of the node.
+            run: how often the node has been started.
             save: stores a changed condition durably.
         """
         self._condition = condition if condition.run == run else replace(condition, run=run, ends=0)
@@ -122,8 +122,8 @@ class Findings:
         return first is not None and origin.sequence >= first
 
     def check_again(self, engine: Engine) -> None:
-        """Continue a check of the whole file, and withdraw the finding if it passes. The operator may have restored
-        the file or replaced faulty memory. The log was checked when it was opened."""
+        """Continue a check of the whole file, and withdraw the finding if the file passes. The operator may have
+        restored the file or replaced faulty memory. The log was checked when it was opened."""
         if self._is_confirmed:
             self.close()
             return

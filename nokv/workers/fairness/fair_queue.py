@@ -80,10 +80,12 @@ class FairQueue(Generic[T]):
         self._user_of: Final = user_of
         self._refuse: Final = refuse
         self._connections: dict[bytes, _Connection[T]] = {}
-        self._turns: list[tuple[int, int, bytes]] = []  # heap of (start, virtual time, address), for waiting ones
+        # A heap of the connections with waiting requests. Each item has the virtual time at which the connection's turn
+        # starts, the connection's own virtual time, and its address.
+        self._turns: list[tuple[int, int, bytes]] = []
         self._virtual_time = 0
         self._user_bytes = Counter[bytes]()
-        self._user_connections = Counter[bytes]()  # those with waiting requests
+        self._user_connections = Counter[bytes]()  # for each user, the connections with waiting requests
         self._bytes = 0
         self.count = 0
         """Number of waiting requests."""

@@ -8,7 +8,8 @@ request, and scans get shorter pages.
 - Without such small requests there are no pauses, and enough large requests are in flight to keep the worker busy.
 - A range request is large if it may find many keys, and its connection has lately sent or received many keys.
 - A write never passes a waiting write of its connection that has a key in common with it (see nokv.workers.admission).
-- A request that waits for other stores does not keep the worker idle.
+- A request that waits for other stores does not keep the worker idle: after IDLE_MS_MAX, the request no longer counts
+  as in flight.
 """
 
 from collections.abc import Callable
@@ -36,8 +37,9 @@ PAUSE_MS_MAX: Final = 1000
 LOW_PRIORITY_SMALL_COST_MAX: Final = 32
 LOW_PRIORITY_SHARE: Final = SHARE_MAX
 LOW_PRIORITY_WEIGHT: Final = 4
-"""Requests with a low priority count as large sooner, get the share of other background work, and get a quarter as
-much work done as other large requests."""
+"""Requests with a low priority count as large above LOW_PRIORITY_SMALL_COST_MAX. They get the same share of the time as
+background work. Their cost counts LOW_PRIORITY_WEIGHT times in the queue, so they get a quarter as much work done as
+other large requests."""
 
 YIELD_MS: Final = 100
 YIELD_MS_MAX: Final = 1000
@@ -89,7 +91,7 @@ class _Held(Queued):
         if isinstance(later.request, DeleteRangeRequest):
             return True
         if isinstance(own, DeleteRangeRequest):
-            return False  # it leaves the keys that were written after its start_ts
+            return False  # a range delete spares the keys that were written after its start_ts
         if self._keys is None:
             self._keys = frozenset(self.footprint.keys)
         return not self._keys.isdisjoint(later.keys)

@@ -2,7 +2,7 @@
 its region, where it takes hardly any memory.
 
 Replies take memory in two places: in the link to their router, and in the router until the client reads them
-(nokv.router.unread). A reply may exceed the free space, so the largest one always fits.
+(nokv.router.unread). A reply may exceed the free space, so that even the largest reply can be sent.
 """
 
 from collections.abc import Mapping
@@ -40,7 +40,7 @@ class ReplyBudget:
         self._link_bytes_max: Final = LINKS_BYTES // max(1, router_count(config))
         self._report_life_ms: Final = REPORTS_MISSED_MAX * config.router.stats_ms
         self._unsent: dict[bytes, int] = {}  # by link
-        self._reports: Final[dict[bytes, tuple[UnreadReplies, int]]] = {}  # by link, with the end of their life
+        self._reports: Final[dict[bytes, tuple[UnreadReplies, int]]] = {}  # link -> (last report, time of its expiry)
         self._served: Final[set[bytes]] = set()  # the clients that have lately got a large reply
         self._forget_served_ms = 0
         self._has_news = False

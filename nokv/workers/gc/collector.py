@@ -45,7 +45,7 @@ STEPS_PER_TURN: Final = 4
 IDLE_SPEEDUP: Final = 4
 """Factor by which steps are more frequent while the node serves no requests."""
 RUN_SPEEDUP: Final = 16
-"""A record in a run of deleted keys is collected about this many times as fast as a single key.
+"""A record in a run (a series of adjacent deleted keys) is collected about this many times as fast as a single key.
 
 So within a run, it takes this many times the usual credit to begin a step before its pause has ended. The step is then
 larger, and takes as long as other steps.
@@ -76,9 +76,9 @@ class _Progress:
     def __init__(self) -> None:
         self.next_clearing_ms = 0
         self.wanted = Ts(0)  # the safe point that the region adopts next
-        self.wanted_ms = 0  # when the region began to wait for it
-        self.promised = RegionEpoch(0, 0), Ts(0)  # the safe point that it has adopted without a log entry
-        self.writes = 0  # the number of applied writes when it last adopted a safe point
+        self.wanted_ms = 0  # when the region began to wait for `wanted`
+        self.promised = RegionEpoch(0, 0), Ts(0)  # the safe point that the region has adopted without a log entry
+        self.writes = 0  # the number of applied writes when the region last adopted a safe point
         self.cursor = b""
         self.pending_commands = 0  # the machine's `gc_commands` after the last proposal
         self.pending_until_ms = 0
@@ -114,7 +114,7 @@ class GarbageCollector(Job):
         self.collecting: Final[dict[RegionId, Replica]] = {}
         """Regions with garbage that is due, in the order of their turns."""
         self._next_step_ms = 0
-        self._speedup = 1  # of the last step
+        self._speedup = 1  # RUN_SPEEDUP if the last step has ended in a run of deleted keys
         self._paid = 0
         """The credit that steps have used so far, in records.
 
@@ -153,7 +153,7 @@ class GarbageCollector(Job):
         return False
 
     def _visit_regions(self, effects: Effects, now_ms: int) -> None:
-        """Clear the regions that this worker leads, and find those with garbage.
+        """Resolve old locks in the regions that this worker leads, and find the regions with garbage.
 
         A hibernating replica is visited after it was used and after a decision of group 0. A visit does not wake it.
         """

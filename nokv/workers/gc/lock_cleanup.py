@@ -39,7 +39,7 @@ QUERIES_MAX: Final = 256
 
 RESOLVED_MAX: Final = 4096
 """Maximum number of locks that one reply resolves. After a reply for many locks, the next step of the scan reads this
-many. Resolving them takes about half of a turn."""
+many locks. Resolving them takes about half of `gc.turn_ms`."""
 
 RETRY_MS: Final = 3000
 """Time after which a request or a proposal without a result is repeated."""

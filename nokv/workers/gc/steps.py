@@ -1,8 +1,9 @@
 """Plans one step of collection in a region: the requests that remove a bounded amount of the garbage in the map.
 
 A step consists of ordinary GcRequests, which replicas of every version apply in the same way. A key with more garbage
-than the step allows is collected at a lower timestamp, which removes only its oldest records. A long run of deleted
-keys, as a queue leaves it, becomes one request, and its values are not read (ops/bench/scaling/queue_costs.py).
+than the step allows is collected at a lower timestamp, which removes only its oldest records. A *run* is a series of
+adjacent deleted keys, such as a queue leaves behind. A long run becomes one request, and its values are not read
+(ops/bench/scaling/queue_costs.py).
 """
 
 from bisect import bisect_left
@@ -18,7 +19,7 @@ from nokv.storage.keys import TS_BYTES, after_versions, decode_key, encode_bound
 from nokv.workers.state.garbage_map import GarbageMap
 
 SURVEY_COST: Final = 32
-"""A survey takes about as long as the collection of this many keys."""
+"""A survey (`GarbageMap.survey`, a scan for garbage) takes about as long as the collection of this many keys."""
 RUN_RECORDS_MAX: Final = 2048
 """Maximum number of records of one request. With twice as many, `gc` would stop at its ApplyLimits before the end."""
 DISTANCE_MAX: Final = 4
@@ -108,8 +109,9 @@ def _old_run(engine: Engine, low: bytes, high: bytes, collect_ts: Ts, keys_max: 
     """Find the run of deleted keys at the beginning of a range.
 
     Returns the key of each commit record, up to the first key that has a record at or above `collect_ts`. The list is
-    empty if the range does not begin with deleted keys. Only the first keys are checked for being deleted, because `gc`
-    keeps a key that has a value anyway.
+    empty if the range does not begin with deleted keys. Only the first keys are checked for being deleted, and the
+    later keys are assumed to be deleted too. A wrong guess is harmless: `gc` checks each key when the request is
+    applied, and keeps a value that can still be read.
     """
     records_max = min(records_max, RUN_RECORDS_MAX)
     if len(dead_run(engine, low, high, collect_ts, min(keys_max, RUN_KEYS_MIN), records_max)[0]) < RUN_KEYS_MIN:

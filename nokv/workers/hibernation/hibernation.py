@@ -11,7 +11,8 @@ Leaders. A leader needs ticks while it has waiting requests, a follower that lac
 hibernate. A hibernating leader answers reads as long as group heartbeats renew its lease (see "Leases").
 
 Commit indexes. While many regions are written, a leader may hibernate before its followers know that its last writes
-are committed. The next append tells them. Otherwise the leader wakes up after ANNOUNCE_TICKS, or when a follower reads.
+are committed. The next append carries the commit index to the followers. Otherwise the leader wakes up after
+ANNOUNCE_TICKS, or when a follower reads.
 
 Steady leaders. While a region is written, its appends do the work of ticks: they carry the commit index, and their
 acknowledgements show that the followers are alive. So a worker with several written regions skips most ticks of a
@@ -209,7 +210,7 @@ class Hibernation:
         self._lease_used_at = -IN_USE_TICKS
         self._peers: Final[dict[RegionId, tuple[Peer, ...]]] = {}
         self._stores: tuple[StoreId, ...] | None = None
-        """The other stores of all regions of this worker. None: the stores must be determined again."""
+        """The other stores of all regions of this worker. The value is None if the stores must be determined again."""
         self.unsent: list[tuple[StoreId, GroupMessage]] = []
         """Messages that wait for `add_to`."""
 
@@ -384,7 +385,8 @@ class Hibernation:
         known = self._heartbeats.remote_worker(address)
         was_heard = self._heartbeats.is_alive(heartbeats.store_id)
         if known is not None and known.incarnation != heartbeats.incarnation:
-            self._worker_lost(known)  # before the duration of the worker's silence is reset
+            # This call needs the duration of the old process's silence, which `receive` resets below.
+            self._worker_lost(known)
         complete = self._heartbeats.receive(heartbeats, now_ms)
         if not complete and known is not None:
             self._forget_hibernating(known)
@@ -599,7 +601,7 @@ class Hibernation:
                 replica.sender.batcher.commit_known(other.id, match)
 
     def _request_hibernation(self, replica: Replica, other: Peer, match: LogIndex) -> None:
-        """Ask a follower to hibernate. `match`: how much of the log it is known to have.
+        """Ask a follower to hibernate. `match` is the last index that the follower is known to have.
 
         The follower commits its log up to the index in the request. Beyond `match`, its log may have entries that
         another leader has replaced.
@@ -609,7 +611,7 @@ class Hibernation:
     # ---- leases ------------------------------------------------------------------------------------------------------
 
     def lease_from_ms(self, replica: Replica) -> int:
-        """The send time of the newest heartbeats that a quorum of hibernating voters has received. 0: no
+        """The send time of the newest heartbeats that a quorum of hibernating voters has received. Returns 0 if no
         heartbeats have reached a quorum.
 
         No other leader is elected within an election timeout after this time.

@@ -88,14 +88,14 @@ class RemoteWorker:
         self.silent_ticks = 0
         """Ticks of this worker since the last heartbeats of the remote worker arrived."""
         self.number = heartbeats.number
-        """Number of the newest heartbeats."""
+        """Sequence number of the newest heartbeats."""
         self.sent_ms = heartbeats.sent_ms
         """Time at which the remote worker sent its newest heartbeats, by its own clock."""
         self.wakes = heartbeats.wakes_sent
         """Number of WAKE messages that the remote worker has sent to this store."""
         self.echoed_ms = 0
-        """Time at which this worker sent the newest heartbeats that the remote worker has echoed. 0: the remote worker
-        has echoed no heartbeats yet."""
+        """Time at which this worker sent the newest heartbeats that the remote worker has echoed. The value is 0 if the
+        remote worker has echoed no heartbeats yet."""
 
 
 class StoreHeartbeats:

@@ -30,8 +30,8 @@ from nokv.workers.replica.replica import Replica
 from nokv.workers.replica_host import ReplicaHost
 
 SAMPLES_PER_S: Final = 80
-"""Number of requests that a worker examines per second. The distance between two of them is random, so that periodic
-requests are sampled fairly."""
+"""Number of requests that a worker examines per second. The number of requests between two samples is random, so that
+periodic requests are sampled fairly."""
 KEYS_PER_SAMPLE_MAX: Final = 8
 """Number of keys that are taken from a request with many keys."""
 HOT_KEYS_MAX: Final = 8

@@ -7,7 +7,7 @@ work, short scans, a limited share of the worker's time:
 - Steps take at most a tenth of the time, also if they wait for the disk, and usually 1 to 2 ms each.
 - A size that is needed now, as after a split, is found at once from a separate budget.
 - If possible, the middle key does not lie inside a table, a partition, a queue or a lock (nokv.region.structures). If
-  it has to, the leader also reports the size without old versions (LiveSize).
+  the middle key must lie inside such a structure, the leader also reports the size without old versions (LiveSize).
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -46,7 +46,8 @@ VISIT_COST: Final = 32
 PAUSE_MS_MIN: Final = 10
 PAUSE_MS_MAX: Final = 1000
 PAUSE_FACTOR: Final = 10
-"""The next step begins this many times the duration of a step later, within the two limits above."""
+"""The time from the start of a step to the start of the next step is PAUSE_FACTOR times the duration of the step, but
+at least PAUSE_MS_MIN and at most PAUSE_MS_MAX."""
 SEARCH_INTERVAL_MS: Final = 1000
 """Time between two searches for replicas that have changed."""
 REVISITS_MAX: Final = 64
@@ -76,7 +77,7 @@ class _Visit(NamedTuple):
 
 class LiveSize:
     """Estimates the size of one replica without its old versions, as long as it has the same range. Much data may pass
-    through a small queue before garbage collection removes it, and that must not cause a split.
+    through a small queue before garbage collection removes it, and these old versions must not cause a split.
 
     The region is divided into parts of about equal size. A few commit records of each part stand for the whole part.
     """

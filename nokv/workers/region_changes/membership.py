@@ -66,7 +66,7 @@ CAUGHT_UP_ENTRIES: Final = 256
 one or two round trips."""
 CAUGHT_UP_TICKS: Final = 3
 """Number of consecutive ticks in which the learner must lack at most CAUGHT_UP_ENTRIES entries. This shows that the
-learner keeps up with the current writes. A learner that lacks no entry need not show it."""
+learner keeps up with the current writes. A learner that lacks no entry need not wait for these ticks."""
 
 RETRY_TICKS: Final = 5
 """Ticks after which a request or a proposal without effect is repeated."""
@@ -115,7 +115,8 @@ class _UnreportedRemoval:
         self.before: Final = before
         self.term: Final = replica.term
         self.index: Final = replica.log.last_index()
-        """When a later entry is committed, followers know that the removal is committed."""
+        """The end of the log when the removal was applied. When a later entry is committed, followers know that the
+        removal is committed."""
         self.removed: Final = tuple(peer for peer in before.peers if replica.region.peer(peer.id) is None)
 
 
@@ -145,7 +146,7 @@ class MembershipChanges:
         self._pending: dict[RegionId, _PendingChange] = {}
         self._joint: dict[RegionId, int] = {}  # region in a joint configuration -> ticks since it became joint
         self._removals: dict[RegionId, _UnreportedRemoval] = {}
-        # region -> last id that was used, because group 0's replies may arrive twice
+        # The last id that each region has used. A reply of group 0 may arrive twice, and its id must not be used again.
         self._last_id: dict[RegionId, PeerId] = {}
 
     def is_busy(self, replica: Replica) -> bool:
@@ -212,7 +213,7 @@ class MembershipChanges:
     def _advance(
         self, replica: Replica, pending: _PendingChange, effects: Effects, now_ms: int, *, ticked: bool
     ) -> None:
-        """Take the next step of a change: wait, propose or reply. `ticked`: a tick has passed."""
+        """Take the next step of a change: wait, propose or reply. `ticked` says whether a tick has passed."""
         region = replica.region
         region_id = replica.region_id
         pending.ticks += ticked

@@ -93,7 +93,7 @@ class Merges(Job):
 
         self._ticks = 0
         self._frozen: dict[RegionId, int] = {}  # frozen region -> ticks until the next proposal for it
-        self._waiting: dict[RegionId, int] = {}  # target whose next entry waits for the source -> ticks since then
+        self._waiting: dict[RegionId, int] = {}  # target whose next entry waits for the source -> ticks it has waited
         self._supplied: dict[RegionId, int] = {}  # target -> tick at which the source last got missing entries
         self._ended: list[tuple[RaftLog, Region]] = []  # logs to delete after a checkpoint, with the tombstones
         self._merged: dict[RegionId, RegionId] = {}  # merged region -> region that has its keys
@@ -211,8 +211,8 @@ class Merges(Job):
         """Request that the manifest moves a region of a merge to this worker, if another worker of this node has it.
 
         Every store was asked before the merge began. But a replica that lags for a long time may have been moved since,
-        and a restart with another number of workers assigns replicas to other workers. `for_merge`: move the region
-        although it is frozen.
+        and a restart with another number of workers assigns replicas to other workers. With `for_merge`, the region is
+        moved although it is frozen.
         """
         if region_id not in self._replicas:
             request = MoveWorkerRequest(region_id, self._worker_id, for_merge=for_merge)
@@ -335,7 +335,7 @@ def append_with_missing(source: Replica, command: CommitMerge) -> Message | None
 
     The entries are returned in a message that looks like an append from the source's leader. The term of the message is
     high enough even if the receiving replica considers itself leader. Deposing that leader is harmless: the merge is
-    committed, so the source no longer needs one.
+    committed, so the source no longer needs a leader.
     """
     entries = command.entries
     last = command.entries[-1]

@@ -66,7 +66,8 @@ class Splits(Job):
         self._pending: dict[RegionId, _PendingSplit] = {}
         self._grants: list[tuple[Replica, PeerIdsGrant]] = []
         self._without_ids: list[tuple[Replica, _PendingSplit]] = []  # requests that only make a border fixed
-        # region -> first id that it used last, because group 0's replies may arrive twice
+        # The first id of the last grant that each region has used. A grant of group 0 may arrive twice, and its ids
+        # must not be used again.
         self._last_used: dict[RegionId, int] = {}
 
     def is_busy(self, replica: Replica) -> bool:

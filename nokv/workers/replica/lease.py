@@ -26,8 +26,8 @@ have a leader either."""
 
 
 class Round(NamedTuple):
-    """A ReadIndex round without a response. `renews`: the leader itself began the round, so the round extends the
-    lease."""
+    """A ReadIndex round without a response. `renews` means that the leader itself began the round, so the round extends
+    the lease."""
 
     context: bytes
     number: int

@@ -93,7 +93,7 @@ class LogRetention:
             self._log.compact(LogIndex(keep_from))
 
     def release(self, checkpointed: LogIndex, snapshots: Mapping[PeerId, LogIndex]) -> None:
-        """Like `compact`, for an idle log."""
+        """Remove the unneeded entries of an idle log. Unlike `compact`, keep only BYTES_MIN bytes of these entries."""
         if self.paused or self.floor < self._log.first_index():
             return
         keep_from = LogIndex(self._log.first_within(self._last_unneeded(checkpointed, snapshots), BYTES_MIN) - 1)

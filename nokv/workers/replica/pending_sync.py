@@ -44,8 +44,8 @@ class PendingSync:
         return not self._for_others
 
     def append(self, message: Message) -> bool:
-        """Write the entries and the hard state of a STORAGE_APPEND. The responses of the STORAGE_APPEND wait for the
-        sync.
+        """Write the entries and the hard state of a STORAGE_APPEND. The messages that Raft has attached in
+        `message.responses`, such as votes and acknowledgements, are held back until these records are synced.
 
         Returns False if only the commit index changed. The commit index need not be durable, because an older commit
         index is correct too. A new commit index is synced together with the next record.

@@ -170,8 +170,8 @@ class Replica:
         """Start from stored state.
 
         Args:
-            vote_grace_until_ms: until then the replica ignores vote requests.
-            campaign_ticks: for this number of ticks it campaigns repeatedly while no leader is known.
+            vote_grace_until_ms: the time until which the replica ignores vote requests.
+            campaign_ticks: the number of ticks in which the replica campaigns repeatedly while no leader is known.
         """
         self.peer_id: Final = peer_id
         self.region_id: Final = machine.region.id
@@ -654,7 +654,7 @@ class Replica:
 
     @property
     def is_contradicted(self) -> bool:
-        """Whether the leader of group 0 contradicts the committed entries, and none was committed since."""
+        """Whether the leader of group 0 contradicts the committed entries, and no entry was committed since."""
         return self._contradicted_commit == self.commit
 
     def campaign_again(self) -> bool:
@@ -786,8 +786,8 @@ class Replica:
     def may_defer_apply(self) -> bool:
         """Whether this follower can apply its committed entries later, together with the next entries.
 
-        It can if the entries are small and contain only writes of clients, and if the leader has already sent further
-        entries.
+        Applying may wait if the entries are small and contain only writes of clients, and if the leader has already
+        sent further entries.
         """
         if self.before_entry is not None:
             return False
@@ -1015,10 +1015,10 @@ class Replica:
     def start_after_split(self, parent: "Replica", *, never_led: bool) -> None:
         """Start a replica of a region that was split off from `parent`.
 
-        `never_led`: the new region cannot have had a leader yet. If the new region was never led, its replica on the
-        store that leads `parent` campaigns at once. If this replica wins the first term, it uses the timestamps of
-        `parent` instead of asking the oracle, because no other leader has answered reads of these keys. A replica that
-        is created again after a crash may have acknowledged a leader, and waits for its election timeout.
+        `never_led` means that the new region cannot have had a leader yet. If the new region was never led, its replica
+        on the store that leads `parent` campaigns at once. If this replica wins the first term, it uses the timestamps
+        of `parent` instead of asking the oracle, because no other leader has answered reads of these keys. A replica
+        that is created again after a crash may have acknowledged a leader, and waits for its election timeout.
         """
         if parent.difference is not None and not parent.has_log_conflict:
             self.set_difference(replace(parent.difference, region_id=self.region_id))

@@ -64,7 +64,7 @@ class TimestampFloor:
     """The timestamp requests of one replica while it leads."""
 
     def __init__(self, store_id: StoreId, proposals: Proposals, *, needed: bool) -> None:
-        """`needed`: whether commands of the state machine have timestamps. Commands of group 0 have none."""
+        """`needed` says whether commands of the state machine have timestamps. Commands of group 0 have none."""
         self._store_id: Final = store_id
         self._proposals: Final = proposals
         self._needed: Final = needed

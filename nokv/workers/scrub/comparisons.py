@@ -24,7 +24,7 @@ OUTRUN_FACTOR: Final = 2
 So the comparison reaches the end of the region even while clients append keys.
 """
 TIMEOUTS_MS: Final = (500, 1500, 4000)
-"""Time for each attempt at a page. After the last one, the comparison continues without the missing replicas."""
+"""Time for each attempt at a page. After the last attempt, the comparison continues without the missing replicas."""
 
 
 class Comparison:
@@ -40,7 +40,7 @@ class Comparison:
         self.cursor = b""
         self.attempt = 0
         self.request: PageRequest | None = None
-        """None in the pause between two pages."""
+        """The request for the current page, or None in the pause between two pages."""
         self.replies: Final[dict[StoreId, PageReply]] = {}
         self.due_ms = 0
         self._index = replica.log.last_index()

@@ -41,7 +41,7 @@ class Participant:
         self.completed: Final[dict[RegionId, Participation]] = {}
         """The last comparison of each replica since the process started."""
         self.requests: Final[dict[Replica, PageRequest]] = {}
-        """The requests that wait for their index."""
+        """The requests that wait until their replica has applied the requested log index."""
 
     def can_compare(self, replica: Replica) -> bool:
         """Whether the records in the replica's range are exactly those of its applied index."""
@@ -50,7 +50,7 @@ class Participant:
         return not self._host.findings.is_damaged and not self._host.fills(replica.region)
 
     def request(self, replica: Replica, request: PageRequest) -> None:
-        """Accept a request, in the place of an earlier one."""
+        """Accept a request for the hash of a page. It replaces any earlier request to the same replica."""
         self.requests[replica] = request
         replica.before_entry = partial(self._answer_if_due, replica)
 

@@ -163,14 +163,17 @@ class SnapshotReceiver(Job):
         self._obsolete: list[tuple[RegionId, Staged]] = []  # staged chunks to delete when the engine may be written
 
         self.disk_full = False
-        """Whether the disk is full. On a full disk, no chunk is staged or installed, because the open transaction
-        could not be made durable and would only grow. No chunk is requested either, so that the sender gives up."""
+        """Whether the disk is full or the worker's files are damaged. Set by `Worker.set_disk`.
+
+        While the flag is set, no chunk is staged or installed: on a full disk, the open transaction could not be made
+        durable and would only grow. No chunk is requested either, so that the sender gives up.
+        """
         self._postponed: set[RegionId] = set()
-        """The replicas that were sent a chunk since the disk is full."""
+        """The replicas that were sent a chunk since `disk_full` was set."""
 
     @property
     def lacks_space(self) -> bool:
-        """Whether the full disk keeps a voter from getting its snapshot."""
+        """Whether a full disk or damage (see `disk_full`) keeps a voter from getting its snapshot."""
         if not self.disk_full:
             return False
         waiting = (self._replicas[region_id] for region_id in (*self._postponed, *self._incoming))

@@ -53,8 +53,8 @@ STALL_MS_MAX: Final = 60_000
 time to delete old records or to apply its last entries."""
 TRANSFERS_MAX: Final = 2
 """Maximum number of snapshots that one worker reads at a time. Raft requests further ones again. More transfers would
-share the same time, so each would keep its log and the old pages of the engine for longer. With a single one, a slow
-receiver would hold up all others."""
+share the same time, so each would keep its log and the old pages of the engine for longer. With a single transfer, a
+slow receiver would hold up all others."""
 
 
 class Transfer:
@@ -134,7 +134,8 @@ class SnapshotSender(Job):
 
     @property
     def wants_checkpoint(self) -> bool:
-        """Whether a transfer waits for a new checkpoint, because the last one is not the snapshot that it needs."""
+        """Whether a transfer waits for a new checkpoint, because the last checkpoint does not match the snapshot that
+        Raft has requested."""
         return bool(self._awaiting_checkpoint)
 
     def __len__(self) -> int:

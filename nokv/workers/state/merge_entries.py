@@ -10,8 +10,9 @@ so their descriptions and applied indexes are written in one transaction.
 - No data is moved or copied, because data keys do not contain the region.
 - The merged region gets the higher safe point of both regions. With the lower safe point, reads could miss
   versions that were already removed, and transactions could begin below a timestamp that group 0 considers free of
-  transactions. For the same reason, the merged region gets the higher collection timestamp. The scan of the collection
-  begins again, because one of the regions may be behind.
+  transactions. The merged region also gets the higher collection timestamp, because records below that timestamp may
+  already be removed in a part of its range. The scan of the collection begins again, because one of the regions may be
+  behind.
 """
 
 from collections.abc import Iterable

@@ -5,7 +5,7 @@ only in their state machines.
 
 - `apply` is deterministic: it uses no clock, no random numbers and no state of the process. So all replicas
   have the same data and the same results.
-- A refused command is a valid result. A StorageError is not, and stops the process.
+- A refused command is a valid result. A StorageError is not a result, and stops the process.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -283,7 +283,7 @@ class RegionStateMachine:
             case CommitMerge():
                 self.region, self.gc_state = merge_entries.commit(self._engine, self.region, self.gc_state, change)
                 self.merged_region = change.source.id
-                self.record_changes(None)  # the record lacks the changes of the other region
+                self.record_changes(None)  # `recent` lacks the changes of the source region
             case CancelMerge(fix_start=True):
                 self.region = with_fixed_start(cancelled(self.region))
                 write_region(self._engine, self.region)

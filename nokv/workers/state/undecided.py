@@ -6,7 +6,8 @@ A read that meets such a lock is refused, and its client repeats it. Meanwhile t
 primary's region, which raises min_commit_ts above the timestamp of the read (gc/lock_cleanup.py). The leader then
 treats all locks of the transaction as if they had this min_commit_ts.
 
-- A min_commit_ts never falls, and the primary enforces it. So it stays true for all regions, terms and later reads.
+- A min_commit_ts never falls, and the primary enforces it. So a learned value remains a valid lower bound for all
+  regions, terms and later reads.
 - Nothing is stored or replicated. A worker that has forgotten a transaction asks again.
 """
 

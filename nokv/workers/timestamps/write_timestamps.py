@@ -15,7 +15,7 @@ write that another region has already acknowledged, or a snapshot that a client 
   for another process, is never taken for the answer to a later request.
 - If the oracle is silent for SILENCE_MS, writes are refused until it answers again. Their clients then ask the oracle
   themselves: they may still reach it, and otherwise know that nothing was written. The request is repeated until no
-  write has been refused for FORGET_MS. Then it is forgotten, and the next write begins a new one.
+  write has been refused for FORGET_MS. Then the request is forgotten, and the next write begins a new request.
 
 `nokv.control` explains why these writes keep all guarantees.
 """

@@ -8,8 +8,8 @@ half of the time has passed.
 
 - A lease is a lock that changes nothing and commits no key. Writers of all versions wait until it has expired.
 - The lock is removed before its expiry only by the log entry that writes the next lease, which does not end earlier.
-- The end of a lease is a timestamp. A lookup that relies on the lease has a lower timestamp, and so has a commit
-  (`commit_before`). Clocks only decide when to ask, and whether a commit is worth a try.
+- The end of a lease is a timestamp. A lookup that relies on the lease reads below this timestamp, and a write commits
+  below it (`commit_before`). Clocks only decide when to ask for a lease, and whether a commit is worth a try.
 - No lease is renewed while a writer waits for the key, so the writer waits for at most one lease.
 - Only definitions are leased, because a lease lets a user who may only read delay the writers of the key.
 """
@@ -152,7 +152,7 @@ class HeldLeases:
         request = footprint.request
         replica = self._host.replicas.get(RegionId(frame.region_id))
         assert isinstance(request, ConditionalWriteRequest)
-        if replica is None or request.epoch != replica.region.epoch:  # admission knows the refusal
+        if replica is None or request.epoch != replica.region.epoch:  # Admission will refuse the write
             self._admit(address, frame.with_kind(Kind.KV_CONDITIONAL_WRITE), footprint, arrived_ms, now_ms)
             return
         if not replica.leads:
@@ -282,7 +282,7 @@ class _Grant:
     """The requests that wait for the lock."""
     proposed_ms: int = 0
     writer_until_ms: int = 0
-    """Until then, a writer probably waits for the key."""
+    """Time until which a writer probably waits for the key, so that the lease is not renewed."""
 
 
 class GrantedLeases:

@@ -91,8 +91,8 @@ class ConnectionMonitor:
         self._sockets[store_id] = _Watched(socket, events)
 
     def forget(self, store_id: StoreId, *, again: bool = False) -> None:
-        """Stop watching a socket, which is about to be closed. `again`: a new socket follows and keeps the count of
-        failures."""
+        """Stop watching a socket, which is about to be closed. With `again`, a new socket follows and keeps the count
+        of failures."""
         watched = self._sockets.pop(store_id)
         watched.socket.disable_monitor()  # before anything else, because libzmq blocks if its events are not read
         watched.events.close(linger=0)

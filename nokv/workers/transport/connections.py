@@ -129,7 +129,7 @@ class Connections:
             self._monitor.refuse(info.id, fault)
 
     def _close(self, store_id: StoreId, *, again: bool = False) -> StoreInfo:
-        """Close the socket of a store. `again`: a new socket follows and keeps the count of failures."""
+        """Close the socket of a store. With `again`, a new socket follows and keeps the count of failures."""
         if self._monitor is not None:
             self._monitor.forget(store_id, again=again)
         info, socket = self._sockets.pop(store_id)
@@ -189,7 +189,8 @@ class Transport:
         metrics = self._normal.update()
         for store_id, fault in metrics.reasons.items():
             if fault is DialFault.WRONG_NODE:
-                self._large.give_up(store_id)  # it would notice the wrong node only by losing a message
+                # The connection for large messages would notice the wrong node only by losing a message.
+                self._large.give_up(store_id)
         self._large.update()
         return metrics
 

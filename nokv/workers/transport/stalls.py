@@ -24,7 +24,7 @@ from nokv.proto.replication.group_heartbeats import GroupHeartbeats
 STALL_MS: Final = 400
 """Shortest delay that counts as a stall. The loss of a single packet causes less delay, and two losses cause more."""
 LONG_STALL_MS: Final = 1200
-"""A delay of this length counts as two stalls. It takes three losses in a row, and no other stall can be seen
+"""A delay of this length counts as two stalls. Such a delay takes three losses in a row, and no other stall can be seen
 meanwhile."""
 WINDOW_MS: Final = 10_000
 """How long a stall counts."""
@@ -45,9 +45,9 @@ class _Connection:
         self.heard_ms = now_ms
         self.stalls = 0
         self.incoming: Final[deque[int]] = deque(maxlen=2)
-        """Times of the last two stalls of its heartbeats."""
+        """Times of the last two stalls of the remote worker's heartbeats."""
         self.outgoing: Final[deque[int]] = deque(maxlen=2)
-        """Times at which it reported the last two stalls of heartbeats from this worker."""
+        """Times at which the remote worker reported the last two stalls of heartbeats from this worker."""
 
     def stalls_since(self, since_ms: int) -> int:
         """Number of stalls in the worse direction, at most 2."""

@@ -42,10 +42,11 @@ class RoundTrips:
     def __init__(self) -> None:
         self._samples_us: Final[deque[int]] = deque(maxlen=SAMPLES_MAX)
         self.usual_us = UNANSWERED_US
-        """The median."""
+        """The median of the round trips, or UNANSWERED_US while there are fewer than SAMPLES_MIN."""
         self.unloaded_us = 0
         """The time that the store would need if it were not preferred. A preferred store gets more messages, so an
-        append may wait for the previous sync, which doubles its time. That must not make equal stores take turns."""
+        append may wait for the previous sync, which doubles its time. If the doubled time were compared, equally fast
+        stores would keep replacing each other as the preferred store."""
 
     def add(self, took_us: int) -> None:
         """Record a round trip."""

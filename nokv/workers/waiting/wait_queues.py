@@ -66,10 +66,10 @@ from nokv.workers.replica.requests import decode_or_refuse, refuse
 from nokv.workers.state.state_machine import RegionStateMachine
 
 WAITING_MAX: Final = 4096
-"""Reservations and waits for locks in one region. Each takes about 500 bytes."""
+"""Maximum number of reservations and waits for locks in one region. Each takes about 500 bytes."""
 KEYS_MAX: Final = 2_200_000
-"""Keys of all reservations in one region, so that one user's share fits the largest transaction. Each takes up to 200
-bytes plus its length."""
+"""Maximum number of keys in all reservations of one region. It is so high that the largest transaction fits into one
+user's share. Each key takes up to 200 bytes plus its length."""
 REFUSED_MAX: Final = 1024
 """Calls whose refused writes a region remembers, to recognise their repetitions."""
 EXEMPT_MS: Final = 1000
@@ -108,7 +108,7 @@ class _Reservation:
     user: str
     ranges: tuple[tuple[bytes, bytes], ...] = ()
     behind: int = 0
-    """Number of its keys that have an older reservation."""
+    """Number of this reservation's keys that have an older reservation."""
     contended: tuple[bytes, ...] = ()
     request: _Request | None = None
     """The request that waits for the grant, or None after it was answered."""
@@ -148,10 +148,12 @@ class _RegionQueues:
         self._queues: Final[dict[bytes, list[_Place]]] = {}  # key -> ascending places
         self._readers: Final[dict[_Place, _Reservation]] = {}  # granted reservations with ranges
         self._writes: Final[dict[tuple[bytes, int], _Reservation]] = {}  # unanswered writes of holders
-        # unanswered requests that end a transaction's locks -> (start_ts, keys); no keys: all of the region
+        # The unanswered requests that remove a transaction's locks, by connection and request id. Each value has the
+        # transaction's start_ts and the keys. An empty set stands for all of the transaction's locks in the region.
         self._unlocks: Final[dict[tuple[bytes, int], tuple[Ts, frozenset[bytes]]]] = {}
         self._lock_waits: list[tuple[_Request, AwaitUnlockRequest]] = []
-        # (connection, trace id) -> (first key, number of keys) of the writes that were refused since the call queued
+        # The writes of each call that were refused since the call last queued. A call is identified by its connection
+        # and trace id. A repeated write is recognised by its first key and its number of keys.
         self._refused: Final[dict[tuple[bytes, int], set[tuple[tuple[bytes, ...], int]]]] = {}
         self._priorities: Final[dict[tuple[bytes, int], Ts]] = {}  # (connection, trace id) of calls that have queued
         self._exempt_until_ms: Final[dict[bytes, int]] = {}
@@ -387,7 +389,7 @@ class _RegionQueues:
         machine = self._replica.machine
         assert isinstance(machine, RegionStateMachine)
         if (decided := machine.decided.get(lock.start_ts)) is not None and lock.key in decided.keys:
-            return True  # its commit joins the entry of the next holder
+            return True  # the lock is committed in the same log entry as the next write, ahead of that write
         return any(ts == lock.start_ts and (not keys or lock.key in keys) for ts, keys in self._unlocks.values())
 
     def _answer(self, reservation: _Reservation, reply: ReserveReply, effects: Effects, now_ms: int) -> None:
@@ -401,7 +403,7 @@ class _RegionQueues:
 
     def _remove(self, reservation: _Reservation) -> None:
         if self._reservations.get(reservation.place) is not reservation:
-            return  # it has expired or was replaced while its write was in progress
+            return  # the reservation has expired or was replaced while its write was in progress
         del self._reservations[reservation.place]
         self._readers.pop(reservation.place, None)
         self.places.add(reservation.user, -1)

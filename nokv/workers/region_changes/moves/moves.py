@@ -142,9 +142,13 @@ class WorkerMoves(Job):
         """The last progress report for each region, and when it was sent."""
         self._now_ms = 0
         self.draining = False
+        """Whether the node is shutting down, so that no move may begin."""
         self.disk_full = False
-        """Whether the disk is full. While the disk is full, no copy begins or grows, because the open transaction
-        could not be made durable and would only grow."""
+        """Whether the disk is full or the worker's files are damaged. Set by `Worker.set_disk`.
+
+        While the flag is set, no incoming copy begins, and only a copy that is already durable grows. On a full disk,
+        the open transaction could not be made durable and would only grow.
+        """
 
     # ---- state for the owner ---------------------------------------------------------------------------------------
 
@@ -215,8 +219,8 @@ class WorkerMoves(Job):
     def occupies(self, region: Region) -> bool:
         """Whether a copy or the data of a former replica prevents a new replica of a region here.
 
-        A copy prevents the replica if their ranges overlap. It also does if both belong to the same region, because
-        records are found by the region's id.
+        A copy prevents the replica if their ranges overlap. A copy also prevents the replica if both belong to the same
+        region, because records are found by the region's id.
         """
         if region.id in self._deletions:
             return True

@@ -61,7 +61,7 @@ GREW: Final = "the engine had to grow during the copy"
 class MoveFailed(Exception):
     """The move ends, and the source continues to serve the replica. The text of the exception has the reason.
 
-    `temporary`: the region is busy with something else, so another attempt may succeed soon.
+    `temporary` means that the region is busy with something else, so another attempt may succeed soon.
     """
 
     def __init__(self, reason: str, *, temporary: bool = False) -> None:
@@ -348,8 +348,8 @@ def records_to_copy(reader: Reader, region_id: RegionId) -> tuple[tuple[bytes, b
 
 
 def move_fault(replica: Replica, *, for_merge: bool) -> str:
-    """The reason why a replica cannot be moved now, or "" if it can. `for_merge`: a merge needs the replica in the
-    other worker, so the replica may be frozen."""
+    """The reason why a replica cannot be moved now, or "" if it can. `for_merge` means that a merge needs the replica
+    in the other worker, so the replica may be frozen."""
     if replica.region.state is not RegionState.RUNNING and not (for_merge and replica.frozen):
         return f"the region is {replica.region.state.name.lower()}"
     if replica.state is State.RESTORING or replica.activity is Activity.NEW:

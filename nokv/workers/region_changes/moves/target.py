@@ -45,7 +45,7 @@ class IncomingCopy:
 
         self.next_chunk = 1
         self.led_term = Term(0)
-        """See CopyTrailer."""
+        """The term in which the replica led when the source stopped it, or 0 if the replica did not lead."""
         self._applied = head.applied
         self._term = head.term
         self._machine: RegionStateMachine | None = None

@@ -1,10 +1,10 @@
 """Storage of a worker: the data on its disk, and what is guaranteed after a crash.
 
-A worker has two stores in its data directory. The **log** receives the Raft entries and hard states of all groups, with
-one write and one sync for each pass of the worker's loop. Nothing is acknowledged before that sync. The **engine**
-contains the applied state. Its write transaction stays open over many passes, and a **checkpoint** commits it. After a
-crash the engine is exactly at some earlier applied index, and the log replays the rest. So the log may drop an entry
-only when a checkpoint contains it.
+A worker keeps a log and an engine in its directory. The **log** receives the Raft entries and hard states of all
+groups, with one write and one sync for each pass of the worker's loop. Nothing is acknowledged before that sync. The
+**engine** contains the applied state. Its write transaction stays open over many passes, and a **checkpoint** commits
+it. After a crash the engine is exactly at some earlier applied index, and the log replays the rest. So the log may drop
+an entry only when a checkpoint contains it.
 
     proposals ──► RaftLog.append ─► Wal buffer ─► flush ─► sync ──► acknowledgements
                                                                        │
@@ -25,6 +25,7 @@ Files:
 - `crashes`          counts native crashes, which start a check of the data file
 - `datadir`          the data directory: lock, format version, owner
 - `damage`           records damage that ends a process, to prevent a restart loop
+- `worker_files`     replaces the damaged files of a worker by an empty log and engine
 
 Errors: a full disk raises OutOfSpaceError; the data that were not written are kept, and the write can be repeated.
 Damaged data raise CorruptionError, which names the place and the remedy; they are never returned. Any other failure

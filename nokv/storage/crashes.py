@@ -1,4 +1,5 @@
-"""Counts the crashes of a process in native code, so that its successor checks the data file before it maps the file.
+"""Counts the crashes of a process in native code, so that the restarted process checks the data file before it maps the
+file.
 
 A damaged page can crash LMDB. But a crash does not prove damage: a bug or a memory limit can crash all replicas alike.
 Only the findings of the check count as damage. Counting is best effort, and the count is the length of a file.
@@ -12,8 +13,8 @@ CRASHES_FILE: Final = "crashes"
 CRASHES_MAX: Final = 2
 """Number of crashes after which the data file is checked.
 
-The check reads the whole file while the worker is down. So after a single crash, only the regular scrub looks for
-damage.
+The check reads the whole file while the worker is down. So after a single crash, only the regular background check
+(nokv.workers.scrub) looks for damage.
 """
 
 

@@ -4,7 +4,8 @@ A damaged value ends the process that reads it, because other data may be damage
 process again, and the next read of the same value ends it again. When the record shows that the same damage has ended
 the process `ENDS_MAX` times, the supervisor leaves the process stopped. The other processes of the node continue.
 
-- This rule applies to the manifest, and to inconsistent records. A worker whose files have failed a check is started
+- This rule applies to the manifest process, and to a worker whose records have valid checksums but are inconsistent.
+  `missing_files` and `start_obstacle` in datadir.py apply the rule. A worker whose files have failed a check is started
   again, so that the cluster can repair it (worker_files.py).
 - Starting the node deletes the record, so that an operator can try again, for example after replacing faulty RAM.
 - Recording is best effort. If the file cannot be written, the only effect is another restart.

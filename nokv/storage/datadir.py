@@ -24,8 +24,8 @@ Stamp: ASCII text lines in this order. The last two are missing until the direct
     store 1
 
 - A refused directory is not changed.
-- The format of a node's directory is raised only together with that of its cluster (`raise_format`). Until then the
-  node can go back to the previous version.
+- The format of a node's directory is raised only when its cluster switches to the new format (`raise_format`). Until
+  this switch, the node can go back to the previous version.
 - The stamp is durable before anything else is created in the directory. So a directory with files but without a stamp
   was not left by a crash of this program.
 - When a node's directory belongs to a store, a missing part (the subdirectory of a process) means lost data. The part
@@ -76,7 +76,8 @@ START_FILE_BYTES: Final = 256
 START_TOKEN_BYTES: Final = 8
 MANIFEST_PART: Final = "manifest"
 GONE: Final = ".gone"
-"""Suffix of a worker's directory that is being deleted. It belongs to no worker, even if all files are still there."""
+"""Suffix of a worker's directory that is being deleted. Such a directory belongs to no worker, even if all files are
+still there."""
 STAMP_TITLE: Final = "nokv data directory"
 STAMP_BYTES_MAX: Final = 4096
 ENDING_S: Final = 5.0
@@ -322,8 +323,8 @@ class DataDir:
         return next((stamp for stamp in stamps if stamp is not None and stamp.cluster_id), None)
 
     def close(self) -> None:
-        """Release the lock; idempotent. The file LOCK stays: without it, two processes could lock two
-        different files."""
+        """Release the lock; idempotent. The file LOCK is not deleted. Otherwise one process could lock the deleted file
+        while another process locks a new file of the same name."""
         if self._lock_handle >= 0:
             os.close(self._lock_handle)
             os.close(self._handle)
@@ -332,14 +333,16 @@ class DataDir:
 
 def missing_files(part: Path, *, read_only: bool = False) -> str:
     """Why the files of a part that belongs to a store cannot be used, "" if they can. A part gets its engine and log
-    before it is assigned to a store. If either is missing, the replicas have lost votes or acknowledged entries."""
+    before it is assigned to a store. So if the engine or the log is missing, the replicas have lost votes or
+    acknowledged entries."""
     if read_condition(part).is_replacing:
         return "its damaged files are being replaced: start the node with the same number of workers to complete this"
     return absent_files(part, read_only=read_only) or database_fault(part) or lasting_damage(part / "lmdb")
 
 
 def start_obstacle(part: Path) -> str:
-    """Why the process of a worker must not start, "" if it may. A worker handles damaged files itself."""
+    """Why the process of a worker must not start, "" if it may. Damaged files alone do not prevent the start, because
+    the worker handles them itself (nokv.workers.damage)."""
     condition = read_condition(part)
     if condition.is_replacing:
         return ""
@@ -485,7 +488,7 @@ def parse_stamp(path: Path, text: bytes) -> Stamp:
     if not lines or lines[0] != STAMP_TITLE or not _is_number(fields.get("format", "")):
         raise foreign
     found = int(fields["format"])
-    # The format comes first, because other formats may have other fields.
+    # The format is checked first, because other formats may have other fields.
     if found > FORMAT:
         raise FormatTooNewError(path, found)
     if found < FORMAT_OLDEST:
@@ -570,14 +573,15 @@ def write_stamp(path: Path, stamp: Stamp) -> None:
 
 
 class _StartRecord(Struct, frozen=True):
-    """Content of START as one JSON object: a run of the node."""
+    """Content of START as one JSON object. It describes a *run*: the time from a start of the node to its stop."""
 
     count: int
     token: bytes
     layout: int = 0
     follows: bytes = b""
     place: str = ""
-    """Machine, boot and directory. If a run holds the lock, every earlier run with the same `place` has ended."""
+    """The boot id of the machine, and the device and inode of the directory. Runs with the same `place` need the same
+    lock, so a new run knows that the earlier runs with its `place` have ended."""
 
 
 def read_start(data_dir: str | os.PathLike[str]) -> StoreStart:
@@ -633,7 +637,7 @@ def begin_start(data_dir: str | os.PathLike[str], *, above: int = 0, relaid: boo
     except OutOfSpaceError:
         if not path.exists():
             raise
-        _overwrite(path, record)  # a node must start on a full disk too, and this needs no more space
+        _overwrite(path, record)  # a node must start on a full disk too, and overwriting needs no more space
     return read_start(data_dir)
 
 
@@ -668,8 +672,8 @@ class Condition(Struct, frozen=True):
     ends: int = 0
     """How often known damage has ended the worker in the run of the node with the number `run`."""
     abandoned: dict[int, int] = {}
-    """Maps the incarnation of a proposer to the sequence number from which the writes of that proposer have no effect
-    (nokv.workers.damage).
+    """Maps the incarnation (one start) of a proposing process to the sequence number from which the writes of that
+    proposer have no effect (nokv.workers.damage).
     """
     is_replacing: bool = False
     """Whether the files are being put aside, so that they must not be opened."""

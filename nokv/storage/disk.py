@@ -32,9 +32,8 @@ _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 class Disk(Protocol):
     """Append-only files in one directory. Names are plain file names.
 
-    Every method raises StorageError when the disk fails. The docstrings say which methods also raise
-    OutOfSpaceError. All calls come from one thread,
-    except that `sync` may run in another one at the same time.
+    Every method raises StorageError when the disk fails. The docstrings say which methods also raise OutOfSpaceError.
+    All calls come from one thread, except that `sync` may run in a second thread at the same time.
     """
 
     def names(self) -> list[str]:
@@ -62,7 +61,7 @@ class Disk(Protocol):
         ...
 
     def append(self, name: str, chunk: bytes | bytearray) -> None:
-        """Add bytes at the end of a file. Raises OutOfSpaceError if nothing was added."""
+        """Add bytes at the end of a file. If the disk is full, add nothing and raise OutOfSpaceError."""
         ...
 
     def sync(self, name: str) -> None:
@@ -196,8 +195,8 @@ class RealDisk:
     def forget_cached(self, name: str) -> None:
         """Write the file's dirty pages, and drop its clean pages from the page cache.
 
-        Pages that an earlier process failed to sync count as clean. Reads would return them although the disk does not
-        have them.
+        After a failed sync, the kernel marks the unwritten pages as clean. If an earlier process has left such pages in
+        the cache, reads would return data that the disk does not have.
         """
         try:
             handle = os.open(self.path / name, os.O_RDONLY | os.O_CLOEXEC)
@@ -266,7 +265,8 @@ class RealDisk:
                     if handle in self._released:
                         self._close_unless_syncing(handle)
         except OSError as error:
-            # Not OutOfSpaceError, even if the errno says so: the data are lost, and the sync cannot be repeated.
+            # Do not raise OutOfSpaceError, even for a full disk: that error allows a retry, but after a failed sync the
+            # data may be lost.
             raise StorageError(f"syncing {self.path / name}: {error.strerror}") from error
 
     def truncate(self, name: str, length: int) -> None:
@@ -328,8 +328,8 @@ class RealDisk:
 
 
 def _reserve(handle: int, chunk_bytes: int) -> None:
-    """Allocate the chunk in which a file ends, and the next chunk. Each gets its own call, because tmpfs frees the
-    unwritten pages in the range of a failed call."""
+    """Allocate the chunk in which a file ends, and the next chunk. Each chunk gets its own call of `fallocate`, because
+    tmpfs frees the unwritten pages in the range of a failed call."""
     with suppress(OSError):
         last = os.fstat(handle).st_size // chunk_bytes
         for chunk in (last, last + 1):
@@ -392,7 +392,7 @@ class OverlayDisk:
         return self.read(name, offset, length)
 
     def forget_cached(self, name: str) -> None:
-        """There is nothing to drop."""
+        """Do nothing, because this class leaves the page cache alone."""
 
     def create(self, name: str) -> None:
         """Make an empty file, in memory only."""

@@ -165,8 +165,8 @@ class FileUse(Struct, frozen=True):
 
 class Watcher(Protocol):
     """Receives all changes of a column family, to maintain derived data. A watcher may read the engine in every call.
-    It may write only in `before_checkpoint`, and only to other column families. The changes of `put_run` and
-    `delete_run` may be reported when all of them are made."""
+    It may write only in `before_checkpoint`, and only to other column families. `put_run` and `delete_run` may make all
+    their changes before they report the first change."""
 
     def written(self, key: bytes, value: bytes) -> None:
         """The open transaction contains this new value."""
@@ -194,8 +194,9 @@ class Bucket(Struct, array_like=True, gc=False):
 
 
 class Tally(Protocol):
-    """Receives the size of each record that is added to or removed from COUNTED_FAMILIES. A record that is replaced is
-    removed and added. A tally may use the engine only in `before_checkpoint`, and write only to META."""
+    """Receives the size of each record that is added to or removed from COUNTED_FAMILIES. Replacing a record is
+    reported as a removal and an addition. A tally may use the engine only in `before_checkpoint`, and write only to
+    META."""
 
     def added(self, key: bytes, size_bytes: int, is_first: bool) -> None:
         """A record was added. `is_first` says that it is the first record of its user key in WRITE."""
@@ -287,7 +288,8 @@ class Engine(Reader, Protocol):
         """Number of the open transaction: one more than that of the last committed transaction with changes.
 
         So consecutive states have different numbers. After a crash, the numbers of lost transactions are used again. A
-        compaction restarts the numbering, and deletes the records that contain old ones (keys.STAMP_KEYS).
+        compaction restarts the numbering, and deletes the records that contain old transaction numbers
+        (keys.STAMP_KEYS).
         """
         ...
 
@@ -306,7 +308,8 @@ class Engine(Reader, Protocol):
 
     def delete_run(self, cf: ColumnFamily, start: bytes, end: bytes, records_max: int) -> int:
         """Remove the first `records_max` keys with start <= key < end (b"" as end: no bound), and return how many there
-        were. Only a few long values are read, because a thousand of them would take seconds."""
+        were. To measure the removed records, the engine reads only a few long values, because reading a thousand would
+        take seconds. It estimates the other sizes."""
         ...
 
     def dirty_bytes(self) -> int:
@@ -366,7 +369,8 @@ class Engine(Reader, Protocol):
 
     def check_file(self) -> Generator[None]:
         """Check the structure and all checksums on the disk, without using the page cache. Each step takes about a
-        millisecond, and counts as a call on the engine. Checkpoints and compactions may happen between steps.
+        millisecond, and is allowed only when other calls on the engine are allowed. Checkpoints and compactions may
+        happen between steps.
 
         Raises:
             CorruptionError: the file is damaged. The error describes the first damage that was found.

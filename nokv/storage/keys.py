@@ -70,12 +70,14 @@ _ENDINGS: Final = tuple(bytes(_GROUP - used) + bytes([0xFF - _GROUP + used]) for
 """For each length of the last group: the padding and the marker."""
 _SHAPES: Final = tuple(divmod(length, _GROUP) for length in range(_ENCODED_LENGTHS))
 _ENCODINGS: Final = tuple((Layout("8s" * full + f"{used}s").unpack, _ENDINGS[used]) for full, used in _SHAPES)
-"""For each length of a user key: the function that returns its groups, and its ending."""
+"""Indexed by the length of a user key. Each item has a function that splits such a key into groups, and the padding and
+marker that follow the last group."""
 _DECODINGS: Final = {
     ((full + 1) * (_GROUP + 1), _ENDINGS[used][-1:]): (Layout("8sx" * full + f"{used}s").unpack_from, _ENDINGS[used])
     for full, used in _SHAPES
 }
-"""For each length and last marker of an encoded key: the function that returns its groups, and its ending."""
+"""Indexed by the length and the last marker of an encoded key. Each item has a function that extracts the groups of
+such a key, and the padding and marker with which the key must end."""
 _PACK_U32: Final = Layout(">I").pack
 _PACK_U64: Final = Layout(">Q").pack
 _UNPACK_U64: Final = Layout(">Q").unpack_from
@@ -198,7 +200,8 @@ BUCKET_PAGE_PREFIX: Final = BUCKETS_KEY + b"p"
 GARBAGE_PREFIX: Final = b"G"
 SCRUB_KEY: Final = b"K"
 STAMP_KEYS: Final = (EMPTY_RANGES_KEY, BUCKETS_KEY)
-"""The records that contain the number of a transaction. Derived data without its stamp is built again."""
+"""The keys of the *stamps*. A stamp has the number of the transaction for which derived data (the range index, or the
+sizes of ranges) is valid. If the stamp is missing, the derived data is built again."""
 
 
 def region_state_key(region_id: RegionId) -> bytes:
@@ -237,7 +240,7 @@ def merged_regions_key(region_id: RegionId) -> bytes:
 
 
 def difference_key(region_id: RegionId) -> bytes:
-    """Key of the record that the replicas of a region differ."""
+    """Key of the record which says that the replicas of a region differ."""
     return REGION_RECORDS_PREFIX + _PACK_U64(region_id) + b"d"
 
 

@@ -1,5 +1,5 @@
 """An engine in memory, with the same behaviour as the engine on LMDB. `nokv.testing.MemoryStore` keeps its data in this
-engine. So does the simulator, which must lose exactly what a power failure loses.
+engine. The simulator uses this engine too, because a simulated crash must lose exactly what a power failure loses.
 
 `crash` restores exactly the last durable checkpoint; no other call loses a write. There are no checksums.
 """
@@ -109,10 +109,11 @@ class MemoryEngine(_Tables):
         # Constant, or set by the owner.
         self.capacity_bytes = capacity_bytes
         self.manual_checkpoints = manual_checkpoints
-        # For `crash`: for each key changed since the last checkpoint, its value then (None: absent).
+        # The value that each changed key had at the last checkpoint, or None if the key was absent. `crash` restores
+        # these values.
         self._before: dict[tuple[ColumnFamily, bytes], bytes | None] = {}
-        # The previous values for a checkpoint that is written but not synced. `crash` undoes it after the changes
-        # above.
+        # The previous values for a checkpoint that is written but not synced. `crash` restores these values after the
+        # values in `_before`.
         self._unsynced: dict[tuple[ColumnFamily, bytes], bytes | None] = {}
         # A checkpoint in progress.
         self._running = self._written = False
@@ -268,7 +269,7 @@ class MemoryEngine(_Tables):
     # ---- checkpoints ----
 
     def checkpoint(self) -> None:
-        """Make the current state durable. Raises as described in the interface."""
+        """Make the current state durable. Raises the errors of `Engine.checkpoint`."""
         self.begin_checkpoint(lambda: None)
         self.finish_checkpoint()
 
@@ -416,7 +417,7 @@ class MemoryEngine(_Tables):
         yield from ()
 
     def statistics(self) -> EngineStatistics:
-        """Sizes by the estimates above."""
+        """Estimated sizes, in which each pair counts as its key, its value and PAIR_OVERHEAD_BYTES."""
         return EngineStatistics(
             map_bytes=self.capacity_bytes or 0,
             used_bytes=self._used_bytes,

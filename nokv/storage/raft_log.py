@@ -68,7 +68,7 @@ class RaftLog:
     # ---- Raft's Storage ----
 
     def initial_state(self) -> tuple[HardState, ConfState]:
-        """The last hard state and membership set."""
+        """The hard state and the membership that were saved last."""
         return self._group.hard_state, self._group.conf_state
 
     def first_index(self) -> LogIndex:
@@ -76,7 +76,7 @@ class RaftLog:
         return LogIndex(self._group.base_index + 1)
 
     def last_index(self) -> LogIndex:
-        """Index of the last entry, or of the base if there is none."""
+        """Index of the last entry, or of the base (the last compacted entry) if the log is empty."""
         group = self._group
         return LogIndex(group.base_index + len(group.terms))
 
@@ -121,7 +121,7 @@ class RaftLog:
             if entry is not None:
                 run = [entry]
             elif found and used_bytes + group.place(index).length - ENTRY_OVERHEAD_BYTES >= max_bytes:
-                return found  # its data alone exceed the limit, so it is not read
+                return found  # the next entry cannot fit into `max_bytes`, so do not read it
             else:
                 run = self._read_run(index, hi, max_bytes - used_bytes)
             for entry in run:

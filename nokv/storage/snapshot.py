@@ -14,12 +14,12 @@ How a state is replaced: received chunks are staged in META (keys.py), together 
 same transaction. When they are complete *and* a checkpoint contains them, the owner records in its log the decision to
 install them. From then on the replica's state is the staged one. `SnapshotInstaller` installs it in bounded steps: it
 deletes the records in the extent, then writes the staged ones. The transaction of each step also records the progress.
-So after a crash there is either the old state, without a decision, or the new one, whose installation continues.
+So after a crash there is either the old state, without a decision, or the new state, whose installation continues.
 
 A replica that has never had a state has nothing to keep. Its chunks are installed as they arrive (`install_chunk`), so
 they are written only once. The progress record then says that all received chunks are installed. The records count as
-the replica's state only after the decision. If the transfer fails, they remain until the next snapshot or the removal
-of the replica deletes its range.
+the replica's state only after the decision. If the transfer fails, the installed records remain until the next snapshot
+or the removal of the replica deletes its range.
 
 - Records are in order of column family and key. So a chunk begins where the previous one ended, and can be read again.
 - Nothing outside the given range is changed.
@@ -122,7 +122,7 @@ class Staged(Struct, array_like=True, frozen=True):
     checksum: int = 0
     complete: bool = False
     cleared: bool = False
-    """The old records are deleted, and `installed` chunks have been written since."""
+    """Whether the replica's old records are deleted. `installed` counts the chunks that were written afterwards."""
     installed: int = 0
     merged: tuple[Region, ...] = ()
     """Replicas of regions that were merged into the snapshot's region, and that the snapshot replaces."""
@@ -228,7 +228,7 @@ class SnapshotInstaller:
         return msgspec.structs.replace(self.staged.head.region, start=min(starts), end=max(ends) if all(ends) else b"")
 
     def add_merged(self, replicas: Iterable[Region]) -> None:
-        """These replicas were removed in the open transaction: delete their keys too."""
+        """Also delete the keys of these merged replicas, which the caller has removed in the open transaction."""
         self._note(merged=(*self.staged.merged, *replicas))
 
     def step(self, records: int) -> bool:

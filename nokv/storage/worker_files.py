@@ -1,7 +1,8 @@
 """Puts the damaged files of a worker aside, and gives the worker an empty log and database. The worker's directory
 stays in its place, because it may be a mount point.
 
-- CONDITION records the beginning and the end of a replacement. After a crash in between, all steps are repeated.
+- The file CONDITION (datadir.py) records the beginning and the end of a replacement. After a crash in between, all
+  steps are repeated.
 - `damaged/` has only the files of the last replacement, and is deleted when the disk runs short of space.
 """
 
@@ -76,7 +77,7 @@ def _put_aside(source: Path, target: Path) -> None:
     for path in sorted(filter(Path.is_file, source.iterdir())):
         site("repair.aside")
         if (target / path.name).exists():
-            path.unlink()  # an interrupted attempt has created it
+            path.unlink()  # the damaged file is already aside; an interrupted attempt has left this file
         else:
             shutil.move(path, target)
     for directory in (target, target.parent, source):

@@ -1,5 +1,6 @@
 """The storage engine on LMDB.
 
+- `borrowed_pages` lets a scan leave the page cache as it was
 - `compaction`  copies the engine into a smaller file while it is in use
 - `engine`      the engine: one transaction that stays open between checkpoints
 - `file_check`  refuses a damaged file before it is mapped

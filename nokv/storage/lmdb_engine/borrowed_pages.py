@@ -1,8 +1,8 @@
 """Lets a scan leave the page cache as it was. The pages of the last checkpoint are visited just ahead of the scan, and
 those that were not in memory are dropped afterwards. Otherwise a scan of all data would evict the working set.
 
-Branch pages stay, because they are few. Nothing here changes a result, so failures are ignored: LMDB's own read reports
-damage. See pages.py for the format.
+Branch pages stay in the cache, because they are few. Nothing here changes a result, so failures are ignored: LMDB's own
+read reports damage. See pages.py for the format.
 """
 
 import ctypes
@@ -17,7 +17,7 @@ from typing import Final
 from nokv.storage.lmdb_engine.pages import IN_OVERFLOW, NODE, PAGE, TREE
 
 _LIBC: Final = ctypes.CDLL(None)
-_ADVICE_BYTES: Final = 128 << 10  # the kernel may shorten a longer request
+_ADVICE_BYTES: Final = 128 << 10  # bytes for each posix_fadvise call; the kernel may shorten a longer request
 
 
 class BorrowedPages:
@@ -81,7 +81,7 @@ class BorrowedPages:
             os.posix_fadvise(self._fd, at, min(end - at, _ADVICE_BYTES), os.POSIX_FADV_WILLNEED)
 
     def release(self) -> None:
-        """Drop the borrowed pages. The kernel drops only pages that are not mapped."""
+        """Drop the borrowed pages. The kernel drops only pages that are not mapped, so `madvise` unmaps them first."""
         for offset, size_bytes in self._borrowed:
             _LIBC.madvise(ctypes.c_void_p(self._address + offset), ctypes.c_size_t(size_bytes), mmap.MADV_DONTNEED)
             with suppress(OSError):

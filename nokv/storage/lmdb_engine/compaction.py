@@ -3,16 +3,16 @@ file system and leaves pages up to three quarters empty, so only a new file can 
 
 The records are copied in key order, a few at a time, from the engine's open transaction. When the engine changes a
 record that is already copied, it repeats the change in the new file. So the copy needs no snapshot, which would make
-the old file grow, and nothing is left to catch up with. When the copy is complete, the next checkpoint commits it
+the old file grow, and nothing is left to catch up with. When the copy is complete, the next checkpoint commits the copy
 instead of the old file:
 
     1. sync the copy
     2. forget the kept head (head.py), which belongs to the old file
     3. rename the copy to data.mdb, and sync the directory       <- the commit point
-    4. rename its lock file, and keep its head
+    4. rename the copy's lock file, and keep the copy's head
 
 - Until the commit point, the old file has the previous checkpoint, and the next start deletes the copy.
-- A failure before this checkpoint concerns only the copy: it is recorded in `failure`, and nothing is raised.
+- A failure before step 1 concerns only the copy. The error is recorded in `failure`, and nothing is raised.
 - Values are copied with their checksums, so damage stays detectable.
 - The new file is an ordinary LMDB file. Its transactions have new numbers.
 """
@@ -42,7 +42,8 @@ COPY_PREFIX: Final = "compaction-"
 STEP_BYTES: Final = 256 << 10
 """Data that one step copies, in about a millisecond."""
 RECORD_COST_BYTES: Final = 256
-"""Each record counts as this many bytes more, so that a step with small records takes no longer."""
+"""Each record counts as this many bytes more, so that a step with many small records takes no longer than a step with a
+few large records."""
 CATCH_UP_BYTES_MAX: Final = 8 * MIB
 """Maximum number of bytes that a step copies in addition to STEP_BYTES.
 
@@ -88,14 +89,16 @@ class FileCopy:
         preallocate_bytes: int,
         keep_free_bytes: int,
     ) -> None:
-        # Some versions of py-lmdb refuse a path under which an environment was opened that is still open.
+        # Each copy gets a new name. The previous copy may still be open as the data file, and some versions of py-lmdb
+        # refuse to open its original path again.
         self.path: Final = data_file.with_name(f"{COPY_PREFIX}{next(_numbers)}.mdb")
         self._data_file: Final = data_file
         self._thread: Final = thread
         self._preallocate_bytes: Final = preallocate_bytes
         self._keep_free_bytes: Final = keep_free_bytes
         try:
-            if data_file.is_symlink():  # the data would leave its disk, and the old file would stay there
+            # The rename would replace only the link: the data would move to this disk, and the old file would remain.
+            if data_file.is_symlink():
                 raise StorageError(f"{data_file} is a symbolic link: link its directory instead")
             env, dbs = open_environment(self.path)
             _copy_permissions(data_file, self.path)
@@ -307,7 +310,8 @@ def free_file(env: Any, fd: int, hurry: Event) -> None:
     The file shrinks in small steps. Once `hurry` is set, the rest is freed at once.
     """
     try:
-        # Truncating a file kills other processes that read it, and would destroy a hard link.
+        # Shrink the file only if it has no hard link and no other process reads it. Truncating would destroy the linked
+        # data, and kill the readers.
         with suppress(OSError, lmdb.Error):
             if not os.fstat(fd).st_nlink and all(pid == os.getpid() for pid, _transaction in readers_of(env)):
                 _shrink(fd, hurry)

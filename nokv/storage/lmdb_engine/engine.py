@@ -78,19 +78,21 @@ MAP_BYTES_SPARE: Final = 512 * MIB
 all over a large store, which copies a page for each of them."""
 MAP_BYTES_RESERVE: Final = 8192 * MIB
 """Further address space into which the map grows while snapshots are open. A snapshot prevents the reuse of pages, so
-the file grows fastest while a replica is copied, and the copy would have to begin again."""
+the file grows fastest while a replica is copied, and ending the snapshot to enlarge the map would force that copy to
+begin again."""
 PREALLOCATE_BYTES: Final = 16 * MIB
 """Step in which the data file grows."""
 READERS_MAX: Final = 64
 """Reader slots of the environment."""
 DATA_FILE: Final = "data.mdb"
 LONG_READ_BYTES_MAX: Final = 8 * MIB
-"""LMDB tells the size of a value only by reading it. A transaction reads at most this many bytes of values of at least
-LONG_VALUE_BYTES in order to count their removal. After that, sizes are estimated from the number of freed pages."""
+"""LMDB tells the size of a value only by reading it. To count removed records exactly, a transaction reads up to this
+many bytes of long values (LONG_VALUE_BYTES or more). After that, sizes are estimated from the number of freed pages."""
 UNWRITTEN_PAGES_MAX: Final = 100_000
 """A transaction with at most this many changed pages has not written to the file yet.
 
-LMDB writes pages early once a transaction has changed 131,071 pages.
+LMDB writes pages early once a transaction has changed 131,071 pages. `punch_holes` does nothing above the limit,
+because a hole could destroy such a page.
 """
 
 _WRITE: Final = ColumnFamily.WRITE
@@ -259,7 +261,7 @@ class LmdbEngine(LmdbReads):
         self._closing = Event()
         """Once this event is set, files are closed without being truncated.
 
-        After a failed switch to the copy, the old file may still be the valid one.
+        After a failed switch to the copy, the old file may still be the valid data file, so it must stay intact.
         """
         _REGISTRY.add(self._path, self)
         self._compaction_thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="compaction")
@@ -365,7 +367,8 @@ class LmdbEngine(LmdbReads):
     def put_run(self, cf: ColumnFamily, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
         """Set ascending keys in the open transaction."""
         following = self.seek_key(cf, keys[0])
-        if following is not None and following <= keys[-1]:  # each key may change another page
+        # Stored keys lie among the new keys, so each write may change a different page and is counted alone.
+        if following is not None and following <= keys[-1]:
             for key, value in zip(keys, values, strict=True):
                 self.put(cf, key, value)
             return
@@ -427,7 +430,8 @@ class LmdbEngine(LmdbReads):
         return len(keys)
 
     def _only_versions(self, cf: ColumnFamily, keys: Sequence[bytes]) -> list[bool]:
-        """For each key of a run, say whether its record adds or removes a whole user key in WRITE.
+        """For each key of a run (the adjacent keys of `put_run` or `delete_run`), say whether its record adds or
+        removes a whole user key in WRITE.
 
         One record is marked for each user key that has no versions outside the run.
 
@@ -526,8 +530,8 @@ class LmdbEngine(LmdbReads):
     # ---- checkpoints: in the owner's thread ----
 
     def checkpoint(self) -> None:
-        """Commit and sync the open transaction, and open the next one. It blocks. Raises as described in the
-        interface."""
+        """Commit and sync the open transaction, and open the next one. It blocks. Raises the errors of
+        `Engine.checkpoint`."""
         self.begin_checkpoint(lambda: None)
         self.finish_checkpoint()
 
@@ -587,7 +591,8 @@ class LmdbEngine(LmdbReads):
         if self._written is not None and self._written.done():
             self.resume()
         if failure is not None:
-            # The state of the disk is unknown, and a later sync might succeed although data are lost.
+            # Refuse all further work: the state of the disk is unknown, and a later sync might succeed although data
+            # are lost.
             self._closing.set()
             self._abort("a checkpoint has failed")
             raise failure
@@ -615,7 +620,8 @@ class LmdbEngine(LmdbReads):
                 records += stat["entries"]
             else:
                 other_pages += stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]
-        # The pages that a checkpoint has replaced are reused two checkpoints later.
+        # The pages that a checkpoint has replaced are reused only two checkpoints later, so add space for two more
+        # checkpoints.
         work_pages = self._bound.limit() + 2 * self._bound.estimate()
         size = self._page_bytes
         return FileUse(
@@ -785,7 +791,8 @@ class LmdbEngine(LmdbReads):
             raise translate(error, f"opening {self._path}") from error
         self._map_bytes = map_bytes
         self._mapped_bytes = map_bytes
-        """The nominal size when the file was last mapped. Since then, the map has grown into the reserve."""
+        """The value of `_map_bytes` when the file was last mapped. Any later growth of `_map_bytes` uses the reserve of
+        address space (MAP_BYTES_RESERVE)."""
         self._page_bytes = int(self._env.stat()["psize"])
         self._ahead = ReadAhead(self._data_fd, self._env.info()["map_size"])
         # Allocate the whole file, not only its end: LMDB leaves holes for pages that were never written.
@@ -947,7 +954,7 @@ class LmdbEngine(LmdbReads):
             raise self._failed(error) from None
         if ahead.is_running:
             ahead.end_run()
-        self._ahead = ReadAhead()  # it has no mapping, so the scan cannot switch read-ahead on
+        self._ahead = ReadAhead()  # this stand-in has no mapping, so the scan cannot switch read-ahead on
         try:
             loaded = next((key for key in loading if key >= start), None)
             for pair in self.scan(cf, start, end):

@@ -82,7 +82,7 @@ def head_to_restore(directory: Path, data_file: Path) -> bytes:
         head = _whole(copies[0]) or _whole(copies[1])
         if not head:
             if not all(map(any, copies)):
-                return b""  # also if a crash has torn the first copy of the first kept head
+                return b""  # a copy of zeros means that no head is kept, even if a crash has torn the other copy
             raise CorruptionError(f"{directory / HEAD_FILE} fails its checksums; {REJOIN_REMEDY}")
         with open(data_file, "rb") as file:
             found = file.read(len(head))
@@ -94,7 +94,8 @@ def head_to_restore(directory: Path, data_file: Path) -> bytes:
         ) from error
     page_bytes = len(head) // PAGES
     changed = [found[at : at + page_bytes] != head[at : at + page_bytes] for at in (0, page_bytes)]
-    # If both pages differ, another program has written since, and its commits must not be undone.
+    # The engine makes at most one commit after the kept head, which changes one page. If both pages differ, another
+    # program has written to the file, and its commits must not be undone.
     return head if any(changed) and not all(changed) else b""
 
 

@@ -1,5 +1,5 @@
-"""Lends the free pages of an LMDB file to the file system, by punching holes into the file. A full disk has no space
-for the copy of a compaction, however many keys were deleted, except in these pages.
+"""Lends the free pages of an LMDB file to the file system, by punching holes into the file. Deleting keys frees pages
+only inside the file. So on a full disk, these pages are the only space for the new file of a compaction.
 
 Only pages that LMDB itself would overwrite in its next commit are punched: those beyond the last used page, and those
 in its list of free pages that no reader can see. LMDB never reads them. The caller ensures that the newest commit is
@@ -112,7 +112,8 @@ class HolePuncher:
         self._state = (0, 0)
         self._runs: Iterator[Run] = iter(())
         self._done = (_END, os.fstat(fd).st_size // page_bytes)
-        """Key and first page of the last run. The end of the file counts as a record with the key _END."""
+        """The key and first page of the last `Run` that was punched. The unused pages at the end of the file count as a
+        record with the key _END."""
 
     def step(self, transaction: int, oldest: int) -> bool:
         """Punch the next holes. Returns False if no free pages are left.
@@ -126,7 +127,7 @@ class HolePuncher:
         """
         until = monotonic() + STEP_S
         try:
-            if self._state != (transaction, oldest):  # each commit uses some of the pages
+            if self._state != (transaction, oldest):  # a commit reuses free pages, so read the list again
                 self._state = transaction, oldest
                 self._runs = self._runs_of(FreePages(self._fd, self._page_bytes, transaction), oldest)
             for key, first, count in self._runs:

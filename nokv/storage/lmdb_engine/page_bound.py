@@ -10,7 +10,8 @@ Reasoning, for each tree of depth d with P pages before the transaction and n ch
   once in a transaction. So at most 2 n of the leaves and 2 (d - 1) n of the branches are copied.
 - A page that overflows splits into halves, each of which has at least about a quarter of a page of the tree's largest
   nodes. Every existing page can split once immediately. After that, each further split needs a quarter of a page of new
-  bytes. So at most min(n, P) + 4 b' / page are new, where b' includes the 8-byte node header and the 2-byte slot.
+  bytes. So at most min(n, P) + 4 b' / (page size) pages are new, where b' is b plus NODE_OVERHEAD_BYTES for each
+  change.
 - A run of adjacent keys changes only the paths to its two ends, and the pages between them. New keys have no existing
   pages between them. The leaves of deleted keys are copied before they are freed.
 - A value above half a page gets its own pages.
@@ -26,9 +27,10 @@ NODE_OVERHEAD_BYTES: Final = 8 + 2 + 4 + 2
 """Node header, slot in the page's index, our checksum, padding to an even size."""
 PAGE_HEADER_BYTES: Final = 16
 FREE_LIST_SHARE: Final = 256
-"""One in this many pages may hold the list of free pages: a half-full page has 512 numbers of 8 bytes."""
+"""The list of free pages takes at most one in this many pages of the file: a half-full page of 4 KiB lists 256 page
+numbers of 8 bytes."""
 SLACK_PAGES: Final = 32
-"""Roots, meta pages, and the upper levels of the free list."""
+"""Pages that `limit` adds for roots, meta pages, and the upper levels of the free list."""
 
 
 class TreeShape(NamedTuple):
@@ -63,7 +65,7 @@ class PageBound:
         self._changes = [0] * len(self._shapes)
         self._bytes = [0] * len(self._shapes)
         self._whole_pages = 0
-        """Pages of large values, and pages of deleted runs."""
+        """Pages of large values, and pages that the deletion of adjacent keys has freed."""
         self._estimate: int | None = None
         """The result of `estimate` until the next change. Each pass of the loop asks for it several times."""
 

@@ -1,11 +1,11 @@
 """Decides what the kernel reads when a page of the data file is not in memory. By default it also reads hundreds of
-adjacent pages. That makes scans several times as fast, but lets point reads evict the working set.
+adjacent pages. This read-ahead makes scans several times as fast, but lets point reads evict the working set.
 
 - A *run* is a series of reads that belong together, such as a scan. reads.py counts the bytes that a run has used.
   Read-ahead is on only while the run has read less than READ_FACTOR times these bytes from the disk. So a longer run
   may read further ahead.
 - Each request looks for the locks of its keys first, so a read of LOCK ends the run. A scan that begins where a run has
-  ended continues that run, so the pages of a long scan count together.
+  ended continues that run, so the successive requests of a long scan count as one run.
 - Read-ahead never changes a result, so its failures are ignored.
 """
 
@@ -20,9 +20,11 @@ from typing import Final
 from nokv.storage.keys import TS_BYTES
 
 RUN_BYTES: Final = 16 << 10
-"""Read-ahead is decided anew whenever a run has used this many more bytes. Fewer bytes fill only a few pages."""
+"""Read-ahead is decided anew whenever a run has used this many more bytes. A shorter run covers only a few pages, and
+needs no read-ahead."""
 STEP_BYTES: Final = 4 << 10
-"""The shorter interval that applies while read-ahead is on, because each missing page may then read WINDOW_BYTES."""
+"""Replaces RUN_BYTES as the interval between decisions while read-ahead is on, because each missing page may then read
+WINDOW_BYTES."""
 WINDOW_BYTES: Final = 1 << 20
 """The bytes that the kernel is assumed to read for one missing page while read-ahead is on.
 
@@ -33,7 +35,8 @@ PAUSED_MAX: Final = 256
 """Number of the latest runs that a scan can continue."""
 LONG_VALUE_BYTES: Final = 16 << 10
 QUIET_CHECKS: Final = 64
-"""After this many checks without a read from the disk, values are expected in memory."""
+"""After this many calls of `check` without a read from the disk, the engine assumes that values are in memory, and
+stops prefetching them."""
 _LIBC: Final = ctypes.CDLL(None)
 
 
@@ -46,7 +49,8 @@ class ReadAhead:
         """Bytes that the run may use before `step` is due."""
         self.last_key = b""
         self.paused: dict[bytes, tuple[int, int]] = {}
-        """Maps the encoded key at which a run has ended to the bytes that the run has used and has read from the disk.
+        """The runs that a scan can continue, by the encoded key at which each has ended. A value has two counts: the
+        bytes that the run has used, and the bytes that it has read from the disk.
         """
         self._used_bytes = self._read_bytes = self._run_blocks = 0
         self.cold_checks = QUIET_CHECKS

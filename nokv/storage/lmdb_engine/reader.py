@@ -5,7 +5,8 @@ transaction, grows the file and clears reader slots. A tool must change nothing,
   (nokv.storage.datadir), which ensures that no process writes to it.
 - Values with a wrong checksum raise CorruptionError, as in the engine.
 - A reader sees the state with which the node would start. A commit that is not known to be synced may lack pages, and
-  nothing on the disk tells whether it does. So the reader then opens a temporary copy without that commit.
+  nothing on the disk tells whether it does. If the file has such a commit, the reader opens a temporary copy without
+  that commit.
 
 `reader_table` also works for a running environment, through LMDB's own lock file.
 """

@@ -1,9 +1,9 @@
 """Reads of one LMDB transaction, and the stored format of values. The engine, its snapshots and tools use them.
 
-Every value is checked against its checksum. But LMDB's pages have none, and a damaged key sends a search to the wrong
-place. So a read that does not find its key verifies that the key is really absent: the records on both sides of that
-place must match their checksums, and the wanted key must lie between them. Values in DEFAULT can be long, so `get` and
-`seek_key` check only the order there.
+Every value is checked against its checksum. But LMDB's pages have no checksums, and a damaged key sends a search to the
+wrong place. So a read that does not find its key verifies that the key is really absent: the records on both sides of
+that place must match their checksums, and the wanted key must lie between them. Values in DEFAULT can be long, so `get`
+and `seek_key` check only the order of the keys in that column family.
 
 After `_take` has removed the transaction, every read raises an error.
 
@@ -35,7 +35,8 @@ _SEEDS: Final = tuple(
 )
 """Checksums over column family and key length, from which the checksum of a value continues."""
 _RESIDUE: Final = extend(0, bytes(CHECKSUM_BYTES))
-"""The CRC of any bytes that are followed by their own CRC, such as no bytes followed by four zeros."""
+"""Any bytes followed by their own CRC have this constant CRC. So a read verifies a stored value without splitting off
+its checksum."""
 _PACK_CHECKSUM: Final = Layout("<I").pack
 _CORRUPTION: Final = (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.InvalidError, lmdb.PanicError)
 
@@ -78,7 +79,8 @@ def translate(error: lmdb.Error, doing: str) -> StorageError:
 
 
 class Closed:
-    """Replaces a transaction that must not be used any more, so that every use raises. Valid uses need no check."""
+    """Replaces a transaction that must not be used any more, so that every use raises. So reads need not check whether
+    their transaction is open."""
 
     __slots__ = ("_error",)
 
@@ -99,7 +101,7 @@ class LmdbReads:
     _txn: Any
     _cursors: list[Any]
     _copies: ClassVar[bool] = False
-    """Whether each scan is a chunk of a copy of a whole region."""
+    """Whether this reader copies whole regions, chunk by chunk. Its scans then use read-ahead from their start."""
 
     def __init__(self, dbs: tuple[Any, ...], ahead: ReadAhead) -> None:
         self._dbs = dbs
@@ -132,7 +134,8 @@ class LmdbReads:
         return error if isinstance(error, StorageError) else translate(error, "reading")
 
     def _prefetch(self, cf: ColumnFamily, key: bytes) -> None:
-        """Request all pages of a value from the disk at once. Only the engine does so, because other readers scan."""
+        """A hook that does nothing here. LmdbEngine overrides it to request all pages of a long value from the disk at
+        once. The other readers scan, so the kernel's read-ahead is enough for them."""
 
     def get(self, cf: ColumnFamily, key: bytes) -> bytes | None:
         """The value of `key`, or None."""
@@ -221,12 +224,15 @@ class LmdbReads:
 
     def _scan(self, cf: ColumnFamily, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
         ahead = self._ahead
-        if cf is _LOCK or reverse:  # garbage collection reads the versions of scattered keys in reverse
+        # A read of LOCK begins a new request, and garbage collection scans scattered keys in reverse. So neither
+        # continues the current run of reads (read_ahead.py).
+        if cf is _LOCK or reverse:
             if ahead.is_running:
                 ahead.end_run()
             ahead.bytes_left = RUN_BYTES
         elif cf is _DEFAULT or self._copies:
-            # The scan copies or hashes a region, even if it reads only a few records at a time.
+            # Such a scan is part of copying or hashing a whole region. So read ahead, even if the scan reads only a few
+            # records at a time.
             ahead.begin_bulk()
         elif start in ahead.paused:
             ahead.resume(start)

@@ -1,8 +1,8 @@
 """Checks the trees of an LMDB file page by page, also while the file is in use.
 
 Each page must be well formed (pages.py), its keys must ascend between the bounds that its parent gives, and each record
-must match its checksum. A snapshot for the whole check would prevent the reuse of pages for hours. So after a commit,
-the check continues from its last key in the new state.
+must match its checksum. A snapshot for the whole check would prevent the reuse of pages for hours. So the check holds
+no snapshot. After a commit, it continues from its last key in the new state.
 
 Two further checks need an unchanged state, so they are complete only if no commit interrupts them. A tree must have as
 many records as its description says. And no page may be used twice, or be both used and free.
@@ -32,7 +32,8 @@ _IS_TREE: Final = 2  # the flag of a node in the main database
 
 def check_in_use(path: Path, state: Callable[[], tuple[int, object]]) -> Generator[None]:
     """See Engine.check_file. `state` returns the open file, and something that changes with each commit."""
-    # The free pages come last: a commit that replaces a page with a damaged number puts that number among them.
+    # The list of free pages (None) is checked last. If a commit replaces a page whose stored number is damaged, the
+    # wrong number moves into this list, where the check can still find it.
     positions: dict[ColumnFamily | None, bytes] = dict.fromkeys([*ColumnFamily, None], b"")
     # A file of another layout is skipped. The comparison of the replicas still reads all its records.
     with suppress(OtherLayoutError):
@@ -115,8 +116,8 @@ class _Walk:
     def _tree(self, cf: ColumnFamily | None, tree: Tree, after: bytes) -> Iterator[bytes]:
         """Check one tree, and yield the last checked key before each leaf and each long value.
 
-        The check never pauses at the end of the tree. Each commit may append a record there, so the check might never
-        end.
+        The check never pauses at the end of the tree. Each commit may append a record there, so a check that paused
+        there might never end.
         """
         records = 0
         checked = after

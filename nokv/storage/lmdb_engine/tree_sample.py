@@ -23,11 +23,12 @@ from nokv.storage.lmdb_engine.reads import CHECKSUM_BYTES
 PAGE_FILL: Final = 0.6
 """Typical share of a page that keys and values take."""
 
-_ADVICE_BYTES: Final = 128 << 10  # the kernel may shorten a longer request
+_ADVICE_BYTES: Final = 128 << 10  # bytes for each posix_fadvise call; the kernel may shorten a longer request
 
 
 class _Node(NamedTuple):
-    """A subtree with its lowest key and its page, or a record with its key and its bytes."""
+    """A subtree or a record. For a subtree, `key` is its lowest key and `number` is its top page. For a record,
+    `number` is its size in bytes."""
 
     key: bytes
     number: int
@@ -113,6 +114,7 @@ class _Tree:
             else:
                 is_first = not nodes or nodes[-1].key[:-TS_BYTES] != key[:-TS_BYTES]
                 nodes.append(_Node(key, key_bytes + low - CHECKSUM_BYTES, is_first))
-        if height == 1 and len(nodes) > 1:  # the record before the first one is in another leaf
+        # `is_first` of the first record depends on another leaf, so copy the flag of the middle record as a guess.
+        if height == 1 and len(nodes) > 1:
             nodes[0] = _Node(nodes[0].key, nodes[0].number, nodes[len(nodes) // 2].is_first)
         return nodes

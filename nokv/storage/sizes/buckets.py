@@ -6,8 +6,8 @@ change of WRITE and DEFAULT, so the counts do not drift, whichever code writes.
 - A bucket that is not `estimated` has exactly the counts that a scan would find.
 
 Each checkpoint stores the changed buckets in the same transaction as the data, together with the transaction's number.
-If a program without buckets, such as an older version, has changed the data, the numbers differ. The buckets are then
-replaced by the engine's estimate.
+If a program without buckets, such as an older version, has changed the data, the stored number (the *stamp*) differs
+from the number of the engine's last transaction. The buckets are then replaced by the engine's estimate.
 
 Format in META (keys.py): the stamp, and pages. A page is a MessagePack array of consecutive Buckets.
 """
@@ -36,7 +36,7 @@ _TRACKED_STAMP: Final = b"2 %d"
 """The stamp that says that the records of the engine's Tracker match the data too.
 
 These records cannot have a separate stamp, because version 0.3 would not delete that stamp when a compaction renumbers
-the transactions.
+the transactions. An outdated stamp could then match a new number by chance.
 """
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -165,7 +165,7 @@ class Buckets:
                 bucket.records -= last - at
                 bucket.keys = max(bucket.keys - sum(were_last[at:last]), 0)
                 at = last
-            # The last record takes the general path, because it may empty the bucket.
+            # The last record goes through `removed`, because it may empty the bucket.
             self.removed(keys[at], sizes[at], was_last=were_last[at], estimated=estimated)
             at += 1
 

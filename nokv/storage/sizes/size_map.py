@@ -7,7 +7,7 @@ A bucket is cut
 
 - at the ends of a measured range, so that the size of the range is exact,
 - near the middle of a measured range, if no bucket begins there, and at other keys that may divide the range,
-- when it is large, so that the two cuts above are cheap,
+- when it is large, so that later cuts at the ends and the middle of a range are cheap,
 - while it is estimated, until all of it has been scanned.
 
 Each cut is complete in itself, so writes may come between any two calls. Reads are paid from a Budget. With an empty
@@ -27,11 +27,12 @@ SCAN_COST_MAX: Final = 2000
 """Limit of one scan of one column family (see Engine.record_sizes), which takes 1 to 2 ms. It is just below half of
 JOINED_COST_MAX, so that the results of two scans can be joined."""
 CALL_COST: Final = 32
-"""Cost of a few seeks, in the same unit."""
+"""Cost of a few seeks, in the unit of SCAN_COST_MAX."""
 JOINED_COST_MAX: Final = BUCKET_RECORDS_MAX // 2
 """Two buckets are joined only if a scan of both costs at most this much, so that they are not cut again soon."""
 MIDDLE_ERROR_MAX: Final = 0.05
-"""Largest distance between the middle key and the true middle, as a share of the range's bytes, if the keys allow."""
+"""Largest distance between the middle key and the true middle, as a share of the range's bytes. The distance can be
+greater if a single key near the middle has many bytes."""
 PART_MIN: Final = 0.1
 """Minimum share of the bytes on each side of a middle key. A range in which one key has nearly all bytes cannot be
 halved."""
@@ -66,7 +67,8 @@ class Budget:
 
 
 class _Scanned(NamedTuple):
-    """(stored key, bytes) of the records from the start of a bucket to `end`, and maybe of some more."""
+    """The records from the start of a bucket to `end`, each as its stored key and its size in bytes. `commits` come
+    from WRITE, and `txn_records` from DEFAULT. Both lists may continue beyond `end`."""
 
     commits: list[tuple[bytes, int]]
     txn_records: list[tuple[bytes, int]]
@@ -137,8 +139,8 @@ class SizeMap:
     def parts(self, start: bytes, end: bytes, part_bytes: int) -> list[tuple[Bucket, bytes]]:
         """Divide a range into parts of at least `part_bytes`, except for the last one.
 
-        Each part has the counts of all its buckets, and the start and the end of its largest bucket. REQUIRES:
-        `measure` has returned the size of the range.
+        Each part is returned as a Bucket and an end key. The counts are those of the whole part, but the start and the
+        end are those of the part's largest bucket. REQUIRES: `measure` has returned the size of the range.
         """
         buckets = self._buckets
         parts = list[tuple[Bucket, bytes]]()

@@ -7,4 +7,5 @@ sync.
 - `groups`       the positions of each group's live records
 - `reclaimer`    removes old segments
 - `entry_cache`  keeps recent entries in memory
+- `check`        verifies the segments of a log that is in use
 """

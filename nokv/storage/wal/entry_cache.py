@@ -6,7 +6,8 @@ The oldest entry of any group is removed first. `held_bytes` counts every entry 
 that its group has truncated stays in the cache until it is the oldest, but is never returned. Its index can become
 readable again only through an append, and the append replaces the cached entry.
 
-Compacted entries are released in batches. Otherwise the memory of a worker with few writes would grow for hours.
+Compacted entries are released early, in batches. If they stayed until the cache is full, the memory of a worker with
+few writes would grow for hours.
 """
 
 from collections import deque
@@ -30,7 +31,7 @@ class EntryCache:
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max: Final = bytes_max
         self.held_bytes = 0
-        self._compacted = 0  # entries since the last batch
+        self._compacted = 0  # entries that were compacted since `_queue` was last cleaned
         self._queue: deque[tuple[CachedEntries, Entry]] = deque()
 
     def add(self, group: CachedEntries, entry: Entry) -> None:

@@ -2,9 +2,10 @@
 records of all groups in the order of time; a group needs them by index, and the reclaimer needs to know which are
 live. Replaying the log must rebuild the same index that the running process had.
 
-- A group's live entries are contiguous, from base + 1 to the last one.
-- Each live record counts as one pin of its group in its segment, with the record's bytes. The records with the
-  group's latest hard state, conf state and base also count as live, so they have pins too.
+- A group's live entries are contiguous, from base + 1 to the last entry. The *base* is the last compacted index.
+- Each live record *pins* its segment, which prevents the segment's removal. A segment counts the pins of each group,
+  and the bytes of its live records. The records with the group's latest hard state, conf state and base also count as
+  live, so they have pins too.
 
 Replay: reclamation removes segments only from the old end, so the log is a suffix of all records. A record is made
 obsolete only by a newer one. So if the suffix has the obsolete record, it also has the one that made it obsolete. A
@@ -154,7 +155,7 @@ class GroupIndex:
         self._table.pin(self.region_id, place.segment, place.length)
 
     def move(self, index: LogIndex, place: Place) -> None:
-        """Record that a live entry was copied. From now on the copy counts."""
+        """Record that a live entry was copied. From now on the copy is live, and the original is obsolete."""
         old = self.place(index)
         at = index - self.base_index - 1
         self.segments[at] = place.segment

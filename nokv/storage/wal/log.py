@@ -3,7 +3,8 @@ hundreds of groups, and one log needs only one write and one sync for all of the
 
 - `append` only buffers; `flush` writes the buffer with one write. The position that `flush` returns is durable after a
   `sync` that began later.
-- A record's position is fixed when it is appended. So it can be read at once, from the buffer or the file.
+- A record's segment and offset are fixed when it is appended. So the record can be read at once, from the buffer or the
+  file.
 - After OutOfSpaceError nothing is lost or partly written: the buffer is kept, and `flush` may be repeated. After any
   other failure the log refuses further work, because the state of the disk is unknown.
 - A segment is synced before the next one is begun. So only the last one can be torn (segments.py).
@@ -56,7 +57,7 @@ SEGMENT_BYTES: Final = 64 * MIB
 SEGMENT_BYTES_MIN: Final = 64 * KIB
 """With smaller segments, directory syncs would take most of the time."""
 SEGMENT_BYTES_MAX: Final = 1 << 30
-"""Offsets within a segment have 32 bits, and its last record may have the maximum length."""
+"""Offsets within a segment must fit into 32 bits, even if the last record has the maximum length."""
 CACHE_BYTES: Final = 32 * MIB
 """Memory for recent entries."""
 
@@ -130,8 +131,8 @@ class Wal:
         self.reclaimed = 0
         # Bytes of a torn tail that opening has cut off.
         self.cut_bytes = 0
-        # The first of _unflushed may be for the current segment; all others need new files.
         self.cache = EntryCache(cache_bytes)
+        # The first item may belong to the current segment. Each other item needs a new file.
         self._unflushed: list[_Unflushed] = []
         self._tail_end = SEGMENT_HEADER_BYTES
         self.file_segment = 0
@@ -379,7 +380,9 @@ class Wal:
         scan = None
         for segment in segments:
             name = segment_name(segment)
-            if segment in segments[-2:]:  # older segments were synced before these two were begun
+            # The page cache may have data that a failed sync has not written. Only the last two segments can be
+            # affected, because older segments were synced before these two were begun.
+            if segment in segments[-2:]:
                 self._disk.forget_cached(name)
             data = self._disk.read(name, 0, self._disk.size(name))
             scan = SegmentScan(segment, data, last=segment == segments[-1])
@@ -397,7 +400,7 @@ class Wal:
     def _replay_record(self, replays: dict[RegionId, GroupReplay], head: Head, payload: bytes, place: Place) -> None:
         kind = head.kind
         group = replays.get(head.region_id)
-        if kind == ENTRY and group is not None:  # nearly all records are of this kind or the next one
+        if kind == ENTRY and group is not None:  # nearly all records are ENTRY or HARD_STATE
             term, index = decode_entry_id(payload)
             group.entry(index, term, place)
             return
@@ -452,11 +455,13 @@ class Wal:
             self._begin_segment(self.reclaimed + 1)
             self._write()
             return
-        # The previous run may not have synced what was just read, and from now on it counts as durable.
+        # The replayed records count as durable from now on. Sync them, because the previous process may not have.
         disk.sync(segment_name(last))
         disk.sync_directory()
         self.file_segment = last
         self._tail_end = self.table.uses[last].size_bytes
         self._unflushed = [_Unflushed(last, self._tail_end, self._sequence + 1)]
         if scan is not None and not scan.tells_synced and not scan.headless:
-            self._begin_segment(last + 1)  # a program of format 1 would treat SYNCED records as damage
+            # The last segment has format 1, so continue in a new segment. An older program would treat SYNCED records
+            # in a segment of format 1 as damage.
+            self._begin_segment(last + 1)

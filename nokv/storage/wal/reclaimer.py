@@ -7,7 +7,7 @@ share. So the few live records in the oldest segment are copied to the end of th
 - One call copies a bounded number of bytes. It waits for the disk only to remove one file name.
 - The owner compacts nothing above the applied index of the last checkpoint.
 
-After a crash between two of these steps, the log may have some records twice, and the later copy counts. It may also
+After a crash during a reclamation, the log may have some records twice, and the later copy counts. It may also
 still have a segment that a RECLAIMED record marks as unneeded. Opening the log removes such a segment.
 """
 
@@ -30,9 +30,10 @@ RECORD_COST_BYTES: Final = 16 << 10
 """Each copied record counts as at least this many bytes of COPY_BYTES: small records take about 30 µs too, and there
 may be tens of thousands."""
 LIVE_SHARE_MAX: Final = 4
-"""The oldest segment is reclaimed when less than one part in this many is live, so that copying costs little."""
+"""The oldest segment is reclaimed when less than 1 / LIVE_SHARE_MAX of its bytes are live, so that copying costs
+little."""
 GARBAGE_SHARE_MIN: Final = 2
-"""The oldest segment is also reclaimed when less than one part in this many of the whole log is live. Otherwise one
+"""The oldest segment is also reclaimed when less than 1 / GARBAGE_SHARE_MIN of the whole log is live. Otherwise one
 group that is compacted late could make the log grow without bound."""
 
 

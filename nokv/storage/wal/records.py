@@ -17,11 +17,11 @@ Grammar (integers little-endian):
       SYNCED        = nothing               (the region id is unused; the sequence is that of another record)
 
 Each entry has its own record, so that it can be read, checked and moved alone. The head has its own checksum, so that
-its length is reliable before the payload is read. segments.py needs this to distinguish a torn tail from a damaged
-record.
+its length is reliable before the payload is read. segments.py needs a reliable length to distinguish a torn tail from a
+damaged record.
 
 Sequence numbers rise by one from record to record and are never used again. So a record at a wrong position is noticed.
-Only SYNCED records have no number of their own. Kinds are on disks and must not change.
+Only SYNCED records have no number of their own. The values of RecordKind are stored on disk and must not change.
 """
 
 from enum import IntEnum

@@ -25,8 +25,8 @@ with a checksum that is not zero, and a head of zeros has a wrong checksum.
 Sectors may also be written in another order. This leaves a *hole*: zeros, followed by later data. A disk that has lost
 synced data looks the same. Therefore each write of the log says how far the log was synced at that time (SYNCED). A
 record with a hole is torn if no later SYNCED record covers it. Format 1 has no SYNCED records, so there a record with a
-hole counts as damaged. If a record contains a whole sector of zeros, a flipped bit in it is noticed only after the next
-write.
+hole counts as damaged. A record whose own data contain a whole sector of zeros seems to have a hole. So a flipped bit
+in such a record counts as damage only after a later write has added a SYNCED record that covers it.
 """
 
 from collections.abc import Iterator
@@ -113,7 +113,7 @@ class SegmentScan:
         self.segment = segment
         self.data = data
         self.last = last
-        # Offset and sequence number of the next record. At the end: the end of the valid records.
+        # Offset and sequence number of the next record. After the scan, `end` is the end of the valid records.
         self.end = SEGMENT_HEADER_BYTES
         self.sequence = 0
         self.torn_bytes = 0

@@ -27,7 +27,7 @@ Vocabulary
 Invariants
     - A term has at most one leader. A node votes once per term, and its vote is durable before it is sent. A candidate
       stores its own vote before it requests other votes. Without its stored vote, a candidate could begin the same term
-      again after a crash, perhaps with a shorter log, and win with votes that were meant for the longer one.
+      again after a crash, perhaps with a shorter log, and win with votes that were meant for its longer log.
     - If two logs have an entry with the same term and index, they are equal up to this entry.
     - A leader has every committed entry, because nodes do not vote for candidates whose log is behind their own.
     - A leader never removes or replaces an entry of its own log.

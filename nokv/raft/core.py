@@ -69,7 +69,8 @@ class Raft:
         )
         self.tracker: Final = Tracker(config.max_inflight_msgs, config.max_inflight_bytes)
         self.replaced: Tracker | None = None
-        """The configuration of the applied state, which is kept while a snapshot waits to be applied."""
+        """The configuration from before a snapshot that waits to be applied. `membership.apply` uses it for changes
+        that the owner received before the snapshot."""
         self.lead = NO_PEER
         self.state: RoleState = Follower()
         self.role = Role.FOLLOWER
@@ -122,7 +123,7 @@ class Raft:
             handler(self, message)
 
     def _pass_gate(self, message: Message) -> bool:
-        """Adopt a higher term, and answer or drop messages of a lower one. Returns False if the message needs no
+        """Adopt a higher term, and answer or drop messages of a lower term. Returns False if the message needs no
         further handling."""
         if message.term < self.term:
             self._answer_old_term(message)
@@ -134,7 +135,7 @@ class Raft:
             if kind is _T.PRE_VOTE:
                 return True  # A pre-vote request names the next term, which has not begun yet.
         elif kind is _T.PRE_VOTE_RESP and not message.reject:
-            return True  # A granted pre-vote has the term of the request.
+            return True  # A granted pre-vote has the term of the request, which has not begun either.
         if self.sink is not None:
             self.sink.info(
                 f"{self.id:x} [term: {self.term}] received a {TYPE_NAMES[kind]} message with higher term from "
@@ -148,8 +149,9 @@ class Raft:
         kind = message.type
         config = self.config
         if (kind is _T.HEARTBEAT or kind is _T.APP) and (config.check_quorum or config.pre_vote):
-            # A node that was partitioned has a higher term, and its campaigns are ignored or never start. The response
-            # to the leader's message makes the leader step down, and in the next term the node can take part again.
+            # This node may have raised its term during a partition. It cannot follow the leader of a lower term, and
+            # its campaigns are ignored or never start. So it responds with its own term: the leader steps down, and
+            # this node can take part in the next election.
             self.send(_T.APP_RESP, message.sender)
         elif kind is _T.PRE_VOTE:
             # Without a response to a pre-vote request of a lower term, nodes that raised their term before pre_vote was
@@ -157,8 +159,8 @@ class Raft:
             election.log_vote(self, "rejected", message)
             self.send(_T.PRE_VOTE_RESP, message.sender, term=self.term, reject=True)
         elif kind is _T.STORAGE_APPEND_RESP:
-            # A later leader may have replaced these entries since. A snapshot counts in any term, because it is
-            # committed.
+            # A later leader may have replaced these entries since, so they are not marked as durable. A snapshot counts
+            # in any term, because it is committed.
             if message.index and self.sink is not None:
                 self.sink.info(
                     f"{self.id:x} [term: {self.term}] ignored entry appends from a {TYPE_NAMES[kind]} message with "
@@ -207,7 +209,7 @@ class Raft:
         )
         if kind in AFTER_APPEND_TYPES:
             # Votes and acks must survive a crash. Pre-votes need not survive a crash, but are treated like votes, so
-            # that a single node is elected in the same way.
+            # that a node gets its own pre-vote in the same way as its own vote.
             self.promises.append(message)
         else:
             self.post(message)

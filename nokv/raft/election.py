@@ -73,7 +73,8 @@ def become_candidate(raft: "Raft") -> None:
 
 
 def become_leader(raft: "Raft") -> None:
-    """Become leader and append an empty entry. Only entries of this term are committed by counting (5.4.2)."""
+    """Become leader and append an empty entry. Only entries of this term are committed by counting replicas (paper
+    5.4.2), so the empty entry is needed to commit the entries of earlier terms."""
     assert raft.role is Role.CANDIDATE
     _reset(raft, raft.term)
     _enter(raft, Leader(pending_conf_index=raft.log.last_index()))

@@ -238,7 +238,8 @@ class Log:
         unstable = self.unstable
         if lo >= unstable.offset:
             return limit_entries(unstable.slice(lo, hi), max_bytes)
-        if unstable.snapshot is not None and lo < self.first_index():  # otherwise the storage checks this
+        # Without an unstable snapshot, the storage itself raises Compacted.
+        if unstable.snapshot is not None and lo < self.first_index():
             raise Compacted
         cut = min(hi, unstable.offset)
         stored = self._storage.entries(LogIndex(lo), LogIndex(cut), max_bytes)

@@ -46,7 +46,7 @@ def has_unapplied_change(raft: "Raft") -> bool:
     if log.applied >= log.committed:
         return False
     page_bytes = raft.config.max_committed_size_per_ready or raft.config.max_size_per_msg
-    # The owner may have applied and compacted more than the core knows.
+    # The owner may have applied and compacted more than the core knows, so skip compacted entries.
     first = max(log.applied + 1, log.first_index())
     return any(
         entry.type is not EntryType.NORMAL for page in log.pages(first, log.committed + 1, page_bytes) for entry in page
@@ -154,8 +154,8 @@ def leave_joint_if_due(raft: "Raft") -> None:
     config = raft.tracker.config
     if not config.auto_leave or raft.role is not Role.LEADER or raft.log.applied < raft.leading.pending_conf_index:
         return
-    # Empty data is never refused because of the limit of uncommitted bytes. During a leadership transfer the proposal
-    # is refused. This leader or the next one proposes it again when it applies further entries.
+    # The proposal has no data, so the limit of uncommitted bytes never refuses it. During a leadership transfer the
+    # proposal is refused. This leader or the next one proposes it again when it applies further entries.
     leave = Message(type=MessageType.PROP, sender=raft.id, entries=(_LEAVE_JOINT,))
     try:
         raft.step(leave)

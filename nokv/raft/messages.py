@@ -25,8 +25,8 @@ LOCAL_THREADS: Final = (LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD)
 
 TERM_LEAD_MAX: Final = 1 << 32
 """Maximum difference between the term of a message and the term of this node. No group has so many elections while a
-peer is away. A node with a term near the end of the range could not campaign any more, and other nodes could not
-decode its messages."""
+peer is away. Without the limit, one faulty message could raise a node's term to nearly NUMBER_MAX. That node could not
+campaign any more, and other nodes could not decode its messages."""
 SNAPSHOT_INDEX_MAX: Final = NUMBER_MAX >> 1
 """Highest last index of a snapshot. The limit leaves enough indexes for the entries after the snapshot."""
 

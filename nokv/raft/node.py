@@ -285,8 +285,8 @@ class RawNode:
         raft = self._raft
         hard_state = ready.hard_state or _EMPTY_HARD_STATE
         if ready.entries or ready.hard_state is not None or ready.snapshot is not None or promises:
-            # The promises come before the storage's own response. So a leader counts its own copy while the terms of
-            # these entries are still in the unstable log.
+            # The promises come before the storage's own response. So a leader handles its own acknowledgement while the
+            # entries are still in the unstable log, and need not read their terms from the storage.
             if raft.log.unstable.entries or ready.snapshot is not None:
                 promises.append(self._stored(ready))
             ready.messages.append(

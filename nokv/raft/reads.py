@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 
 def on_request(raft: "Raft", message: Message) -> None:
     """Handle a read of this node's owner or of a follower."""
-    # The only node of a group must wait too, because a crash may have lost its commit index, which is not synced.
+    # A read waits for the first commit of this term even in a group with one node. The commit index is not synced, so
+    # after a crash it may be too low.
     if _has_committed_in_term(raft):
         _start(raft, message)
     else:

@@ -89,7 +89,7 @@ def _reserve_uncommitted(raft: "Raft", size_bytes: int) -> bool:
 
 def release_uncommitted(raft: "Raft", size_bytes: int) -> None:
     """Reduce the size of uncommitted entries after entries were applied. Entries of an earlier leader were never
-    counted."""
+    counted, so the subtraction stops at 0."""
     leader = raft.leading
     leader.uncommitted_bytes = max(leader.uncommitted_bytes - size_bytes, 0)
 
@@ -336,8 +336,8 @@ def on_heartbeat(raft: "Raft", message: Message) -> None:
     log = raft.log
     commit = message.commit
     if not learn_commit(raft, commit):
-        # The rejection makes the leader probe the log. It names the next index, because the leader ignores rejections
-        # of acknowledged entries as outdated.
+        # This node may have lost acknowledged entries. A rejection makes the leader probe the log. The rejection names
+        # `commit + 1`, because the leader ignores rejections of acknowledged entries as outdated.
         raft.send(_APP_RESP, message.sender, index=LogIndex(commit + 1), reject=True, reject_hint=log.last_index())
     raft.send(MessageType.HEARTBEAT_RESP, message.sender, context=message.context)
 

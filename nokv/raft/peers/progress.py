@@ -199,8 +199,8 @@ class Progress:
         If the peer refuses a probe that follows its last acknowledged entry, its disk has lost that entry. The peer's
         log may agree with the leader's log at `hint`. Returns whether `next` has moved back.
 
-        A rejection that was overtaken by the acknowledgement looks the same. Such a false alarm costs one probe and is
-        safe, because `match` is only a lower bound and the commit index never decreases.
+        An old rejection that arrives after a newer acknowledgement also looks like a loss. Such a false alarm costs one
+        probe and is safe, because `match` is only a lower bound and the commit index never decreases.
         """
         if self.flow is not Flow.PROBE or not hint < index == self.match == self.next - 1:
             return False

@@ -14,7 +14,8 @@ epoch       (version, conf_ver). `version` rises with every change of the range,
             region refuses any other epoch with EpochNotMatch.
 border      The key at which a region begins. Schedulers may remove an automatic border, but not a fixed border.
 route       A region and the store that probably leads it. A wrong route costs a round trip and is never an error.
-directory   Group 0's list of all regions. A `RouteTable` is a partial copy of it, in clients for example.
+directory   The list of all regions, which group 0 (the Raft group of the control plane) keeps. The `RouteTable` of a
+            client is a partial copy of the directory.
 tombstone   The record that remains of a removed replica, so that the same peer cannot come back.
 
 Invariants
@@ -62,5 +63,6 @@ Design decisions
   that it is given. The schedulers in `nokv.control.schedulers` choose regions and keys.
 
 Modules: `route_table` (finds the region of a key), `lifecycle` (states of a replica), `membership` (changes of
-replicas), `split`, `merge`, `presplit` (first regions of a new cluster), and `structures` (keys that belong together).
+replicas), `split`, `merge`, `presplit` (first regions of a new cluster), `spread` (voters in different failure
+domains), and `structures` (keys that belong together).
 """

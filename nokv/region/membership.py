@@ -228,8 +228,9 @@ def tombstone_of(known: Region, newer: Region, store_id: StoreId, state: RegionS
     """The tombstone of a replica that is no longer in `newer`. The tombstone has the range of `known` and an epoch.
 
     Only a description with a higher epoch can give the store a new replica of the region. If `newer` already contains a
-    new replica of the store, with another peer id, the tombstone gets an epoch before that of `newer`. There is an
-    epoch between the old and the new replica, because removing and adding a replica have each raised conf_ver.
+    new replica of the store, with another peer id, the tombstone gets an epoch just before the epoch of `newer`, so
+    that the new replica is allowed. This epoch is still above the epoch of `known`, because removing and adding a
+    replica have each raised conf_ver.
     """
     epoch = newer.epoch
     if newer.peer_on(store_id) is not None:

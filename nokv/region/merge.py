@@ -7,7 +7,8 @@ Each region costs a Raft group on all of its stores, so small neighbours are mer
 - PrepareMerge freezes the source: its data is final until the target takes it or the merge is rolled back.
 - The target keeps its id, replicas and log. The new version of the target is higher than both versions before, so
   the merged region is known to be newer than either region.
-- The border between the two regions disappears, fixed or not. The outer borders stay as they are.
+- The border between the two regions disappears, even if it is a fixed border (one that schedulers may not remove). The
+  outer borders stay as they are.
 - PrepareMerge names one epoch of the target, and the merge is valid only for that epoch. If the target has changed
   after the source was frozen, the merge has no effect, and the source can serve again.
 - Each step raises the version, so the epoch of a frozen region identifies one merge. Log entries of other merges do not
@@ -128,8 +129,8 @@ def never_commits(merging: Merging, target: Region) -> bool:
     """Whether the merge can no longer commit, judged by the state that a replica of the target has applied.
 
     REQUIRES: the replica of the source on the same store is still frozen. So the applied entries did not include the
-    CommitMerge, which would have removed the replica of the source. A later CommitMerge would be for an epoch that has
-    passed.
+    CommitMerge, which would have removed the replica of the source. If the target has already passed the epoch that the
+    merge names, any later CommitMerge has no effect.
     """
     return target.epoch > merging.target.epoch
 

@@ -61,7 +61,7 @@ def split_ranges(regions: int) -> tuple[tuple[bytes, bytes], ...]:
 
 
 def _quantile(wanted: Fraction, slack: Fraction) -> bytes:
-    """The shortest key that has `wanted` of the mixture below it, within `slack`."""
+    """The shortest key below which lies the share `wanted` of all assumed keys, give or take `slack`."""
     key = b""
     rest = wanted
     weights: _Weights = (Fraction(1, len(KINDS)),) * len(KINDS)

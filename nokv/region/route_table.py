@@ -103,8 +103,8 @@ class RouteTable:
     def put(self, route: RegionRoute) -> bool:
         """Add a route unless the table has newer information. Returns whether the table changed.
 
-        - The same region: a newer epoch replaces the route. An equal epoch can only change the leader, and leader 0
-          does not remove a known one. An older epoch is ignored.
+        - The same region: a newer epoch replaces the route. An equal epoch can only change the leader, and a route
+          without a leader (0) does not remove a known leader. An older epoch is ignored.
         - Other regions in the range: a change of ranges raises the versions of all regions involved. So a new route is
           ignored if an overlapping region has an equal or higher version. If all versions are lower, the overlapping
           regions are removed, even if they overlap only partly, because the owner of their remaining range is no longer
@@ -179,8 +179,8 @@ class RouteTable:
         """Take the leader from the NotLeader of `asked_store`. Returns whether the table changed.
 
         A NotLeader response is ignored if the table has learned a newer epoch than `asked_epoch`, or another leader
-        than `asked_store`, since the request was sent. A NotLeader response is also ignored if the named leader has no
-        replica of the region.
+        than `asked_store`, since the request was sent. If the named leader has no replica of the region in this table,
+        the route's leader becomes unknown.
         """
         known = self._by_id.get(detail.region_id)
         if known is None or asked_epoch < known.region.epoch or known.leader_store not in (0, asked_store):

@@ -21,8 +21,9 @@ from nokv.proto.region import Peer, Region, RegionEpoch, RegionState, printable
 from nokv.proto.replication.region_changes import SPLIT_KEYS_MAX
 
 FIRST_INDEX: Final = LogIndex(5)
-"""The log of a new part begins after this index on every replica. No replica has the entry at this index. So a replica
-that was created by a split can be distinguished from a replica without data, whose applied index is 0."""
+"""The log of a new part begins after this index on every replica. No replica has the entry at this index. The index is
+above 0, so that a replica that was created by a split can be distinguished from a replica without data, whose applied
+index is 0."""
 FIRST_TERM: Final = Term(5)
 """The term of a new part before its first election."""
 

@@ -58,8 +58,8 @@ class Spread:
         return self.cost_after(voters, source, target) <= self.cost(voters)
 
     def improves(self, voters: Collection[StoreId], source: StoreId, target: StoreId) -> bool:
-        """Whether a move certainly lowers the cost. A missing label of the source is no reason to move: otherwise the
-        first nodes that get labels would attract all replicas."""
+        """Whether a move certainly lowers the cost. A move does not count if the cost falls only because `source` lacks
+        a label. Otherwise the first nodes that get labels would attract all replicas."""
         before = self.cost(voters)
         after = self.cost_after(voters, source, target)
         if after >= before:
@@ -113,7 +113,7 @@ def losses_survived(voters: Set[StoreId], running: Set[StoreId], domains: Domain
 
 
 def _shared_levels(one: Sequence[str], other: Sequence[str]) -> int:
-    """The number of levels, from the widest on, at which two paths may be in the same domain."""
+    """The number of levels, from the widest on, at which two paths (zone, rack, host) may be in the same domain."""
     count = min(len(one), len(other))
     for level in range(count):
         if one[level] and other[level] and one[level] != other[level]:

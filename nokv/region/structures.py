@@ -8,7 +8,8 @@ nokv.recipes.leases.lock_layout, nokv.gateway.data.layout).
   their entries in local indexes (nokv.tables.values).
 - A split key inside a structure moves to an end of the structure, if this still divides the region usefully. The ends
   of a table are tried before the ends of a partition.
-- Otherwise the structure has most of the region's bytes or requests, and the split key is not moved.
+- If neither end divides the region usefully, the structure has most of the region's bytes or requests, and the split
+  key is not moved.
 - These rules only choose among valid split keys. If they mistake ordinary keys for a structure, only the position of a
   border changes, and never the result of a request.
 """
@@ -25,8 +26,8 @@ from nokv.proto.table_keys import column_end
 GATEWAY_RECORD_BYTES_MAX: Final = 1800
 METADATA_BYTES_MAX: Final = 24 << 10
 """Size limits for the records of a Redis collection that count as part of a deletion (`tracks_collection`). The record
-of a sweep has up to 540 bytes, and the counts of a node have up to 1,300 bytes. Metadata has up to 8 KiB for a long
-name, and 14 KiB for the runs of a list."""
+of a sweep (a pending removal of elements) has up to 540 bytes, and the counts in a node of a collection's tree have up
+to 1,300 bytes. Metadata has up to 8 KiB for a long name, and 14 KiB for the runs of a list."""
 
 _TABLE: Final = re.compile(rb"_table/[A-Za-z0-9_.-]{1,64}/")
 _LOCK_SUFFIX: Final = b"\0nokv:"
@@ -88,12 +89,12 @@ def is_costly_cut(key: bytes, region: Region) -> bool:
 
 
 defines_table: Final = re.compile(_TABLE.pattern + rb"[aH]?").fullmatch
-"""Matches a key that is the definition, the annex or the history of a table."""
+"""Matches a key that is the definition, the annex or the history of a table (nokv.tables.definition)."""
 
 
 def tracks_collection(key: bytes, value: bytes) -> bool:
     """Whether a pair is the metadata, a sweep or the counts of a collection. A gateway writes these records when it
-    removes elements.
+    removes elements, so nokv.access.draining treats them as part of a deletion.
 
     The records are recognised on their own, because the deletes of the elements may be in another region, and so in
     another request.

@@ -13,6 +13,7 @@ nothing from here.
     startup/        checks addresses and data, joins a running cluster, moves regions if the number of workers changed
     rundir.py       creates the run directory with sockets, pid file and effective configuration
     supervision/    starts the processes and restarts them when they end; drains and stops them on a signal
+    gateway/        the process of the Redis gateway, if the node has one
 
 Tools use the rest:
 
@@ -20,4 +21,5 @@ Tools use the rest:
     http_queries.py      reads the status of nodes over HTTP, which also works when a node is overloaded
     local_nodes.py       finds the processes of nodes on this machine
     runtime_settings.py  changes settings of a running node
+    scrubs.py            asks nodes to check their stored data, and follows the progress
 """

@@ -173,7 +173,8 @@ class _Connection:
             self._fault = ConnectionFault.ONE_SIDED_CURVE
         elif event == zmq.EVENT_DISCONNECTED and before != zmq.EVENT_HANDSHAKE_SUCCEEDED:
             self._fault = ConnectionFault.NO_HANDSHAKE
-        elif event == zmq.EVENT_CONNECT_RETRIED and not before:  # a failed lookup has no event of its own
+        # A failed lookup of the host name has no event of its own. It shows as a retry without any earlier event.
+        elif event == zmq.EVENT_CONNECT_RETRIED and not before:
             self._fault = ConnectionFault.NO_NAME
         elif event in (zmq.EVENT_CLOSED, zmq.EVENT_HANDSHAKE_SUCCEEDED):
             self._fault = None
@@ -276,7 +277,8 @@ class AdminClient:
         socket.setsockopt(zmq.RECONNECT_IVL, 20)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, 200)
         if address.server_key:
-            keys = self._keys or new_pair()  # without keys, use a new pair: the node's list of allowed keys decides
+            # CURVE needs a key pair, so a client without keys makes one up. The node decides whether to accept it.
+            keys = self._keys or new_pair()
             socket.setsockopt(zmq.CURVE_SERVERKEY, address.server_key.encode())
             socket.setsockopt(zmq.CURVE_PUBLICKEY, keys.public)
             socket.setsockopt(zmq.CURVE_SECRETKEY, keys.secret)

@@ -26,7 +26,7 @@ from nokv.status.server.tokens import read_tokens
 
 TOKEN_FILE_VARIABLE: Final = "NOKV_STATUS_TOKEN_FILE"
 PAGE_BYTES_MAX: Final = 64 << 20
-"""Largest answer that is read. The status of 16,384 regions has about a tenth of this."""
+"""Largest answer that is read. The status of 16,384 regions takes about a tenth of this limit."""
 
 _decoder: Final = msgspec.msgpack.Decoder(StatusPage)
 
@@ -59,8 +59,8 @@ def token_headers() -> dict[str, str]:
 def read_pages(
     addresses: Mapping[str, str], *, timeout_ms: int, headers: Mapping[str, str] | None = None
 ) -> dict[str, StatusPage]:
-    """Read the status pages at `addresses` (client address to HTTP address). Returns the fresh ones by client address,
-    after `timeout_ms` at the latest.
+    """Read status pages. `addresses` maps each node's client address to its HTTP address. Returns the fresh pages by
+    client address, after `timeout_ms` at the latest.
 
     A page is used only if it belongs to the store with that client address.
     """

@@ -98,7 +98,8 @@ def node_process(kind: str, pid: int) -> psutil.Process | None:
 
 
 def _routers_of(supervisor: psutil.Process) -> list[psutil.Process]:
-    """The routers among the supervisor's children. A node that has just started does not report their ids yet."""
+    """The routers among the supervisor's children. The node's status is not used, because a node that has just started
+    does not report the process ids of its routers yet."""
     try:
         routers = [node_process("router", process.pid) for process in supervisor.children()]
     except psutil.Error:

@@ -101,7 +101,8 @@ def kills_in(cgroup: Path) -> int | None:
 
 
 def read_unmapped_bytes(pids: Iterable[int]) -> int:
-    """The memory of processes without their mapped files. The kernel cannot free this part."""
+    """The memory of processes without their mapped files. Mapped files do not count, because the kernel can free their
+    pages."""
     pages = 0
     for pid in pids:
         if counts := read_kernel_file(f"/proc/{pid}/statm").split():

@@ -1,8 +1,8 @@
 """Assigns CPUs to workers, and reads which CPUs this machine has.
 
 A worker is one busy thread. On a CPU of its own it keeps its caches. But if another process uses that CPU, a pinned
-worker must wait even while other CPUs are idle. So `auto` pins workers only to CPUs that an operator has chosen for it.
-All of these conditions must hold:
+worker must wait even while other CPUs are idle. So with `node.pin = auto`, workers are pinned only to CPUs that an
+operator has chosen for the node. All of these conditions must hold:
 
 - The affinity mask leaves out CPUs of the machine, as with systemd's AllowedCPUs, taskset, or the static CPU manager of
   Kubernetes. Only the CPU manager also keeps other processes away. A CPU quota does not count, because it limits the
@@ -114,8 +114,8 @@ class PinnedCpus:
     """The CPUs to which the nodes on this machine have pinned their workers. A context manager.
 
     A node reserves a CPU by binding an abstract Unix socket that is named after the CPU. Only one process can bind a
-    name, and the kernel frees the name when the process ends. Containers with their own network do not see the names of
-    others.
+    name, and the kernel frees the name when the process ends. Containers with their own network do not see the
+    reservations of other containers.
     """
 
     def __init__(self, prefix: str = "nokv-cpu-") -> None:
@@ -182,7 +182,7 @@ def set_affinity(pid: int, cpus: Iterable[int]) -> None:
     wanted = tuple(sorted(cpus))
     done: set[int] = set()
     while fresh := {thread for thread, has in read_affinity(pid).items() if has != wanted} - done:
-        for thread in fresh:  # a thread may have started others meanwhile
+        for thread in fresh:  # the outer loop finds the threads that are started meanwhile
             with suppress(ProcessLookupError):
                 os.sched_setaffinity(thread, wanted)
         done |= fresh

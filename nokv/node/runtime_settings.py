@@ -35,7 +35,8 @@ CHANGEABLE: Final = frozenset(
         *(f"schedule.{name}" for name in ScheduleSection.__struct_fields__),
     }
 )
-"""Settings that can be changed. No object is built from them, so a new value applies at once."""
+"""Settings that can be changed. The processes build no long-lived objects from these settings, so a new value applies
+at once."""
 
 _decoder: Final = msgspec.json.Decoder(dict[str, str])
 

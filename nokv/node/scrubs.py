@@ -1,5 +1,5 @@
-"""Asks the nodes of a cluster for a scrub, and follows it in their status. The request is repeated for each worker
-that does not know it, such as one that has restarted."""
+"""Asks the nodes of a cluster for a scrub (a check of their stored data), and follows its progress in their status. The
+request is repeated if a worker does not report the scrub, for example after a restart."""
 
 import secrets
 import time

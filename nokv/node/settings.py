@@ -4,8 +4,8 @@ The sources, from lowest to highest priority: defaults, topology file (addresses
 configuration file, environment, flags. A source never hides the others; it only overrides the settings that it
 contains.
 
-- Some defaults follow other settings (nokv.settings.dependent_defaults). A file may list such a default unchanged, as
-  the output of `config default` does.
+- Some defaults follow other settings (nokv.settings.dependent_defaults). If a file lists such a setting with its
+  unchanged default, as the output of `config default` does, the setting still follows the others.
 - An unknown setting is an error in every source. The error names the most similar known setting.
 - Spaces and carriage returns around a text are dropped. Quotes around the value of an environment variable are dropped,
   too, because `docker run --env-file` keeps them.
@@ -163,8 +163,8 @@ def doubts_of(layers: Sequence[Layer]) -> list[str]:
 
 
 def _with_existing_data_dir(config: NodeConfig, layers: Sequence[Layer], cwd: Path) -> NodeConfig:
-    """Use `literal_data_dir` if that directory exists and the trimmed path does not: a node has written its data
-    there."""
+    """Use `literal_data_dir` if that directory exists and the trimmed path does not. In that case an earlier start has
+    written the node's data under the untrimmed name."""
     last = next((layer for layer in reversed(layers) if "node.data_dir" in layer.values), None)
     if last is None or not last.literal_data_dir:
         return config
@@ -346,7 +346,7 @@ def flag_layer(flags: Mapping[str, object], sets: Iterable[str]) -> Layer:
 
 def topology_layer(topology: Topology, store_id: int) -> Layer:
     """The settings that follow from the topology: the addresses and labels of this store, and the number of replicas
-    if it is not the usual one.
+    if the topology's regions do not have the default number.
 
     Raises:
         ConfigError: the topology does not contain this store.
@@ -406,7 +406,8 @@ def merge(layers: Sequence[Layer]) -> tuple[NodeConfig, dict[str, str]]:
             values[path] = value
             origins[path] = DEPENDENT_ORIGIN
     if is_chosen["schedule.split_bytes"] and not is_chosen[path := "schedule.structure_bytes"]:
-        # This applies even if the chosen `schedule.split_bytes` equals its default.
+        # `schedule.structure_bytes` follows a chosen `schedule.split_bytes`, even if the chosen value equals its
+        # default.
         values[path], origins[path] = values["schedule.split_bytes"], DEPENDENT_ORIGIN
     return config_from(values), origins
 

@@ -55,18 +55,19 @@ from nokv.storage.datadir import ENDING_S, DataDir, DataDirRefusedError, begin_s
 from nokv.storage.engine import CorruptionError, StorageError
 
 STATUS_TIMEOUT_MS: Final = 200
-"""Timeout of the status request to a node that is starting. The supervisor waits for it."""
+"""Timeout of the status request to a node that is starting. It is short, because the request blocks the supervisor."""
 FOUNDERS_WAIT_MS: Final = 15_000
-"""A node that has waited this long for the other founders counts as started. Otherwise `systemctl start` on the first
-machine would not return until all machines are started."""
+"""A node that has waited this long for the other founders (the stores of a new cluster's topology file) counts as
+started. Otherwise `systemctl start` on the first machine would not return until all machines are started."""
 FORMAT_WAIT_MS: Final = 10_000
 """A founding node waits at most this long for its data format to be recorded.
 
-The wait is limited, because nodes that have joined the cluster may have a lower format.
+The wait is limited, because nodes that have joined the cluster may support only a lower format. The newer format is not
+recorded while such nodes are members.
 """
 GATEWAY_WAIT_MS: Final = 15_000
-"""A single node waits this long for its Redis gateway before it counts as started. The gateway may depend on an
-administrator, who needs the running node to add the gateway's user."""
+"""A single node waits this long for its Redis gateway before it counts as started. The wait is limited, because the
+gateway may lack its user, and an administrator can add that user only when the node runs."""
 
 
 def start(load: Callable[[], Settings], *, environ: Mapping[str, str], check_only: bool = False) -> int:
@@ -146,7 +147,8 @@ def resolve(config: NodeConfig, cpus: pinning.Cpus, environ: Mapping[str, str]) 
 
 
 def _resolve_log(config: NodeConfig) -> LogSection:
-    """The children write to a pipe, so the supervisor decides whether there is a terminal."""
+    """Resolve the log format "auto". The children write to a pipe, so the supervisor decides whether there is a
+    terminal."""
     if config.log.format != "auto":
         return config.log
     return msgspec.structs.replace(config.log, format="text" if sys.stderr.isatty() else "json")
@@ -291,11 +293,12 @@ class _Node:
                 joining.refuse_lost_store(self._config, data, admin, self._settings.topology.stores)
             return False
         finally:
-            # Closing waits until pending host name lookups have ended, so another thread does it.
+            # Closing waits until pending host name lookups have ended, so close the client in another thread.
             Thread(target=admin.close, name="ask-others", daemon=True).start()
 
     def _refuse_separate_recovery(self, running_at: Address | None = None) -> None:
-        """Raise ProcessRefused if a survivor of another recovery runs; see separate_recovery.py."""
+        """Raise ProcessRefused if a store of this cluster runs that was recovered with a different plan; see
+        separate_recovery.py."""
         recovery = separate_recovery.last_recovery(Path(self._config.node.data_dir))
         if recovery is None:
             return

@@ -95,7 +95,7 @@ class GatewayService:
             ProcessRefused: the URL is invalid, the cluster cannot be used, or an address cannot be bound.
         """
         try:
-            db, bulk_db = (  # the gateway has its own queues
+            db, bulk_db = (  # no call window, because the gateway queues its commands itself
                 nokv.AsyncClient(url, timeout=OPERATION_S, topology=topology or None, call_window=0) for _ in range(2)
             )
         except nokv.UsageError as error:
@@ -103,7 +103,8 @@ class GatewayService:
         raise_descriptor_limit()  # each client connection needs a file descriptor
         # This logger would report every attempt to reach a node that is down.
         logging.getLogger("nokv.net").setLevel(logging.WARNING)
-        gc.freeze()  # a full collection would visit all modules while all connections wait
+        # Otherwise each full garbage collection would visit the objects of all modules, and delay all connections.
+        gc.freeze()
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.run(self._serve_until_signal(db, bulk_db, on_listening))
 
@@ -148,7 +149,8 @@ class GatewayService:
             for number in (signal.SIGINT, signal.SIGTERM):
                 asyncio.get_running_loop().add_signal_handler(number, ended.set)
             await ended.wait()
-            await stack.aclose()  # the last requests need current users, so the tasks end after the servers
+            # Close the servers first, because their last requests need the task that keeps the users up to date.
+            await stack.aclose()
             serving.cancel()
             with suppress(asyncio.CancelledError):
                 await serving

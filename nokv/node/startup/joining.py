@@ -53,8 +53,8 @@ JOIN_TIMEOUT_S: Final = 30.0
 RETRY_S: Final = 0.2
 REQUEST_TIMEOUT_MS: Final = 2000
 CHECK_TIMEOUT_MS: Final = 500
-"""Time that the other stores have to answer before a store is founded or continues. When a whole cluster starts, none
-of them answers."""
+"""Time that the other stores have to answer before this store starts. The time is short, because no store answers while
+a whole cluster starts."""
 
 
 Reply = TypeVar("Reply", bound=msgspec.Struct)
@@ -96,7 +96,7 @@ def _is_another_cluster(join: str, own: ClusterId, admin: AdminClient) -> bool:
     """Whether all nodes of `node.join` belong to another cluster.
 
     If one of them does not answer or belongs to the store's own cluster, the store starts as usual: the addresses of
-    nodes that have left may be in use by others.
+    nodes that have left may now belong to nodes of another cluster.
     """
     target = join_target(join)
     requests = {seed: status_request(Address(seed, key)) for seed, key in target.keyed_seeds.items()}

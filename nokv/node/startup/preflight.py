@@ -100,7 +100,7 @@ def check_gateway(config: NodeConfig) -> None:
     """
     if not config.listen.redis:
         return
-    from nokv.node.gateway.service import GatewayService  # other nodes need not load the gateway
+    from nokv.node.gateway.service import GatewayService  # a node without a gateway skips this import
 
     GatewayService.of_node(config)
     if config.redis.key_file:
@@ -139,7 +139,8 @@ def check_ports(config: NodeConfig) -> None:
     """
     names = ["client", "peer"]
     if config.listen.http not in (HTTP_AUTO, HTTP_OFF):
-        names.append("http")  # the default address may be in use: the node then runs without a status page
+        # Only an explicit address is checked. If the default address is in use, the node runs without a status page.
+        names.append("http")
     addresses = {f"listen.{name}": getattr(config.listen, name) for name in names} | gateway_addresses(config)
     for path, address in addresses.items():
         host, port = parse_address(path, address)

@@ -2,9 +2,9 @@
 was reset.
 
 Such a store has lost votes that it gave and writes that it acknowledged. If it continued, it could help to elect a
-leader that lacks acknowledged writes. So the manifest process detects this (nokv.manifest.stores.runs) and ends the
-node's processes. The control plane's leader then removes the store's replicas from all regions in which the other
-replicas are a majority. After that the node starts again with its old data, and the store gets new replicas.
+leader that lacks acknowledged writes. So the manifest process detects the outdated data (nokv.manifest.stores.runs) and
+ends the node's processes. The control plane's leader then removes the store's replicas from all regions in which the
+other replicas are a majority. After that the node starts again with its old data, and the store gets new replicas.
 
 - Nothing in the data directory is changed.
 - A node stays stopped if another node runs with a copy of the same data.
@@ -41,7 +41,8 @@ def wait(
 ) -> int | None:
     """Wait until the store may take part again.
 
-    Returns a number that the store's next run number must exceed, or None if the node was told to stop.
+    Returns a number that the store's next run number (its count of starts, see `begin_start`) must exceed, or None if
+    the node was told to stop.
 
     Args:
         token: identifies the run that has ended.

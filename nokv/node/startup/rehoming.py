@@ -113,7 +113,8 @@ def run(
         ) from None
     if code:
         reason = f"regions could not be moved to {config.node.workers} workers; the next start continues the move"
-        # A killed process has not refused anything: with this exit code a service manager starts the node again.
+        # A negative code means that a signal has killed the process. Report EXIT_UNEXPECTED for it, so that a service
+        # manager starts the node again.
         raise ProcessRefused(reason, code if code > 0 else EXIT_UNEXPECTED)
     return Rehomed(before, config.node.workers, last, int((time.monotonic() - began) * 1000))
 

@@ -1,13 +1,13 @@
-"""Keeps survivors that were recovered with separate plans from running beside each other.
+"""Keeps surviving stores that `nokv-node recover` has recovered with separate plans from running at the same time.
 
 Each plan of a recovery gives up the stores that it does not name. So survivors of separate plans send each other
-nothing, and would serve as two clusters with the same id. A recovered node therefore asks at the addresses of the
-stores that it has given up. It asks before its processes start, and again when they run, so that of two nodes that
-start together at least one finds the other.
+nothing, and would serve as two clusters with the same id. A recovered node therefore asks the stores that it has given
+up whether they have given up this node too. It asks before its processes start, and again when they run, so that of two
+nodes that start together at least one finds the other.
 
 With CURVE, a store that has given up this store does not answer, but refuses its key. A new member that has taken over
-the address and the key of a lost store may do so too while it starts. So a refusal counts only in the second check,
-when this node knows the members of its cluster.
+the address and the key of a lost store may also refuse the key while it starts. So a refusal counts only in the second
+check, when this node knows the members of its cluster.
 """
 
 from pathlib import Path

@@ -27,7 +27,8 @@ from nokv.runtime.installation import CODE_NAME, TRIAL_MS_MAX, RunningCode
 from nokv.runtime.process import FAULT_SITE, ProcessRefused
 
 RETRY_MS: Final = 10_000
-"""Time between two trials of the same code. The cause of a failure may be elsewhere, such as a missing dependency."""
+"""Time between two trials of the same code. A failed trial is repeated, because its cause may lie outside that code,
+such as a missing dependency."""
 
 
 class _Trial(NamedTuple):
@@ -49,7 +50,8 @@ class CodeChanges:
         self._running: Final = digest()
 
         self.child_has_other_code = False
-        """Whether a child has reported other code. It may have found that code in another directory."""
+        """Whether a child has reported other code. The supervisor's own digest may be unchanged, because the child may
+        have imported its code from another directory."""
         self._trial: _Trial | None = None
         self._tried = ""
         self._retry_at_ms = 0
@@ -129,7 +131,9 @@ def run_or_replace(run: Callable[[], int], arguments: Sequence[str]) -> int:
     """
     try:
         code = run()
-    except ProcessRefused as refused:  # the process that moves regions runs before the supervisor's loop
+    # The process that moves regions (startup/rehoming.py) may find other code too. It runs before the supervisor's
+    # loop, so its exit code arrives as an exception.
+    except ProcessRefused as refused:
         if refused.exit_code != CHILD_OTHER_CODE:
             raise
         code = refused.exit_code

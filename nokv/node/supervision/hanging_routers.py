@@ -8,7 +8,8 @@ for which a router has been silent, and a new status resets that time.
 
 - A check counts only if another router has written a status since the previous check. A single router, and the
   routers of a paused node, never count as hanging.
-- If the router waits for a CPU or for the disk, only the CPU time that it has used counts.
+- If the router waits for a CPU or for the disk, only the CPU time that it has used counts as silence. So an overloaded
+  machine does not look like a hang.
 - A router that has not written a status since its start does not count as hanging: it may have no status file.
 """
 

@@ -6,7 +6,7 @@ of its processes hangs although the supervisor works.
 Messages are datagrams with lines NAME=value to the socket $NOTIFY_SOCKET ("@" in front: an abstract socket). With
 $WATCHDOG_USEC, the service manager expects WATCHDOG=1 within this time. The supervisor sends it unless a child hangs. A
 child that has ended does not count as hanging, because the supervisor restarts it. Nor does a child without a status,
-which is still opening its data. Neither is a reason to end the healthy processes.
+which is still opening its data. In both cases, a restart of the whole node would needlessly end the healthy processes.
 
 - Without $NOTIFY_SOCKET nothing is sent. A service manager that does not listen is no error.
 """
@@ -22,12 +22,12 @@ from nokv.status.status_file import StatusFileReader
 
 EXTEND_EVERY_MS: Final = 5_000
 EXTEND_BY_US: Final = 30_000_000
-"""Each message of a starting node extends its start timeout by this. The timeout ends the start after six missed
-messages."""
+"""Each message of a starting node extends its start timeout by this many microseconds. So the start times out after six
+missed messages."""
 LATE_MS: Final = 5_000
 """A running process counts as hanging if its status is older than this. Each process writes a status every second."""
 PINGS: Final = 3
-"""Watchdog messages in one watchdog interval, so that one may be late."""
+"""Watchdog messages in one watchdog interval, so that one late message does not cause a restart."""
 
 _STARTING: Final = ("starting", "restarting")
 
@@ -56,7 +56,8 @@ class ServiceManager:
             self._send(f"READY=1\nSTATUS=serving\nMAINPID={os.getpid()}")
         elif name in ("draining", "leaving"):
             self._send(f"STOPPING=1\nSTATUS={name}")
-        elif name == "restarting":  # after STOPPING=1, the service manager would wait for this process to end
+        # Do not send STOPPING=1: the service manager would wait for this process to end, but a restart keeps it.
+        elif name == "restarting":
             self._send(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}\nSTATUS={name}")
         else:
             self._send(f"STATUS={name}")
@@ -72,7 +73,7 @@ class ServiceManager:
             return
         self._next_ms = now_ms + interval_ms
         if self._phase in _STARTING:
-            # The watchdog is already active if the node restarts in the same process.
+            # The watchdog is already active if the node restarts in the same process, so send WATCHDOG=1 too.
             self._send(f"EXTEND_TIMEOUT_USEC={EXTEND_BY_US}" + ("\nWATCHDOG=1" if self._watchdog_ms else ""))
             return
         hanging = self.hanging(running) if self._phase == "serving" else []

@@ -2,7 +2,8 @@
 
 Signals:
 
-- SIGTERM and SIGINT drain the node; a second SIGINT kills all processes at once.
+- SIGTERM and SIGINT drain the node: it transfers its leaderships and then stops. A second SIGINT kills all processes at
+  once.
 - SIGHUP reads the settings that can change at run time again.
 - SIGUSR1 prints the stacks of all processes.
 
@@ -232,7 +233,8 @@ class Supervisor:
             self._stop_children(CHILD_OTHER_CODE, now_ms + STOP_MS)
 
     def _any_missing_data(self) -> str:
-        """Why some child would not find its data. The node must not restart then; see `_wait_for_data`."""
+        """Why some child would not find its data. The node must not restart while data are missing; see
+        `_wait_for_data`."""
         return next(filter(None, (self._missing_data(slot.spec) for slot in self._children.slots)), "")
 
     def _start(self, slot: ChildSlot) -> None:

@@ -23,7 +23,7 @@ from nokv.status.status_file import StatusFileError, StatusFileWriter, clear
 
 STATUS_MS: Final = 1000
 EVENTS_MAX: Final = 64
-"""Number of events that are kept. A reader that reads the file each second misses none."""
+"""Number of events that are kept. The number is large enough for a reader that reads the file each second."""
 
 
 class SupervisorStatus:

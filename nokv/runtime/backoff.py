@@ -18,7 +18,7 @@ class Backoff(Generic[Duration]):
         self.pause: Duration = first
 
     def next(self) -> Duration:
-        """Return the pause, and double it."""
+        """Return the current pause, and double the pause for the next call, up to `longest`."""
         pause = self.pause
         self.pause = min(2 * pause, self._longest)
         return pause

@@ -39,4 +39,4 @@ MEANINGS: Final = {
     EXIT_DENIED: "permission denied",
     EXIT_INTERRUPTED: "interrupted",
 }
-"""For help texts and manual pages."""
+"""The description of each exit code in help texts and manual pages."""

@@ -5,7 +5,7 @@ moment. The simulator selects sites by seed, and a real process reads its site f
 (nokv.runtime.process).
 
 - SITES and the calls of `site` in the source correspond to each other, which a test checks.
-- If nothing is armed, a site costs one comparison. Sites are at persistent steps, never in the path of a single
+- If `arm` has set no hook, a site costs one comparison. Sites are at persistent steps, never in the path of a single
   request.
 
 To add a site, add a line to SITES and call `site("its.name")` at its place.

@@ -22,7 +22,7 @@ def copy_owner(model: os.stat_result, handle: int) -> None:
     if stat.S_ISDIR(present.st_mode):
         mode |= (mode & _READ_BITS) >> 2 | present.st_mode & stat.S_ISGID
     with suppress(OSError):
-        os.fchown(handle, -1, model.st_gid)  # unlike a change of the owner, this does not need root
+        os.fchown(handle, -1, model.st_gid)  # unlike a change of the owner, a change of the group does not need root
     with suppress(OSError):
         os.fchmod(handle, mode)
     with suppress(OSError):
@@ -30,8 +30,8 @@ def copy_owner(model: os.stat_result, handle: int) -> None:
 
 
 def copy_owner_to_tree(model: os.stat_result, path: Path) -> None:
-    """`copy_owner` for all files and directories of this user at and below a path. Links are left alone, because they
-    may lead to other files of root. Raises OSError."""
+    """Call `copy_owner` for all files and directories of this user at and below a path. Links are left alone, because
+    they may lead to other files of root. Raises OSError."""
     _copy_to_entry(model, str(path), None)
 
 
@@ -62,7 +62,7 @@ def replace_file(path: Path, content: bytes | mmap, *, fresh: Path | None = None
         OSError: the disk failed.
     """
     fresh = fresh or path.with_suffix(".new")
-    fresh.unlink(missing_ok=True)  # another user may have left it
+    fresh.unlink(missing_ok=True)  # another user may have left a temporary file that this user cannot write
     with open(fresh, "xb") as file:
         with suppress(FileNotFoundError):
             copy_owner(path.stat(), file.fileno())

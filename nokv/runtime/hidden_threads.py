@@ -23,7 +23,8 @@ def start_hidden(work: Callable[[], None]) -> bool:
 
 
 def pause(seconds: float) -> None:
-    """Wait in real time. The tests of a program may have replaced `time.sleep`."""
+    """Wait in real time. This function waits on a lock, because the tests of a program may have replaced
+    `time.sleep`."""
     lock = _original("allocate_lock")()
     lock.acquire()
     lock.acquire(timeout=seconds)

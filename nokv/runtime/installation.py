@@ -1,10 +1,11 @@
-"""Identifies the installed code of NoKV, and tests whether this code can run a node. A process that is restarted after
-`pip install --upgrade` would otherwise run other code than the rest of its node, and only processes with the same code
-are sure to work together.
+"""Identifies the installed code of NoKV, and tests whether this code can run a node. Without these checks, a process
+that is restarted after `pip install --upgrade` would run other code than the rest of its node, and only processes with
+the same code are sure to work together.
 
 - Code is identified by a digest of its sources, so two builds with the same version number differ, and a repeated
   installation of the same code does not.
-- The run directory has a record of the code that the node runs. Each process compares itself with this record.
+- The run directory has a record of the code that the node runs. Each starting process compares its own code with this
+  record (`process.check_code`). After a difference, nokv.node.supervision.code_changes restarts the node.
 - A trial is a subprocess that tests the installed code (`trial_command`). Other versions read the record and run the
   trial, so later versions must keep the record's format, CHILD_OTHER_CODE, and the names in `_TRIAL`.
 """
@@ -71,7 +72,8 @@ def digest(package: Path = _PACKAGE) -> str:
 
 
 def process_name(pid: int) -> str:
-    """The id and the start time of a process. The id alone is the same in each start of a container."""
+    """The id and the start time of a process. The id alone is not enough, because it is the same in each start of a
+    container."""
     fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
     return f"{pid} {int(fields[19])}"
 

@@ -23,7 +23,8 @@ LOOKUP_PAUSE_S: Final = 1.0
 _is_ipv6_name: Final[dict[str, bool]] = {}
 """The result of the last successful lookup of each name."""
 _lookups: Final[set[tuple[int, str]]] = set()
-"""Process id and name of the running lookups. The child of a fork does not have the threads of its parent."""
+"""Process id and name of the running lookups. The process id lets the child of a fork ignore the lookups of its parent,
+whose threads do not run in the child."""
 
 
 def set_version(socket: "zmq.Socket[bytes]", address: str) -> None:

@@ -5,7 +5,8 @@ Each router has its own listening socket with SO_REUSEPORT, and the kernel sprea
 routers that run. But that option would also admit the routers of a second node of the same user. So the supervisor of
 a node with several routers first claims the port:
 
-1. It listens without SO_REUSEPORT. Only one socket can do that, also if two nodes start at the same moment.
+1. It listens without SO_REUSEPORT. Only one such socket can listen on a port, even if two nodes start at the same
+   moment.
 2. It replaces SO_REUSEADDR by SO_REUSEPORT. From now on only sockets with SO_REUSEPORT can be bound, even while no
    router runs. No node binds such a socket without a claim.
 3. It stops listening, so that it gets no connections. The socket stays bound. This step is the last one, because a
@@ -30,7 +31,8 @@ def family_of(host: str) -> socket.AddressFamily:
     with suppress(socket.gaierror):
         getaddrinfo(host.encode(), 0, socket.AF_INET)
         return socket.AF_INET
-    families = {info[0] for info in getaddrinfo(host.encode(), 0)}  # the name may have appeared just now
+    # Check for IPv4 again, because the name may have been registered since the first lookup.
+    families = {info[0] for info in getaddrinfo(host.encode(), 0)}
     return socket.AF_INET if socket.AF_INET in families else socket.AF_INET6
 
 

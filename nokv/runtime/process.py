@@ -38,7 +38,7 @@ LIBZMQ_MIN: Final = (4, 3, 5)
 
 FAULT_SITE: Final = "NOKV_FAULT_SITE"
 """Environment variable for tests: where this process crashes or stalls (nokv.runtime.fault_sites.parse). The
-supervisor passes it only to the first process of each kind, so that a restarted process does not crash again."""
+supervisor passes it to each child only at the child's first start, so that a restarted process does not crash again."""
 
 ORIGINS_NAME: Final = "origins.json"
 """A file in the run directory; see `load_origins`."""

@@ -61,7 +61,8 @@ class Topology(Struct, frozen=True):
     stores: tuple[StoreInfo, ...]
     regions: tuple[Region, ...]
     leaders: dict[RegionId, StoreId] = {}
-    """The stores that start the first elections. Regions that are not listed elect a leader after the usual timeout."""
+    """For each region, the store that starts the first election. Regions that are not listed elect a leader after the
+    usual timeout."""
     labels: dict[StoreId, Labels] = {}
     """The labels of the stores that have some."""
 

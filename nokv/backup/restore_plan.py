@@ -7,7 +7,7 @@ A restore concerns only the ranges that are both selected and in the backup. Oth
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Final, NamedTuple
@@ -97,6 +97,27 @@ class Timing(NamedTuple):
     jump_ms: int
 
 
+class _Writes(NamedTuple):
+    """A summary of the pairs that a restore writes."""
+
+    keys: int
+    size_bytes: int
+    collections: set[bytes]
+    """The names of the Redis collections among the pairs."""
+
+
+class _Changes(Struct):
+    """What a restore does to the keys that the cluster has already. `RestorePlan` and `Restored` explain the fields."""
+
+    overwritten: int = 0
+    unchanged: int = 0
+    kept: int = 0
+    deleted: int = 0
+    first_deleted: list[bytes] = []
+    stale: list[bytes] = []
+    merged: dict[bytes, bytes] = {}
+
+
 class LivePairs:
     """The pairs that a restore writes into some ranges of the cluster, with their renamed keys. Pairs that have expired
     at `now_ms` are left out. Published messages count as expired, because subscribers would get them again."""
@@ -168,100 +189,61 @@ async def plan_restore(
     source = await in_thread(open_source, files, directory, at, selection.keys)
     origin, now = await history_of(db)
     is_own = bool(origin) and origin == source.origin and now > source.newest.ts
-    if at is None and is_own and source.choices:
-        raise BackupRefusedError(
-            "the newest moment of the backup is from this cluster, and may have the mistake or loss that you want "
-            f"to undo: choose a moment with --at; the backup covers {source.choices}"
-        )
+    if at is None and is_own:
+        _check_default_moment(source)
+
     index = source.chain[-1][1]
-    ranges = [inside for keys in index.ranges for inside in ranges_in(selection.keys, keys.start, keys.end)]
-    missing = [inside for keys in index.missing for inside in ranges_in(selection.keys, keys.start, keys.end)]
-    ranges = list(map(renaming.range, ranges))
-    in_cluster = partial(_first_in_cluster, db, ranges)
+    ranges = [renaming.range(keys) for keys in _selected(selection, index.ranges)]
+    await _check_selection(db, directory, source, selection, ranges, warn)
+    if not (overwrite or replace):
+        await _check_empty(db, ranges)
 
-    async def in_backup(keys: KeyRange) -> bytes | None:
-        return await in_thread(_first_in_backup, directory, source, selection.keys, keys)
-
-    await selection.check("the backup", in_backup, warn, target=in_cluster)
-    if not (overwrite or replace) and await in_cluster(EVERYTHING) is not None:
-        raise BackupRefusedError(
-            f"the cluster holds keys {'with this prefix ' if outside(ranges) else ''}already: restore into an empty "
-            "cluster, or give --overwrite (keeps keys that the backup lacks) or --replace (deletes them)"
-        )
     access = await db.access.read()
     rights = own_rights(access)
     space = NeededSpace(access)
     if (with_users or with_settings) and not rights.admin:
         raise nokv.PermissionDeniedError("--with-users and --with-settings need the right admin")
-    present = await setup_of(db, with_users=with_users)
-    wanted = await in_thread(read_setup, source.setup_directory) if with_users or with_settings else Setup()
-    setup = plan_setup(wanted, present, warn, users=with_users, settings=with_settings)
-    if not is_own:
-        for warning in restore_warnings(source.setup_directory, setup.applied_to(present)):
-            warn(warning)
+    setup = await _plan_users_and_settings(db, source, warn, is_own=is_own, users=with_users, settings=with_settings)
+    timing = await timing_of(db, source, is_own=is_own, reset_clock=reset_clock)
+    if timing.jump_ms and not rights.admin:
+        raise _jump_denied(timing.jump_ms)
 
-    source_ms, shift_ms, jump_ms = await timing_of(db, source, is_own=is_own, reset_clock=reset_clock)
-    if jump_ms and not rights.admin:
-        raise nokv.PermissionDeniedError(
-            f"the backup's clock is {_rounded(jump_ms)} ahead of this cluster's clock, and advancing the clock needs "
-            "the right admin: restore as an administrator, or give --reset-clock (fencing tokens then decrease)"
-        )
-    live = LivePairs(source.chain, ranges, source_ms, renaming)
+    live = LivePairs(source.chain, ranges, timing.source_ms, renaming)
     limits = setup.limits(db.limits)
-    keys, value_bytes, collections = await asyncio.to_thread(
-        _check_pairs, space.counting(live.between()), rights.write, limits
-    )
-    if source.gap:
-        text = f"follows a gap ({source.gap}): --at chooses a moment; the backup covers {source.choices}"
-        if not keys:
-            raise BackupRefusedError(f"the newest moment has no key to restore, and {text}")
-        warn(f"the newest moment {text}")
-    expired = live.expired
-    overwritten = 0
-    unchanged = 0
-    lacking = 0
-    first_deleted = list[bytes]()
-    table = None
-    stale = list[bytes]()
-    merged = dict[bytes, bytes]()
-    async for found, pair in cluster_keys(db, live, keys_only=False):
-        if pair and not replace and is_definition(found.key):
-            with suppress(nokv.TableError, nokv.UsageError):  # a damaged definition is simply overwritten
-                table = TableMerge(found.key, found.value, pair[1])
-        elif table:
-            stale += table.stale_keys(found.key, found.value, pair[1] if pair else None)
-            merged |= table.merged_history(found.key, found.value, pair[1]) if pair else {}
-        if pair is not None:
-            overwritten += 1
-            if is_unchanged(pair, shift_ms, found.value, found.expire_ms):
-                unchanged += 1
-                space.count(pair, -1)
-            continue
-        lacking += 1
-        if not replace:
-            if (name := found.key.partition(MARK)[0]) in collections:
-                raise BackupRefusedError(
-                    f"the Redis key {escaped(name):.80} has changed since the backup, and --overwrite would mix both "
-                    "states: give --replace, or delete this key first"
-                )
-            _check_life(found, jump_ms)
-        elif not rights.write.has(found.key):
-            raise _denied("delete", found.key)
-        elif lacking <= KEYS_SHOWN_MAX:
-            first_deleted.append(found.key)
-    if jump_ms > JUMP_MS_MAX:
-        for untouched in outside(ranges):
-            async for found in _keys_in(db, untouched):
-                _check_life(found, jump_ms)
+    writes = await asyncio.to_thread(_check_pairs, space.counting(live.between()), rights.write, limits)
+    expired = live.expired  # read now, because the comparison below counts expired pairs again
+    _check_gap(source, writes, warn)
+
+    changes = await _compare_with_cluster(db, live, writes, timing, rights.write, space, replace=replace)
+    await _check_life_outside(db, ranges, timing.jump_ms)
     await space.check(db)
-    kept, deleted = (0, lacking) if replace else (lacking - len(stale), len(stale))
-    first_deleted += stale[:KEYS_SHOWN_MAX]
-    timestamps = tuple(index.ts for _directory, index in source.chain)
+
     expected = Restored(
-        keys, value_bytes, expired, timestamps, kept, deleted, jump_ms, 0, tuple(missing), source.lead_ms
+        keys=writes.keys,
+        value_bytes=writes.size_bytes,
+        expired=expired,
+        chain=tuple(index.ts for _directory, index in source.chain),
+        kept=changes.kept,
+        deleted=changes.deleted,
+        jump_ms=timing.jump_ms,
+        delayed=0,
+        missing=tuple(_selected(selection, index.missing)),
+        lead_ms=source.lead_ms,
     )
-    plan = RestorePlan(source, ranges, is_own, reset_clock, expected, overwritten, first_deleted, renaming, setup)
-    return plan._replace(unchanged=unchanged, stale=stale, merged=merged)
+    return RestorePlan(
+        source=source,
+        ranges=ranges,
+        is_own=is_own,
+        reset_clock=reset_clock,
+        expected=expected,
+        overwritten=changes.overwritten,
+        first_deleted=changes.first_deleted,
+        renaming=renaming,
+        setup=setup,
+        unchanged=changes.unchanged,
+        stale=changes.stale,
+        merged=changes.merged,
+    )
 
 
 async def timing_of(db: "nokv.AsyncClient", source: Source, *, is_own: bool, reset_clock: bool) -> Timing:
@@ -296,7 +278,54 @@ def _keys_in(db: "nokv.AsyncClient", keys: KeyRange, *, keys_only: bool = True) 
     return aiter(db.scan(keys.start, keys.end or None, keys_only=keys_only, page=PAGE))
 
 
+# ---- the moment -----------------------------------------------------------------------------------------------------
+
+
+def _check_default_moment(source: Source) -> None:
+    """Refuse to restore the newest moment into the backup's own cluster if the operator has to choose a moment."""
+    if source.choices:
+        raise BackupRefusedError(
+            "the newest moment of the backup is from this cluster, and may have the mistake or loss that you want "
+            f"to undo: choose a moment with --at; the backup covers {source.choices}"
+        )
+
+
+def _check_gap(source: Source, writes: _Writes, warn: Warn) -> None:
+    """Warn if the newest moment follows a gap in the backup, or refuse if that moment also has no key to restore."""
+    if source.gap:
+        text = f"follows a gap ({source.gap}): --at chooses a moment; the backup covers {source.choices}"
+        if not writes.keys:
+            raise BackupRefusedError(f"the newest moment has no key to restore, and {text}")
+        warn(f"the newest moment {text}")
+
+
 # ---- the selection --------------------------------------------------------------------------------------------------
+
+
+def _selected(selection: Selection, ranges: Iterable[KeyRange]) -> list[KeyRange]:
+    return [inside for keys in ranges for inside in ranges_in(selection.keys, keys.start, keys.end)]
+
+
+async def _check_selection(
+    db: "nokv.AsyncClient",
+    directory: Directory,
+    source: Source,
+    selection: Selection,
+    ranges: Sequence[KeyRange],
+    warn: Warn,
+) -> None:
+    async def in_backup(keys: KeyRange) -> bytes | None:
+        return await in_thread(_first_in_backup, directory, source, selection.keys, keys)
+
+    await selection.check("the backup", in_backup, warn, target=partial(_first_in_cluster, db, ranges))
+
+
+async def _check_empty(db: "nokv.AsyncClient", ranges: Sequence[KeyRange]) -> None:
+    if await _first_in_cluster(db, ranges, EVERYTHING) is not None:
+        raise BackupRefusedError(
+            f"the cluster holds keys {'with this prefix ' if outside(ranges) else ''}already: restore into an empty "
+            "cluster, or give --overwrite (keeps keys that the backup lacks) or --replace (deletes them)"
+        )
 
 
 async def _first_in_cluster(db: "nokv.AsyncClient", ranges: Sequence[KeyRange], keys: KeyRange) -> bytes | None:
@@ -318,12 +347,88 @@ def _first_in_backup(directory: Directory, source: Source, selected: KeySet, key
     return None
 
 
+# ---- the present state of the cluster -------------------------------------------------------------------------------
+
+
+async def _plan_users_and_settings(
+    db: "nokv.AsyncClient", source: Source, warn: Warn, *, is_own: bool, users: bool, settings: bool
+) -> SetupPlan:
+    """Plan which users, roles and settings to add. If the backup is from another cluster, warn of what this cluster
+    will still lack afterwards."""
+    present = await setup_of(db, with_users=users)
+    wanted = await in_thread(read_setup, source.setup_directory) if users or settings else Setup()
+    setup = plan_setup(wanted, present, warn, users=users, settings=settings)
+    if not is_own:
+        for warning in restore_warnings(source.setup_directory, setup.applied_to(present)):
+            warn(warning)
+    return setup
+
+
+async def _compare_with_cluster(
+    db: "nokv.AsyncClient",
+    live: LivePairs,
+    writes: _Writes,
+    timing: Timing,
+    writable: KeySet,
+    space: NeededSpace,
+    *,
+    replace: bool,
+) -> _Changes:
+    """Find what happens to each key that the cluster has in the restored ranges, and check that the keys which the
+    backup lacks may be kept or deleted. Unchanged pairs are subtracted from `space`."""
+    changes = _Changes()
+    lacking = 0
+    table = None
+    async for found, pair in cluster_keys(db, live, keys_only=False):
+        if pair and not replace and is_definition(found.key):
+            with suppress(nokv.TableError, nokv.UsageError):  # a damaged definition is simply overwritten
+                table = TableMerge(found.key, found.value, pair[1])
+        elif table:
+            changes.stale += table.stale_keys(found.key, found.value, pair[1] if pair else None)
+            changes.merged |= table.merged_history(found.key, found.value, pair[1]) if pair else {}
+        if pair is not None:
+            changes.overwritten += 1
+            if is_unchanged(pair, timing.shift_ms, found.value, found.expire_ms):
+                changes.unchanged += 1
+                space.count(pair, -1)
+            continue
+        lacking += 1
+        if not replace:
+            _check_not_mixed(found.key, writes.collections)
+            _check_life(found, timing.jump_ms)
+        elif not writable.has(found.key):
+            raise _denied("delete", found.key)
+        elif lacking <= KEYS_SHOWN_MAX:
+            changes.first_deleted.append(found.key)
+    changes.deleted = lacking if replace else len(changes.stale)
+    changes.kept = lacking - changes.deleted
+    changes.first_deleted += changes.stale[:KEYS_SHOWN_MAX]
+    return changes
+
+
+def _check_not_mixed(kept_key: bytes, collections: set[bytes]) -> None:
+    """Refuse to keep a key that belongs to one of the restored Redis collections."""
+    name = kept_key.partition(MARK)[0]
+    if name in collections:
+        raise BackupRefusedError(
+            f"the Redis key {escaped(name):.80} has changed since the backup, and --overwrite would mix both "
+            "states: give --replace, or delete this key first"
+        )
+
+
+async def _check_life_outside(db: "nokv.AsyncClient", ranges: Sequence[KeyRange], jump_ms: int) -> None:
+    """Apply `_check_life` to the keys outside the restored ranges, because a jump of the oracle affects all keys."""
+    if jump_ms > JUMP_MS_MAX:
+        for untouched in outside(ranges):
+            async for found in _keys_in(db, untouched):
+                _check_life(found, jump_ms)
+
+
 # ---- rights and limits ----------------------------------------------------------------------------------------------
 
 
-def _check_pairs(pairs: Iterator[Pair], writable: KeySet, limits: Limits) -> tuple[int, int, set[bytes]]:
-    """Check the pairs against the user's rights and the cluster's limits. Returns the number and size of the pairs, and
-    the names of the Redis collections among them.
+def _check_pairs(pairs: Iterator[Pair], writable: KeySet, limits: Limits) -> _Writes:
+    """Check the pairs against the user's rights and the cluster's limits.
 
     A LimitError reports the largest size of all pairs, so the operator needs to raise the limit only once.
     """
@@ -352,13 +457,20 @@ def _check_pairs(pairs: Iterator[Pair], writable: KeySet, limits: Limits) -> tup
         raise nokv.LimitError("key_bytes_max", limits.key_bytes_max, key_bytes_max)
     if value_bytes_max > limits.value_bytes_max:
         raise nokv.LimitError("value_bytes_max", limits.value_bytes_max, value_bytes_max)
-    return count, size_bytes, collections
+    return _Writes(keys=count, size_bytes=size_bytes, collections=collections)
 
 
 def _denied(verb: str, key: bytes) -> "nokv.PermissionDeniedError":
     return nokv.PermissionDeniedError(
         f"this user may not {verb} the key {escaped(key):.80}, so nothing was restored: select the user's keys with "
         "--prefix or --table, or restore as another user"
+    )
+
+
+def _jump_denied(jump_ms: int) -> "nokv.PermissionDeniedError":
+    return nokv.PermissionDeniedError(
+        f"the backup's clock is {_rounded(jump_ms)} ahead of this cluster's clock, and advancing the clock needs "
+        "the right admin: restore as an administrator, or give --reset-clock (fencing tokens then decrease)"
     )
 
 

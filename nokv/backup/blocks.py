@@ -11,7 +11,7 @@ Grammar (integers little-endian)::
 
 Files that were truncated, damaged or edited are detected before a restore. A truncated part can be continued after its
 last complete block. Keys rise through a file. Backups of earlier versions may have the same change twice in a row,
-which counts twice in `end` and is read once.
+which the count in `end` includes twice. A reader returns such a change only once.
 """
 
 import zlib
@@ -34,7 +34,8 @@ BODY_BYTES_MAX: Final = 256 << 20
 damaged."""
 BLOCK_CHANGES: Final = 1_000
 BLOCK_BYTES: Final = 512 << 10
-"""The limits of `in_blocks`. They are low, so that a merge can hold a block of each of many files."""
+"""`in_blocks` ends a block at BLOCK_CHANGES changes or BLOCK_BYTES bytes. Both limits are low, because a merge of many
+files keeps one block of each file in memory."""
 
 T = TypeVar("T")
 

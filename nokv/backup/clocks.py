@@ -1,7 +1,8 @@
-"""Translates times of the cluster of a backup into times of the cluster that restores it.
+"""Translates times from the clock of the backed-up cluster to the clock of the cluster that is restored.
 
-Expiry times are on the oracle's clock. After a wrong wall clock, an oracle stays ahead of the real time, perhaps by a
-year. So expiry times cannot be copied: the lead of each oracle over its nodes' clocks must be taken into account.
+Expiry times are on the oracle's clock. An oracle never goes back, so after a wall clock was set too far ahead, the
+oracle stays ahead of the real time, perhaps by a year. So expiry times cannot be copied: the lead of each oracle over
+its nodes' clocks must be taken into account.
 
 - A backup has the oracle's time in `ts` and the time of the nodes' clocks in `made`. The difference is the lead.
 - Real time that passes between backup and restore counts towards the life of a value.
@@ -34,7 +35,7 @@ class ClusterTime(NamedTuple):
 
     @property
     def made(self) -> str:
-        """The time of the nodes' clocks as `BackupIndex.made`."""
+        """The time of the nodes' clocks, in the text format of `BackupIndex.made`."""
         return datetime.fromtimestamp(self.wall_ms // 1000, UTC).strftime(MADE_FORMAT)
 
 
@@ -67,5 +68,6 @@ def source_time_ms(index: BackupIndex, wall_ms: int) -> int:
         raise BackupDamagedError(f"the index has the invalid time {index.made!r:.80} in `made`") from None
     backup_ms = physical_ms(Ts(index.ts))
     lead_ms = backup_ms - int(made.timestamp()) * 1000
-    # `made` has whole seconds, and may come from the clock of the machine that ran the backup.
+    # A small lead is ignored, because it may be an error of measurement: `made` has only whole seconds, and may come
+    # from the clock of the machine that ran the backup.
     return max(backup_ms, wall_ms + (lead_ms if lead_ms > WALL_OFF_MS_MAX else 0))

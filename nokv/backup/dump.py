@@ -37,7 +37,7 @@ from nokv.backup.setup import Setup, setup_of
 from nokv.client.key_range import successor
 
 PAGE: Final = 1_000
-"""Pairs in a scan page, and about the number in a block."""
+"""The number of pairs in a scan page, and the maximum number of changes in a block."""
 BLOCK_BYTES: Final = 4 << 20
 """Maximum size of a block, which limits the memory for values of a megabyte."""
 
@@ -79,11 +79,12 @@ async def back_up(
     earlier = None if since is None else await in_thread(Directory(since).read_index)
     if earlier and earlier.format == CONTINUOUS_FORMAT:
         raise BackupRefusedError(f"{since} is a continuous backup, which pruning changes: give an ordinary backup")
-    # resolve links: `latest` will soon point to another backup
+    # Resolve symbolic links in the parent's path, because a link such as `latest` will soon point to another backup.
     parents = await in_thread(chain, Directory(located(since).resolve())) if since is not None else []
     if len(parents) >= CHAIN_MAX:
         raise BackupRefusedError(f"--since ends a chain of {CHAIN_MAX} backups, the limit: make a full backup")
-    if parents and parents[-1][0].path.plain is None:  # downloads would block the event loop later
+    # Download or decrypt the parents now, in a thread. Doing so during the scan would block the event loop.
+    if parents and parents[-1][0].path.plain is None:
         await in_thread(partial(verify_chain, parents, keep=True))
     setup = await setup_of(db, with_users=with_users)
     index = await _index(db, directory, setup, parents, at, selection, warn)
@@ -93,7 +94,8 @@ async def back_up(
     queue.reverse()
     report = progress or (lambda _file, _changes, _bytes: None)
 
-    async with db.snapshot(at=index.ts, purpose="backup") as snapshot:  # it protects the versions of all parts
+    # The open snapshot holds back garbage collection until all parts are written.
+    async with db.snapshot(at=index.ts, purpose="backup") as snapshot:
 
         async def work() -> None:
             nonlocal index
@@ -104,7 +106,7 @@ async def back_up(
 
         async with asyncio.TaskGroup() as group:
             for _ in range(min(jobs, len(queue))):
-                with nokv.low_priority():  # the task inherits it
+                with nokv.low_priority():  # the new task inherits the low priority
                     group.create_task(work())
     assert index.complete
     return index
@@ -137,7 +139,8 @@ async def _index(
     if index is None:
         if await in_thread(directory.has_other_files):
             raise BackupRefusedError(f"{directory.path} is not empty and holds no backup: choose an empty directory")
-        # A user without the right to read the keys must not leave a begun backup, which only these keys can continue.
+        # Check the right to read before any file is written. Otherwise a refused user would leave an incomplete backup,
+        # and the directory could not be used for another selection of keys.
         for wanted in ranges:
             await first_key_in(db, wanted)
         await selection.check("the cluster", partial(first_key_in, db), warn)
@@ -174,7 +177,8 @@ async def _dump_part(
 ) -> Part:
     """Write the rest of a part. Returns its new entry for the index."""
     start, end = part.bounds()
-    writer = await asyncio.to_thread(PartWriter, directory, part)  # a follower reads changes in the same loop
+    # Opening reads the existing file, and must not block the event loop, in which `backup --follow` reads changes.
+    writer = await asyncio.to_thread(PartWriter, directory, part)
     try:
         if writer.last_key is not None:
             start = successor(writer.last_key)

@@ -39,9 +39,9 @@ from nokv.backup.locations.local import located
 from nokv.backup.locations.location import PROBE_NAME, Content, Location, mapped
 
 POSITION_BYTES: Final = 1 << 20
-"""Distance between the remembered positions in a file."""
+"""Minimum distance between two entries of `Directory._positions`, at which a read of a part can begin."""
 NEW_INDEX_NAME: Final = "backup.new"
-"""The index while it is written. An interrupted backup may leave this file."""
+"""The temporary name of the index while it is written. An interrupted backup may leave this file."""
 
 
 class _Copies:
@@ -81,7 +81,8 @@ class Directory:
         self._index: Final = self.path / BOOK_NAME
         self._copies: Final = _Copies()
         self._positions: dict[str, list[Position]] = {}
-        """File name -> ends of some of its blocks. `verify` finds them, so that `blocks` can begin in the middle."""
+        """Maps the name of a part's file to the ends of some of its blocks. `verify` records these positions, so that
+        `blocks` can begin in the middle of the file."""
 
     def has_other_files(self, *expected: str) -> bool:
         """Whether a directory without a backup has entries besides these names. Raises OSError."""
@@ -122,7 +123,7 @@ class Directory:
         self._index.update(lambda _present: encode(index))
 
     def update_index(self, change: Callable[[BackupIndex | None], BackupIndex]) -> BackupIndex:
-        """Replace the index by a function of the present index. Raises like `read_index`."""
+        """Replace the index by the result of `change(present_index)`. Raises the same errors as `read_index`."""
         return decode(str(self._index), self._index.update(lambda present: encode(change(self._decoded(present)))))
 
     def begin(self, index: BackupIndex) -> BackupIndex:
@@ -143,7 +144,7 @@ class Directory:
         """The changes of a complete part, block by block. Blocks before the key `start` may be left out.
 
         Raises:
-            BackupDamagedError: it is damaged.
+            BackupDamagedError: the part is damaged.
             OSError: the disk failed.
         """
         scan = Scan(str(self.path / part.file), self.content(part))
@@ -193,7 +194,8 @@ def numbered(names: Iterable[str], prefix: str) -> list[int]:
 
 
 class PartWriter:
-    """Writes a new part, or continues an interrupted one. A part that cannot grow in place is uploaded at its end."""
+    """Writes a new part, or continues an interrupted part. A part that is encrypted or in an object store is written to
+    a temporary file, which `finish` uploads."""
 
     def __init__(self, directory: Directory, part: Part) -> None:
         """Open the file and remove what follows its last complete block.

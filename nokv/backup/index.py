@@ -2,7 +2,8 @@
 
 The parts cover the key space, unless the format says otherwise. `ts` is fixed when the backup begins. A backup is
 complete when every part is done. An incremental backup names its parent by path and timestamp; both are checked when it
-is used. All formats have the same fields, so that an older version refuses a newer format by its number.
+is used. All formats have the same fields, so that an older version can decode a newer index and report its unknown
+format number.
 """
 
 import json
@@ -123,7 +124,7 @@ def decode(path: str, data: bytes) -> BackupIndex:
     """Decode the file.
 
     Raises:
-        BackupDamagedError: it is invalid, has another format, or its parts do not cover the key space.
+        BackupDamagedError: the index is invalid, has another format, or its parts do not cover the key space.
     """
     try:
         index = msgspec.convert(json.loads(data), BackupIndex)

@@ -1,7 +1,7 @@
 """Asks the cluster to create and place the regions of a restore before anything is written.
 
 A region of the cluster that would get more data than the cluster wants in one region is divided into equal parts, as
-few as possible. A border avoids the inside of a partition, a queue or a table that fits into one region. The
+few as possible. If a partition, a queue or a table fits into one region, no new border is placed inside it. The
 preparation is only an optimisation: after an error, the restore uses the existing regions.
 """
 
@@ -22,9 +22,11 @@ from nokv.region.structures import StructureKind, structures_cut_by
 SAMPLES_PER_REGION: Final = 64
 """Number of keys that are sampled as candidates for a border, for each region's worth of data."""
 UNDIVIDED_SHARE: Final = 1.25
-"""A region is not divided up to this multiple of the wanted size, which is still below the limit for a split."""
+"""A region is divided only if it gets more than this multiple of the wanted size. Up to this multiple, the cluster
+would not split the region either."""
 ANNOUNCED_SHARE_MIN: Final = 0.5
-"""A region that gets less than this share of the wanted size is not worth moving."""
+"""A region that gets less than this share of the wanted size is not worth moving, so the restore does not announce it
+to the cluster."""
 PATIENCE_S: Final = 10.0
 """The restore begins when no further region has become ready for this long."""
 
@@ -69,7 +71,8 @@ def region_starts(pairs: Iterable[Pair], borders: Sequence[bytes], sizes: Prepar
 
 
 def _between_structures(starts: Sequence[bytes], structure_regions: int) -> list[bytes]:
-    """Move the new borders of one region to the start of the largest structure around them that can stay whole."""
+    """Move each new border that cuts a structure (a partition, queue or table) to the start of the largest such
+    structure that can stay whole. `starts` has the start of an existing region, followed by its new borders."""
     cuts = Counter(one for key in starts[1:] for one in structures_cut_by(key) if one.start >= starts[0])
     whole = {one for one, count in cuts.items() if count < structure_regions + (one.kind is StructureKind.PARTITION)}
     return sorted({next((one.start for one in structures_cut_by(key) if one in whole), key) for key in starts})

@@ -48,7 +48,8 @@ class Renaming(NamedTuple):
             is_in_place = was_table and key.removeprefix(TABLES).partition(b"/")[2] == inside
             is_valid = bool(slash) and is_name(name.decode("latin-1")) and is_whole and is_in_place
         else:
-            is_valid = not (was_table and self.old)  # a copy of all keys may have the tables as plain keys
+            # Keys of a table may leave _table/ only if all keys get a new prefix. They then become plain keys.
+            is_valid = not (was_table and self.old)
         if not is_valid:
             raise BackupRefusedError(
                 f"the key {escaped(key):.80} would become {escaped(new):.80}, which gives no usable table: "

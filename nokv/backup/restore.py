@@ -1,10 +1,11 @@
 """Restores a backup: it checks everything first (restore_plan.py), then writes batches of one region each, several at
 once. Keys that the backup lacks are deleted last, so that they remain if the cluster refuses the writes.
 
-The cluster first creates and places the regions for the data (layout.py). The backup is read at several keys in turn,
-so that several regions are written at once. Batches follow the regions as they were at the start; a batch that a split
-divides is written as a transaction. A few keys are also written before all batches (restore_order.py). The sweeps of
-Redis gateways follow after everything else, because an earlier sweep would miss garbage that is restored later.
+The cluster first creates and places the regions for the data (layout.py). The batches are taken from several key ranges
+in turn, so that several regions are written at once. Batches follow the regions as they were at the start; a batch that
+a split divides is written as a transaction. A few keys are also written before all batches (restore_order.py). The
+records that tell Redis gateways to delete unused elements (*sweeps*) are written last, because a sweep that began
+earlier would miss the elements that are restored later.
 
 Keys that expire together in the backup, such as a record of a table and its index entries, must also expire together
 after the restore. Below data format 5, `put_until` is exact only in a region that nobody else uses. With such a format,
@@ -120,7 +121,7 @@ async def carry_out(
     assert jobs > 0
     await change_settings(db, plan.setup)
     await change_policy(db, plan.setup.before)
-    # An operator may have thought about the plan for a long time.
+    # Compare the clocks again, because the operator may have taken a long time to confirm the plan.
     source_ms, shift_ms, jump_ms = await timing_of(db, plan.source, is_own=plan.is_own, reset_clock=plan.reset_clock)
     live = LivePairs(plan.source.chain, plan.ranges, source_ms, plan.renaming)
     if jump_ms:
@@ -131,10 +132,10 @@ async def carry_out(
     async with prepared_regions(db, live.between()):
         borders = [route.region.start for route in await db.cluster.regions()]
         writer = _BatchWriter(db, plan, borders, shift_ms, jobs, report)
-        limits = db.limits  # both passes need the same batches
+        limits = db.limits  # read once, because both calls of `_data_batches` must give the same batches
         for heads in await asyncio.to_thread(early_heads, _data_batches(live, borders, limits, jobs)):
             await writer.write(batches(iter(heads), borders, limits), counts=False)
-        live.expired = 0  # only the pass that writes counts
+        live.expired = 0  # the passes above have counted the expired pairs, and the next pass counts them again
         await writer.write(_data_batches(live, borders, limits, jobs))
     expired = live.expired + writer.expired
     with nokv.low_priority():
@@ -176,9 +177,9 @@ class _BatchWriter:
         self.keys = 0
         self.value_bytes = 0
         self.expired = 0
-        """Values that have expired during the restore."""
+        """The number of values that have expired during the restore."""
         self.delayed = 0
-        """Values that now expire too late."""
+        """The number of values that expire later than in the backup, because their commit was late."""
 
     async def write(self, source: Iterator[list[Pair]], *, counts: bool = True) -> None:
         """Write all batches of `source`. Pass `counts=False` for keys that will be written again."""
@@ -249,7 +250,7 @@ async def _write_batch(
                 await tx.put_until(key, value, expire_ms + shift_ms)
                 expiring += 1
             else:
-                await tx.delete(key)  # as if the value had been written in time
+                await tx.delete(key)  # the value has expired meanwhile, and an older value of the key must not stay
                 continue
             written += 1
         await tx.delete_many(fences)
@@ -316,7 +317,8 @@ def in_turn(sources: Iterable[Iterator[list[Pair]]]) -> Iterator[list[Pair]]:
 
 
 def batches(pairs: Iterator[Pair], borders: Sequence[bytes], limits: Limits) -> Iterator[list[Pair]]:
-    """Divide pairs in key order into batches, at region borders and at the limits, which include the fences."""
+    """Divide pairs in key order into batches. A batch ends at a region border or at a size limit. The fences that its
+    commit deletes (restore_order.py) count towards the limits."""
     batch: list[Pair] = []
     batch_keys = 0
     batch_bytes = 0

@@ -4,10 +4,11 @@ Two kinds of background work delete keys. A *sweep* of a Redis gateway deletes t
 the groups of their collection no longer refer. The drop of a table deletes keys as long as the table's definition says
 so. The records that control these deletions (metadata, groups and definitions) are called *heads*.
 
-- A key is written with its heads or after them. So a restored key is judged only by restored heads.
-- A commit that writes a head conflicts with all deletions that rely on the former head, so they fail. A drop conflicts
-  because it has read the definition. A sweep conflicts because it uses the collection's *fence*, a key that the commit
-  deletes.
+- A key is written with its heads or after them. So background work never uses an old head to decide whether to delete a
+  restored key.
+- A commit that writes a head conflicts with all deletions that rely on the former head, so these deletions fail. A drop
+  conflicts because it has read the definition. A sweep conflicts because it uses the collection's *fence*, a key that
+  the commit deletes.
 - So a key that already has the backup's value is safe only after its heads are written. To skip such a key, read it in
   the transaction of its batch, never earlier.
 """
@@ -20,7 +21,7 @@ from nokv.tables.definition import TABLES
 
 
 def fence_of(key: bytes) -> bytes:
-    """The key that a commit must delete if it writes this key, or b""."""
+    """The fence that a commit must delete if it writes `key`. Returns b"" unless `key` is a head of a collection."""
     name, mark, rest = key.partition(MARK)
     return name + FENCE if mark and (not rest or rest.startswith(GROUPS, GENERATION_BYTES)) else b""
 
@@ -31,8 +32,9 @@ def is_definition(key: bytes) -> bool:
 
 
 def early_heads(batches: Iterable[Sequence[Pair]]) -> tuple[list[Pair], list[Pair]]:
-    """The heads to write before all batches, in two steps: definitions and metadata, then groups. A collection in the
-    middle of a batch needs no step, because one commit writes all its keys."""
+    """The heads to write before all batches, in two steps: definitions and metadata, then groups. Only a collection at
+    either end of a batch can continue in another batch. The heads of other collections are left out, because one commit
+    writes all their keys."""
     first: list[Pair] = []
     groups: list[Pair] = []
     for batch in batches:

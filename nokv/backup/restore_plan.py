@@ -40,7 +40,8 @@ from nokv.proto.region import KEY_BYTES_MAX
 from nokv.settings.units import duration_text
 
 JUMP_MS_MAX: Final = 3_000
-"""Longest jump of the oracle that values of the cluster must tolerate. A crash of its leader causes the same jump."""
+"""A restore may move the oracle forward by this much even if existing keys then expire early. Programs must tolerate
+such a jump anyway, because a crash of the oracle's leader causes it too."""
 KEYS_SHOWN_MAX: Final = 10
 
 
@@ -85,12 +86,14 @@ class RestorePlan(NamedTuple):
     setup: SetupPlan
     unchanged: int = 0
     """The number of overwritten keys that have the value and the expiry of the backup."""
-    stale: Sequence[bytes] = ()  # keys of tables that are deleted without `replace`
+    # Keys of tables, such as outdated index entries, that are deleted even without `replace` (restore_tables.py).
+    stale: Sequence[bytes] = ()
     merged: Mapping[bytes, bytes] = {}  # values that are written instead of those in the backup
 
 
 class Timing(NamedTuple):
-    """The present time of the backup's cluster, what is added to expiry times, and how far the oracle must jump."""
+    """How the clocks of the backup and the cluster relate. `source_ms` is the time that the backup's oracle would show
+    now. `shift_ms` is added to each expiry time. `jump_ms` says how far this cluster's oracle must move forward."""
 
     source_ms: int
     shift_ms: int
@@ -120,7 +123,8 @@ class _Changes(Struct):
 
 class LivePairs:
     """The pairs that a restore writes into some ranges of the cluster, with their renamed keys. Pairs that have expired
-    at `now_ms` are left out. Published messages count as expired, because subscribers would get them again."""
+    at `now_ms` are left out. Messages of Redis PUBLISH count as expired, because subscribers would otherwise get them
+    again."""
 
     def __init__(self, chain: Chain, ranges: Sequence[KeyRange], now_ms: int, renaming: Renaming) -> None:
         self.ranges: Final = ranges
@@ -167,7 +171,7 @@ async def plan_restore(
     """Check a restore, and count its changes.
 
     Args:
-        files: gets the locks and temporary files. The plan is valid until it is closed.
+        files: gets the locks and temporary files. The plan is valid until `files` is closed.
         at: the moment to restore, by default the newest one in the backup.
         selection: the keys to restore. Other keys are neither written nor deleted, and may exist already.
         renaming: another prefix for the keys. All selected keys must have its old prefix.
@@ -282,7 +286,8 @@ def _keys_in(db: "nokv.AsyncClient", keys: KeyRange, *, keys_only: bool = True) 
 
 
 def _check_default_moment(source: Source) -> None:
-    """Refuse to restore the newest moment into the backup's own cluster if the operator has to choose a moment."""
+    """Refuse to restore the newest moment into the backup's own cluster if the operator has to choose a moment.
+    `_continuous` in source.py decides this by setting `Source.choices`."""
     if source.choices:
         raise BackupRefusedError(
             "the newest moment of the backup is from this cluster, and may have the mistake or loss that you want "

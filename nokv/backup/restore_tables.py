@@ -18,7 +18,8 @@ def _records_fit(now: Definition, then: Definition, dropped: Container[str]) -> 
     renamed the fields of the key, and the fields of each index that is not in `dropped`.
     """
     is_migrated = now.version > then.version
-    is_same = now.created_ts == then.created_ts  # nothing was created again, so only a migration can have changed names
+    # If the table was not created again, only a migration can have changed the names of its fields.
+    is_same = now.created_ts == then.created_ts
     for name, wanted in then.indexes.items():
         if wanted.state == "dropping":
             continue
@@ -43,12 +44,14 @@ class TableMerge:
         now = layout.decoded(present)
         then = layout.decoded(restored)
         self._definitions: Final = now, then
-        self._records_fit = _records_fit(now, then, dropped=now.indexes)  # until the annex is known
+        # Assume that all indexes were dropped, until `stale_keys` reads the real list from the table's annex record.
+        self._records_fit = _records_fit(now, then, dropped=now.indexes)
         self._global: Final = tuple(layout.entries(name) for name, one in then.indexes.items() if not one.local)
         self._local: Final = {name for name, one in then.indexes.items() if one.local}
         self._derived: Final = layout.definition + b"i/", layout.build_position(""), layout.migration, layout.jobs
         self._newer_entries: Final[dict[bytes, list[bytes]]] = {}
-        self._displaced: Final = set[bytes]()  # records whose unique entries the backup gives to other records
+        # The keys of the cluster's records whose entry in a unique index belongs to another record in the backup.
+        self._displaced: Final = set[bytes]()
 
     def merged_history(self, key: bytes, present: bytes, restored: bytes) -> dict[bytes, bytes]:
         """The table's history record to write instead of the backup's record, if any.
@@ -70,7 +73,8 @@ class TableMerge:
         if key == self._layout.annex:
             with suppress(nokv.TableError):
                 self._records_fit = _records_fit(*self._definitions, self._layout.decoded_annex(present).dropped)
-        elif key.startswith(self._global) or local in self._local:  # entries sort before records
+        # Index entries sort before records, so all entries of a record are known when the record arrives.
+        elif key.startswith(self._global) or local in self._local:
             if restored is None:
                 self._newer_entries.setdefault(self._layout.records + present[1:], []).append(key)
             elif restored[1:] != present[1:]:

@@ -3,9 +3,9 @@
 A misspelt prefix is valid and selects nothing, so the command would succeed without doing its job. `Selection.check`
 compares each prefix with the keys that exist:
 
-- A table that does not exist is refused. So is a prefix without keys if a likely spelling of it has keys.
+- A table that does not exist is refused. A prefix without keys is refused if a similar spelling has keys.
 - Any other prefix without keys gets a warning, because it may be right and only be empty today.
-- A prefix that covers tables in part, or by the beginning of their names, gets a warning.
+- A prefix gets a warning if it covers only a part of a table, or selects tables by the beginning of their names.
 """
 
 import re

@@ -28,7 +28,7 @@ class Setup(Struct, frozen=True):
 
     access_enabled: bool = False
     settings: dict[str, Any] | None = None
-    """The settings that are stored in the control plane. None: unknown."""
+    """The settings that are stored in the control plane, or None if they could not be read."""
     policy: AccessPolicy | None = None
     """All users and roles, with the hashes of the passwords. None if the backup was made without --with-users."""
 
@@ -47,7 +47,8 @@ class Setup(Struct, frozen=True):
 async def setup_of(db: "nokv.AsyncClient", *, with_users: bool = False) -> Setup:
     """The setup of a running cluster. Raises NokvError."""
     settings = None
-    with suppress(nokv.PermissionDeniedError, nokv.ProtocolError):  # the user may not monitor, or the nodes are older
+    # The settings stay unknown if the user lacks the right monitor, or the nodes are too old for this request.
+    with suppress(nokv.PermissionDeniedError, nokv.ProtocolError):
         settings = await db.cluster.settings()
     reply = await db.access.read()
     if with_users and not own_rights(reply).gateway:
@@ -56,7 +57,7 @@ async def setup_of(db: "nokv.AsyncClient", *, with_users: bool = False) -> Setup
 
 
 def read_setup(directory: Location) -> Setup:
-    """The setup in a backup. Nothing is known of it if the file is missing. Raises BackupDamagedError and OSError."""
+    """The setup in a backup. Returns an empty Setup if the file is missing. Raises BackupDamagedError and OSError."""
     content, _version = (directory / SETUP_NAME).read()
     try:
         return Setup() if content is None else msgspec.json.decode(content, type=Setup)

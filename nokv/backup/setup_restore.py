@@ -45,7 +45,7 @@ class SetupPlan(NamedTuple):
 
     @property
     def enables_access(self) -> bool:
-        """Whether the rights begin to apply."""
+        """Whether this plan enables access rights."""
         return SwitchAccess(True) in self.before
 
     def applied_to(self, target: Setup) -> Setup:
@@ -119,7 +119,8 @@ async def change_settings(db: "nokv.AsyncClient", plan: SetupPlan) -> None:
 
 
 async def change_policy(db: "nokv.AsyncClient", changes: Sequence[AccessChange]) -> None:
-    """Send whole records, so that all their fields are restored. Raises BackupRefusedError and NokvError."""
+    """Apply changes of the access policy. Users and roles are sent as whole records, so that all their fields are
+    restored. Raises BackupRefusedError and NokvError."""
     for change in changes:
         try:
             await db.access.change("restore", change)

@@ -31,13 +31,14 @@ class Source(NamedTuple):
     setup_directory: Location
     """The directory with the last known setup of the backup's cluster, if the backup has a setup."""
     origin: Ts = Ts(0)
-    """The history of the cluster to which the state belongs."""
+    """The first timestamp of the cluster history to which the state belongs. It identifies that history."""
     lead_ms: int = 0
     """How far the times of the backup are ahead of the nodes' clocks."""
     choices: str = ""
     """A text that lists all restorable times. It is set only if the newest moment is not a safe default for a restore
-    into the same cluster. This has two causes: a running follower has also recorded the mistake that is to be undone,
-    or the operator may want the state before a gap."""
+    into the same cluster. `_check_default_moment` in restore_plan.py then refuses such a restore. There are two causes:
+    a running follower has also recorded the mistake that is to be undone, or the operator may want the state before a
+    gap."""
     gap: str = ""
     """The reason for the gap before the newest moment. It is set only if no moment was chosen, and the backup still has
     moments before the gap."""

@@ -75,7 +75,8 @@ def back_up_stopped(
             raise BackupRefusedError("these nodes have no replica of any region: give the directories of other nodes")
         _commit_locks(ranges, plan)
 
-        # Without a majority of the control plane, other nodes may have issued later timestamps.
+        # Without a majority of the control plane, other nodes may have issued later timestamps. In that case the backup
+        # uses `plan.origin`, which has a safety margin above those timestamps.
         ts = ts_of(max(plan.oracle_ms, plan.wall_ms) + 1) if plan.control.loss is Loss.NONE else plan.origin
         all_parts = zip(parts_of([planned.region for planned in plan.ranges]), plan.ranges, strict=True)
         parts = tuple(part for part, planned in all_parts if planned.loss is not Loss.ALL)

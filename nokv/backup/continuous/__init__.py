@@ -17,11 +17,13 @@ The *follower* is the process `backup --follow`, which writes the log; it has no
         log-<timestamp>.nkl     commits above the timestamp, in commit order (log.py)
 
 Invariants
-- span.json is replaced only after the log is synced, and readers use the log only as far as span.json says. So a torn
-  end is never read, a missing end is noticed, and an idle cluster advances the position without using space.
+- span.json is replaced only after the log is synced, and readers use the log only as far as span.json says. So a
+  half-written end of the log is never read, and a truncated log is noticed. While the cluster is idle, the position
+  advances in span.json, and the log does not grow.
 - The position is a timestamp at which all regions were read (nokv.client.watching). All changes of a transaction have
   one commit timestamp, so each restorable state has whole transactions.
-- The log of a span reaches back to its oldest base. Pruning adds a base, then removes bases, then segments.
+- The log of a span reaches back to its oldest base. To preserve this, pruning adds a new base, then removes the older
+  bases, and only then removes their log files (*segments*).
 - If commits cannot be read any more, or the history of the cluster has changed, a new span begins. Timestamps between
   two spans are refused.
 

@@ -38,7 +38,8 @@ class Appender(Protocol):
     """If False, a commit may be appended in parts, because everything after the recorded end is ignored."""
 
     def recover(self, end: LogEnd) -> tuple[LogEnd, KeyChange | None]:
-        """Prepare for appends. Returns the end to continue at, and the last change if the end has moved."""
+        """Prepare for appends after the recorded `end`. Returns the end to continue at, and the last change in the log.
+        The change is None unless the returned end lies beyond `end`."""
 
     def append(self, end: LogEnd, position: int, changes: Sequence[KeyChange]) -> LogEnd:
         """Write the commits above `position` durably. `position` is 0 if the changes continue a commit that is partly
@@ -115,7 +116,7 @@ class _Tail(NamedTuple):
         return self.end.segment if self.change is None else self.change.commit_ts
 
     def following(self) -> "_Tail":
-        """The segment that takes the next commit."""
+        """The segment for the next commit: this segment, or a new, empty segment if this segment is sealed."""
         if len(self.content) < SEALED_BYTES and self.blocks < SEALED_BLOCKS:
             return self
         end = empty_segment(self.ts, self.end.checksum, self.end.number + 1)
@@ -129,7 +130,8 @@ class ReplacingAppender:
 
     - A write is conditional on the version of the segment that it replaces, and adds only the commits that this version
       lacks.
-    - The name of the next segment follows from the content of a sealed segment.
+    - The name of the next segment follows from the content of a sealed segment, so all followers continue in the same
+      file.
     """
 
     needs_whole_commits = True

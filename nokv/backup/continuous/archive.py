@@ -3,14 +3,14 @@
 A follower, a pruner and any number of readers can work at the same time. Only the follower changes span.json and adds
 spans. Only the pruner removes what readers use.
 
-In a file system, locks admit one follower and one pruner, which waits for readers (locks.py). A directory gets its
-final name when it is complete, and loses this name before its files are removed.
+In a file system, locks admit one follower and one pruner, and make the pruner wait for readers (locks.py). A directory
+gets its final name when it is complete, and loses this name before its files are removed.
 
 An object store has neither locks nor renames, so a second follower or pruner may run unnoticed:
-- span.json is written conditionally. A follower that finds it changed ends.
-- A base is written in place, and counts when its index is complete.
-- A pruner first writes a mark that hides everything below a verified base, and removes only hidden files. The highest
-  mark applies. A reader begins again if there is a new mark.
+- span.json is written conditionally. A follower stops if another follower has changed this file.
+- A base is written in place, and readers ignore the base until its index is complete.
+- A pruner first writes a *mark*, a file whose name tells readers to ignore everything older than a verified base. The
+  pruner removes only files that a mark hides. The highest mark applies. A reader begins again if there is a new mark.
 """
 
 import json
@@ -40,7 +40,8 @@ STATE_NAME: Final = "span.json"
 _MARK: Final = "pruned-"
 WATCH_S: Final = 5.0
 WATCH_PAUSE_S: Final = 0.2
-"""Without locks, a follower counts as running if the position advances within WATCH_S. No data depend on this."""
+"""Without locks, a follower counts as running if the position advances within WATCH_S. A wrong guess cannot damage the
+backup, because all writes are conditional."""
 
 T = TypeVar("T")
 
@@ -59,7 +60,7 @@ class Witness(Struct, frozen=True, forbid_unknown_fields=True):
         return Witness(change.key, None if change.value is None else extend(0, change.value), change.expire_ms)
 
     def agrees(self, value: bytes | None, ts: Ts) -> bool:
-        """Whether the key can have this value at `ts`, if it was not changed again."""
+        """Whether reading `value` at `ts` is consistent with this change being the last change of the key."""
         expected = None if 0 < self.expire_ms <= physical_ms(ts) else self.value_checksum
         return expected == (None if value is None else extend(0, value))
 
@@ -79,7 +80,8 @@ class SpanState(Struct, frozen=True, forbid_unknown_fields=True):
     """How far the cluster's time was ahead of the nodes' clocks (nokv.backup.clocks)."""
     end: LogEnd
     next_base: Ts = Ts(0)
-    """The timestamp of the base that the follower is writing, which pruning must not pass. 0: none."""
+    """The timestamp of the base that the follower is writing, or 0. That base needs the log from this timestamp on, so
+    `_plan` in prune.py keeps this part of the log."""
     witness: Witness | None = None
 
     @staticmethod
@@ -119,7 +121,8 @@ class Span:
             content, version = path.read()
             if content != _encoded(self.state):
                 raise
-            self._version = _write_state(path, state, version)  # a pruner has only renewed the file
+            # The content is unchanged, so the new version comes from a pruner's upload (`_renew` in prune.py).
+            self._version = _write_state(path, state, version)
         self.state = state
 
     def base_path(self, ts: int) -> Location:
@@ -135,7 +138,8 @@ class Span:
         return {ts: found[ts] for ts in sorted(found) if ts <= self.state.position}
 
     def bases(self) -> dict[Ts, Directory]:
-        """The bases up to the position by their timestamps, the oldest first."""
+        """The finished bases that no mark hides, by timestamp, the oldest first. Bases above the span's position are
+        left out."""
         first = self.mark()
         return {ts: base for ts, base in self.stored_bases().items() if ts >= first and self._is_finished(ts, base)}
 
@@ -164,12 +168,13 @@ class Span:
         """Whether the span has a base. Raises BackupDamagedError if the newest moment lacks a file. Reads no data."""
         while bases := self.bases():
             try:
-                with suppress(PermissionError):  # as in `_is_finished`
+                with suppress(PermissionError):  # a base that this user may not read does not count as damaged
                     check_sizes(self.base_for(max(bases)))
                 self.log.check_segments(max(bases), self.state.end)
                 return True
             except BackupDamagedError:
-                if self.bases().keys() == bases.keys():  # otherwise a pruner may have replaced the files
+                # If the set of bases has changed, a pruner may have removed the missing file, so check again.
+                if self.bases().keys() == bases.keys():
                     raise
         return False
 
@@ -237,7 +242,7 @@ class Archive:
         return spans
 
     def last_span(self) -> Span | None:
-        """The newest span, which is never pruned away."""
+        """The newest span, or None if there is no span. `_plan` in prune.py never drops this span."""
         return next((Span(self.directory, number) for number in reversed(self._numbers())), None)
 
     def span_numbers(self) -> list[int]:
@@ -348,7 +353,7 @@ def covered(spans: Sequence[Span]) -> str:
 
 
 def interval(first: int, last: int) -> str:
-    """Two timestamps as moments that `restore --at` accepts."""
+    """Format an interval of timestamps as text, with bounds that `restore --at` accepts."""
     begin = time_of(first)
     end = last_time_up_to(last)
     return f"{begin} to {end}" if begin <= end else f"{begin} (only timestamp {last})"

@@ -1,7 +1,7 @@
 """Appends the commits of a cluster to a continuous backup as they happen.
 
 Separate tasks read the commits, write them, write bases, and hold back garbage collection. So a slow sync or a large
-base does not delay the reads, and the leaders can answer them from memory.
+base does not delay the reads, and the leaders can answer the reads from the recent changes in their memory.
 
 - After a temporary failure of the cluster or the disk, the step is retried without limit. Such failures show as a
   growing lag.
@@ -48,8 +48,8 @@ from nokv.runtime.backoff import Backoff
 SYNC_S: Final = 0.1
 """Pause between two writes of the log, unless the buffer is full."""
 UPLOAD_S: Final = 1.0
-"""Replaces SYNC_S if each write uploads a whole segment. The pause is longer because object stores charge for each
-request."""
+"""Used instead of SYNC_S in object stores and encrypted backups, where each write replaces a whole segment. The pause
+is longer because object stores charge for each request."""
 BUFFER_BYTES: Final = 16 << 20
 """Maximum size of the changes that are read but not written yet. For an object store, the last transaction may exceed
 this limit, because it is written whole."""
@@ -58,12 +58,13 @@ RETRY_S: Final = 0.5
 SUSPECT_S: Final = 1.0
 """After this long without an answer, the follower checks whether the cluster was restarted from older disks."""
 HOLD_LIFETIMES: Final = 6
-"""The hold lasts this many times `gc.lifetime_ms`, which gives an hour by default, and at most `gc.hold_ttl_ms_max`."""
+"""The follower's hold on garbage collection lasts this many times `gc.lifetime_ms`, which gives an hour by default, and
+at most `gc.hold_ttl_ms_max`."""
 RENEW_S: Final = 30.0
 """Longest time between two renewals of the hold, and between two readings of the cluster's clock and setup."""
 LEAD_S: Final = 1.0
-"""If the oracle is ahead of the nodes' clocks by more than this time, its lead is measured at this interval. The lead
-then changes quickly, because such an oracle runs at half speed."""
+"""Both a threshold and an interval. If the oracle is more than LEAD_S ahead of the nodes' clocks, its lead is measured
+every LEAD_S instead of every RENEW_S. An oracle that is ahead runs at half speed, so its lead changes quickly."""
 BASE_LOG_BYTES_MIN: Final = 256 << 20
 """A new base is written when the log after the last base is larger than this size and than the base. So a restore reads
 at most about twice the data."""
@@ -74,10 +75,10 @@ so that their cost per second stays constant."""
 BASE_RETRY_S_MAX: Final = 600.0
 """The pause after a failed base doubles up to this limit, because each attempt reads the cluster again."""
 STOP_S: Final = 5.0
-"""How long a follower that is asked to stop tries to write the commits up to this moment."""
+"""After a request to stop, the follower tries for at most this long to write the commits from before the request."""
 CLOCK_STEP_S: Final = 0.25
-"""After a request to stop, the follower continues for this long. The cluster's clock advances in ticks, and must have
-passed the moment of the request."""
+"""The follower stops only when its log is complete up to this long after the request to stop. The margin is needed
+because the cluster's clock advances in ticks, and must have passed the moment of the request."""
 NEW_BASE_NAME: Final = "base.new"
 
 T = TypeVar("T")
@@ -126,7 +127,7 @@ async def follow(
             async with db.watch():
                 pass  # a user who may not read all keys is refused before any file is created
             await in_thread((await setup_of(db, with_users=with_users)).make_directory, archive.path)
-        # The executor ends first: no write may outlive the lock.
+        # The executor is shut down before the follower's lock is released, so that no write happens without the lock.
         with await in_thread(archive.following), ThreadPoolExecutor(1, "nokv-backup") as disk:
             await _Follower(db, archive, disk, metrics, tell, jobs, with_users).run()
 
@@ -210,7 +211,7 @@ class _Follower:
         if span is not None:
             behind_ms = clocks.wall_ms() - span.state.time_at(span.state.position).wall_ms
             self.metrics.complete_at = time.monotonic() - max(0, behind_ms) / 1000
-        index = await in_thread(_usable_index, archive)  # again, now with the lock
+        index = await in_thread(_usable_index, archive)  # `follow` has checked the index, but without the lock
         cluster_id = await self.persist("reaching the cluster", self.db.cluster.id)
         _check_cluster(archive, index, cluster_id)
         if span is not None:
@@ -243,7 +244,7 @@ class _Follower:
             )
 
     async def _recover_end(self, span: Span) -> None:
-        """Continue after the commits that a follower has stored before it could write span.json."""
+        """Record in span.json the commits that an earlier follower has written to the log just before it ended."""
         end, last = await self.write(partial(appender_of(span.log).recover, span.state.end))
         if last is not None:
             position = max(span.state.position, last.commit_ts)
@@ -424,7 +425,8 @@ class _SpanFollower:
         write = self._follower.write
         backoff = Backoff(RETRY_S, BASE_RETRY_S_MAX)
         await self._check_files()
-        # A successful read proves that the cluster still has the history of this span.
+        # Wait for the first successful read of changes, which proves that the cluster still has the history of this
+        # span. A base must not come from another history.
         await self._wait_for(lambda: self._complete_at > 0)
         while True:
             if not span.state.next_base:
@@ -453,7 +455,8 @@ class _SpanFollower:
         except BackupDamagedError as error:
             self._metrics.has_base, found_at = False, time.monotonic()
             self._follower.tell(f"the newest moments cannot be restored, so a new base follows: {error}")
-            # Log the commits until now before the span ends, because an operator may put the missing file back.
+            # Before the span ends, log all commits up to now. If an operator puts the missing file back, these moments
+            # can be restored again.
             await self._wait_for(lambda: self._metrics.complete_at >= found_at)
             raise _SpanEndedError(f"the backup was damaged: {error}") from error
 
@@ -465,7 +468,7 @@ class _SpanFollower:
         self._segments, log_bytes = len(sizes), sum(sizes)
         if log_bytes < BASE_LOG_BYTES_MIN:
             return False
-        with suppress(BackupDamagedError):  # a damaged base is one more reason for a new one
+        with suppress(BackupDamagedError):  # if the newest base is damaged, a new base is needed anyway
             return log_bytes > sum(part.file_bytes for _, index in chain(bases[newest]) for part in index.parts)
         return True
 
@@ -480,7 +483,9 @@ class _SpanFollower:
             if index is not None and index.ts != ts:
                 raise BackupDamagedError(f"{fresh.path} was begun at another timestamp")
             if index is None or not index.complete:
-                await in_thread(fresh.path.make)  # the directory of the archive decides who may read
+                # Create the directory before `back_up` can make it private, so that only the permissions of the
+                # archive's directory decide who may read.
+                await in_thread(fresh.path.make)
                 await back_up(
                     follower.db,
                     fresh.path,
@@ -505,9 +510,10 @@ class _SpanFollower:
 
     async def _measure_lead(self) -> NoReturn:
         while True:
-            # A successful read proves that the cluster still has the history of this span.
+            # Wait for the next successful read of changes, which proves that the cluster still has the history of this
+            # span. Another history could have another lead.
             await self._wait_for(partial(self._has_read_above, self._read_ts))
-            with suppress(nokv.NokvError):  # the reading task reports failures
+            with suppress(nokv.NokvError):  # `_read` reports failures of the cluster
                 self._lead_ms = (await cluster_time(self._follower.db)).lead_ms
             await asyncio.sleep(LEAD_S if self._lead_ms > LEAD_S * 1000 else RENEW_S)
 
@@ -519,7 +525,7 @@ class _SpanFollower:
                 now = Ts(await follower.db.now())
             except nokv.PermissionDeniedError:
                 raise
-            except nokv.NokvError:  # the reading task reports failures
+            except nokv.NokvError:  # `_read` reports failures of the cluster
                 await asyncio.sleep(RETRY_S)
                 continue
             # A later successful read proves that the setup belongs to the history of this span.
@@ -547,6 +553,6 @@ class _SpanFollower:
                 except nokv.NokvError as error:
                     if _can_end(error):
                         pause_s = RETRY_S
-                    elif not isinstance(error, nokv.SnapshotTooOldError):  # the reading task reports this one
+                    elif not isinstance(error, nokv.SnapshotTooOldError):  # `_read` reports collected history
                         self._follower.tell(f"garbage collection cannot be held back: {error}")
             await asyncio.sleep(pause_s)

@@ -20,9 +20,10 @@ PRUNE_LOCK: Final = "prune.lock"
 READ_LOCK: Final = "read.lock"
 LOCK_ATTEMPTS: Final = 20
 LOCK_PAUSE_S: Final = 0.05
-"""A lock is tried for a second, because `is_followed` and a process that was just killed hold it for a moment."""
+"""`Locks.alone` retries a lock for one second, because `is_followed` or a process that was just killed may hold the
+lock for a moment."""
 _OWN_ENTRIES: Final = (BOOK_NAME, "*.lock", "span*")
-"""The entries of the directory that a follower or pruner creates or replaces, and that stay."""
+"""Patterns for the permanent entries of the directory that a follower or pruner creates or replaces."""
 
 
 class Locks:
@@ -55,7 +56,8 @@ class Locks:
 
     @contextmanager
     def alone(self, name: str, other: str) -> Iterator[None]:
-        """Hold FOLLOW_LOCK or PRUNE_LOCK. Raises BackupRefusedError with the text `other` if it is taken."""
+        """Hold FOLLOW_LOCK or PRUNE_LOCK. Raises BackupRefusedError with the text `other` if another process holds the
+        lock."""
         self._open_lock(READ_LOCK).close()
         with self._open_lock(name) as file:
             for _ in range(LOCK_ATTEMPTS):
@@ -67,7 +69,7 @@ class Locks:
             try:
                 yield
             finally:
-                with suppress(OSError):  # must not hide the cause of a failure
+                with suppress(OSError):  # an error here must not hide an exception of the caller's block
                     self._return_files()
 
     def _open_lock(self, name: str) -> BinaryIO:
@@ -94,7 +96,8 @@ class Locks:
     @contextmanager
     def reading(self) -> Iterator[None]:
         """Keep the pruner from removing files. This needs no permission to write."""
-        if not (self.path / READ_LOCK).exists():  # an ordinary backup, or a copy without the empty files
+        # An ordinary backup has no lock file, and a copy of a backup may have omitted the empty files.
+        if not (self.path / READ_LOCK).exists():
             yield
             return
         with open(self.path / READ_LOCK, "rb") as file:

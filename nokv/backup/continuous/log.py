@@ -10,11 +10,12 @@ A segment has the commits above its timestamp, and up to the timestamp of the ne
 CRC32C of its body, continued from the previous block's checksum; the first value is random. So missing, reordered and
 foreign blocks or segments are noticed.
 
-Segments that cannot be read in place also have a serial number in their names, so that a listing shows a missing
-segment. The last segment needs no file until it has a block. appenders.py writes the log.
+Segments that are encrypted or in an object store also have a serial number in their names, so that a listing shows a
+missing segment. The last segment needs no file until it has a block. appenders.py writes the log.
 
 A follower of version 0.4 extends numbered segments up to 256 KiB, even if a newer follower has begun the next segment.
-So readers skip blocks above the next segment's timestamp, and the first of two segments with the same number.
+So readers skip blocks above the next segment's timestamp. If two segments have the same number, readers skip the first
+segment.
 """
 
 import os
@@ -94,7 +95,8 @@ def encode_head(empty: LogEnd) -> bytes:
 
 
 def encode_blocks(changes: Sequence[KeyChange], checksum: int) -> tuple[bytes, int]:
-    """The blocks that follow a block with this checksum, and their last checksum."""
+    """Encode changes as blocks that follow a block with `checksum`. Returns the bytes, and the last block's
+    checksum."""
     encoded = []
     for block in in_blocks(changes, lambda change: len(change.key) + len(change.value or b"")):
         body = zlib.compress(_encode(block), COMPRESSION_LEVEL)
@@ -177,7 +179,7 @@ class Log:
         path = self.path / segment.name
         try:
             if path.plain is not None:
-                return open(path.plain, "rb")  # not mapped, because the follower truncates it
+                return open(path.plain, "rb")  # no mmap, because the follower may truncate the file meanwhile
             path.download(file := BytesIO())
             return file
         except FileNotFoundError:
@@ -209,14 +211,14 @@ class Log:
         at = len(content)
         while (at := content.rfind(checksum.to_bytes(4, "little"), _SEGMENT_HEAD.size, at + 3)) >= 0:
             if content[at - 4 : at + 4] == _BLOCK_HEAD.pack(len(content) - at - 4, checksum):
-                return True  # the header of the last block
+                return True  # the last block of `earlier` has the checksum that `later` continues
         return False
 
     def changes(self, after: int, until: int, end: LogEnd) -> Iterator[KeyChange]:
         """The changes with after < commit_ts <= until, in commit order.
 
         Raises:
-            BackupDamagedError: some are damaged or missing. The message has the highest `until` that works.
+            BackupDamagedError: some changes are damaged or missing. The message has the highest `until` that works.
         """
         intact = after
         if until <= intact:
@@ -253,8 +255,8 @@ class Log:
             raise BackupDamagedError(f"{self.path / end.last.name} does not end as span.json says")
 
     def intact_end(self, end: LogEnd) -> tuple[LogEnd, Ts] | None:
-        """None if the last segment is intact. Otherwise the end of the last intact block before the damage, and the
-        timestamp up to which the log is complete there.
+        """Find where the intact part of the log ends. Returns None if the last segment is intact. Otherwise returns the
+        end of the last intact block before the damage, and the timestamp up to which the log is complete there.
 
         Raises:
             BackupDamagedError: no segment can be read.
@@ -266,6 +268,7 @@ class Log:
                         reader.advance()
                 if reader.end == end:
                     return None
-                # The last transaction may continue in a lost block. Its changes do no harm if they are logged twice.
+                # The last transaction may continue in a lost block, so the log counts as complete only below its
+                # timestamp. The follower then logs some changes twice, which does no harm.
                 return reader.end, Ts(segment.ts if reader.end.is_empty else reader.block()[-1].commit_ts - 1)
         raise BackupDamagedError(f"{self.path} has no readable segment")

@@ -1,7 +1,8 @@
 """Moments as operators write and read them. Times are those of the cluster's clock, as for `snapshot(at=...)`.
 
-`datetime.fromisoformat` gives a meaning to many slips: it reads 08.30 as 08:00:00.300, and 08-15 as 08:00 in the zone
--15. So a text must first match a stricter form, and a local time must occur exactly once.
+`datetime.fromisoformat` accepts many typing mistakes: it reads 08.30 as 08:00:00.300, and 08-15 as 08:00 in the zone
+-15. So a text must first match a stricter form, and a local time is refused if a change of the clocks skips or repeats
+it.
 """
 
 import re
@@ -33,7 +34,7 @@ def parse_moment(text: str, now_ms: int) -> Ts:
     """The timestamp for a time (see `_parse_time`), an age, or a timestamp.
 
     Raises:
-        ValueError: it is none of them, or is ambiguous.
+        ValueError: the text has none of these forms, or is ambiguous.
     """
     if text.isascii() and text.isdecimal():
         if len(text) > len(str(LATEST)) or not ts_of(_YEAR_MS) <= int(text) < LATEST:

@@ -1,8 +1,8 @@
 """Removes the part of a continuous backup before a timestamp, without the cluster.
 
-Nothing is removed before all files that stay are verified, because older moments are the only substitute for damaged
-ones. The state at the timestamp becomes a new base, and then older bases and segments are removed. After a crash at any
-step, all moments from this timestamp on can be restored, and the next run removes what is left.
+Nothing is removed before all files that stay are verified, because an operator needs the older moments if the newer
+moments are damaged. The state at the timestamp becomes a new base, and then older bases and segments are removed. After
+a crash at any step, all moments from this timestamp on can be restored, and the next run removes what is left.
 """
 
 import errno
@@ -30,10 +30,10 @@ from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.runtime.files import sync_directory
 
 WORK_NAME: Final = "pruning"
-"""The directory for an unfinished base. A base that is being removed is renamed to this name, because a full disk has
-no space for a new directory."""
+"""The directory for an unfinished base. A base is also renamed to this name before its files are removed. Moving the
+base into a new directory instead would fail on a full disk."""
 FUTURE_MS_MAX: Final = 1_000
-"""A moment up to this far in the future means now, because it may come from another clock."""
+"""A requested moment may be up to this far in the future, because it may come from another machine's clock."""
 _RIVAL: Final = "another `backup --prune` runs"
 
 
@@ -70,6 +70,8 @@ def _plan(archive: Archive, before: Ts, now_ms: int, spans: list[Span]) -> Prune
     newest_ms = max([now_ms, *(physical_ms(span.state.position) for span in spans)])
     if physical_ms(before) > newest_ms + FUTURE_MS_MAX:
         raise BackupRefusedError(f"{time_of(before)} is in the future: give the first moment to keep")
+    # Two places in this function decide that the newest restorable moment is always kept. First, `newest` is the index
+    # of the last span with a complete base, and only spans before it are dropped. Second, `first` is limited below.
     newest = max((at for at, span in enumerate(spans) if span.first is not None), default=0)
     plan = PrunePlan([], [], [], [], [])
     needed = list[tuple[Span, Ts]]()
@@ -83,6 +85,7 @@ def _plan(archive: Archive, before: Ts, now_ms: int, spans: list[Span]) -> Prune
             if archive.directory in span.bases().values():
                 plan.files.extend(_base_files(archive, archive.directory))
         elif bases:
+            # The first kept moment is at most the span's newest moment (its position), even if `before` is later.
             first = min(before, state.position)
             if state.next_base and span is spans[-1]:
                 first = min(first, state.next_base)
@@ -129,7 +132,8 @@ def _check_rights(directories: set[Path | None]) -> None:
 
 
 def prune(archive: Archive, before: Ts, now_ms: int, approve: Callable[[PrunePlan], None] = lambda _plan: None) -> None:
-    """Remove the files that are needed only for moments before a timestamp. The newest restorable moment always stays.
+    """Remove the files that are needed only for moments before a timestamp. The newest restorable moment always stays
+    (see `_plan`).
 
     Args:
         approve: is called after all checks. It raises an exception to prevent the removal.
@@ -145,7 +149,7 @@ def prune(archive: Archive, before: Ts, now_ms: int, approve: Callable[[PrunePla
         approve(plan)
         work = archive.path / WORK_NAME
         work.remove_tree()
-        archive.path.make()  # checks the server of a bucket
+        archive.path.make()  # in an object store, this checks that the server supports conditional writes
         try:
             _carry_out(archive, plan, work)
         except BackupDamagedError as error:
@@ -171,13 +175,15 @@ def _carry_out(archive: Archive, plan: PrunePlan, work: Location) -> None:
     for path in archive.hidden_spans():
         _remove(path, work)
     for span, first, base_ts in plan.cuts:
-        _remove_before(archive, span, base_ts, work)  # first, because a full disk has no space for a new base
+        # Free space first, because a full disk has no space for the new base.
+        _remove_before(archive, span, base_ts, work)
         if base_ts < first:
             _write_base(archive, span, first, work)
             verify_chain(chain(Directory(span.base_path(first))))
             _remove_before(archive, span, first, work)
     if archive.is_hidden(1):
-        _remove_base(archive, archive.directory, work)  # an interrupted run has only hidden its span
+        # An interrupted pruning may have hidden span 1 without removing its base in the top directory.
+        _remove_base(archive, archive.directory, work)
     if not archive.index().parts:
         for part, _size in _own_parts(archive):
             part.remove()
@@ -196,7 +202,8 @@ def _renew(archive: Archive, plan: PrunePlan) -> None:
                 files += [base.path / name for name in (BOOK_NAME, SETUP_NAME, *(part.file for part in index.parts))]
         if first in (span.state.position, span.state.next_base):
             files += [later.path / STATE_NAME for later in archive.spans() if later.number >= span.number]
-            # A follower of version 0.4 would conclude from the renewed span.json that another follower has taken over.
+            # Leave out the span.json of the last span while a follower runs. A follower of version 0.4 would conclude
+            # from the renewed file that another follower has taken over.
             if archive.is_followed():
                 files.pop()
     for file in (archive.path / BOOK_NAME, *files):
@@ -224,8 +231,9 @@ def _scratch_directory(parent: Path | None) -> Iterator[Path]:
 def _write_base(archive: Archive, span: Span, ts: Ts, work: Location) -> None:
     base = Directory(span.base_path(ts).draft(work / "base"))
     base.path.make()
-    with _scratch_directory(work.plain) as scratch:  # the changes are not encrypted
-        _give_to_owner(archive, work)  # the owner must be able to remove it if this process is killed
+    # The scratch files are not encrypted, so `work` holds them only if the backup is local and unencrypted.
+    with _scratch_directory(work.plain) as scratch:
+        _give_to_owner(archive, work)  # the backup's owner must be able to remove `work` if this process is killed
         state = chain_at(span, ts, ALL_KEYS, scratch)
         parts = tuple(Part(part.file, part.start, part.end) for part in state[-2][1].parts)
         index = base.begin(msgspec.structs.replace(state[-1][1], format=FORMAT, parts=parts, parent=None))
@@ -238,7 +246,8 @@ def _write_base(archive: Archive, span: Span, ts: Ts, work: Location) -> None:
 
 def _removing(archive: Archive, span: Span, before: Ts) -> AbstractContextManager[None]:
     """Keep readers away from the files that only the moments before a timestamp need."""
-    if archive.locks is None or span.mark():  # a copy of a bucket has marks, too
+    # A local directory has marks if it was copied from a bucket, and they must stay up to date.
+    if archive.locks is None or span.mark():
         archive.mark_pruned(span, before)
     return nullcontext() if archive.locks is None else archive.locks.removing()
 
@@ -254,7 +263,7 @@ def _remove_before(archive: Archive, span: Span, base_ts: Ts, work: Location) ->
 
 
 def _remove_base(archive: Archive, base: Directory, work: Location) -> None:
-    if base is archive.directory:  # its parts are removed last
+    if base is archive.directory:  # the top directory must stay; `_carry_out` removes its parts at the end
         base.write_index(msgspec.structs.replace(archive.index(), parts=(), parent=None))
     else:
         _remove(base.path, work)

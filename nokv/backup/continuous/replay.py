@@ -26,9 +26,9 @@ from nokv.proto.kv import KeyChange
 RUN_BYTES: Final = 64 << 20
 """Memory for the changes of one run."""
 CHANGE_BYTES: Final = 250
-"""Memory of a change in addition to its key and value."""
+"""Estimated memory that a change needs in addition to its key and value."""
 RUNS_MAX: Final = 64
-"""Runs that are merged at once. Each needs memory for one block."""
+"""Maximum number of sorted runs that are merged at once. Each run needs memory for one block."""
 CATCH_UP_S: Final = 10.0
 """How long a restore waits for a running follower to reach a moment that has only just passed."""
 POLL_S: Final = 0.1

@@ -1,4 +1,4 @@
-"""What a continuous backup can restore, and whether it is in order. It needs no cluster and no right to write."""
+"""Reports what a continuous backup can restore, and its problems. This needs no cluster and no right to write."""
 
 from typing import Final, NamedTuple
 
@@ -11,7 +11,7 @@ from nokv.runtime import clocks
 from nokv.settings.units import duration_text
 
 LAG_MS_MAX: Final = 300_000
-"""A follower that is further behind hangs, or cannot reach the cluster or the storage."""
+"""A larger lag is reported as a problem: the follower hangs, or cannot reach the cluster or the storage."""
 
 
 class SpanStatus(NamedTuple):

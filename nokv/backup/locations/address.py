@@ -10,7 +10,7 @@ from nokv.backup.locations.local import LocalLocation
 from nokv.backup.locations.location import Location
 
 KEY_FILE_BYTES_MAX: Final = 4096
-"""A larger file was given by mistake. It may be endless, like /dev/urandom."""
+"""A larger file cannot be meant as a key. Reading stops here, because a file such as /dev/urandom never ends."""
 
 
 class S3Url(NamedTuple):
@@ -53,7 +53,8 @@ def open_location(address: Path | S3Url, cipher: Cipher | None = None, jobs: int
 
 
 def read_key(path: Path) -> Cipher:
-    """The cipher for a key file. White space around a text does not count, because editors change it.
+    """The cipher for a key file. If the file is ASCII text, surrounding white space is ignored, because editors change
+    it.
 
     Raises:
         StorageConfigError: the file is no key, or the library is missing.

@@ -8,7 +8,7 @@ Grammar::
 
 HKDF-SHA256 derives the key of each file from the secret, the random salt and the file's name, so no key is used twice.
 The nonce is the number of the chunk in 11 bytes (big-endian), and a byte that is 1 in the last chunk. So a file that
-was changed, truncated or renamed fails. The key id tells a wrong key from damage.
+was changed, truncated or renamed fails its authentication. The key id distinguishes a wrong key from a damaged file.
 """
 
 import os
@@ -57,7 +57,7 @@ class Cipher:
 
         Raises:
             BackupRefusedError: the file has another key.
-            BackupDamagedError: it was changed.
+            BackupDamagedError: the file was changed.
         """
         from cryptography.exceptions import InvalidTag
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM

@@ -18,7 +18,7 @@ _PRESENT: Final = "present"
 
 @final
 class LocalLocation(Location):
-    """A path."""
+    """A file or directory in a file system of this machine."""
 
     def __init__(self, path: Path, cipher: Cipher | None = None) -> None:
         super().__init__(path.name, cipher, path)
@@ -48,7 +48,7 @@ class LocalLocation(Location):
                 if entry.is_dir():
                     listing.directories.append(entry.name)
                 else:
-                    with suppress(FileNotFoundError):  # renamed or pruned meanwhile
+                    with suppress(FileNotFoundError):  # the file was renamed or pruned after the listing
                         listing.files[entry.name] = entry.stat().st_size
         return listing
 

@@ -1,9 +1,8 @@
-"""A file or directory of a backup, on a disk or in an object store. It offers what both can do: read a file, replace it
-atomically, list and remove. With a key, the content of every file is encrypted.
+"""A file or directory of a backup, on a disk or in an object store. A location offers what both kinds of storage can
+do: read a file, replace it atomically, list and remove. With a key, the content of every file is encrypted.
 
 Programs that share a directory exclude each other with locks. An object store has no locks, so its writes name the
-version that they replace. This also keeps a request that arrives after its sender has given up from overwriting newer
-data.
+version that they replace. So a delayed request, whose sender has given up, cannot overwrite newer data either.
 """
 
 import os
@@ -22,11 +21,11 @@ from nokv.backup.locations.cipher import CHUNK_BYTES, MAGIC, Cipher, encrypted_s
 ABSENT: Final = ""
 """The version of a file that does not exist."""
 PROBE_NAME: Final = "probe.lock"
-"""A file that `make` may leave."""
+"""The file with which `S3Location.make` tests conditional writes. It may stay in the directory."""
 
 Content = bytes | mmap
 Read = Callable[[int], bytes]
-"""Reads this many bytes, or fewer at the end of the file."""
+"""A function that reads the given number of bytes, or fewer at the end of the file."""
 
 
 class Listing(NamedTuple):
@@ -151,14 +150,14 @@ class Location(ABC):
         """Replace a version of a small file, and return the new version. A failed call may be repeated.
 
         Raises:
-            WriteConflictError: the file has another version, and not this content.
+            WriteConflictError: the file has another version, and its content differs from `content`.
         """
         stored = content if self.cipher is None else b"".join(self.cipher.encrypt(self.name, content))
         try:
             return self._store(stored, version)
         except WriteConflictError:
             present, found = self.read()
-            if present == content:  # only the reply to an earlier attempt was lost
+            if present == content:  # an earlier attempt has succeeded, and only its reply was lost
                 return found
             # Callers retry after a conflict. If the version has not changed, they would retry for ever.
             if found == version:
@@ -166,7 +165,7 @@ class Location(ABC):
             raise
 
     def update(self, change: Callable[[bytes | None], bytes]) -> bytes:
-        """Replace a small file by a function of its content, without losing the changes of other programs."""
+        """Replace a small file by the result of `change(content)`, without losing the changes of other programs."""
         while True:
             present, version = self.read()
             with suppress(WriteConflictError):
@@ -175,7 +174,8 @@ class Location(ABC):
                 return content
 
     def renew(self) -> None:
-        """Store the same content again, unless another program replaces or removes the file."""
+        """Store the same content again, which resets the file's age. Does nothing if another program replaces or
+        removes the file meanwhile."""
         with TemporaryFile() as file, suppress(FileNotFoundError, WriteConflictError):
             version = self.download(file)
             self.upload(mapped(file), version)

@@ -31,12 +31,13 @@ if TYPE_CHECKING:
     from types_boto3_s3 import S3Client
 
 UPLOAD_BYTES: Final = 16 << 20
-"""A larger file is uploaded in chunks, which limits the memory and what a failure repeats."""
+"""A larger file is uploaded in chunks, which limits the memory and the data to send again after a failure."""
 UPLOAD_CHUNKS_MAX: Final = 10_000
 PAGE_KEYS: Final = 1_000
-"""Both are limits of Amazon S3."""
+"""UPLOAD_CHUNKS_MAX and PAGE_KEYS are limits of Amazon S3."""
 REPEAT_S: Final = 60.0
-"""How long a request is repeated after its first failure, unless AWS_MAX_ATTEMPTS is set. It outlasts a restart."""
+"""How long a request is repeated after its first failure, unless AWS_MAX_ATTEMPTS is set. The time suffices for a
+restart of the server."""
 PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 5.0
 REPORTED_FAILURE: Final = 3
@@ -56,7 +57,8 @@ def connect() -> "S3Client":
 
 
 class _UploadLostError(StorageUnavailableError):
-    """The server has completed or dropped an upload in chunks. The enclosing call repeats the whole upload."""
+    """The server no longer knows a multipart upload, because it has completed or dropped the upload. The enclosing
+    `Server.call` repeats the whole upload."""
 
 
 class Server:
@@ -75,7 +77,7 @@ class Server:
         self._name: Final = "the S3 server " + re.sub(r"//.*@", "//", self._client.meta.endpoint_url)
         self.jobs: Final = jobs
         self.needs_bare_etags = False
-        """Some versions of Ceph match If-Match only without quotes."""
+        """Whether ETags are sent without quotes. Some versions of Ceph match If-Match only in this form."""
 
     def call(self, url: str, request: Callable[["S3Client"], T]) -> T:
         """Make a request, with retries. A failed attempt may have taken effect, so the request must be safe to repeat.
@@ -95,7 +97,8 @@ class Server:
             except (exceptions.ClientError, exceptions.BotoCoreError, ResponseParserError, HTTPError) as error:
                 failure = self._translated(url, error)
                 if isinstance(failure, StorageConfigError) and not has_reconnected:
-                    if time.monotonic() >= self._reconnect_at:  # a new client is expensive
+                    # A new client reads the credentials again. Creating it is expensive, so the rate is limited.
+                    if time.monotonic() >= self._reconnect_at:
                         with suppress(exceptions.BotoCoreError, ValueError):  # the credentials may be half written
                             self._client, self._reconnect_at = self._connect(), time.monotonic() + PAUSE_S_MAX
                     has_reconnected = True
@@ -141,7 +144,8 @@ class Server:
         if code in ("ExpiredToken", "TokenRefreshRequired"):
             return CredentialsExpiredError(f"{text}: renew the credentials")
         if code == str(status) and "xml" in headers.get("content-type", "") and headers.get("content-length") != "0":
-            return StorageUnavailableError(text)  # boto3 hides that the body with the real code was cut
+            # The XML body with the real error code was cut off, and boto3 has used the HTTP status as the code.
+            return StorageUnavailableError(text)
         if code == "InvalidObjectState":
             return StorageConfigError(f"{text}: retrieve the backup's objects from their archive storage class first")
         if status in (401, 403):
@@ -190,7 +194,8 @@ class S3Location(Location):
                     return "ignores conditional writes" if any(map(self._accepts, (ABSENT, f'"{0:032}"'))) else ""
                 self._server.needs_bare_etags ^= True
         except (StorageConfigError, FileNotFoundError) as error:
-            self._send("put_object", Body=b"\n")  # raises unless the condition was the cause
+            # If an unconditional write fails too, the condition was not the cause, and that error is raised instead.
+            self._send("put_object", Body=b"\n")
             return f"does not support conditional writes ({str(error).partition(': check ')[0]})"
         return "does not support conditional writes (it refuses If-Match with the current ETag)"
 
@@ -226,7 +231,8 @@ class S3Location(Location):
             page = self._server.call(str(self), lambda client: client.list_objects_v2(**query))
             sizes = {found["Key"]: found["Size"] for found in page.get("Contents", ())}
             for key in sorted([*sizes, *(found["Prefix"] for found in page.get("CommonPrefixes", ()))]):
-                if name := key.removeprefix(self._prefix).rstrip("/"):  # consoles store a directory as an object
+                # Skip the empty name: web consoles store an object for the directory itself.
+                if name := key.removeprefix(self._prefix).rstrip("/"):
                     yield name, None if key.endswith("/") else sizes[key]
             if not page.get("IsTruncated"):
                 return

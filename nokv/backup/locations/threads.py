@@ -19,8 +19,8 @@ REPORT: Final = ContextVar[Callable[[Exception | None], object]]("report", defau
 
 
 async def in_thread(work: Callable[..., T], *arguments: object, executor: Executor | None = None) -> T:
-    """Use the storage without blocking the event loop. A cancelled call waits until its thread has ended, so that no
-    write outlives a lock."""
+    """Use the storage without blocking the event loop. A cancelled call waits until its thread has ended, so that the
+    thread cannot write after the caller has released a lock."""
     context = copy_context()
     cancelled = Event()
     context.run(CANCELLED.set, cancelled)
@@ -34,7 +34,8 @@ async def in_thread(work: Callable[..., T], *arguments: object, executor: Execut
 
 
 def read_ahead(read: Callable[[S], T], items: Sequence[S], jobs: int) -> Iterator[T]:
-    """Like `map`, with `jobs` calls at once. Failed calls are repeated in the caller's thread, which can be stopped."""
+    """Like `map`, with `jobs` calls at once. The pool's threads do not retry. A failed call is repeated in the caller's
+    thread instead, where the retries can be cancelled."""
     (cancelled := Event()).set()
     with ThreadPoolExecutor(jobs, "nokv-read", CANCELLED.set, (cancelled,)) as pool:
         running = deque(pool.submit(read, item) for item in items[:jobs])

@@ -23,12 +23,13 @@ from nokv.storage.engine import ColumnFamily
 from nokv.storage.memory_engine import MemoryEngine
 
 MARGIN_MS: Final = 4 * TSO_WINDOW_MS
-"""How far the lost oracle may have been ahead of the estimate: each crash of its leader adds a window, and clocks
-differ. Values expire this much early, so the margin must stay small."""
+"""How far the lost oracle may have been ahead of the estimate: each crash of its leader moves the oracle forward by up
+to TSO_WINDOW_MS, and clocks differ. Values expire this much early, so the margin must stay small."""
 ID_GAP: Final = 1_000_000_000
-"""Number of ids that the lost stores may have allocated."""
+"""New ids skip this many values, which is more than the lost stores can have allocated."""
 COUNTER_GAP: Final = 1_000_000
-"""Number of elections, and of changes of one range, that the lost stores may have made."""
+"""Terms and region versions skip this many values, which is more than the lost stores can have used for elections or
+for changes of one range."""
 VOTERS_MAX: Final = 5
 """The default of `manifest.voters_max`. Further survivors begin as learners."""
 
@@ -42,8 +43,8 @@ def load_state(records: Iterable[tuple[bytes, bytes]]) -> ControlState:
 
 
 def oracle_time_ms(surveys: Iterable[Survey]) -> int:
-    """The latest time that the lost oracle can show now, judged without any wall clock: the newest timestamps in the
-    data, and the time since they were written."""
+    """The latest time that the lost oracle can show now, estimated from the newest timestamps in the data and the time
+    since they were written. `first_timestamp` also considers the wall clocks."""
     known = [0]
     for survey in surveys:
         known += [physical_ms(replica.newest_ts) for replica in survey.replicas]
@@ -55,7 +56,8 @@ def oracle_time_ms(surveys: Iterable[Survey]) -> int:
 def first_timestamp(surveys: Sequence[Survey], above: Ts) -> Ts:
     """The origin of the new history, which is higher than `above` and than all timestamps of the lost oracle.
 
-    The oracle follows the clocks unless it is ahead of them, so both estimates count.
+    The oracle follows the clocks unless it is ahead of them, so the higher of two estimates is used: the survivors'
+    clocks, and `oracle_time_ms`.
     """
     by_clocks_ms = max(survey.facts.wall_ms for survey in surveys) + TSO_WINDOW_MS
     return ts_of(max(max(by_clocks_ms, oracle_time_ms(surveys)) + MARGIN_MS, physical_ms(above) + 1))

@@ -86,7 +86,8 @@ def read_node(path: Path, *, untouched: bool = False) -> Iterator[StoppedNode]:
 
 @contextmanager
 def write_node(path: Path) -> Iterator[StoppedNode]:
-    """Open a directory for a rewrite. Raises as `read_node`, and RecoveryRefusedError for the wrong user."""
+    """Open a directory for a rewrite. Raises as `read_node`, and RecoveryRefusedError if another user owns the
+    directory."""
     config = NodeConfig(node=NodeSection(data_dir=str(path)))
     with ExitStack() as stack:
 
@@ -106,7 +107,8 @@ def write_node(path: Path) -> Iterator[StoppedNode]:
         worker_ids = _worker_ids(path, manifest.engine, identity)
         workers = {id_: opened(worker_directory(id_), DirectoryKind.WORKER) for id_ in worker_ids}
         for worker in workers.values():
-            garbage_map_of(worker.engine)  # the map, the sizes and the range index follow the changes
+            # Attach the garbage map and the range index, so that the rewrite keeps them and the sizes up to date.
+            garbage_map_of(worker.engine)
             index_of(worker.engine)
         yield StoppedNode(path, StoppedStore(manifest, workers), identity, datadir.read_start(path), progress)
 
@@ -136,7 +138,8 @@ def survey_node(node: StoppedNode) -> Survey:
 def _lock(stack: ExitStack, path: Path, holds: DirectoryKind) -> None:
     if datadir.inspect(path, holds) is None:
         raise MissingDataError(path, f"has no data of a {holds.value}")
-    # The processes of a killed node end a moment after their supervisor.
+    # The processes of a killed node end a moment after their supervisor, so wait for the locks of their directories. A
+    # locked node directory means that the supervisor still runs.
     give_up_s = time.monotonic() + (0 if holds is DirectoryKind.NODE else datadir.ENDING_S)
     while True:
         with ExitStack() as attempt:

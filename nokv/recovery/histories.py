@@ -1,9 +1,10 @@
 """Refuses survivors whose data have different histories. Nodes that were founded again on empty disks have the cluster
-id, region ids and log positions of the real cluster, so their replicas could outrank those with the data.
+id, region ids and log positions of the real cluster, so a plan could choose their replicas instead of the replicas with
+the real data.
 
 Every data directory has a random nonce, and the registry lists the nonces of all stores. Two stores have the same
-history if they agree on every nonce that both know. A recovery gives its survivors new nonces, so a store that has
-missed a plan is compared with the nonces from before that plan.
+history if they agree on every nonce that both know. A recovery gives its survivors new nonces, so a store that took no
+part in a recovery is compared with the nonces from before that recovery.
 """
 
 from collections.abc import Sequence
@@ -64,14 +65,16 @@ def _history_of(survey: Survey) -> _History:
 
 def _is_shared(one: _History, other: _History) -> bool:
     older, newer = sorted((one, other), key=lambda history: history.recoveries)
-    # A store that has joined after a recovery counts no recovery until it has the state of group 0.
+    # A store that has joined after a recovery has `recoveries` 0 until it receives the state of group 0. Such a store
+    # knows only its own nonce, and the other store lists the same nonce for it.
     has_joined = older.nonces == {older.store_id: newer.nonces.get(older.store_id)}
     is_same_age = older.recoveries == newer.recoveries or has_joined
     known = newer.nonces if is_same_age else newer.former_nonces
     matches = [known[id_] == nonce for id_, nonce in older.nonces.items() if nonce and known.get(id_)]
     if matches:
         return all(matches)
-    # The first version had no nonces, and version 0.3 recorded them only some seconds after the first start.
+    # There is no nonce to compare, so compare the origins. The first version had no nonces, and version 0.3 recorded
+    # them only some seconds after the first start.
     return is_same_age and (one.origin == other.origin or None in (one.origin, other.origin))
 
 

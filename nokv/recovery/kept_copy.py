@@ -2,7 +2,7 @@
 wrong plan could destroy the only replica of a key. Only the operator removes a copy.
 
 - A copy is a complete data directory: a node, a backup and another recovery can use it.
-- It gets its name when it is durable. An interrupted copy is replaced.
+- A copy gets its final name only when it is durable. An interrupted copy is replaced.
 """
 
 import errno
@@ -35,7 +35,8 @@ def keep_copy(data_dir: Path, target: Path) -> None:
         RecoveryRefusedError: the disk has too little space.
         StorageError: the disk failed.
     """
-    # The name of an unfinished copy has no timestamp, so that the next attempt finds it with any plan.
+    # The name of an unfinished copy has no timestamp, so that the next attempt finds and removes the copy even if that
+    # attempt has another plan.
     unfinished = target.with_name(f"{PREFIX}unfinished-store-{target.name.rpartition('-')[2]}")
     try:
         if not target.exists():

@@ -24,8 +24,9 @@ from nokv.recovery.transactions import Transaction, counted_after, examine_trans
 from nokv.storage.datadir import NONCE_BYTES
 
 SLACK_MS: Final = 5000
-"""Subtracted from the time up to which a range is complete. Timestamps can be a window ahead of the clocks, and a write
-can have a commit timestamp that is a little older than its acknowledgement."""
+"""A safety margin that is subtracted from the time up to which a range is complete. Timestamps can be up to
+TSO_WINDOW_MS ahead of the clocks, and a write can have a commit timestamp that is a little older than its
+acknowledgement."""
 EMPTY_REPLICAS: Final = 3
 """Maximum number of replicas of a region for a range that no survivor has."""
 
@@ -50,8 +51,8 @@ class PlannedRange(Struct, frozen=True):
     """The worker of each replica of `region`."""
     loss: Loss
     old_regions: tuple[RegionId, ...]
-    """The region of the chosen replica. If no replica has survived, the regions that the directory lists for the
-    range."""
+    """The region of the chosen replica. If no replica has survived, the regions that the region directory of group 0
+    lists for the range."""
     complete_until: Ts
     """Writes after this timestamp may be missing. Set only with Loss.RECENT."""
     unconfirmed: int
@@ -91,11 +92,12 @@ class Plan(Struct, frozen=True, tag="nokv.recovery-plan.v1", tag_field="schema")
     ranges: tuple[PlannedRange, ...]
     transactions: tuple[Transaction, ...]
     unlisted_until: Ts
-    """Transactions up to this timestamp may be incomplete without being in `transactions`. 0: there are none."""
+    """Transactions up to this timestamp may be incomplete without being in `transactions`. The value is 0 if
+    `transactions` lacks no such transaction."""
     origin: Ts
     """The first timestamp after the recovery."""
     wall_ms: int
-    """The latest clock of the survivors' machines at their surveys."""
+    """The highest wall clock time that a survivor's machine showed during its survey."""
     oracle_ms: int
     """The latest time that the lost oracle can show (see control_plane.oracle_time_ms)."""
 
@@ -207,7 +209,7 @@ def _best_control(surveys: Sequence[Survey]) -> tuple[StoreId, ControlSurvey]:
 
 
 def _trusted_stores(surveys: Sequence[Survey], state: ControlState) -> set[StoreId]:
-    """The survivors whose directories are the ones that group 0 knows, and not older images.
+    """The survivors that still have the data directory that group 0 has registered, and not an older image of it.
 
     Raises:
         RecoveryRefusedError: a survivor is not a member of the cluster.

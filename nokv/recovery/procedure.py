@@ -73,7 +73,8 @@ def survey_survivor(node: StoppedNode) -> Survey:
 
 
 def _begun_plan(nodes: Sequence[StoppedNode], load: Callable[[Path], Plan]) -> Plan | None:
-    """The plan of an interrupted recovery, or of a finished one whose nodes are all here and have not run since."""
+    """Load the plan of an interrupted recovery, or return None. The plan of a finished recovery is also returned if
+    `nodes` are exactly its survivors and have not run since."""
     for node in nodes:
         progress = node.progress
         if progress is None or (progress.step is Step.DONE and progress.start != node.start):
@@ -92,14 +93,17 @@ def carry_out(plan: Plan, data_dirs: Sequence[Path], copies: Mapping[Path, Path]
         nodes = [stack.enter_context(write_node(path)) for path in data_dirs]
         checked = [check_plan(node.store, plan, node.start) for node in nodes]
         for node, progress in zip(nodes, checked, strict=True):
-            if node.path in copies and node.progress != progress:  # otherwise its rewrite has begun
+            # If the node has stored this progress already, its rewrite has begun, and it is too late for a copy.
+            if node.path in copies and node.progress != progress:
                 keep_copy(node.path, copies[node.path])
         report = msgspec.json.format(msgspec.json.encode({"schema": SCHEMA, **report_of(plan)}), indent=1)
         for node, progress in zip(nodes, checked, strict=True):
-            raise_format(node.path, FORMAT)  # older versions cannot tell the lost nodes to end
+            # Keep older versions from starting on this directory: they cannot tell a lost node that returns to stop.
+            raise_format(node.path, FORMAT)
             replace_file(node.path / PLAN_FILE, msgspec.json.encode(plan))
             begin_rewrite(node.store, progress)
-            # Until here the node could still start as it was, and must not have the report of a recovery.
+            # The report is written only now. Before `begin_rewrite`, the node could still start with its old data, and
+            # a report would describe a recovery that never happened.
             replace_file(node.path / REPORT_FILE.format(origin=plan.origin), report + b"\n")
         for node in nodes:
             rewrite(node.store, plan)

@@ -2,9 +2,9 @@
 so the choice is made for each range between two borders of any replica.
 
 1. The replica with the highest version names the region that had the keys last. Each change of a range raises the
-   version, and earlier regions of these keys have no later writes of them.
-2. Among the replicas of this region, the log with the highest last term and index wins, as in an election. It has every
-   entry that one of the others knows to be committed.
+   version, and a region accepts no writes to keys that it has given up.
+2. Among the replicas of this region, the log with the highest last term and index wins, as in an election. This log has
+   every entry that another replica knows to be committed.
 3. Among replicas with equal data, those with a damaged value are used only if there is no other.
 """
 

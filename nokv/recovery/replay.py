@@ -8,7 +8,8 @@ The replay has two passes over all replicas of the store:
 2. The remaining *unconfirmed* entries, up to the first change of a range. Entries after such a change were proposed
    before the change was applied, and would have no effect.
 
-- So every change of a range that a replay applies was committed, and versions order the replicas of different stores.
+- So every change of a range that a replay applies was committed, and ranges.py can compare the replicas of different
+  stores by their region versions.
 - Each checkpoint has the applied indexes of its data, and the logs are not changed. So an interrupted replay continues
   with the same result.
 """
@@ -65,9 +66,9 @@ class ReplayedReplica:
         self.machine: Final = RegionStateMachine(part.engine, region, LIMITS, TxnStatistics())
         self.applied, self.applied_term = stored_applied(part.engine, region.id)
         self.committed = self.applied
-        """The last entry of the first pass."""
+        """The index of the last entry that is known to be committed, at which the first pass has ended."""
         self.memberships = [region]
-        """The description after the first pass, and after each later change of the members."""
+        """The description of the region after the first pass, and after each later change of the members."""
         self.issued_ts = Ts(0)
         """A timestamp that was issued before some committed entry was proposed. The entry may belong to this region, or
         to the region from which it was split off."""
@@ -79,7 +80,7 @@ class ReplayedReplica:
 
     @property
     def region(self) -> Region:
-        """The description as of the last applied entry."""
+        """The description of the region as of the last applied entry."""
         return self.machine.region
 
     def is_committed(self, entry: Entry) -> bool:
@@ -107,7 +108,8 @@ def replay(store: StoppedStore) -> list[ReplayedReplica]:
 
 
 class _Replay:
-    """The replay of all workers of a store. A merge needs the replicas of two regions."""
+    """The replay of all workers of a store. They are replayed together, because the two regions of a merge may be in
+    different workers."""
 
     def __init__(self, store: StoppedStore) -> None:
         self._workers: Final = store.workers
@@ -133,7 +135,7 @@ class _Replay:
     def _apply_committed(self, replica: ReplayedReplica) -> bool:
         """Apply the committed entries of a replica. Returns whether there were any."""
         if replica not in self._replicas:
-            return False  # merged into another region
+            return False  # a merge has ended this replica meanwhile
         before = replica.applied
         replica.is_stuck = False
         for entry in entries_of(replica.log, replica.applied):
@@ -157,7 +159,7 @@ class _Replay:
         """Apply the next entry of a replica. Returns False if it is a merge whose source is not available."""
         machine = replica.machine
         origin = origin_of(entry)
-        with suppress(EntryError, msgspec.DecodeError):  # all replicas refuse such an entry
+        with suppress(EntryError, msgspec.DecodeError):  # skip an invalid entry, as all running replicas do
             if entry.type is not EntryType.NORMAL:
                 machine.region = region_after(machine.region, decode_conf_change(entry.type, entry.data).as_v2())
                 write_region(replica.engine, machine.region)
@@ -209,7 +211,8 @@ class _Replay:
         for family, key, value in replica_records(source.engine, source.region):
             target.engine.put(family, key, value)
             checkpoint_if_large(target.engine, self._checkpoint_bytes)
-        write_region(target.engine, source.region)  # the merge replaces it by a tombstone before the next checkpoint
+        # The merge replaces this record of the source region by a tombstone before the next checkpoint.
+        write_region(target.engine, source.region)
         return True
 
 
@@ -224,7 +227,7 @@ def entries_of(log: RaftLog, after: int = 0) -> Iterator[Entry]:
 
 
 def origin_of(entry: Entry) -> Origin | None:
-    """The origin of an entry. Returns None if the entry is empty or invalid, or changes the members."""
+    """Decode the `Origin` header of an entry. Returns None if the entry is empty or invalid, or changes the members."""
     if entry.type is EntryType.NORMAL and entry.data:
         with suppress(EntryError):
             return decode_origin(entry.data)

@@ -162,7 +162,8 @@ def _replace_replicas(part: Part, ranges: list[PlannedRange], plan: Plan, checkp
     _resolve_locks(engine, plan, checkpoint_bytes)
     for planned in ranges:
         make_replica(engine, RaftLog(part.wal, planned.region.id), planned.region)
-        # Transactions and snapshots of the old history may have read writes that are lost.
+        # The new safe point refuses all transactions and snapshots from before the recovery, because they may have read
+        # writes that are lost.
         write_gc_state(engine, planned.region.id, GcState(safe_point=plan.origin))
     part.wal.flush()
     part.wal.sync()

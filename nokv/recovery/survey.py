@@ -44,7 +44,7 @@ COMMITS_MAX: Final = 100_000
 """Number of commit records that a survey lists. This keeps surveys and plans at about 10 MB."""
 
 Position = tuple[Term, LogIndex]
-"""An entry of a log. Raft elects the replica whose last entry has the highest position."""
+"""The term and index of a log entry. Raft elects the replica whose last entry has the highest position."""
 
 
 class NodeFacts(Struct, frozen=True):
@@ -54,7 +54,8 @@ class NodeFacts(Struct, frozen=True):
     data_format: int
     wall_ms: int
     control_idle_ms: int
-    """Time since the store learned of the oracle's last window, 0 if it is unknown."""
+    """Time since the store learned of the last window of timestamps that the oracle has reserved; 0 if it is
+    unknown."""
 
 
 class Commit(Struct, array_like=True, frozen=True):
@@ -81,7 +82,8 @@ class ReplicaSurvey(Struct, frozen=True):
     memberships: tuple[Region, ...]
     """The description of the region after the committed entries, and after each later change of the members."""
     last: Position
-    """The end of the log, or the last applied entry if the replica is stuck."""
+    """The end of the log, or the last applied entry if the replica cannot apply a merge
+    (`ReplayedReplica.is_stuck`)."""
     content: Position
     """The last entry that can have changed the data. Replicas of a region with the same `content` have equal data."""
     is_final: bool
@@ -96,11 +98,12 @@ class ReplicaSurvey(Struct, frozen=True):
     commits: tuple[Commit, ...]
     locks: tuple[Lock, ...]
     is_damaged: bool
-    """Whether a long value fails its checksum. The survey goes on, because the other keys may be nowhere else."""
+    """Whether a long value fails its checksum. Such damage does not stop the survey, because this may be the only
+    surviving replica of the other keys."""
 
     @property
     def region(self) -> Region:
-        """The description after the replay."""
+        """The description of the region after the replay."""
         return self.memberships[-1]
 
 
@@ -129,7 +132,7 @@ class Survey(Struct, frozen=True, tag="nokv.recovery-survey.v1", tag_field="sche
     """The replicas list all commits above this timestamp, except for transactions that are known to have only one
     key."""
     sizes: dict[Ts, int]
-    """Start timestamp -> number of keys, for the listed transactions whose requests are still in a log."""
+    """Maps the start timestamp of a listed transaction to its number of keys, if its requests are still in a log."""
     is_retired: bool
     """The store was told that it has left its cluster. Its data can still be backed up."""
     former_nonce: bytes = b""
@@ -236,7 +239,7 @@ def _end_of(log: RaftLog) -> Position:
 
 
 def _logged_sizes(part: Part) -> Iterator[tuple[Ts, int]]:
-    """(start_ts, number of keys) of the transactions whose requests in the logs of a worker tell this number."""
+    """Yield (start_ts, number of keys) for each request in a worker's logs that shows the size of its transaction."""
     for region_id in sorted(part.wal.groups):
         for entry in entries_of(RaftLog(part.wal, region_id)):
             origin = origin_of(entry)
@@ -306,7 +309,7 @@ def _survey_control(store: StoppedStore) -> ControlSurvey | None:
     memberships = [region]
     for entry in entries_of(log, applied):
         origin = origin_of(entry)
-        with suppress(EntryError, msgspec.DecodeError):  # all replicas refuse such an entry
+        with suppress(EntryError, msgspec.DecodeError):  # skip an invalid entry, as all running replicas do
             if entry.type is not EntryType.NORMAL:
                 memberships.append(region_after(memberships[-1], decode_conf_change(entry.type, entry.data).as_v2()))
             elif origin is not None and origin.marker == CONTROL:

@@ -1,11 +1,12 @@
 """Decides the locks in the recovered data, and finds the transactions of which only a part has survived. Ranges are
 recovered at different moments, so a transaction over several regions can be in one range and missing in another.
 
-- Clients choose start timestamps, so a transaction is identified by its start timestamp and its primary. If the primary
-  has a commit record, the locks are committed.
-- If the range of the primary may lack writes, a commit record of any key with that start timestamp is sufficient.
-- Other locks are rolled back, if the surveys list all commits since the transaction began. If they do not, the lock
-  stays, and the running cluster resolves it by its primary within seconds.
+- Clients choose start timestamps, so two transactions can share one. A transaction is therefore identified by its start
+  timestamp and its primary. If the primary has a commit record, the locks are committed.
+- If the range of the primary may lack writes, a commit record of any key with that start timestamp is sufficient to
+  commit the locks.
+- Other locks are rolled back, if the surveys list all commits since the transaction began. Otherwise the lock stays,
+  and the running cluster resolves it by reading its primary within seconds.
 - The requests in the logs tell how many keys a transaction has. If no log has its requests, a committed transaction is
   reported if it committed after the time up to which all ranges are complete.
 """
@@ -44,14 +45,14 @@ class Transaction(Struct, frozen=True):
 
     start_ts: Ts
     commit_ts: Ts
-    """0 if no commit is known."""
+    """The commit timestamp, or 0 if no commit is known."""
     state: TxnState
     keys: tuple[bytes, ...]
-    """Its keys with a commit record or a lock."""
+    """The keys of the transaction for which a commit record or a lock has survived."""
     size: int
-    """The number of all its keys, 0 if it is unknown."""
+    """The number of keys that the transaction wrote, or 0 if the number is unknown."""
     primary: bytes | None
-    """Known only if the transaction has a lock."""
+    """The primary key. Only locks name it, so it is None if the transaction has no lock."""
 
 
 def counted_after(choices: Sequence[Choice], surveys: Sequence[Survey]) -> Ts:

@@ -1,7 +1,7 @@
 """Decides whether a node that has sent no status is down.
 
-The difference matters: an operator who takes a running node for a lost one may remove it, or give up its data in a
-recovery.
+The difference matters: an operator who believes that a running node is lost may remove the node, or give up its data in
+a recovery.
 
 A node without a status counts as down only if nothing shows that it runs. It may run if it has refused the request or
 the connection, or if other nodes receive its heartbeats.
@@ -14,7 +14,8 @@ from nokv.proto.control import StatusReply, StoreInfo
 from nokv.proto.vitals import SILENT_MS
 
 KEY_REFUSED: Final = "key-refused"
-"""A node does not accept the key of the command, or only one of the two uses CURVE. Waiting does not help."""
+"""A node does not accept the key of the command, or only one side of the connection uses CURVE encryption. Waiting does
+not help."""
 NOT_ASKED: Final = "not-asked"
 """A node may run, but the command cannot get its status for another reason."""
 
@@ -29,7 +30,7 @@ class Unasked(str):
     remedy: str
 
     def __new__(cls, reason: str, remedy: str, kind: str = NOT_ASKED) -> Self:
-        """The text is `reason`."""
+        """Create a string with the text `reason`."""
         made = super().__new__(cls, reason)
         made.remedy = remedy
         made.kind = kind

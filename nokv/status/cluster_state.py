@@ -46,7 +46,7 @@ class ClusterState(Struct, frozen=True):
     rtt_us: tuple[tuple[StoreId, int], ...]
     draining: bool
     loads: tuple[RegionLoad, ...] = ()
-    """Load and size of this node's replicas. Those of other nodes are in their heartbeats."""
+    """Load and size of this node's replicas. The loads of other nodes are in the heartbeats in `peers`."""
     blocked: tuple[StoreId, ...] = ()
     safepoint_ms: int = 0
     """Physical time of the garbage collection's safe point, in milliseconds since the epoch; 0: there is none yet."""
@@ -60,7 +60,7 @@ class ClusterState(Struct, frozen=True):
     In both cases, keys must not be shown to everybody.
     """
     roles: dict[str, RoleUsage] = {}
-    """The roles that have limits."""
+    """The usage of each access role that has limits, by the name of the role."""
     control_log_differs: bool = False
     """Whether the leader of group 0 contradicts entries that this node has committed."""
 

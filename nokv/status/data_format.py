@@ -19,7 +19,7 @@ class FormatState(Struct, frozen=True):
     0 if there is none.
     """
     held_by: tuple[int, ...] = ()
-    """The stores that hold the format until an operator raises it."""
+    """The stores whose settings prevent a raise of the format until an operator requests it."""
 
     @property
     def rises_on_use(self) -> bool:
@@ -43,7 +43,7 @@ class FormatState(Struct, frozen=True):
 
 
 def format_state(nodes: Sequence[NodeStatus]) -> FormatState | None:
-    """The state according to the nodes that answer; None if there are none."""
+    """The state of the data format according to the nodes that answer. Returns None if no node answers."""
     if not nodes:
         return None
     current = max(node.formats.cluster for node in nodes)

@@ -22,7 +22,7 @@ from nokv.status.cluster_state import ClusterState
 from nokv.status.node_monitor import DOWN, UP, NodeMonitor
 
 EVENTS_MAX: Final = 512
-"""Events that are kept: about 100 KiB."""
+"""Maximum number of events that are kept. They take about 100 KiB."""
 LINES_MAX: Final = 8
 """Up to this many simultaneous changes of one kind get an event each. For more changes, a single event reports the
 count."""
@@ -150,7 +150,9 @@ class EventDetector:
             alive = peer is not None and now_ms - peer.seen_ms < SILENT_MS
             before = self._stores.get(info.id)
             if before is None and not alive:
-                continue  # not heard of yet: no event while all nodes start together
+                # The store has not been seen alive yet. Calling it down would be a false alarm when all nodes start
+                # together.
+                continue
             self._stores[info.id] = alive
             if before is True and not alive:
                 self._add("error", "node", f"node {info.id} is DOWN: silent")

@@ -8,8 +8,8 @@ The entry point is the pure function `assess_health`.
   its voters are on live nodes. A region has a leader if its known leader is on a live node. A region is
   under-replicated if any of its nodes is not alive.
 - A node without a status is DOWN only if nothing shows that it runs (answers.py). Otherwise its state is unknown.
-- A remedy suggests giving nodes up only if the directory of regions is known, no node has an unknown state, and at
-  least one node is alive.
+- A remedy suggests removing nodes as lost only if the directory of regions is known, no node has an unknown state, and
+  at least one node is alive.
 - A node acknowledges writes if all its processes are up, its disk has space, and no node reports a problem of
   PREVENTS_WRITES about it. Only such nodes count for `ready` and for the failures that the cluster survives.
 - HEALTHY: all nodes answer, all their workers are up, the control plane and every region have a leader, and no node
@@ -54,7 +54,7 @@ SETTLED_MS: Final = 10_000
 """A node that has been up for less time is still connecting to the others and catching up."""
 DOWN: Final = "DOWN"
 UNKNOWN: Final = "unknown"
-"""The states of a node without a status."""
+"""DOWN and UNKNOWN are the two states of a node that has sent no status."""
 NODE_DOWN: Final = "node-down"
 CONTROL_LEADER: Final = "control-leader"
 GATEWAY_DOWN: Final = "gateway-down"
@@ -129,13 +129,13 @@ class ClusterHealth(Struct, frozen=True):
     problems: tuple[ProblemRow, ...] = ()
     """Why the cluster is not HEALTHY: first the reported problems, then those inferred from which nodes answer."""
     ready: bool = False
-    """Whether all nodes acknowledge writes and use the format of their directories, and the control plane and every
-    region have a leader. If so, all requests are served, and a rolling restart may continue.
+    """Whether all nodes acknowledge writes and no raise of the data format is under way, and the control plane and
+    every region have a leader. If so, all requests are served, and a rolling restart may continue.
     """
     survives: Survival | None = None
     """Which further failures the cluster survives. None if the regions or the control plane's voters are unknown."""
     data_format: FormatState | None = None
-    """None if no node answers."""
+    """The state of the cluster's data format, or None if no node answers."""
     holds: tuple[str, ...] = ()
     """A sentence for each hold that keeps garbage collection from running."""
     scrub: ScrubAge | None = None
@@ -187,7 +187,7 @@ class Liveness(Struct, frozen=True):
     alive: frozenset[int]
     """The stores that answer, or whose heartbeats other stores receive."""
     is_certain: bool
-    """Whether some stores are alive and all others are down. Only then may a remedy suggest giving nodes up."""
+    """Whether some stores are alive and all others are down. Only then may a remedy suggest removing nodes as lost."""
 
 
 def liveness_of(stores: Sequence[StoreInfo], answers: Answers) -> Liveness:
@@ -351,7 +351,7 @@ def combine_reports(reports: Iterable[tuple[int, Problem]], up_ms: Mapping[int, 
     cut_off = {problem.store_id for _by, problem in reports if problem.kind in (UNREACHABLE, REFUSES)}
     for by, problem in reports:
         if problem.kind == UNHEARD and problem.store_id in cut_off:
-            continue  # the other stores report the cause
+            continue  # other stores report the cause: they cannot connect to this store
         if not _is_consequence(problem, by, up_ms):
             found.setdefault((problem.kind, problem.store_id), {}).setdefault(by, problem)
     rows = []
@@ -368,7 +368,8 @@ def _is_consequence(problem: Problem, by: int, up_ms: Mapping[int, int]) -> bool
         return up_ms.get(problem.store_id, 0) < SETTLED_MS
     if problem.kind != UNHEARD:
         return False
-    # If no other node answers, the reporting node itself may be isolated.
+    # Hearing nothing from stores that are down is only a consequence. But if no other node answers, the reporting node
+    # itself may be isolated, so its report stays.
     return len(up_ms) > 1 and not any(store_id in up_ms for store_id in problem.others if store_id != by)
 
 

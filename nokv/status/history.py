@@ -4,7 +4,7 @@ The history is always recorded, because an operator wants to see what happened b
 periods use Prometheus.
 
 Each column of the heat map is one second, and each row is a region, in key order. A column refers to the set of rows
-that was valid then, so a split shows as a new row.
+that was valid in its second, so a split shows as a new row.
 
 - With more than ROWS_MAX regions, neighbouring regions share a row, and their traffic is added up.
 - In a second without requests, percentiles are 0, so that all charts have the same points.
@@ -23,7 +23,7 @@ from nokv.status.buckets import percentile_us
 from nokv.status.view import ClusterView, escape_key
 
 COLUMNS_MAX: Final = 360
-"""Seconds that are kept."""
+"""Number of columns that are kept, one for each second."""
 ROWS_MAX: Final = 512
 METRICS: Final = ("reads", "writes", "bytes", "conflicts")
 
@@ -38,7 +38,7 @@ class Column(Struct, frozen=True):
     rows: int
     values: dict[str, tuple[int, ...]]
     ticks: tuple[str, ...] = ()
-    """Changes of regions in this second: "leader", "region"."""
+    """The kinds of region events in this second: "leader" for a new leader, "region" for a new or removed region."""
 
 
 class Rows(Struct, frozen=True):
@@ -59,7 +59,7 @@ class HeatMap:
         self._routes: Sequence[RegionRoute] | None = None
         self._ids: tuple[int, ...] = ()
         self._row_of: dict[int, int] = {}
-        """The row of each region in the newest set."""
+        """Maps each region id to the index of its row in the newest set of rows."""
         self._number = 0
 
     def add(
@@ -113,7 +113,7 @@ def _rows_of(number: int, routes: Sequence[RegionRoute]) -> Rows:
 
 
 POINTS_MAX: Final = 360
-"""Seconds that are kept."""
+"""Number of points that are kept, one for each second."""
 
 
 class Point(Struct, frozen=True):

@@ -12,7 +12,7 @@ _OWNERS: Final = {"backup": "a continuous backup", "client": "a snapshot, scan o
 
 
 def blocking_holds(reports: Iterable[GcStats]) -> list[Hold]:
-    """The holds at which the safe point has stopped, by the most recent report."""
+    """The holds at which the safe point has stopped, according to the report with the highest safe point."""
     gc = max(reports, key=lambda one: one.safe_point, default=GcStats())
     return [hold for hold in gc.holds if hold.ts <= gc.safe_point]
 

@@ -46,7 +46,8 @@ Rows = Iterable[tuple[Any, ...]]
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 BOUNDS_US: Final = tuple((1 << power) - 1 for power in range(6, 25))
-"""64 us to 17 s. Durations are whole microseconds, so "below 2^k" is "at most 2^k - 1"."""
+"""The bounds of the exported histogram buckets, from 64 us to 17 s. Each bound is 2^k - 1, because durations are whole
+microseconds and a bucket has the values below 2^k."""
 
 _LES: Final = (*(str((bound + 1) / 1e6) for bound in BOUNDS_US), "+Inf")
 _USUAL: Final = (Kind.KV_GET, Kind.KV_SCAN, Kind.KV_ONE_PHASE, Kind.KV_PREWRITE, Kind.KV_COMMIT, Kind.KV_RESOLVE_LOCK)
@@ -82,7 +83,7 @@ class NodeCollector(Collector):
             for name, status in self._statuses.items()
             if isinstance(status.metrics, WorkerMetrics | ManifestMetrics)
         }
-        """The processes that have replicas, by the label `worker`."""
+        """The metrics of the processes that have replicas, by the value of the Prometheus label `worker`."""
         self._workers: Final = [(label, one) for label, one in self._hosts.items() if isinstance(one, WorkerMetrics)]
 
     def collect(self) -> list[Metric]:

@@ -1,7 +1,7 @@
 """Monitors the processes of this node: computes states, rates and a summary from their status files.
 
-Status files have counters since the start of each process. People and other nodes need rates and states, also of a
-process that has stopped writing.
+Status files have counters since the start of each process. People and other nodes need rates and states, even for a
+process that has stopped writing its status file.
 
 - Every child of the supervisor has a row, whatever its state.
 - A process that has stopped writing has no rates. After a restart, its counters are not compared with those before.
@@ -82,7 +82,8 @@ RaftPair = tuple[RaftMetrics, RaftMetrics]
 
 
 class StatusInterval(Struct, frozen=True):
-    """Two statuses of the same run of a process. `seconds`: the time between them, 0.0 if there is only one."""
+    """Two statuses of a process, without a restart in between. `seconds` is the time between them. If the process has
+    written only one status, `old` and `new` are equal, and `seconds` is 0.0."""
 
     old: ProcessStatus
     new: ProcessStatus
@@ -107,7 +108,7 @@ class NodeMonitor:
 
         self._intervals: dict[str, StatusInterval] = {}
         self._ended_routers: list[RouterMetrics] = []
-        """The total of the routers' earlier processes, if there are any."""
+        """The sum of the counters of all router processes that have ended. The list has at most one element."""
         self._kernel: Mapping[int, str] = {}
         self.now_ms = 0
         self.wall_ms = 0
@@ -150,12 +151,13 @@ class NodeMonitor:
 
     def routers(self) -> RouterMetrics | None:
         """The total of all routers; None before the first status of a router. The counters include those of ended
-        processes, because a total that falls by one router's share would look like a reset to zero."""
+        processes, because the total would otherwise fall when one router restarts, and Prometheus takes any fall for a
+        reset to zero."""
         found = [*self._ended_routers, *self._router_metrics()]
         return _total(found) if found else None
 
     def silent_pids(self) -> list[int]:
-        """The running processes that have stopped writing."""
+        """The running processes that have stopped writing their status files."""
         return [child.pid for child in self.children() if child.pid and self._is_silent(_file_of(child.name))]
 
     def children(self) -> tuple[ChildStatus, ...]:
@@ -323,7 +325,7 @@ class NodeMonitor:
         return status is not None and self.now_ms - status.boot_ms >= STATUS_STALE_MS
 
     def _live(self, name: str) -> StatusInterval | None:
-        """The last two statuses of a process that still writes; else None."""
+        """The last two statuses of a process. Returns None unless the process runs and still writes its status file."""
         interval = self._intervals.get(name)
         if interval is None or not interval.seconds or self._is_silent(name) or self._child(name).state != RUNNING:
             return None
@@ -334,8 +336,8 @@ class NodeMonitor:
 
 
 def total_txns(metrics: Iterable[WorkerMetrics]) -> dict[str, int]:
-    """Transactions by outcome since the workers started. Two-phase transactions are counted by their primary keys,
-    one-phase ones by their replies."""
+    """Transactions by outcome since the workers started. Two-phase transactions are counted once, at their primary key.
+    One-phase transactions are counted from the replies to their requests."""
     return sum_txns(map(txns_of, metrics))
 
 

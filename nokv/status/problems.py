@@ -45,12 +45,14 @@ PREVENTS_WRITES: Final = frozenset({UNREACHABLE, REFUSES, UNHEARD, LAGGING, DISK
 """Problems of a store whose replicas may not acknowledge a write in time."""
 
 SETTLE_MS: Final = {UNREACHABLE: 5_000, REFUSES: 5_000, UNHEARD: 5_000, LAGGING: 0, DISK_SLOW: 0, MISSING: 60_000}
-"""How long each kind must last until it is reported. Lagging replicas and slow disks are found only after a while. The
-cluster adds missing replicas by itself, starting 30 s after the last change of a region."""
+"""How long each kind must last until it is reported. Lagging replicas and slow disks need no delay, because detecting
+them already takes a while. Missing replicas have a long delay, because the cluster adds them by itself, starting 30 s
+after the last change of a region."""
 BLOCKED_SETTLE_MS: Final = 15_000
 """Replaces the settling time of missing replicas if the cluster cannot add them without an administrator."""
 REASONS_MAX: Final = 4
-"""Number of reasons for missing replicas that a problem names. Problems are part of each store heartbeat."""
+"""Maximum number of reasons for missing replicas that a problem names. The text must stay short, because each store
+heartbeat contains the problems."""
 
 Key = tuple[str, StoreId]
 

@@ -5,7 +5,8 @@ share, so readers can compute the age of a status.
 
 - Commands of other versions read these records, so fields keep their positions. Fields also keep their names:
   `nokv-node stats` prints them, and scripts use them.
-- A new metric needs no field here: see registry.py, which also describes the fields that have the name of a metric.
+- A new metric needs no field here: see registry.py. If a field here has the name of a metric, registry.py has its
+  description.
 - What is sent to other nodes is defined in proto.stats.
 """
 
@@ -30,8 +31,8 @@ from nokv.proto.stats import (
 )
 
 TRAFFIC_REGIONS_MAX: Final = 2048
-"""Maximum number of regions in the status of a worker; those with the most traffic are chosen. Each takes about 40
-bytes, so all take 80 KiB of a slot."""
+"""Maximum number of regions in the status of a worker; those with the most traffic are chosen. Each region takes about
+40 bytes, so together they take 80 KiB of a slot in the status file."""
 
 GATEWAY_NAME: Final = "redis"
 """The name of the Redis gateway's process and status file."""
@@ -103,7 +104,7 @@ class LogMetrics(Struct, array_like=True, frozen=True, gc=False):
     collected_bytes: int = 0
     groups: int = 0
     lagging: int = 0
-    """Followers of regions led here that are more than `raft.log_retain_entries` behind."""
+    """The number of followers that are more than `raft.log_retain_entries` behind a leader in this worker."""
     lag_entries_max: int = 0
 
 
@@ -154,7 +155,7 @@ class WorkerMetrics(Struct, array_like=True, frozen=True, tag=1):
     worker_id: WorkerId
     stats: WorkerStats
     raft: RaftMetrics = field(name="shard")
-    """`nokv-node stats` calls it "shard", and scripts use that name."""
+    """The serialised name must stay "shard", because `nokv-node stats` prints it and scripts use it."""
     traffic: tuple[RegionTraffic, ...] = ()
     txns: dict[str, int] = {}
     txn: Histogram = Histogram()
@@ -200,7 +201,7 @@ class MemoryMetrics(Struct, array_like=True, frozen=True):
     """Processes that the kernel has killed for lack of memory."""
     killed: str = ""
     killed_ms: int = 0
-    """The name of the last killed process, and the time of the kill on the boot clock."""
+    """`killed` is the name of the last killed process, and `killed_ms` is the time of the kill on the boot clock."""
 
 
 class SupervisorMetrics(Struct, array_like=True, frozen=True, tag=4):
@@ -231,13 +232,13 @@ class ProcessStatus(Struct, array_like=True, frozen=True):
     cpu_us: int
     rss_bytes: int
     busy_us: int
-    """Time that its loop was busy since the start of the process; 0 if it has no such loop."""
+    """The total time for which the event loop of the process was busy, or 0 if the process has no such loop."""
     metrics: ProcessMetrics = field(name="figures")
-    """`nokv-node stats` calls it "figures", and scripts use that name."""
+    """The serialised name must stay "figures", because `nokv-node stats` prints it and scripts use it."""
     dials: DialMetrics = DialMetrics()
     """Only workers and the manifest report `dials` and `meter`."""
     meter: dict[str, int | Histogram] = {}
-    """The values of the registry for which the records in `metrics` have no field."""
+    """The metrics from registry.py for which the records in `metrics` have no field, by name."""
 
     def values(self) -> dict[str, Any]:
         """The values of the registry by name, wherever they are stored."""

@@ -7,14 +7,15 @@ A new metric takes one line in `Registry`::
 Count it with `host.meter.late_ticks += 1`. The value then appears in the status file, in `nokv-node stats` and at
 /metrics, and `python ops/docs/reference.py` adds the metric to docs/reference/metrics.md. Nothing else is edited.
 
-- A counter never decreases. A gauge is assigned, where its value changes or, for workers, in `WorkerReporter._sample`.
-  A histogram gets durations through `add(us)`.
+- A counter never decreases. Assign a gauge at the place where its value changes or, for workers, in
+  `WorkerReporter._sample`. A histogram gets durations through `add(us)`.
 - A field with a plain default appears in the status file and in `nokv-node stats`, but not at /metrics.
 - Keyword arguments are labels. Several fields can share a Prometheus name; the first field has the description.
 - Prometheus gets base units: a field that ends in `_ms` or `_us` is converted to seconds. Counters get `_total`.
 - Prometheus gets the value of each worker, and with `manifest=True` also the value of the manifest process.
 - Scripts use the names of the fields. Choose a name that WorkerStats and the records of process_status.py do not have:
-  their fields hold the released metrics. `nokv-node stats` shows the other values for nodes on its own machine.
+  their fields hold the released metrics. `nokv-node stats` shows metrics without such a field only for nodes on its own
+  machine.
 
 A metric of the router, the supervisor, the oracle or the cluster is one `yield` in metrics.py instead. Counts by kind
 of request and by outcome of transaction are tables in nokv/workers/base/meter.py.
@@ -198,7 +199,8 @@ class Registry:
         return kind(**others, **{name: self.value(name) for name in kind.__struct_fields__ if name not in others})
 
     def other_values(self) -> dict[str, int | Histogram]:
-        """The values for which no record has a field."""
+        """The metrics for which the records of process_status.py have no field. They are stored in
+        `ProcessStatus.meter`."""
         return {one.name: self.value(one.name) for one in fields(Registry) if one.name not in RECORD_FIELDS}
 
 

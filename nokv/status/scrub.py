@@ -20,7 +20,7 @@ Further regions are only counted, because every status contains the problem.
 
 
 class ScrubAge(Struct, frozen=True):
-    """The age of the oldest check. A worker that was never scrubbed counts from its first start."""
+    """The age of the oldest check. For a worker that was never scrubbed, the age is the time since its first start."""
 
     age_ms: int
     unchecked_workers: int
@@ -67,8 +67,9 @@ def difference_problems(nodes: Sequence[NodeStatus]) -> Iterator[tuple[StoreId, 
 
 
 def control_log_problem(store_id: StoreId) -> Problem:
-    """This may be the only sign of lost writes. A replica of a region overwrites its last entries without a report if
-    it had not stored that they were committed."""
+    """The problem of a store whose committed log of group 0 differs from the leader's log. It may be the only sign of
+    lost writes, because the regions may report nothing: a replica silently overwrites its last entries if it had not
+    stored that they were committed."""
     cause = (
         f"the committed log of the control plane on node {store_id} differs from that of the leader; another node has "
         "probably returned with an older copy of its data, and acknowledged writes may be lost"

@@ -37,7 +37,7 @@ _MAGIC: Final = b"NKVBEAT"
 FORMAT: Final = 1
 HEAD_BYTES: Final = 64
 SLOT_BYTES: Final = 128 << 10
-"""Enough for a worker with `TRAFFIC_REGIONS_MAX` regions."""
+"""The size of each of the two slots. It suffices for the status of a worker with `TRAFFIC_REGIONS_MAX` regions."""
 FILE_BYTES: Final = HEAD_BYTES + 2 * SLOT_BYTES
 
 _SLOT: Final = struct.Struct("<QII")
@@ -60,7 +60,7 @@ class StatusFileWriter:
     """Writes the status file of one process."""
 
     def __init__(self, run_dir: str | Path, name: str) -> None:
-        """Create the file, or continue the one of the previous process.
+        """Create the file, or reuse the file that the process had before its restart.
 
         Raises:
             StatusFileError: the file system refuses.
@@ -152,7 +152,7 @@ def names(run_dir: str | Path) -> list[str]:
 
 
 def clear(run_dir: str | Path) -> None:
-    """Remove all status files and their directory. The supervisor calls this before and after a run."""
+    """Remove all status files and their directory. The supervisor calls this when the node starts and when it stops."""
     directory = directory_of(run_dir)
     for name in names(run_dir):
         (directory / f"{name}{SUFFIX}").unlink(missing_ok=True)
@@ -174,7 +174,8 @@ def _map(path: Path, *, write: bool) -> mmap.mmap:
     fd = os.open(path, flags | os.O_CLOEXEC, 0o600)
     try:
         if write and os.fstat(fd).st_size != FILE_BYTES:
-            # If the file had holes and the disk were full, a write to the map would kill the process with SIGBUS.
+            # Allocate all blocks now. If the file had holes and the disk were full, a write to the map would kill the
+            # process with SIGBUS.
             os.posix_fallocate(fd, 0, FILE_BYTES)
         elif os.fstat(fd).st_size != FILE_BYTES:
             raise ValueError("the status file does not have its full length yet")

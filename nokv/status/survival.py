@@ -26,9 +26,10 @@ NAMED_MAX: Final = 6
 """Number of domains or nodes that a line of text names."""
 
 Quorums = tuple[frozenset[StoreId], ...]
-"""The sets of stores of which a group needs a majority each."""
+"""The voters of a Raft group as sets of stores: one set, or two in a joint configuration. The group needs a majority of
+each set."""
 Placements = tuple[tuple[Quorums, int], ...]
-"""The different sets of voters of all regions, each with the number of its regions."""
+"""Each distinct `Quorums` value in the cluster, with the number of regions that have these voters."""
 
 
 class WeakPoint(Struct, frozen=True):
@@ -44,9 +45,10 @@ class Survival(Struct, frozen=True):
     """The failures that the cluster survives."""
 
     losses: dict[str, int]
-    """For each level in use and for nodes: how many of its domains can fail at once, whichever they are."""
+    """Maps each level in use, such as "zone" or "node", to the number of its failure domains that can fail at once,
+    whichever domains they are."""
     weak_points: tuple[WeakPoint, ...] = ()
-    """The domains whose loss alone would stop a Raft group, the widest first.
+    """The domains whose loss alone would stop a Raft group, ordered from the widest level down to single nodes.
 
     Groups that have no majority now are left out.
     """
@@ -79,7 +81,7 @@ def assess_survival(
     return _assess(layout.group_zero.quorums(), placements, labels, layout.leader_zone, frozenset(running))
 
 
-@lru_cache(maxsize=1)  # a node assesses the cluster each second
+@lru_cache(maxsize=1)  # a node repeats this call each second, usually with the same arguments
 def _assess(
     control: Quorums,
     placements: Placements,

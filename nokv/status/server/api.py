@@ -36,7 +36,8 @@ from nokv.status.view import (
 )
 
 LOOP_HANGS_MS: Final = 10_000
-"""If the manifest's loop has not updated its state for this long, it hangs, and the process should be restarted."""
+"""If the manifest's loop has not updated its state for this long, the loop counts as hanging: /livez fails, and the
+process should be restarted."""
 STREAM_PATH: Final = "/api/v1/stream"
 PROBE_PATHS: Final = frozenset({"/livez", "/readyz"})
 
@@ -230,7 +231,8 @@ def readiness(sample: Sample | None) -> dict[str, str]:
 
 
 def _disk_note(sample: Sample | None) -> str:
-    """The state of a disk that does not keep the node from being ready. A full node serves reads and deletes."""
+    """Describe the disk for /readyz when the disk does not make the node unready. The disk may still be slow, or full:
+    a node with a full disk serves reads and deletes."""
     if sample is None or sample.cluster is None:
         return "ok"
     node = sample.cluster.own.node

@@ -30,11 +30,11 @@ from nokv.status.server.tokens import Tokens
 CONNECTIONS_MAX: Final = 64
 """Maximum number of open connections: enough for some browsers with six connections each, and monitoring systems."""
 STREAMS_MAX: Final = 16
-"""Open event streams: one for each open status page."""
+"""Maximum number of open event streams. Each open status page uses one stream."""
 HEAD_BYTES_MAX: Final = 16 << 10
 """Maximum size of the request line and the headers."""
 BODY_BYTES_MAX: Final = 16 << 10
-"""Largest body of a request, which is ignored. A longer one ends the connection."""
+"""Maximum size of a request's body. Bodies are read and ignored, and a longer body ends the connection."""
 IDLE_S: Final = 30.0
 WRITE_S: Final = 10.0
 """Longest time to send a reply."""
@@ -153,7 +153,8 @@ class HttpServer:
             if not self._streams:
                 self._hello = b""  # without streams nothing is published, so the last event would become outdated
             await close_connection(writer, WRITE_S)
-            del self._connections[writer]  # last, because the connection counts while it has a descriptor
+            # This comes last, because the connection counts towards CONNECTIONS_MAX while it has a file descriptor.
+            del self._connections[writer]
 
     async def _serve_requests(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         connection = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_BYTES_MAX)
@@ -205,7 +206,7 @@ class HttpServer:
             return Response(status, _TEXT, b"ok\n" if status == 200 else b"not ok\n")
         response = self._get(path, query)
         known = b",".join(value for name, value in request.headers if name == b"if-none-match").decode("latin-1")
-        # A proxy that compresses replies marks their tags with W/.
+        # A proxy that compresses replies adds W/ to their ETags, so the comparison ignores this prefix.
         if response.etag and response.etag in (tag.strip().removeprefix("W/") for tag in known.split(",")):
             return Response(304, response.content_type, b"", response.etag)
         return response

@@ -38,7 +38,8 @@ log = logging.getLogger("nokv.status")
 REFRESH_MS: Final = 250
 """Time between two updates while a status page is open."""
 IDLE_REFRESH_MS: Final = 1000
-"""Time between two updates otherwise: heartbeats, metrics and commands need the metrics of the last second."""
+"""Time between two updates while no status page is open. Updates cannot stop, because heartbeats, /metrics and commands
+need the metrics of the last second."""
 SECOND_MS: Final = 1000
 """Time between two entries of the history and two stream messages. A change of the health is sent at once."""
 BIND_RETRY_S: Final = 2.0

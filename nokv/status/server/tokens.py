@@ -2,8 +2,8 @@
 
 - Each line is one token. A server accepts all of them, and a command sends the first. So a token can be replaced
   without a moment in which either side is refused.
-- A request has its token as `Authorization: Bearer TOKEN`, or as the password of Basic authentication, for which
-  browsers show a dialog and which they also send with the page's own requests.
+- A request has its token as `Authorization: Bearer TOKEN`, or as the password of Basic authentication. Browsers ask for
+  this password in a dialog, and then send it with all requests of the status page.
 - No message contains a token.
 """
 

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 FROM_STDIN = "-"
 DOUBTED_TTL_S = 10 * 365 * 86_400
-"""A longer --ttl without a unit is probably a Unix time or milliseconds."""
+"""A longer --ttl without a unit causes a warning, because it is probably a Unix time or milliseconds."""
 
 
 @click.group(epilog=EXIT_CODES, result_callback=exit_code_of, context_settings={"help_option_names": ["-h", "--help"]})
@@ -263,7 +263,7 @@ def export_file(
 def _encoding(_ctx: click.Context, _param: click.Parameter, name: str | None) -> str | None:
     try:
         if name is not None:
-            b"".decode(name)  # refuses codecs that do not make text
+            b"".decode(name)  # meant to refuse non-text codecs, but Python skips the check for empty bytes
             codecs.getincrementaldecoder(name)
         return name
     except (LookupError, UnicodeError):

@@ -1,4 +1,5 @@
-"""The output of `nokv queue`. The command lacks the codec of the programs, so it shows jobs as they are stored."""
+"""The output of `nokv queue`. The command does not know the codec that the application uses, so it shows jobs as they
+are stored."""
 
 import re
 from collections.abc import Iterator, Sequence
@@ -31,7 +32,7 @@ def print_queue(snapshot: nokv.Snapshot, prefix: bytes, *, as_json: bool) -> Non
     claim = b""
     for key, _ in snapshot.scan(prefix=keys.jobs, keys_only=True, page=10_000):
         if _JOB_ID.fullmatch(job_id := key.removeprefix(keys.jobs)):
-            while claim_key < keys.claims + job_id:  # both scans have the order of the IDs
+            while claim_key < keys.claims + job_id:  # both scans are ordered by job ID, so they advance together
                 claim_key, claim = next(claims, None) or (keys.jobs, b"")
             state = _state(claim if claim_key == keys.claims + job_id else None)
             counts[state] += 1

@@ -49,7 +49,7 @@ from nokv.tables.errors import subject
 from nokv.tables.records.versions import Versions
 
 CHUNK: Final = 256
-"""Records in one request."""
+"""Maximum number of records that one request reads."""
 _decode_json: Final = msgspec.json.Decoder(float_hook=Decimal).decode
 
 
@@ -236,7 +236,7 @@ def _print_record(raw: bytes, codec: CodecName, *, as_json: bool) -> None:
     version, body = Versions({}, codec).of(raw)
     try:
         text = msgspec.json.encode(FORMATS[codec].decode(body))
-    except (*DECODE_ERRORS, KeyError, TypeError):  # a codec of the program, or a damaged record
+    except (*DECODE_ERRORS, KeyError, TypeError):  # the record has a custom codec, or is damaged
         text = msgspec.json.encode(key_text.encode(body))
     if as_json:
         emit_json("nokv.table.record.v1", {"version": version, "record": msgspec.Raw(text)})

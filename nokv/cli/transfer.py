@@ -89,7 +89,7 @@ class Entry(NamedTuple):
 
 
 class ImportStopped(CommandError):
-    """The import has ended early. `written`: number of rows that it has written."""
+    """The import has ended early. `written` is the number of rows that it has written."""
 
     def __init__(self, message: str, exit_code: int, written: int) -> None:
         super().__init__(message, exit_code)
@@ -112,7 +112,7 @@ def check_export(db: "Client", selection: Selection, path: Path | None, form: st
     ending = _ending(path)
     if ending in (_OTHER_FORMATS | (_JSON if form == "csv" else _TABLES.keys())):
         warn(f"the name ends in {ending}, but the file gets the format {form}")
-    # `first_key` never suspends, so the check needs no event loop
+    # `first_key` never suspends, so one `send` runs the whole coroutine, and no event loop is needed.
     with exit_on(SelectionError, code=EXIT_DEGRADED), suppress(StopIteration):
         selection.check("the cluster", first_key, warn).send(None)
 
@@ -146,7 +146,7 @@ def _table_line(key: bytes, value: bytes, separator: str, records: bool) -> str:
     fields = [encode(key), encode(value)]
     if records:
         fields.append(_migrated_text(key, value) or "")
-    if is_blank(fields):  # an import would skip the row
+    if is_blank(fields):  # an import skips blank rows, so write the key in an encoded form
         fields[0] = coded(key)
     return line_of(fields, separator)
 
@@ -157,7 +157,8 @@ def _json_line(key: bytes, value: bytes) -> str:
 
 
 def form_of(path: Path | None, form: str | None) -> str:
-    """The format of an export: the given one, or the one that the file name ends in, or NDJSON."""
+    """The format of an export: `form` if it is given, CSV if the file has the extension of a table, and otherwise
+    NDJSON."""
     return form or ("csv" if _ending(path) in _TABLES else "ndjson")
 
 
@@ -191,7 +192,8 @@ def opened(path: Path | None) -> Iterator[IO[str]]:
             finally:
                 target.detach()
             return
-        if str(path).startswith(_DESCRIPTORS) or (path.exists() and not path.is_file()):  # /dev/null, a pipe
+        # A descriptor, a pipe or a device such as /dev/null cannot be replaced, so write to it directly.
+        if str(path).startswith(_DESCRIPTORS) or (path.exists() and not path.is_file()):
             with open(path, "w", encoding="utf-8", newline="") as file:
                 yield file
             return
@@ -206,7 +208,7 @@ def opened(path: Path | None) -> Iterator[IO[str]]:
             os.replace(part, whole)
         finally:
             part.unlink(missing_ok=True)
-    except nokv.NokvError:  # some of these errors are OSErrors, too
+    except nokv.NokvError:  # some client errors are also OSErrors, and must not be reported as errors of the file
         raise
     except OSError as error:
         raise CommandError(f"{path or '-'}: {error.strerror}", EXIT_UNEXPECTED) from error
@@ -253,8 +255,8 @@ def read_entries(file: BinaryIO, source: Source, notice: Callable[[str], None] =
 
 
 def _with_form(lines: Iterator[str], source: Source) -> tuple[Iterator[str], str]:
-    """The lines and their format. Unless a format is given, it is JSON if it begins with an object or an array of
-    objects or has a JSON extension, and CSV otherwise."""
+    """The lines and their format. Unless a format is given, a file is JSON if it has a JSON extension, or begins with
+    an object or an array of objects. Any other file is CSV."""
     if source.form is not None:
         return lines, source.form
     seen = []
@@ -307,11 +309,12 @@ def count_rows(file: BinaryIO, source: Source) -> int | None:
     """The number of rows of a file, for progress messages. Returns None if the file is a pipe or cannot be read to its
     end.
 
-    The position of the file is kept. Opening its path again would not do: on macOS, /dev/stdin and /dev/fd/N share the
-    position with the open file.
+    The position of the file is kept. Opening the path a second time would not protect the position, because on macOS,
+    /dev/stdin and /dev/fd/N share the position with the open file.
     """
     try:
-        if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):  # on Windows, pipes claim to be seekable
+        # `seekable` is not used, because on Windows pipes claim to be seekable.
+        if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
             return None
         position = file.tell()
     except OSError:
@@ -385,7 +388,7 @@ class _Import:
         try:
             self._put([pair for _, pair in self._batch])
             self._written += len(self._batch)
-        except _ROW_ERRORS:  # a batch is written completely or not at all, so each row is tried alone
+        except _ROW_ERRORS:  # nothing of the batch was written, so write its rows singly to find the refused row
             for line, pair in self._batch:
                 try:
                     self._put([pair])

@@ -25,15 +25,15 @@ GRACE_S: Final = 60.0
 FILL_TIMEOUT_S: Final = 600.0
 
 Watch = Callable[[Sequence[int], float, float], None]
-"""Called with the process ids of the clients, and with begin and end of the measured time on the monotonic clock. It
-may wait until that end."""
+"""Called with the process ids of the clients, and with begin and end of the measured time on the monotonic clock. The
+function may block until the measured time ends."""
 
 
 class Launch(Struct, frozen=True):
     """How client processes are started."""
 
     command: tuple[str, ...] = module_command("nokv.cli.bench.load")
-    """Gets a `LoadSpec` as its last argument, and behaves as described in load.py."""
+    """The command of a client process. It gets a `LoadSpec` as its last argument, and behaves as load.py describes."""
     environ: Mapping[str, str] = {}
     """Further environment variables."""
     watch: Watch | None = None
@@ -87,7 +87,7 @@ def run_clients(specs: Sequence[LoadSpec], timeout_s: float, launch: Launch = LA
     """Run a client process for each of `specs`.
 
     Raises:
-        CommandError: one of them failed.
+        CommandError: a client process failed.
     """
     processes = [
         subprocess.Popen(

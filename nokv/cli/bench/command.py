@@ -29,7 +29,7 @@ from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE
 
 PERCENTILES = (50.0, 90.0, 99.0, 99.9)
 CHANGE_TIMEOUT_S = 60.0
-"""Time for a split or a merge, which may have to move a replica."""
+"""Timeout of a split or a merge. It is long because a replica may have to move first."""
 CLIENT_CPU_MAX = 0.95
 DELETE_BATCH = 500
 
@@ -176,7 +176,7 @@ def bench(
 
 @contextmanager
 def two_regions(url: str, keys: int) -> Iterator[None]:
-    """Split the region that has all keys of a run, if there is one, and merge its parts afterwards.
+    """If one region has all keys of the benchmark, split that region, and merge its parts after the block.
 
     Raises:
         NokvError: the split or the merge has failed.

@@ -15,7 +15,7 @@ SUB_BITS: Final = 5
 _SUB: Final = 1 << SUB_BITS
 _FIRST_BITS: Final = LINEAR.bit_length()
 VALUE_MAX: Final = (1 << 40) - 1
-"""12 days in microseconds; longer values count as this."""
+"""The highest recorded value, 12 days in microseconds. Larger values are recorded as VALUE_MAX."""
 
 assert 1 << SUB_BITS == LINEAR // 2
 

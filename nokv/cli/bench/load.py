@@ -63,14 +63,16 @@ class LoadSpec(Struct, frozen=True):
     seed: int
     fill_from: int = 0
     fill_to: int = 0
-    """The keys to write before the load starts. Writing them is timed separately."""
+    """The keys with numbers from `fill_from` up to `fill_to` are written before the load starts. Writing them is timed
+    separately."""
     process: int = 0
     processes: int = 1
-    """`process` is the index of this process among `processes`. Each process uses it to insert different records."""
+    """`process` is the index of this process among `processes`. The index ensures that no two processes insert the same
+    record."""
     reads: float = 0.5
     """The share of gets in the workload mixed."""
     batch: int = 100
-    """Keys of each request of the workloads in BATCHES."""
+    """The number of keys in each request of the workloads in BATCHES."""
 
 
 class LoadResult(Struct):
@@ -119,7 +121,7 @@ class Load:
         """Make connections and learn routes before the first measured request.
 
         Raises:
-            ValueError: transactions over two regions cannot be measured where all keys lie in one.
+            ValueError: the workload txn needs two regions, but its keys lie in a single region.
         """
         await self._db.get(key_of(0))
         if self._spec.workload == "txn":
@@ -317,7 +319,8 @@ async def main_async(spec: LoadSpec, out: BinaryIO) -> LoadResult:
 def main() -> int:
     """Run the load that the first argument describes (a `LoadSpec` as JSON), and print the result."""
     spec = msgspec.json.decode(sys.argv[1], type=LoadSpec)
-    with open(sys.stdout.fileno(), "wb", closefd=False) as out:  # has a buffer even with PYTHONUNBUFFERED
+    # Unlike sys.stdout, this stream is buffered even with PYTHONUNBUFFERED.
+    with open(sys.stdout.fileno(), "wb", closefd=False) as out:
         out.write(msgspec.json.encode(uvloop.run(main_async(spec, out))))
     return 0
 

@@ -1,7 +1,8 @@
 """The workloads A to F of YCSB (Yahoo! Cloud Serving Benchmark): which operation comes next, and on which record.
 
 Records are chosen with a Zipf distribution, as YCSB does it: a few are requested very often. Workload D prefers the
-newest records instead. The records are numbers, and their keys are hashes: popular ones are spread over all regions.
+newest records instead. The records are numbers, and their keys are hashes, so the popular records are spread over all
+regions.
 """
 
 from random import Random
@@ -97,5 +98,5 @@ class Records:
         return self._next - self._step
 
     def inserted(self, number: int) -> None:
-        """The record can be read from now on."""
+        """Note that the insert of a record has succeeded, so that `existing` may choose the record."""
         self._inserted.append(number)

@@ -37,7 +37,7 @@ NO_LIMIT = "none"
 
 
 def cluster_options(command: Command) -> Command:
-    """The options that `connected` takes."""
+    """Add the options whose values `connected` needs: --url, --topology and --timeout."""
     return reach_options(timeout_option(TIMEOUT_S)(command))
 
 
@@ -152,7 +152,7 @@ def role() -> None:
 
 def _prefixes(ctx: click.Context, _param: click.Parameter, texts: tuple[str, ...]) -> list[bytes]:
     prefixes = [key_from_argument(text, as_hex=False) for text in texts]
-    if b"" in prefixes:  # often a variable that is not set
+    if b"" in prefixes:  # an empty prefix often comes from an unset shell variable
         raise click.BadParameter("the prefix is empty: give --read-all or --write-all for all keys")
     if ctx.command is not revoke_rights:
         for text in texts:

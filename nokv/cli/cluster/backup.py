@@ -108,7 +108,7 @@ def _prune_time(text: str) -> _PruneTime:
 
 def _selection(prefixes: Sequence[str], tables: Sequence[str], verb: str) -> Selection:
     wanted = [key_from_argument(prefix, as_hex=False) for prefix in prefixes]
-    if not all(wanted):  # perhaps a variable of a script is not set
+    if not all(wanted):  # an empty prefix often comes from an unset shell variable
         raise click.UsageError(f"--prefix is empty: omit it to {verb} all keys")
     try:
         return Selection(wanted, tables)
@@ -128,7 +128,8 @@ def _renaming(prefixes: Sequence[str], tables: Sequence[str], to_prefix: str | N
         return UNCHANGED
     if tables or len(prefixes) > 1:
         raise click.UsageError("--to-prefix replaces a single --prefix: run several commands; a table needs --to-table")
-    if not (new := key_from_argument(to_prefix, as_hex=False)):  # perhaps a variable of a script is not set
+    # An empty prefix often comes from an unset shell variable.
+    if not (new := key_from_argument(to_prefix, as_hex=False)):
         raise click.UsageError("--to-prefix is empty: give the new prefix, or omit the option")
     return Renaming(key_from_argument(prefixes[0], as_hex=False) if prefixes else b"", new)
 
@@ -291,7 +292,7 @@ def _verify(folder: Location, *, as_json: bool) -> None:
 
 
 def _back_up_stopped(folder: Location, data_dirs: Sequence[Path], *, with_users: bool, as_json: bool) -> int:
-    from nokv.cli.cluster import stopped_backup  # here, because it loads the code of the nodes
+    from nokv.cli.cluster import stopped_backup  # imported late, because it loads the code of the nodes
 
     began = time.monotonic()
     with Bars("backup") as bars:
@@ -504,7 +505,8 @@ def _unless_finished(*steps: Callable[[], None]) -> Iterator[None]:
             step()
 
     def end(number: int, _frame: object) -> None:
-        signal.signal(number, signal.SIG_IGN)  # `timeout` sends its signal twice
+        # The program `timeout` sends its signal twice, and the second signal must not interrupt the clean-up.
+        signal.signal(number, signal.SIG_IGN)
         try:
             clean_up()
         finally:
@@ -513,7 +515,8 @@ def _unless_finished(*steps: Callable[[], None]) -> Iterator[None]:
 
     with ExitStack() as handlers:
         for number in (signal.SIGTERM, signal.SIGHUP):
-            if signal.getsignal(number) is signal.SIG_DFL:  # nohup ignores SIGHUP
+            # An ignored signal, such as SIGHUP under nohup, stays ignored.
+            if signal.getsignal(number) is signal.SIG_DFL:
                 handlers.callback(signal.signal, number, signal.signal(number, end))
         try:
             yield
@@ -536,13 +539,14 @@ def run_or_refuse(work: Coroutine[Any, Any, T]) -> T:
     """Run a backup or restore, and turn every expected failure into a message and an exit code.
 
     Raises:
-        CommandError: it failed.
+        CommandError: the backup or restore failed.
     """
 
     async def alone() -> T:
         try:
             return await work
-        except ExceptionGroup as group:  # not except*: Python 3.11 wraps exceptions raised in it once more
+        # `except*` is avoided, because Python 3.11 wraps an exception from such a handler in a new group.
+        except ExceptionGroup as group:
             raise first_of(group) from None
 
     with explained_failures():

@@ -94,7 +94,7 @@ def print_results(results: list[Result]) -> None:
 
 
 class NodeCompaction:
-    """Compacts one node, by repeating the request until each worker has ended or is silent."""
+    """Compacts one node. The request is repeated until each worker has finished its compaction or stops answering."""
 
     def __init__(self, admin: AdminClient, store: StoreInfo, timeout_s: float) -> None:
         self._admin: Final = admin
@@ -105,7 +105,8 @@ class NodeCompaction:
         self._heard_at: Final[dict[int, float]] = {}
 
     def run(self) -> list[Result]:
-        """Wait for the results. If they do not all come, or after Ctrl-C, the rest is cancelled."""
+        """Wait for the results of all workers. If some results do not arrive, or after Ctrl-C, the unfinished
+        compactions are cancelled."""
         try:
             self._wait()
         except AdminError as error:
@@ -144,7 +145,8 @@ class NodeCompaction:
             self._heard_at.setdefault(worker, time.monotonic())
         for report in reply.reports:
             earlier = self._reports.get(report.worker_id, report)
-            if earlier is report or not earlier.has_ended:  # a worker that has restarted begins again
+            # Never replace a final report: a worker that restarts afterwards would report a new compaction.
+            if earlier is report or not earlier.has_ended:
                 before_bytes = earlier.before_bytes or report.before_bytes
                 self._reports[report.worker_id] = replace(report, before_bytes=before_bytes)
                 self._heard_at[report.worker_id] = time.monotonic()

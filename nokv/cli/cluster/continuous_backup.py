@@ -49,7 +49,7 @@ async def run_follower(
 
 
 def _log(text: str) -> None:
-    with suppress(OSError):  # the log may be on the backup's full disk
+    with suppress(OSError):  # stderr may be a file on the backup's full disk, which must not stop the follower
         click.echo(f"{time.strftime('%Y-%m-%dT%H:%M:%SZ', time.gmtime())} {text}", err=True)
 
 

@@ -4,8 +4,8 @@ upgrade, release holds of the safe point, and cut nodes off to test how programs
 A scheduler stays switched on or off only until another node leads the control plane. For a lasting change, use the
 settings `schedule.*`. Switching a scheduler off cancels the operations that it has begun.
 
-Only nodes that were started with --chaos allow a block. The node's router drops all messages from and to the blocked
-nodes. Clients still reach the node. It forgets the block when it restarts.
+Only nodes that were started with --chaos can be cut off, which is called a *block*. The node's router drops all
+messages from and to the blocked nodes. Clients still reach the node. The node forgets the block when it restarts.
 
 Exit code 3: refused, a node prevents the raise, or a hold does not exist or stays. Exit code 4: no answer.
 """

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 
 MIB: Final = 1 << 20
 LISTED_S: Final = 3.0
-"""Longest time that a command waits until the directory shows its change. The directory learns of it with the next
-heartbeats, about a second later."""
+"""Longest time that a command waits until the region directory shows its change. The directory learns of the change
+with the next heartbeats, about a second later."""
 LISTED_POLL_S: Final = 0.1
 LISTED_CALL_MS: Final = 500
 """Timeout of each request for the directory: nodes that are down must not delay the command."""
@@ -180,7 +180,8 @@ def split(ctx: click.Context, region_id: int | None, keys: tuple[str, ...], as_h
 
 
 def _running_cluster(ctx: click.Context, refusal: str) -> tuple[Mapping[str, Any], bool]:
-    """The options of the group, and whether to print JSON. Raises CommandError if they name a stopped node."""
+    """The options of `nokv-node regions`, and whether to print JSON. Raises CommandError if the options name a stopped
+    node."""
     assert ctx.parent is not None
     if ctx.parent.params.get("data_dir") is not None:
         raise CommandError(f"a stopped node's {refusal}: give --url or --topology", EXIT_USAGE)

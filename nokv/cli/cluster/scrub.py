@@ -195,7 +195,7 @@ def replace(ctx: click.Context, region_id: int, store: int, source: int | None, 
         if not any(one.region_id == region.id for node in _nodes(reach) for one in node.differences):
             warn(f"no difference is known in region {region_id}")
     peer = region.peer_on(StoreId(store))
-    if peer is None or peer.role is PeerRole.LEARNER:  # as after an interrupted replacement
+    if peer is None or peer.role is PeerRole.LEARNER:  # an interrupted replacement can leave this state
         warn(f"node {store} has no voter of region {region_id}, and gets one")
     ask_to_continue(f"Delete the data of region {region_id} on node {store}?", yes=yes)
 

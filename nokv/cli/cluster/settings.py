@@ -28,7 +28,8 @@ POLL_S: Final = 0.05
 ANSWER_MS: Final = 1000
 """Time for which a node may be silent before it counts as down."""
 GLANCE_MS: Final = 300
-"""How long `config show` waits for a cluster. It must also be quick where none runs."""
+"""How long `config show` waits for a cluster. The time is short, because the command is also used where no cluster
+runs."""
 
 Answers = dict[StoreId, SettingsReply | AdminError]
 

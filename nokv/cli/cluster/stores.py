@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 POLL_S = 0.5
 CALL_S_MAX = 10.0
-"""Timeout of one request, however long --wait is."""
+"""Maximum timeout of a single request, even if --wait is longer."""
 NEEDS_MAJORITY = f"this needs a majority of the nodes, also with --force; if it is lost for good: {RECOVER_REMEDY}"
 
 
@@ -103,7 +103,7 @@ def decommission(
 
 
 def warn_of_lost_majority(db: "Client", store_id: int) -> None:
-    """Say so if a store cannot leave, because some of its regions have no majority. Raises NokvError."""
+    """Print a warning if a store cannot leave, because some of its regions have no majority. Raises NokvError."""
     for view in db.cluster.stores():
         if view.info.id == store_id and RECOVER_REMEDY in view.waits:
             click.echo(f"store {store_id} cannot leave: {view.waits}", err=True)

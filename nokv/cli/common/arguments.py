@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 import click
 
 _NUMBER: Final = re.compile(r"-\.?\d[\d.,]*")
-"""A negative number. It is a value, because no option has such a name."""
+"""Matches a negative number. Such a word is always a value, because no option has such a name."""
 _DRY_RUN: Final = "--dry-run"
 
 
@@ -142,7 +142,8 @@ def _divided(root: click.Command, given: Sequence[str]) -> tuple[list[_Level], l
 
 
 def _with_numbers(words: list[str], options: dict[str, int]) -> list[str]:
-    """The words of a command with its arguments behind "--". Otherwise click takes -5 for an option."""
+    """Reorder the words of a command so that its positional arguments follow "--". Otherwise click would take an
+    argument such as -5 for an option."""
     own: list[str] = []
     plain: list[str] = []
     at = 0
@@ -166,7 +167,8 @@ def _level(command: click.Command, parent: click.Context | None = None) -> _Leve
 
 
 def _next_command(levels: list[_Level], words: list[str]) -> tuple[int, click.Command] | None:
-    """The subcommand of the last command, if only options precede it."""
+    """Find the subcommand of `levels[-1]` in `words`, and return its position and the subcommand. Only options may
+    precede it."""
     context = levels[-1].context
     group = context.command
     if not isinstance(group, click.Group):

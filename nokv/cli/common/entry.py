@@ -55,8 +55,8 @@ class Outlet(io.FileIO):
     error."""
 
     def write(self, data: "ReadableBuffer", /) -> int:
-        """Write or discard bytes, and return their number. All bytes are written, because a caller without a buffer
-        ignores the rest if only some were written."""
+        """Write or discard bytes, and return their number. A partial write is continued here, because an unbuffered
+        text stream ignores the returned number and would lose the rest."""
         view = memoryview(data).cast("B")
         at = 0
         while at < len(view) and not self.unread:
@@ -65,7 +65,7 @@ class Outlet(io.FileIO):
             except OSError as error:
                 self.unread, self.fault = True, None if is_closed_pipe(error) else error
             else:
-                if written is None:  # another process has made the pipe non-blocking
+                if written is None:  # the pipe is full, and another process has made it non-blocking
                     select.select([], [self], [])
                 at += written or 0
         return len(view)
@@ -77,7 +77,7 @@ def is_closed_pipe(error: OSError) -> bool:
 
 
 def prepare_streams() -> None:
-    """Prepare this process for standard streams in any state, as described above."""
+    """Prepare this process for closed or failing standard streams, as the module's docstring describes."""
     for number in range(3):
         try:
             os.fstat(number)
@@ -89,7 +89,7 @@ def prepare_streams() -> None:
 
 
 def _lasting(stream: TextIO | None, number: int) -> TextIO:
-    if stream is None:  # it was closed before the process began
+    if stream is None:  # the stream was closed before the process began
         return io.TextIOWrapper(io.BufferedWriter(Outlet(number, "w", closefd=False)), "utf-8", "backslashreplace")
     if not isinstance(stream, io.TextIOWrapper):
         return stream
@@ -142,7 +142,7 @@ def standard_input() -> BinaryIO:
     """The bytes of stdin.
 
     Raises:
-        CommandError: stdin is closed. If this counted as empty, the command would store an empty value.
+        CommandError: stdin is closed. If a closed stdin counted as empty input, the command would store an empty value.
     """
     if sys.stdin is None or sys.stdin.closed:
         raise CommandError("the standard input is closed: name a file, or pipe the data into the command", EXIT_USAGE)
@@ -209,7 +209,7 @@ class LazyGroup(click.Group):
     """A group of commands that imports the module of a command when it runs.
 
     `lazy` maps a name to ("module:attribute", one line of help). The help line is repeated here, so that listing the
-    commands imports none of them. A test compares it with the command's own text.
+    commands imports none of them. A test compares the line with the command's own text.
     """
 
     def __init__(self, *args: Any, lazy: Mapping[str, tuple[str, str]], **kwargs: Any) -> None:
@@ -217,7 +217,7 @@ class LazyGroup(click.Group):
         self.lazy = dict(lazy)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """The names in the order of the table."""
+        """The names of the subcommands, in the order of `lazy`."""
         return [*self.lazy, *super().list_commands(ctx)]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
@@ -230,7 +230,7 @@ class LazyGroup(click.Group):
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """List the commands from the table, without importing them."""
+        """List the commands from `lazy`, without importing them."""
         with formatter.section("Commands"):
             formatter.write_dl([(name, text) for name, (_, text) in self.lazy.items()])
 
@@ -277,7 +277,8 @@ def _run(group: click.Group, name: str, given: Sequence[str]) -> int:
         return EXIT_USAGE
     except click.ClickException as error:
         click.echo(f"error: {error.format_message()}", err=True)
-        if getattr(error.__cause__, "code", None) == "permission_denied":  # possible in every command
+        # Any command can lack a right, so this exit code is chosen here for all commands.
+        if getattr(error.__cause__, "code", None) == "permission_denied":
             return EXIT_DENIED
         return error.ending if isinstance(error, CommandError) else EXIT_UNEXPECTED
     except (click.Abort, KeyboardInterrupt):

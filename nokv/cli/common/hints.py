@@ -55,7 +55,7 @@ def _words_before_option(program: str, words: list[str], option: str) -> int:
 
 
 def _program(name: str) -> click.Command | None:
-    """The commands of a program. They are imported here, because their modules import this one."""
+    """The root command of a program. The imports are local, because the modules of the commands import this module."""
     if name == "nokv":
         from nokv.cli.data import data
 

@@ -87,13 +87,13 @@ def write_value(data: bytes, *, as_hex: bool) -> None:
 
 def emit_json(schema: str, fields: Mapping[str, object]) -> None:
     """Print one JSON object."""
-    import msgspec  # here, so that --help stays quick
+    import msgspec  # imported late, so that --help stays quick
 
     ts = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
     document = {"schema": schema, "ts": ts, **fields}
     try:
         text = msgspec.json.encode(document).decode()
-    except UnicodeEncodeError:  # the name of a file is not UTF-8: JSON can escape its bytes
+    except UnicodeEncodeError:  # a file name is not UTF-8; unlike msgspec, the json module can escape it
         text = json.dumps(msgspec.to_builtins(document), separators=(",", ":"))
     click.echo(one_line(text))
 

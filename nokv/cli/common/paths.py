@@ -1,7 +1,7 @@
 """The type of arguments that name a file or directory of this machine.
 
-s3://bucket/daily, host:/backup and an unexpanded ~/backup are valid relative paths. A backup to them would succeed, and
-lie in the working directory.
+s3://bucket/daily, host:/backup and an unexpanded ~/backup are valid relative paths. Without a check, a backup to such a
+path would succeed, but its files would be in the working directory.
 """
 
 import os
@@ -17,13 +17,13 @@ _REMOTE: Final = re.compile(r"[\w.-]+@[\w.-]+:|[\w.-]{2,}:/")
 
 
 class LocalPath(click.Path):
-    """Refuses a URL. Other misleading paths are refused too, unless their first directory exists: a script may have
-    used it for a long time."""
+    """A path argument that refuses URLs and other misleading paths. If the first directory of a misleading path exists,
+    there is only a warning, because a script may have used this path for a long time."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Check the text, and convert it as click.Path does."""
         text = os.fsdecode(value)
-        if not text:  # perhaps a variable of a script is not set
+        if not text:  # an empty path often comes from an unset shell variable
             self.fail("the path is empty", param, ctx)
         if url := _URL.match(text):  # show only the scheme, because the rest may contain a password
             self.fail(f"{url[1]}://... is a URL, not a path: {_instead_of(url[1])}", param, ctx)

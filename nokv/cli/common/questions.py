@@ -17,12 +17,13 @@ def warn(message: str) -> None:
 
 
 def on_terminal() -> bool:
-    """Whether a person can see a question and answer it. A job in the background would be stopped if it asked."""
+    """Whether a person can see a question and answer it. The result is False for a background job, because reading from
+    the terminal would stop the job."""
     if sys.stdin is None or not sys.stdin.isatty() or not (sys.stderr.isatty() or sys.stdout.isatty()):
         return False
     try:
         return sys.platform == "win32" or os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
-    except OSError:  # it is not the controlling terminal, so there is no job control
+    except OSError:  # stdin is not the controlling terminal, so job control cannot stop this process
         return True
 
 

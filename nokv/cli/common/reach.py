@@ -155,8 +155,8 @@ class Reach:
         return {store.client_addr: answers[store.client_addr] for store in stores}
 
     def _read_pages(self, stores: Sequence[StoreInfo], *, timeout_ms: int) -> dict[str, StatusPage]:
-        """The status pages that answer, by client address. The addresses of other nodes' pages, which each page lists,
-        are stored for the next call."""
+        """Fetch the status pages of the stores, and return the replies by client address. Each page also lists the HTTP
+        addresses of the other nodes, which are stored for the next call."""
         addresses = {store.client_addr: self._pages.get(store.client_addr) or page_address(store) for store in stores}
         pages = read_pages(addresses, timeout_ms=timeout_ms, headers=self._headers)
         for page in pages.values():

@@ -29,7 +29,8 @@ SAME_START_MS: Final = 1_000
 CLOCK_SLACK_MS: Final = 1_000
 """Allowed clock difference in addition to the oracle's window. It includes the time that the reply travels."""
 FREE_SHARE_MAX: Final = 0.7
-"""Share of a data file that may be free. Updates alone leave up to two thirds of the pages' space unused."""
+"""Share of a data file that may be free without a warning. It is high because ordinary updates leave up to two thirds
+of the pages' space unused."""
 LOG_BYTES_MAX: Final = 1 << 30
 """Log size of one worker above which the doctor warns: 64 segments of the default size. The log is usually cut to a few
 segments, unless a replica is behind."""
@@ -40,7 +41,7 @@ the other replicas grow."""
 WATCH_LAG_SHARE: Final = 0.5
 """Share of gc.lifetime_ms from which the lag of a watch is reported."""
 DISTANT_US: Final = 5_000
-"""A round trip that takes longer than a whole write between near nodes."""
+"""Zones count as distant from this round-trip time on, which is longer than a whole write between near nodes."""
 
 
 START_IT: Final = "nokv-node start   # on its machine, with the flags that it had; if it runs, its log says more"
@@ -70,7 +71,7 @@ def _answering(facts: ClusterFacts) -> list[Finding]:
     replies = zip(facts.stores, liveness_of(facts.stores, facts.answers).replies, strict=True)
     silent |= {store.client_addr: why for store, why in replies if store.client_addr in silent and isinstance(why, str)}
     members = {store.client_addr for store in facts.stores} or set(silent)
-    # an address that no member advertises may be another name of a silent member
+    # While a member is silent, do not advise removing an unknown address: it may be another name of that member.
     fix = START_IT if members & set(silent) else NO_MEMBER
     if silent:
         return [
@@ -168,7 +169,9 @@ def check_ranges(regions: Sequence[Region], where: str) -> list[Finding]:
 
 
 def _quorum(facts: ClusterFacts) -> list[Finding]:
-    if not facts.routes:  # a node with keys sends no directory until it has heard the leader of the control plane
+    # A node with CURVE keys sends no region directory until it has heard the leader of the control plane. So missing
+    # routes may mean that there is no such leader.
+    if not facts.routes:
         stores = [StoreInfo(StoreId(0), address, "") for address in facts.answers]
         problems = assess_health(stores, facts.answers, ()).problems
         found = [fail("quorum", one.cause, one.remedy) for one in problems if one.kind == CONTROL_LEADER]
@@ -348,11 +351,13 @@ def _clock(facts: ClusterFacts) -> list[Finding]:
         return [
             unknown("clock-offset", f"the oracle gave no timestamp: {facts.oracle_error or 'no leader of group 0'}")
         ]
-    # The oracle never goes back. So after a clock was corrected, it stays ahead of all clocks until they reach it.
+    # The oracle never goes back. After a fast clock was corrected, the oracle stays ahead until the clocks reach it.
+    # This lead is subtracted below, so that this machine's clock is not blamed for it.
     nodes = [answer.node for answer in facts.replies]
     oracle_ahead_ms = max((node.oracle.ahead_ms for node in nodes if node.oracle.leading), default=0)
     found = []
-    is_reported = any(problem.kind == ORACLE_CLOCK for node in nodes for problem in node.problems)  # see _reported
+    # If a node reports the oracle's lead, `_reported` has made a finding for it already.
+    is_reported = any(problem.kind == ORACLE_CLOCK for node in nodes for problem in node.problems)
     if oracle_ahead_ms > facts.tso_window_ms + CLOCK_SLACK_MS and not is_reported:
         text = (
             f"the cluster's oracle is {oracle_ahead_ms / 1000:.1f} s ahead of the nodes' clocks, because a clock was "
@@ -368,8 +373,8 @@ def _clock(facts: ClusterFacts) -> list[Finding]:
 
 
 def _node_clocks(facts: ClusterFacts) -> list[Finding]:
-    """The oracle follows the clocks of most nodes. So a wrong clock must be found before a majority of the clocks is
-    wrong."""
+    """Warn of each node whose clock is wrong. The oracle follows the majority of the clocks, so wrong clocks must be
+    found while they are still a minority."""
     found = []
     for answer in facts.replies:
         if fault := wall_fault(answer.node.oracle.wall_off_ms):

@@ -48,7 +48,8 @@ def cluster_facts(
 ) -> ClusterFacts:
     """Ask every store of the directory. The addresses of a topology file (`known`) have priority.
 
-    If no node returns the directory, the stores of the topology file are asked; without such a file, the seeds.
+    If no node returns the directory, the stores of the topology file are asked. Without such a file, the hosts of the
+    URL (`seeds`) are asked.
 
     Raises:
         CommandError: the key lacks the right to monitor.

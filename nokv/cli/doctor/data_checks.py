@@ -16,7 +16,7 @@ LOCK_SHOWN: Final = 5
 """Maximum number of locks that get a finding of their own. Further locks are only counted."""
 READER_BEHIND_MAX: Final = 10
 """Number of checkpoints that a reader's snapshot may be behind without a warning. LMDB cannot reuse the pages that were
-freed since then."""
+freed after the snapshot began."""
 
 
 def check_data(all_facts: Sequence[DataFacts]) -> list[Finding]:

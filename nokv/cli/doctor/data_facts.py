@@ -122,7 +122,7 @@ def _slots(path: Path, own: set[int]) -> tuple[SlotFacts, ...]:
 
 
 def _stopped(path: Path, now_ms: int, *, deep: bool) -> DataFacts:
-    read_start(path)  # a node whose file START is damaged does not start
+    read_start(path)  # raises an error if the file START is damaged, which would keep the node from starting
     with LmdbReader(path / "manifest" / "lmdb", check=tuple(ColumnFamily)) as reader:
         catalog = read_offline(reader)
     if catalog is None:

@@ -227,7 +227,8 @@ def _commands(data: bytes) -> Iterator[str]:
 
 
 def _body(body: bytes) -> str:
-    """The fields of a command in their order in the message. This works without the field names of this version."""
+    """The fields of a command in their order in the message. The body is decoded as plain msgpack, so commands of other
+    versions can be shown too."""
     try:
         return _plain(msgspec.msgpack.decode(body))
     except msgspec.DecodeError as error:
@@ -280,7 +281,7 @@ def _commands_for(entry: Entry, key: bytes) -> Iterator[tuple[Ts, str]]:
             if what:
                 yield commit_ts or getattr(request, "start_ts", Ts(0)), f"{what} by {Kind(frame.kind).name}"
     except (EntryError, KeyError, *DECODE_ERRORS):
-        return  # `log_dump` shows such entries
+        return  # skip an entry that cannot be decoded; `log_dump` shows it
 
 
 def _effect(request: KvRequest, key: bytes) -> str:

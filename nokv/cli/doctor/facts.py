@@ -23,7 +23,7 @@ class ProcessFacts(Struct, frozen=True):
     open_files_max: int
     wanted_cpu: int | None = None
     has_settings: bool = True
-    """False: the settings of its node could not be read, so `wanted_cpu` is unknown."""
+    """Whether the settings of the process's node could be read. If not, `wanted_cpu` is unknown."""
 
     @property
     def name(self) -> str:
@@ -41,7 +41,8 @@ class DiskFacts(Struct, frozen=True):
     free_bytes_min: int
     map_step_bytes: int
     sync_us: tuple[int, ...] = ()
-    """Durations of small synced writes, if they were measured. The last one may not have ended."""
+    """Durations of small synced writes, if they were measured. If the disk hangs, the last duration belongs to a write
+    that has not ended."""
     error: str = ""
     """Why nothing is known about the disk."""
     probe_error: str = ""
@@ -153,7 +154,7 @@ class LockFacts(Struct, frozen=True):
 
 
 class SlotFacts(Struct, frozen=True):
-    """A reader slot of an LMDB environment. `alive`: its process exists."""
+    """A reader slot of an LMDB environment. `alive` tells whether the reader's process exists."""
 
     pid: int
     behind: int
@@ -171,7 +172,7 @@ class ReadFailure(Enum):
 
 
 class PartFacts(Struct, frozen=True):
-    """The data directory of one process. `error`: why it could not be read."""
+    """The data directory of one process. If the directory could not be read, `error` has the reason."""
 
     name: str
     exists: bool

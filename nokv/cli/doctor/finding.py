@@ -15,7 +15,7 @@ class Level(Enum):
 
 
 class Finding(Struct, frozen=True):
-    """One result. `check` is a stable name for scripts. `fix`: commands or configuration lines for the operator to
+    """One result. `check` is a stable name for scripts. `fix` has commands or configuration lines for the operator to
     review."""
 
     level: Level

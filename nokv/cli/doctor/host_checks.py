@@ -8,7 +8,8 @@ from nokv.proto.vitals import Speed, speed_of
 
 PYTHON_MIN: Final = (3, 11)
 OPEN_FILES_MIN: Final = 4096
-"""Enough for client connections, other nodes, pipes and log files of a node, with room for peaks."""
+"""The lowest acceptable limit of open files. It is enough for client connections, other nodes, pipes and log files of a
+node, with room for peaks."""
 OPEN_FILES_GOOD: Final = 65_536
 STEAL_MAX: Final = 0.05
 """Share of the CPU time that a hypervisor may take. Above it, delays cause needless elections."""

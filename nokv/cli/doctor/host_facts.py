@@ -40,7 +40,7 @@ STEAL_S: Final = 0.5
 """How long the CPU time that a hypervisor takes is measured: 50 clock ticks on each CPU."""
 PROBES: Final = 20
 PROBE_S: Final = 10.0
-"""Time for all probes, because a disk may hang."""
+"""Timeout for all test writes to a disk together, because the disk may hang."""
 PROBE_BYTES: Final = 4096
 _TIME_ERROR: Final = 5
 """Return value of adjtimex(2): the clock is not synchronised."""
@@ -118,7 +118,7 @@ def settings_of(node: LocalNodeProcess, reply: SettingsReply | str | None = None
 
 
 def plan_of(node: LocalNodeProcess, settings: Values | None) -> pinning.PinPlan | None:
-    """The pinning according to the node's settings; None if they are unknown."""
+    """The pinning according to the node's settings; None if the settings are unknown."""
     if settings is None:
         return None
     with suppress(OSError, ConfigError):
@@ -136,10 +136,10 @@ def _processes(node: LocalNodeProcess, settings: Values | None) -> Iterator[Proc
     for kind, index, process in (*others, *(("worker", at, one) for at, one in node.workers.items())):
         if process is None:
             continue
-        # Unlike prlimit(2), this file is open to other accounts.
+        # Read the limit from /proc, because prlimit(2) is refused for the processes of other accounts.
         if not (files := re.search(r"open files +(\w+)", read_kernel_file(f"/proc/{process.pid}/limits"))):
             continue
-        # Each thread has an affinity of its own.
+        # Each thread has its own affinity, so collect the CPUs of all threads.
         cpus = tuple(sorted({cpu for allowed in pinning.read_affinity(process.pid).values() for cpu in allowed}))
         cpu = plan.cpu_of[index] if plan is not None and kind == "worker" else None
         files_max = int(files[1]) if files[1].isdigit() else 1 << 30

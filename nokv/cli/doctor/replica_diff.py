@@ -37,7 +37,7 @@ class ReplicaDiff:
         self._addresses: Final = addresses
         self._timeout_s: Final = timeout_s
         self.lagging: Final[list[int]] = []
-        """The stores whose replicas have not caught up in time."""
+        """The stores whose replicas have not caught up with the other replicas before the timeout."""
 
     def differing_keys(self, stopped: Collection[int]) -> dict[bytes, tuple[int, ...]]:
         """Each key that differs, with the smallest group of stores that agree on one of its differing records. Keys

@@ -3,9 +3,9 @@
 Without this comparison, differences between replicas go unnoticed until the leader changes.
 
 - If nobody writes a region, all data of its replicas are compared at the same applied index.
-- Otherwise, the versions that a read at a timestamp sees are compared. A read by the leader at that timestamp makes
-  these versions final: later commits get higher timestamps, and the comparison waits for locks below it. A replica is
-  compared as soon as it has applied the entries that the leader had applied at that read.
+- Otherwise, the comparison covers the versions that are visible at one timestamp. A read by the leader at that
+  timestamp makes these versions final: later commits get higher timestamps, and the comparison waits for locks below
+  it. A replica is compared as soon as it has applied the entries that the leader had applied at that read.
 - If a region has changed since it was listed, the regions that have its keys now are compared instead.
 """
 
@@ -59,7 +59,8 @@ class _Nodes:
         try:
             return self.admin.request(request, reply_type, timeout_ms=HASH_TIMEOUT_MS)
         except AdminError as error:
-            # A replica that is behind refuses in the same way, so only the directory proves a change.
+            # EpochNotMatch may mean that the region has changed, or only that this replica is behind. The region
+            # directory tells which.
             if isinstance(error.detail, EpochNotMatch):
                 listed = self.admin.routes(request.address, timeout_ms=HASH_TIMEOUT_MS).regions
                 routes = [route for route in listed if _overlap(route.region, region)]
@@ -85,7 +86,7 @@ def _overlap(one: Region, other: Region) -> bool:
 
 
 def _is_newer(one: Region, other: Region) -> bool:
-    """REQUIRES: the regions overlap."""
+    """Whether `one` is a later description of the keys than `other`. REQUIRES: the regions overlap."""
     return one.epoch.version > other.epoch.version or (one.id == other.id and one.epoch.conf_ver > other.epoch.conf_ver)
 
 

@@ -190,8 +190,8 @@ def bundle(file: Path, url: str, topology: str, timeout: float) -> None:
             timeout_ms=int(timeout * 1000),
             replicas=False,
         )
-    # Use the default settings: running nodes report their own, and an invalid configuration file in the working
-    # directory must not prevent a bug report.
+    # Use the default settings, because an invalid configuration file in the working directory must not prevent a bug
+    # report. Nothing is lost, because running nodes report their own settings.
     defaults = load(config_path=os.devnull, environ={}, flags={}, sets=(), cwd=Path.cwd())
     version = {"nokv": __version__, "python": platform.python_version(), "system": platform.platform()}
     content = {

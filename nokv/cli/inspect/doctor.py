@@ -32,7 +32,8 @@ SCHEMA = "nokv.cli.doctor.v1"
 DEFAULT_CLIENT = NodeConfig().listen.client
 """The address that all commands ask by default."""
 READ_TIMEOUT_S = 10.0
-"""Reads of data have a low priority, so they may take longer than the usual --timeout."""
+"""Minimum timeout for reading collections. These reads have a low priority, so they may take longer than the usual
+--timeout."""
 
 
 @click.command("doctor")
@@ -99,7 +100,7 @@ def doctor(
             )
     findings = basic_findings(own, cluster, data_dirs, probe=probe_disk)
     if cluster is not None and collections:
-        from nokv.cli.doctor.collection_checks import check_collections  # here, because it loads the gateway
+        from nokv.cli.doctor.collection_checks import check_collections  # imported late, because it loads the gateway
 
         db = nokv.AsyncClient(url, topology=topology or None, timeout=max(timeout, READ_TIMEOUT_S))
         findings += asyncio.run(check_collections(db))

@@ -82,7 +82,8 @@ def ask_health(reach: Reach, *, cluster: bool, timeout_ms: int) -> ClusterHealth
         if not stores:  # the URL names another address than the node advertises
             stores = found.stores if len(found.stores) == 1 else (reach.seed_stores or found.stores)[:1]
     answers = reach.statuses(stores, regions=False, timeout_ms=timeout_ms, summary=True)
-    whole = cluster or len(found.stores) == 1  # a single node does not know the regions of the others
+    # Regions are assessed only if all nodes were asked, because one node's status says too little about them.
+    whole = cluster or len(found.stores) == 1
     return assess_health(stores, answers, found.routes if whole else ())
 
 

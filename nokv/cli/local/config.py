@@ -236,7 +236,8 @@ def change(node: LocalNodeProcess, path: str, value: str, *, timeout_s: float) -
         CommandError: the node did not apply it in time (exit code 4).
     """
     run_dir = _run_dir(node)
-    changes = {**runtime_settings.read(run_dir), path: value}  # the node keeps earlier changes as chosen values
+    # Check the new value together with the earlier changes at run time, which stay in force.
+    changes = {**runtime_settings.read(run_dir), path: value}
     merged = with_changes(from_json((run_dir / EFFECTIVE_NAME).read_bytes()), changes)
     check(merged)
     wanted = flatten(merged)[path]
@@ -253,7 +254,8 @@ def take_back(node: LocalNodeProcess, path: str, *, timeout_s: float) -> None:
     try:
         _reload(node, path, lambda: load_origins(str(run_dir)).get(path) != RUN_TIME_ORIGIN, timeout_s)
     except CommandError:
-        runtime_settings.write(run_dir, {path: before})  # or the node would refuse all later reloads too
+        # Undo the change. If the node has refused the new file, it would refuse all later reloads too.
+        runtime_settings.write(run_dir, {path: before})
         raise
 
 

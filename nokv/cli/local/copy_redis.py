@@ -13,7 +13,8 @@ from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DEGRADED, EXIT_FINE
 
 
 @click.command("copy-redis")
-@click.argument("urls", nargs=-1, metavar="SOURCE TARGET")  # click would print a further URL, with its password
+# The function checks the number of URLs itself, because click would print a surplus URL with its password.
+@click.argument("urls", nargs=-1, metavar="SOURCE TARGET")
 @click.option("--replace", is_flag=True, help="Accept a target that has keys, and overwrite those that differ.")
 @click.option("--delete", is_flag=True, help="With --replace: delete all keys that only the target has.")
 @click.option("--compare", is_flag=True, help="Only compare; change nothing.")

@@ -187,8 +187,8 @@ class Run:
 
         self._began = 0.0
         self._awaited: dict[int, float] = {}
-        """For each region that the killed node led: when the region first acknowledged a write that began after the
-        kill; 0: not yet."""
+        """Maps the id of each region that the killed node led to the time at which the region first acknowledged a
+        write that began after the kill. The time is 0 until then."""
         self._killed_at = 0.0
         self._routes: list[Region] = []
 

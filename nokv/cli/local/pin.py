@@ -38,17 +38,17 @@ class Pinned(Struct, frozen=True):
 
     store_id: int
     worker_id: int
-    """-1: this is not a worker."""
+    """The index of the worker, or -1 if the process is not a worker."""
     pid: int
     cpus: tuple[int, ...]
     wanted: int
     process: str = "worker"
     allowed: tuple[int, ...] = ()
-    """The CPUs on which each thread must run. Empty: any CPU."""
+    """The CPUs on which each thread must run. If the tuple is empty, any CPU is allowed."""
     threads_elsewhere: int = 0
     """Number of threads whose affinity differs from `allowed`."""
     is_checked: bool = True
-    """False: the settings of the node cannot be read, for example from another account."""
+    """Whether the settings of the node could be read. Another account than the node's may not read them."""
 
     @property
     def right(self) -> bool:
@@ -104,7 +104,7 @@ def plan(workers: int | None, wish: str, script: bool, as_json: bool) -> None:
 
 
 def machine_script(places: tuple[CpuInfo, ...], workers_cpus: tuple[int, ...]) -> str:
-    """A script for root: moves interrupts away from the workers' CPUs and sets these to full speed."""
+    """A script for root: moves interrupts away from the workers' CPUs and sets the workers' CPUs to full speed."""
     rest = sorted({place.cpu for place in places} - set(workers_cpus)) or sorted(place.cpu for place in places)
     spelled = ",".join(map(str, rest))
     lines = [

@@ -39,7 +39,8 @@ FLAGS = {
     "log_format": "log.format",
     "log_level": "log.level",
 }
-"""Option -> setting. Only options that were given override a setting. All other settings can be changed with --set."""
+"""Maps each option to its setting. Only options that were given override a setting. All other settings can be changed
+with --set."""
 
 
 @click.command("start")
@@ -117,7 +118,7 @@ def label_values(labels: tuple[str, ...]) -> dict[str, object]:
     """The settings of the --label options.
 
     Raises:
-        click.BadParameter: a label is unknown, has no value, or has two.
+        click.BadParameter: a label is unknown, has no value, or has two values.
     """
     values: dict[str, object] = {}
     for text in (text for option in labels for text in option.split(",")):

@@ -167,7 +167,7 @@ def _save(file: Path, document: Survey | Plan) -> None:
     """Write a file that only its owner may read, because it has the records of the control plane."""
     try:
         file.touch(mode=0o600)
-        if file.is_file():  # it may have existed with wider rights
+        if file.is_file():  # an existing file may have wider permissions, which `touch` keeps
             file.chmod(0o600)
         file.write_bytes(msgspec.json.encode(document))
     except OSError as error:
@@ -186,7 +186,8 @@ def _load(file: Path, kind: type[Document]) -> Document:
 
 def _refuse_running(plan: Plan, curve_dir: str) -> None:
     """Refuse the recovery if a node that the plan treats as lost is still running. A node counts as running if it
-    answers at its address, or if it refuses our key, which it can do only if it has the expected server key."""
+    answers at its address, or if it refuses our key. Such a refusal identifies the node, because only a holder of the
+    expected server key gets that far in the handshake."""
     with exit_on(KeyFileError, code=EXIT_CONFIG):
         keys = node_keys(curve_dir)
     if keys is None and any(store.server_key for store in plan.lost):
@@ -212,7 +213,8 @@ def _refuse_running(plan: Plan, curve_dir: str) -> None:
 
 
 def _has_handshake(answer: StatusReply | AdminError) -> bool:
-    """Whether a node has refused the key or the request. It can do either only if it has the expected key."""
+    """Whether a node has refused our key or our request. Either refusal proves that the node has the expected server
+    key."""
     return isinstance(answer, AdminError) and (answer.detail is not None or answer.fault is ConnectionFault.KEY_REFUSED)
 
 

@@ -9,14 +9,16 @@ from collections.abc import Iterable
 from typing import Final
 
 TEXT_MARK: Final = "'\N{NO-BREAK SPACE}"
-"""An apostrophe alone would be ambiguous: stored exports contain values such as '=1 as they are. No export contains an
-apostrophe and a no-break space before a formula, except as this mark."""
+"""The prefix that keeps a spreadsheet from evaluating a cell. The usual apostrophe alone would be ambiguous, because
+existing exports contain real values such as '=1, which an import must not change. No export contains an apostrophe and
+a no-break space before a formula, except as this mark."""
 
 _SIGN: Final = r"[=+\-@\uff1d\uff0b\uff0d\uff20]"  # Japanese versions of Excel also accept the full-width signs
 _NEEDS_MARK: Final = re.compile(rf"(?:{TEXT_MARK})*(?:[\t\r\n]|\s*+{_SIGN})")
 _HARMLESS: Final = re.compile(r"-(?:[0-9]+(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?)?")
 _NEEDS_QUOTES: Final = re.compile(rf'["\r\n]|[,;\t] *+{_SIGN}')
-"""LibreOffice splits lines at all three separators, so a formula could begin after each of them."""
+"""Matches a cell that needs quotes. LibreOffice splits lines at commas, semicolons and tabs alike, so without quotes a
+formula could begin after any of these characters."""
 
 
 def marked(text: str) -> str:
@@ -30,7 +32,8 @@ def unmarked(cell: str) -> str:
 
 
 def line_of(texts: Iterable[str], separator: str) -> str:
-    """A row with its line end. The csv module cannot quote single cells on request."""
+    """Format a row with its line end. The csv module is not used, because it cannot be told to quote particular
+    cells."""
     return separator.join(_quoted(marked(text), separator) for text in texts) + "\n"
 
 

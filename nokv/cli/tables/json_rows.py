@@ -49,7 +49,8 @@ def _elements(lines: Iterator[str], number: int) -> Iterator[tuple[int, bytes]]:
     parts = []
     chars = 0
     for line in lines:
-        parts.append(line.rstrip("\r\n").encode())  # JSON has line breaks only between its tokens
+        # Replacing the line ends changes no value, because JSON has line breaks only between its tokens.
+        parts.append(line.rstrip("\r\n").encode())
         chars += len(line)
         if chars > ARRAY_CHARS_MAX:
             size = f"{ARRAY_CHARS_MAX >> 20} MiB"

@@ -1,7 +1,7 @@
 """Finds the header of a table among its first lines, and reads the rows below it.
 
-- The separator is a comma, semicolon, tab or vertical bar: the one with which the header has the wanted columns. A
-  first line `sep=;`, which Excel writes and reads, sets it.
+- The separator is a comma, semicolon, tab or vertical bar, whichever gives the header the wanted columns. A
+  first line `sep=;`, which Excel writes and reads, sets the separator.
 - Lines above the header are skipped: titles, dates, blank lines. Blank rows are skipped, too.
 - Column names are compared without regard to case and surrounding spaces.
 - Nothing is guessed about a row: a row that does not fit the header is returned with the reason.
@@ -51,7 +51,7 @@ class Table(NamedTuple):
     columns: list[str]
     rows: Iterator[Row]
     places: tuple[int, ...]
-    """Where the wanted columns are."""
+    """The index in `columns` of each wanted column."""
 
 
 def read_table(lines: Iterator[str], wanted: Sequence[str] = ()) -> Table:

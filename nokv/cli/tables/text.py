@@ -19,16 +19,18 @@ from typing import BinaryIO, Final
 
 CHUNK_BYTES: Final = 1 << 18
 LINE_CHARS_MAX: Final = 64 << 20
-"""Twice the largest value in hexadecimal digits. It bounds the memory for a file without line breaks."""
+"""Maximum length of a line: twice the length of the largest value in hexadecimal digits. The limit bounds the memory
+for a file without line breaks."""
 PADDING: Final = "\x1a\0"
-"""Ctrl-Z ended a file in DOS. Zeros fill the end of files that were not closed properly."""
+"""Characters that are ignored at the end of a file. Ctrl-Z ended a file in DOS. Zeros fill the end of files that were
+not closed properly."""
 
 MARK: Final = "\ufeff"
 """The byte order mark as a character."""
 
 _MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32-le"),  # begins with the mark of UTF-16
+    (codecs.BOM_UTF32_LE, "utf-32-le"),  # must be tested before UTF-16, whose mark is a prefix of this mark
     (codecs.BOM_UTF32_BE, "utf-32-be"),
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
@@ -109,7 +111,7 @@ def _chunks(source: BinaryIO) -> Iterator[bytes]:
         return
     unpacked = gzip.GzipFile(fileobj=_Rejoined(head, source))
     try:
-        while chunk := unpacked.read1(CHUNK_BYTES):  # returns what it has before it raises an error
+        while chunk := unpacked.read1(CHUNK_BYTES):  # unlike `read`, `read1` returns the intact data before an error
             yield chunk
     except (EOFError, gzip.BadGzipFile, zlib.error) as error:
         raise TextError(f"the gzip file is damaged or incomplete: {error}") from error
@@ -140,7 +142,7 @@ def _decoded(chunks: Iterator[bytes], encoding: str | None, notice: Notice) -> I
     head = next(chunks, b"")
     name = encoding or _recognised(head)
     sure = name is not None
-    """Whether the encoding is known: it was given, the first bytes show it, or a character has proved it."""
+    """Whether the encoding is known: it was given, the first bytes show it, or a non-ASCII character has decided it."""
     name = name or "utf-8"
     decoder = codecs.getincrementaldecoder(name)()
     for chunk in chain((head,), chunks, (None,)):

@@ -14,7 +14,8 @@ from nokv.proto.stats import COLD_WAIT_PERCENT
 from nokv.proto.vitals import SILENT_MS, Speed, speed_of
 
 LAG_US: Final = 200_000
-"""A tick that is late by this delays the heartbeats of all regions. Five times this delay causes elections."""
+"""A worker counts as slow if a Raft tick is this late, which delays the heartbeats of all its regions. Five times this
+delay causes elections."""
 LOOP_FULL_SHARE: Final = 0.90
 """If a loop uses more than this share of one core, requests spend most of their time in its queue."""
 MAP_FULL_SHARE: Final = 0.90
@@ -27,9 +28,9 @@ BUSY_CPU_SHARE: Final = ScheduleSection().worker_busy_min
 """From this share of a CPU on, the schedulers spread the load of a worker if they can."""
 MANY_REGIONS: Final = 8
 FEW_WRITES_PER_ENTRY: Final = 4
-"""With fewer writes in a log entry, the entry costs more than its writes."""
+"""With fewer writes per log entry than this, the fixed cost of an entry exceeds the cost of its writes."""
 READS_PER_ENTRY: Final = 16
-"""Reads that cost a leader about as much as a log entry."""
+"""The number of reads that cost a leader about as much as one log entry."""
 
 
 def with_causes(board: Board) -> Board:

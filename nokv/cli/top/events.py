@@ -68,7 +68,8 @@ def _nodes(before: ClusterSample, after: ClusterSample) -> Iterator[Change]:
 
 
 def _workers(before: ClusterSample, after: ClusterSample) -> Iterator[Change]:
-    old, told = before.workers(), after.summaries()  # processes of a node that reports its own events are skipped
+    # Workers of the nodes in `told` are skipped, because `_told` has the events that these nodes recorded.
+    old, told = before.workers(), after.summaries()
     for (store_id, worker_id), worker in after.workers().items():
         was = old.get((store_id, worker_id))
         if was is None or store_id in told:

@@ -9,6 +9,7 @@ from nokv.cli.top.rows import ClusterSample
 def take_sample(reach: Reach, *, timeout_ms: int) -> ClusterSample:
     """Ask all nodes at the same time, so that nodes that do not answer delay the sample by only one timeout."""
     cluster = reach.find(timeout_ms=timeout_ms)
-    asked_s = time.monotonic()  # before the requests, because a dead node delays their end by a timeout
+    # Read the time before the requests, because a dead node delays their end by a whole timeout.
+    asked_s = time.monotonic()
     answers = reach.statuses(cluster.stores, regions=True, summary=True, timeout_ms=timeout_ms)
     return ClusterSample(asked_s, time.time(), cluster.stores, answers, cluster.routes)

@@ -35,8 +35,8 @@ from nokv.tables.values import shown
 
 
 class ClusterSample(Struct, frozen=True):
-    """The answers of all nodes at one moment. `at_s`: monotonic seconds; `wall_s`: seconds since 1970, for the event
-    log."""
+    """The answers of all nodes at one moment. `at_s` is that moment on the monotonic clock. `wall_s` is the same moment
+    in seconds since 1970, for the event log."""
 
     at_s: float
     wall_s: float
@@ -115,8 +115,8 @@ class WorkerRow(Struct, frozen=True):
     lease_reads_per_s: float = 0.0
     index_reads_per_s: float = 0.0
     over_s: float = 0.0
-    """Seconds between the two reports from which the rates were computed. 0: there was no new report, so the row
-    repeats the rates of the previous update."""
+    """Seconds between the two reports from which the rates were computed. The value is 0 if there was no new report,
+    and the row then repeats the rates of the previous update."""
     p99_us: float = 0.0
     locks: int = 0
     note: str = ""
@@ -149,7 +149,8 @@ class RegionRow(Struct, frozen=True):
     replicas: int
     problem: str
     hot: str = ""
-    """The key with the most requests of the region, and their number per second. "": no key stands out."""
+    """The key with the most requests of the region, and their number per second. The text is empty if no key stands
+    out."""
     skew: str = ""
     """Why no split can spread the requests of the region, with the remedy; "" if a split can."""
     size_bytes: int = 0
@@ -549,7 +550,8 @@ def node_rows(
         if isinstance(answer, StatusReply):
             node = answer.node
             node_row = _node_row(store, node, old.get(node.store_id), by_store.get(node.store_id, []), seconds)
-            summary = answer.summary or NO_SUMMARY  # it has the memory of all processes, not only of the workers
+            # The summary counts the memory of all processes, not only of workers.
+            summary = answer.summary or NO_SUMMARY
             node_row = msgspec.structs.replace(node_row, rss_bytes=summary.rss_bytes or node_row.rss_bytes)
             rows.append(_with_gateway(node_row, summary.gateway))
         else:

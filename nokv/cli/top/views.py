@@ -33,7 +33,7 @@ class FilterError(ValueError):
 
 
 class Column(Struct, frozen=True):
-    """One column. `digits`: number of decimals, or None for text. `of` returns the value of a row in the unit of
+    """One column. `digits` is the number of decimals, or None for text. `of` returns the value of a row in the unit of
     `title`."""
 
     name: str

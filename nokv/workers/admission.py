@@ -208,8 +208,8 @@ class Admission:
         self.degraded_disks: tuple[StoreId, ...] = ()
         """Stores with a slow or nearly full disk. Such a store would pass on any leadership that it receives
         (leader_eviction.py)."""
-        self.draining = False
-        """Whether the node is shutting down (`Worker._drain`). This flag is unrelated to nokv.access.draining."""
+        self.is_shutting_down = False
+        """Whether the node is shutting down (`Worker._drain`)."""
         self.wall_ms = 0
         self.oracle_clock: OracleClock | None = None
         """The estimate of the oracle's time, which limits the timestamps of requests. None unless access rights are
@@ -387,49 +387,14 @@ class Admission:
         now_ms: int,
         prefetched: bool,
     ) -> errors.ErrorDetail | None:
-        """Check a write and give it to its replica. Returns the refusal, or None if the replica has accepted the write.
-
-        "Draining" has two unrelated meanings here:
-
-        - `frame.drains` is about data. The client declares that the write leads to less data, for example because it
-          helps to empty a queue. Such a write may use the reserve of a full disk (nokv.access.draining).
-        - `self.draining` is about this node, which is shutting down and transfers its leaderships (`Worker._drain`). A
-          leader then refuses every write, even with `frame.drains`, unless its region has no other replica.
-        """
+        """Check a write and give it to its replica. Returns the refusal, or None if the replica has accepted it."""
         request = footprint.request
         start_ts = footprint.read_ts
-        commit_ts = footprint.commit_ts
-        if type(request) is GcRequest and not self._config.gc.by_clients:
-            return errors.InvalidArgument("kind", "gc.by_clients is off, so clients cannot request garbage collection")
-        if self.disk_full and purpose_of(request, drains=frame.drains) > self._accepted_purpose():
-            if not replica.leads:
-                return replica.not_leader()
-            return errors.DiskFull(self._store_id, self.free_bytes, self._config.storage.free_bytes_resume)
-        if self._reserve.stores and replica.leads and not self.disk_full:
-            # This disk has space, but a commit may need a follower whose disk is exhausted (base/disk_reserve.py).
-            lack = self._reserve.refusal(replica.region)
-            if lack is not None and purpose_of(request, drains=frame.drains) is Purpose.ADDS:
-                return lack
-        if self.draining and replica.leads and len(replica.region.peers) > 1:
-            return errors.ShuttingDown(self._store_id)
         large: Sequence[tuple[bytes, bytes]] = ()
         if frame.end - frame.start > LARGE_BYTES and replica.leads:
             large = [pair for pair in stored_pairs(request) if len(pair[1]) >= LARGE_BYTES]
-            needed_bytes = self._config.storage.free_bytes_resume
-            is_guarded = self._config.limits.guard_old_versions and not frame.drains
-            is_scarce = is_guarded and 0 <= self.free_bytes < 2 * needed_bytes
-            if is_scarce and (wasteful := self.old_versions.refusal(large, self.free_bytes - needed_bytes)):
-                return wasteful
-        throttle = self._throttle
-        if throttle and type(request) in BEGINNINGS and (busy := throttle.refusal(footprint.keys, now_ms)):
-            self.meter.throttled += 1
-            return busy
-        if start_ts and (detail := self._unissued("start_ts", start_ts, replica, effects, now_ms)):
-            return detail
-        if commit_ts > start_ts and (detail := self._unissued("commit_ts", commit_ts, replica, effects, now_ms)):
-            return detail
-        if self.oracle_clock is not None and (detail := self._lives_too_long(request, replica, effects, now_ms)):
-            return detail
+        if refusal := self._write_refusal(frame, footprint, large, replica, effects, now_ms):
+            return refusal
         user_clock = self.oracle_clock if self.oracle_clock and self._users.at(address) else None
         if user_clock and replica.leads and (too_long := self._user_locks.refusal(request, user_clock.time_ms(now_ms))):
             return too_long
@@ -447,21 +412,14 @@ class Admission:
         write.work_bytes = footprint.work * KEY_WORK_BYTES if footprint.work > 1 else 0
         write.is_awaited = type(request) in ENDINGS or (bool(queues.regions) and queues.has_queued(address, frame))
         overtaken: list[PendingWrite] = []
-        if not prefetched and (earlier := replica.proposals.prefetched_of(address)):
-            if write.observes:
-                overtaken = list(overwritten_by(footprint, earlier))
-            else:
-                prefetched = next(overwritten_by(footprint, earlier), None) is not None
-        if write.assign_ts and not prefetched and replica.proposals.must_stamp:
-            prefetched = not isinstance(request, PrewriteRequest) and not self._timestamps.is_silent
-            if not prefetched:  # the write must commit above the LookupReply.issued_ts of earlier lookups
-                replica.proposals.note_read(self._issued.passed_ts())
+        if not prefetched and write.observes and (earlier := replica.proposals.prefetched_of(address)):
+            overtaken = list(overwritten_by(footprint, earlier))
+        is_stamped = prefetched or self._needs_stamp(write, footprint, replica, is_from_user=user_clock is not None)
+        if is_stamped:
+            write.prefetched = True
+            write.keys = () if write.observes and footprint.has_snapshot else footprint.keys
         if user_clock and isinstance(request, PrewriteRequest):
             write.frame = above_earlier_reads(frame, request, self._issued.limit_ts, user_clock.time_ms(now_ms))
-        elif user_clock and start_ts > self._issued.limit_ts:
-            prefetched = True
-        if prefetched:
-            write.prefetched, write.keys = True, () if write.observes and footprint.has_snapshot else footprint.keys
         if type(request) is SequenceRequest and request.claim is not None:
             assert isinstance(replica.machine, RegionStateMachine)
             write.complete = partial(_with_free_items, replica.machine, frame, request)
@@ -479,11 +437,76 @@ class Admission:
             return refusal
         if large:
             self.old_versions.add(large, replica.region_id, max(start_ts, replica.proposals.max_known_ts))
-        if prefetched:
+        if is_stamped:
             self._timestamps.waiting[replica.region_id] = replica
         if overtaken:
             replica.refuse_writes(overtaken, ServerIsBusy(OVERTAKEN), effects)
         return None
+
+    def _write_refusal(
+        self,
+        frame: Frame,
+        footprint: Footprint,
+        large: Sequence[tuple[bytes, bytes]],
+        replica: Replica,
+        effects: Effects,
+        now_ms: int,
+    ) -> errors.ErrorDetail | None:
+        """Check the disk space, the state of the node, the throttle and the timestamps of a write.
+
+        `large` has the write's pairs with large values. With `frame.drains`, the client declares that the write leads
+        to less data, so the write may use the reserve of a full disk (nokv.access.draining).
+        """
+        request = footprint.request
+        start_ts = footprint.read_ts
+        commit_ts = footprint.commit_ts
+        if type(request) is GcRequest and not self._config.gc.by_clients:
+            return errors.InvalidArgument("kind", "gc.by_clients is off, so clients cannot request garbage collection")
+        if self.disk_full and purpose_of(request, drains=frame.drains) > self._accepted_purpose():
+            if not replica.leads:
+                return replica.not_leader()
+            return errors.DiskFull(self._store_id, self.free_bytes, self._config.storage.free_bytes_resume)
+        if self._reserve.stores and replica.leads and not self.disk_full:
+            # This disk has space, but a commit may need a follower whose disk is exhausted (base/disk_reserve.py).
+            lack = self._reserve.refusal(replica.region)
+            if lack is not None and purpose_of(request, drains=frame.drains) is Purpose.ADDS:
+                return lack
+        if self.is_shutting_down and replica.leads and len(replica.region.peers) > 1:
+            return errors.ShuttingDown(self._store_id)
+        if large:
+            needed_bytes = self._config.storage.free_bytes_resume
+            is_guarded = self._config.limits.guard_old_versions and not frame.drains
+            is_scarce = is_guarded and 0 <= self.free_bytes < 2 * needed_bytes
+            if is_scarce and (wasteful := self.old_versions.refusal(large, self.free_bytes - needed_bytes)):
+                return wasteful
+        throttle = self._throttle
+        if throttle and type(request) in BEGINNINGS and (busy := throttle.refusal(footprint.keys, now_ms)):
+            self.meter.throttled += 1
+            return busy
+        if start_ts and (detail := self._unissued("start_ts", start_ts, replica, effects, now_ms)):
+            return detail
+        if commit_ts > start_ts and (detail := self._unissued("commit_ts", commit_ts, replica, effects, now_ms)):
+            return detail
+        if self.oracle_clock is not None and (detail := self._lives_too_long(request, replica, effects, now_ms)):
+            return detail
+        return None
+
+    def _needs_stamp(self, write: PendingWrite, footprint: Footprint, replica: Replica, *, is_from_user: bool) -> bool:
+        """Whether a write must wait for a new timestamp from the oracle, although its client has not asked for one
+        (timestamps/write_timestamps.py)."""
+        proposals = replica.proposals
+        earlier = () if write.observes else proposals.prefetched_of(write.address)
+        if earlier and next(overwritten_by(footprint, earlier), None) is not None:
+            return True  # otherwise it would overtake a waiting write of the same client and key
+        is_prewrite = isinstance(footprint.request, PrewriteRequest)
+        if write.assign_ts and proposals.must_stamp:
+            # The write must commit above the LookupReply.issued_ts of earlier lookups. If it cannot get a timestamp,
+            # a recorded read raises its commit timestamp instead.
+            if not is_prewrite and not self._timestamps.is_silent:
+                return True
+            proposals.note_read(self._issued.passed_ts())
+        # A user with limited rights may have made up a start timestamp that the oracle has not confirmed.
+        return is_from_user and not is_prewrite and footprint.read_ts > self._issued.limit_ts
 
     def _awaits_oracle(self, address: bytes, kind: int, request: KvRequest) -> bool:
         """Whether a request must wait until the oracle has confirmed its timestamp (issued_timestamps.py).
@@ -551,8 +574,8 @@ class Admission:
         detail: errors.ErrorDetail | None
         if request.to_store in self.degraded_disks and self._store_id not in self.degraded_disks:
             reason = (
-                f"the disk of store {request.to_store} is nearly full or slow, or its network loses packets, so "
-                "the leadership would move away again"
+                f"the disk of store {request.to_store} is nearly full or slow, its files are damaged, or its network "
+                "loses packets, so the leadership would move away again"
             )
             detail = errors.InvalidArgument("to_store", reason)
         else:

@@ -238,7 +238,7 @@ class Compactor(Job):
         is_due &= disk_full or not self._host.copies_data  # a replica that arrives or leaves changes the size
         if commands.open:
             commands.update(commands.open, CompactionStage.WAITING, self._size_bytes())
-        if not (is_due or commands.open) or self._worker.admission.draining or not self._turn.take():
+        if not (is_due or commands.open) or self._worker.admission.is_shutting_down or not self._turn.take():
             self._space_deadline_ms = 0
             return False
         free_bytes = self._free_bytes()

@@ -629,7 +629,7 @@ class Worker:
             self.scrubber.request(scrub.REQUEST_DECODER.decode(frame.body).id, now_ms)
         elif frame.kind == Kind.DRAIN and not self._drain_until_ms:
             self._drain_until_ms = now_ms + _drain_decoder.decode(frame.body).budget_ms
-            self.admission.draining = self._changes.moves.draining = True
+            self.admission.is_shutting_down = self._changes.moves.is_shutting_down = True
             self.scrubber.stop()
         else:
             self._changes.moves.receive(address, frame, now_ms)

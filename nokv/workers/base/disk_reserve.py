@@ -15,7 +15,7 @@ The rule for exhausted followers:
   (`ReplicaHost._handle`). To Raft, the ignored entries look like lost messages. If the disk stays exhausted, the store
   gives the replica up (nokv.manifest.full_workers).
 - If the region needs that follower, the follower stores all entries, and the leader refuses new data instead
-  (`Admission._offer_write`).
+  (`Admission._write_refusal`).
 - If the disks of all voters are full, neither of these two cases applies. The leader then refuses new data because its
   own disk is full, and every replica must get the deletes.
 """

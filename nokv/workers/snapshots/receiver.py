@@ -280,7 +280,7 @@ class SnapshotReceiver(Job):
     def _refusal(self, replica: Replica, head: SnapshotHead) -> str:
         """The reason why a snapshot cannot be accepted, or "" if it can."""
         if self.disk_full:
-            return "the disk is nearly full"
+            return "the disk is nearly full or has damaged files"
         present = self._incoming.get(replica.region_id)
         if replica.state is State.RESTORING or (present is not None and present.durable and not present.offered):
             return "another snapshot is being installed"

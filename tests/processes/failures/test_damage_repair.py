@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -127,7 +128,8 @@ def test_a_leader_that_reads_damage_is_replaced_as_soon_as_the_repair_is_on(tmp_
         cluster.start()
         cluster.wait_ready()
         with nokv.Client(cluster.url, timeout=30.0) as db:
-            db.cluster.transfer_leader(cluster.routes()[0].region.id, 1)
+            with suppress(nokv.UsageError):  # store 1 has won the election, and has met the damage already
+                db.cluster.transfer_leader(cluster.routes()[0].region.id, 1)
             assert db.get(b"key0300") == b"value0300"
             wait_until(lambda: "the repair is off" in reported(cluster, 1), "the report", every_s=0.3)
             cluster.wait_ready()

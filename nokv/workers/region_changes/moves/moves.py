@@ -61,7 +61,7 @@ RETRY_MS: Final = 20
 """Time after which clients should repeat a request to a region whose replica is stopped for a move."""
 MOVING: Final = "the region is moving to another worker"
 STOPPING: Final = "the node is stopping"
-DISK_FULL: Final = "the disk is nearly full"
+DISK_FULL: Final = "the disk is nearly full or has damaged files"
 BUSY: Final = "the region is being split or merged, or its members are being changed"
 SENDS_SNAPSHOT: Final = "the replica sends a snapshot to another store"
 SNAPSHOT_WAIT_MS_MAX: Final = 60_000
@@ -141,7 +141,7 @@ class WorkerMoves(Job):
         self._reported: dict[RegionId, tuple[MoveStage, int]] = {}
         """The last progress report for each region, and when it was sent."""
         self._now_ms = 0
-        self.draining = False
+        self.is_shutting_down = False
         """Whether the node is shutting down, so that no move may begin."""
         self.disk_full = False
         """Whether the disk is full or the worker's files are damaged. Set by `Worker.set_disk`.
@@ -320,7 +320,7 @@ class WorkerMoves(Job):
         try:
             if self._refusal is not None:
                 raise self._refusal
-            if self.draining and not outgoing.stopped:
+            if self.is_shutting_down and not outgoing.stopped:
                 raise MoveFailed(STOPPING)
             for chunk in outgoing.chunks(now_ms):
                 effects.local.append((worker_address(outgoing.target), _frame(chunk.region_id, chunk)))
@@ -379,9 +379,9 @@ class WorkerMoves(Job):
             fault = BUSY
         if not fault and not message.for_merge and self._waits_for_snapshot(message.region_id, now_ms):
             fault = SENDS_SNAPSHOT
-        if replica is None or fault or self.draining:
+        if replica is None or fault or self.is_shutting_down:
             self._awaits_new_replica |= replica is not None and replica.activity is Activity.NEW
-            failure = MoveFailed(STOPPING) if self.draining else MoveFailed(fault, temporary=True)
+            failure = MoveFailed(STOPPING) if self.is_shutting_down else MoveFailed(fault, temporary=True)
             self._report_failure(message.id, message.region_id, failure, effects)
             return
         self._outgoing = OutgoingCopy(
@@ -457,7 +457,7 @@ class WorkerMoves(Job):
 
     def _arrival_fault(self, region: Region) -> MoveFailed | None:
         """The reason why this worker cannot receive a copy of a region. None if this worker can receive the copy."""
-        if self.draining:
+        if self.is_shutting_down:
             return MoveFailed(STOPPING)
         if self.disk_full:
             return MoveFailed(DISK_FULL)

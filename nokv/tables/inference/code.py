@@ -57,10 +57,13 @@ _WRAPPERS: Final = partial | MethodType | property | staticmethod | classmethod
 _WALKED: Final = str | bytes | int | float | type | CodeType | FunctionType | _CONTAINERS | _WRAPPERS
 _CONSTANTS: Final = NoneType | str | bytes | int | float | MethodDescriptorType
 PURE_MODULES: Final = {"builtins", "datetime", "decimal", "json", "math", "re", "string", "unicodedata", "uuid"}
-_EFFECTS: Final = {"STORE_GLOBAL", "STORE_ATTR", "IMPORT_NAME", "print", "open", "exit", "eval", "exec", "globals"}
+_EFFECTS: Final = {
+    *("STORE_GLOBAL", "DELETE_GLOBAL", "STORE_ATTR", "DELETE_ATTR", "IMPORT_NAME"),
+    *("print", "open", "exit", "eval", "exec", "globals", "setattr", "delattr", "__import__"),
+}
 """The operations and built-in functions that count as side effects.
 
-The set is incomplete: a function that uses `del x.name`, `setattr` or `__import__` can still count as self-contained.
+No such list is complete. A migration that declares its `changes` never gets made-up records.
 """
 
 _Line = tuple[str, str]

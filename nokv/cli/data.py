@@ -263,7 +263,7 @@ def export_file(
 def _encoding(_ctx: click.Context, _param: click.Parameter, name: str | None) -> str | None:
     try:
         if name is not None:
-            b"".decode(name)  # meant to refuse non-text codecs, but Python skips the check for empty bytes
+            "".encode(name)  # refuses codecs that are not for text, such as hex
             codecs.getincrementaldecoder(name)
         return name
     except (LookupError, UnicodeError):

@@ -197,6 +197,7 @@ def test_other_columns_and_encodings_can_be_named(db: MemoryClient, importing: I
     assert importing(content, "--key-column", "name", "--value-column", "people", "--encoding", "cp850")[0] == 0
     assert dict(db.scan()) == {"Köln".encode(): b"1,5"}
     assert importing(content, "--encoding", "no-such")[0] == 2
+    assert importing(content, "--encoding", "hex")[0] == 2
 
 
 def test_a_file_name_in_any_encoding_is_reported(importing: Import) -> None:

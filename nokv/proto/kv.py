@@ -231,8 +231,7 @@ class ChangesRequest(Struct, array_like=True, frozen=True, gc=False):
 
     `recorder` is the id of the leader's in-memory record of recent changes, from the last changes.AwaitChangeReply, or
     0. By sending the id, the client confirms that it took `ts` after the record began. The leader then knows that the
-       record has
-    all changes above `ts`, and answers later requests from the record instead of searching the range.
+    record has all changes above `ts`, and answers later requests from the record instead of searching the range.
     """
 
     epoch: RegionEpoch

@@ -116,7 +116,7 @@ def make_plan(surveys: Sequence[Survey], *, above: Ts, secret: bytes, needs_loss
     Args:
         above: a timestamp that the lost stores are known to have issued, or 0.
         secret: random bytes, from which the new nonces are derived.
-        needs_loss: refuse survivors that are a majority of all groups. A backup of stopped nodes accepts them.
+        needs_loss: refuse survivors that are a majority of all groups. A backup of stopped nodes passes False.
 
     Raises:
         RecoveryRefusedError: the surveys do not belong together, or no majority is lost.

@@ -74,7 +74,7 @@ def read_progress(manifest: Reader) -> Progress | None:
 
 
 def check_plan(store: StoppedStore, plan: Plan, start: StoreStart) -> Progress:
-    """The progress with which a plan begins or continues on a store. Nothing is changed.
+    """Check that a plan fits a store, and return the Progress record to begin or continue with. Nothing is changed.
 
     Raises:
         RecoveryRefusedError: the plan was not made for this store in its present state.

@@ -109,11 +109,13 @@ def _entry_bytes(values: Values, default: int) -> int:
 
 
 def _commit_bytes(values: Values, default: int) -> int:
+    """A `txn_bytes_max` that the operator has changed limits whole transactions too, not only their requests."""
     txn_bytes: int = values["limits.txn_bytes_max"]
     return default if txn_bytes == max(LimitsSection().txn_bytes_max, _pair_bytes(values)) else txn_bytes
 
 
 def _commit_keys(values: Values, default: int) -> int:
+    """A `txn_keys_max` that the operator has changed limits whole transactions too, not only their requests."""
     txn_keys: int = values["limits.txn_keys_max"]
     return default if txn_keys == LimitsSection().txn_keys_max else txn_keys
 

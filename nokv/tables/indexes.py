@@ -328,6 +328,7 @@ class Indexer(Generic[R]):
             for row in rows:
                 value = values.encode(row, index.descending) + values.END
                 key = place.key(value) if index.local else place.prefix + value
+                # As in SQL, a value with None may repeat in a unique index, so its entry needs the primary key.
                 keys.append(key if index.unique and None not in row else key + record.primary)
         except MissingFieldError as error:
             text = f"needs the field {error.args[0]!r}, which the record {shown(record.primary)!r} does not have"

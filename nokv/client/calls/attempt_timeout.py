@@ -54,8 +54,10 @@ class AttemptTimeout:
         return now + (limit_s if limit_s < left_s else left_s)
 
     def answered(self, sent: float, now: float) -> None:
-        """Record the times of a successful attempt. Only needed after a timeout of the call, or while `extended_s` is
-        not 0."""
+        """Record the times of a successful attempt.
+
+        The caller may skip this method if no earlier attempt of its call has timed out and `extended_s` is 0.
+        """
         extended_s = 3 * (now - sent) if now - sent > SLOW_S else 0.0
         if extended_s > self.extended_s or now >= self._until:
             self.extended_s = extended_s

@@ -109,7 +109,7 @@ class ReadSpans(NamedTuple):
     """Whether one log entry can probably refresh all of them."""
 
     def ranges(self) -> list[tuple[bytes, bytes]]:
-        """The spans that are ranges."""
+        """The ranges that were read, without the single keys."""
         return [(start, end) for start, end in self.spans if end is not None]
 
     def with_keys(self, keys: Collection[bytes]) -> "ReadSpans":

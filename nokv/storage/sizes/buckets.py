@@ -27,7 +27,7 @@ BUCKET_BYTES_MAX: Final = 8 << 20
 """A bucket with more bytes is large too. This limit matters for long values."""
 PAGE_BUCKETS: Final = 32
 """Number of buckets in a new page. A page is divided when it has twice as many. Random writes change most buckets
-between two checkpoints, so a record for each bucket would double the number of writes."""
+between two checkpoints, so storing each bucket under its own key would double the number of writes."""
 
 _META: Final = ColumnFamily.META
 _STAMP: Final = b"1 %d"

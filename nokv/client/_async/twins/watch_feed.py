@@ -44,8 +44,8 @@ added whole."""
 TAKEN_MAX: Final = 512
 """The most commits that a watch takes at once."""
 TAKEN_BYTES_MAX: Final = 128 << 10
-"""Bytes that a watch takes at once, or one larger transaction. The limit is small, because these bytes stay in memory
-if the program stops iterating."""
+"""The most bytes that a watch takes at once. A larger transaction is taken whole. The limit is small, because these
+bytes stay in memory if the program stops iterating."""
 IDLE_S: Final = 5.0
 """How long a feed waits for a change before it reads the range anyway, to keep its position recent.
 

@@ -169,7 +169,10 @@ class SortedSet:
         return separator, await self.index.count_below(separator)
 
     async def first(self, start: bytes, end: bytes, limit: int, *, reverse: bool = False) -> list[Item]:
-        """The first `limit` items of a range of positions. REQUIRES: no end of the range lies inside a tie."""
+        """The first `limit` items of a range of positions.
+
+        REQUIRES: no end of the range lies between two positions that differ only in their digest.
+        """
         items: list[Item] = []
         async for page in self.pages(start, end, limit, reverse=reverse):
             items += page

@@ -182,7 +182,10 @@ class NextJobs(Generic[V]):
         return None
 
     def _check(self) -> int:
-        """The periodic read of an idle worker. Returns its timestamp."""
+        """Sweep while the worker is idle, and return the timestamp of that read.
+
+        A user who may not sweep reads one key of the queue instead.
+        """
 
         def read(tx: Txn) -> int:
             tx.lookup(Query((self.keys.tickets,)))

@@ -18,6 +18,7 @@ from nokv.gateway.clients import presence
 from nokv.gateway.commands import keys
 from nokv.gateway.commands.table import COMMANDS
 from nokv.gateway.data.keyspace import PROGRESS_STEPS, Keyspace
+from nokv.gateway.data.listing import PAGE_KEYS
 from nokv.gateway.fairness.turns import TimeSlice
 from nokv.gateway.resp import OK
 from tests.gateway.memory_gateway import MemoryGateway, serving
@@ -309,3 +310,18 @@ async def test_a_flush_ends_without_its_client_and_before_its_repetition(monkeyp
         gate.opened.set()
 
         assert await abandoned + await repeated + await gateway("KEYS *") == [OK, OK, OK, [b"f"]]
+
+
+@pytest.mark.parametrize("command", ["DBSIZE", "KEYS *", "SCAN 0"])
+async def test_a_listing_ends_with_its_client_among_the_elements_of_deleted_collections(monkeypatch, command):
+    gateway = MemoryGateway()
+    monkeypatch.setattr(TimeSlice, "is_over", True)
+    async with gateway.db:
+        for name in "ab":
+            await gateway(f"RPUSH {name}" + " x" * PAGE_KEYS)
+        await gateway("DEL a b")
+        # The client leaves at the first progress, which is also the condition for signs of life.
+        monkeypatch.setattr(gateway.session.timer, "prolong", lambda _extra_s: gateway.session.presence.closed())
+
+        with pytest.raises(ConnectionError):
+            await gateway(command)

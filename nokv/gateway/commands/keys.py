@@ -352,18 +352,24 @@ async def _keys_of(
 async def _listed(call: Call, start: bytes, end: bytes | None, expected: int = PAGE_KEYS) -> AsyncGenerator[Listed]:
     """The names of a range, from one snapshot. Other connections run in between."""
     time_slice = call.session.share.time_slice()
+
+    async def advance() -> None:
+        if time_slice.is_over:
+            await time_slice.pause()
+            if call.keyspace is None:
+                call.session.presence.check_start()
+                call.session.timer.prolong(0)
+
     async with AsyncExitStack() as stack:
         if call.keyspace is not None:
             names = current_names(call.keyspace, start, end)
         else:
             snapshot = await stack.enter_async_context(call.services.db.snapshot())
-            names = stored_names(snapshot, start, end, physical_ms(Ts(snapshot.ts)), expected, call.services.db)
+            names = stored_names(
+                snapshot, start, end, physical_ms(Ts(snapshot.ts)), expected, call.services.db, advance
+            )
         async for found in names:
-            if time_slice.is_over:
-                await time_slice.pause()
-                if call.keyspace is None:
-                    call.session.presence.check_start()
-                    call.session.timer.prolong(0)
+            await advance()
             yield found
 
 

@@ -1,6 +1,6 @@
 """Lists the names in a range of stored keys. The elements of a large collection are skipped, not read."""
 
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -34,12 +34,14 @@ async def stored_names(
     now_ms: int,
     expected: int = PAGE_KEYS,
     db: AsyncClient | None = None,
+    between_pages: Callable[[], Awaitable[None]] | None = None,
 ) -> AsyncIterator[Listed]:
     """The names whose stored keys lie in a range.
 
     Args:
         expected: how many names the caller probably takes.
         db: writes the missing sweeps of expired collections.
+        between_pages: is also called after a page without names, which has only elements of deleted collections.
     """
     limit = min(expected, PAGE_KEYS)
     while end is None or start < end:
@@ -62,6 +64,8 @@ async def stored_names(
                 yield Listed(key, whole[key], None if is_gone else records[key].kind, records[key].expire_ms)
         if len(keys) < limit:
             return
+        if between_pages is not None:
+            await between_pages()
         name, mark, _rest = parts[-1]
         start = name + (MARK + END if mark else b"\0")
         limit = min(4 * limit, PAGE_KEYS)

@@ -234,7 +234,10 @@ def assess_health(
     if layout is not None and routes:
         stopped = {problem.store_id for _by, problem in reported if problem.kind == LOGS_DIFFER}
         voting = [store_id for store_id in writing if store_id not in stopped]
-        survives = assess_survival(layout, found.placements, (store.id for store in stores), voting)
+        lossy = [
+            reply.node.store_id for reply in statuses if any(one.stats.lossy_network for one in reply.node.workers)
+        ]
+        survives = assess_survival(layout, found.placements, (store.id for store in stores), voting, lossy)
     health = _assess(rows, liveness, reported, routes, found, survives)
     is_raising = bool(routes) and is_being_raised([reply.node.formats for reply in statuses])
     return structs.replace(

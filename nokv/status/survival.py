@@ -10,10 +10,10 @@ The cluster survives a failure if the control plane and every region keep a majo
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from nokv.proto.ids import StoreId
 from nokv.proto.labels import LEVELS, Labels, Layout, label_doubts
@@ -74,14 +74,29 @@ def placements_of(regions: Iterable[Region]) -> Placements:
 
 
 def assess_survival(
-    layout: Layout, placements: Placements, stores: Iterable[StoreId], running: Iterable[StoreId]
+    layout: Layout,
+    placements: Placements,
+    stores: Iterable[StoreId],
+    running: Iterable[StoreId],
+    lossy: Iterable[StoreId] = (),
 ) -> Survival:
-    """The failures that a cluster of `stores` survives while only the stores in `running` work."""
+    """The failures that a cluster of `stores` survives while only the stores in `running` work.
+
+    The stores in `lossy` lose packets. A majority that needs such a store may or may not commit in time. So these
+    stores do not count for the promised `losses`, but they cause no weak point either.
+    """
     labels = tuple((store_id, layout.labels.get(store_id, Labels())) for store_id in stores)
-    return _assess(layout.group_zero.quorums(), placements, labels, layout.leader_zone, frozenset(running))
+    assess = partial(_assess, layout.group_zero.quorums(), placements, labels, layout.leader_zone)
+    working = frozenset(running)
+    survival = assess(working)
+    unreliable = working.intersection(lossy)
+    if not unreliable:
+        return survival
+    note = f"the network of {_listed([f'node {id_}' for id_ in sorted(unreliable)])} loses packets"
+    return structs.replace(survival, losses=assess(working - unreliable).losses, notes=(*survival.notes, note))
 
 
-@lru_cache(maxsize=1)  # a node repeats this call each second, usually with the same arguments
+@lru_cache(maxsize=2)  # a node repeats its calls each second, usually with the same arguments
 def _assess(
     control: Quorums,
     placements: Placements,

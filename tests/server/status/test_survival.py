@@ -24,6 +24,7 @@ def health(
     control: tuple[int, ...] = (1, 3, 5),
     down: tuple[int, ...] = (),
     full: tuple[int, ...] = (),
+    lossy: tuple[int, ...] = (),
     leader_zone: str = "",
     problems: tuple[Problem, ...] = (),
 ) -> ClusterHealth:
@@ -34,6 +35,9 @@ def health(
         node = replace(node_status(one.id), problems=problems, uptime_ms=SETTLED_MS)
         if one.id in full:
             node = replace(node, workers=tuple(replace(worker, state="disk_full") for worker in node.workers))
+        if one.id in lossy:
+            worker, *others = node.workers
+            node = replace(node, workers=(replace(worker, stats=replace(worker.stats, lossy_network=True)), *others))
         answers[one.client_addr] = "no answer" if one.id in down else StatusReply(node, layout=layout)
     return assess_health(stores, answers, [RegionRoute(one, one.peers[0].store_id) for one in regions])
 
@@ -138,3 +142,15 @@ def test_full_disks_make_writes_fail_only_if_the_other_nodes_have_no_majority(
 def test_with_a_majority_of_slow_disks_writes_are_not_called_fine() -> None:
     slow = tuple(Problem(DISK_SLOW, "cause", "remedy", StoreId(store_id)) for store_id in (1, 3))
     assert health(SIX, SPREAD, problems=slow).sentence.endswith("writes are slow or fail")
+
+
+@pytest.mark.parametrize(("lossy", "named"), [((1,), "node 1"), ((1, 3), "node 1, node 3")])
+def test_no_promise_relies_on_a_node_that_loses_packets_and_the_cluster_stays_healthy(lossy, named) -> None:
+    found = health("- - - - -", SPREAD, lossy=lossy)
+
+    assert lines(found) == [
+        "does not survive: the loss of a further node",
+        f"note: the network of {named} loses packets",
+    ]
+    assert found.state is HealthState.HEALTHY
+    assert found.survives.has_majorities

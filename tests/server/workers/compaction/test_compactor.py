@@ -24,7 +24,7 @@ from nokv.workers.compactor import Compactor
 
 def worker_on_a_full_disk() -> MagicMock:
     worker = MagicMock(compactions=CompactionCommands(WorkerId(0)))
-    worker.admission.configure_mock(disk_full=True, draining=False)
+    worker.admission.configure_mock(disk_full=True, is_shutting_down=False)
     worker.wal.statistics().configure_mock(log_bytes=0, live_bytes=0)
     worker.host.configure_mock(checkpoint=Checkpoint(), log_full=False)
     worker.host.config.configure_mock(gc=GcSection(), storage=StorageSection(preallocate_bytes=MIB))

@@ -21,19 +21,26 @@ def create_without_hashes_of_code(db, *, unique=False):
     db.put(layout.history, replace(history, index_codes={}).encode())
 
 
-def test_an_inherited_difference_gets_a_warning_and_the_next_change_is_refused(db, caplog):
-    create_without_hashes_of_code(db)
+@pytest.mark.parametrize("unique", [False, True])
+def test_an_inherited_difference_gets_a_warning_and_the_next_change_is_refused(db, caplog, unique):
+    create_without_hashes_of_code(db, unique=unique)
 
     for _ in range(2):
-        table_with(db, lambda record: record["name"].lower()).create()
+        table_with(db, lambda record: record["name"].lower(), unique=unique).create()
 
     assert "lookups may be wrong" in caplog.text
     with pytest.raises(nokv.TableError, match="disagrees"):
-        table_with(db, lambda record: record["name"].upper()).create()
+        table_with(db, lambda record: record["name"].upper(), unique=unique).create()
 
 
-def test_an_inherited_difference_of_a_unique_index_is_refused(db):
+def test_a_program_can_start_and_rebuild_a_unique_index_with_an_inherited_difference(db, caplog):
     create_without_hashes_of_code(db, unique=True)
+    table = table_with(db, lambda record: record["name"].lower(), unique=True)
 
-    with pytest.raises(nokv.TableError, match="disagrees"):
-        table_with(db, lambda record: record["name"].lower(), unique=True).create()
+    table.create()
+    table.drop_index("name")
+    table.create()
+
+    assert "duplicates may be accepted" in caplog.text
+    with pytest.raises(nokv.UniqueError):
+        table.insert({"id": 2, "name": "ADA"})

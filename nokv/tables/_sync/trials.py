@@ -91,13 +91,15 @@ def _without_inherited(release: Release[R], mismatches: dict[str, Difference]) -
     """Return the mismatches for which `create` refuses the release.
 
     A program may already have run with a mismatch under an older NoKV, and an upgrade must not stop it. So such a
-    mismatch is only logged. A unique index is still refused, because it would accept duplicates.
+    mismatch is only logged.
     """
     refused = {}
     for name, first in mismatches.items():
-        if release.may_have_run_with(name) and not release.definition.indexes[name].unique:
-            text = "%s disagrees with this program about the record %r, so lookups may be wrong: drop and create it"
-            log.warning(text, subject(release.schema.layout.name, name), first.key)
+        if release.may_have_run_with(name):
+            is_unique = release.definition.indexes[name].unique
+            effect = "lookups may be wrong and duplicates may be accepted" if is_unique else "lookups may be wrong"
+            text = "%s disagrees with this program about the record %r, so %s: drop and create it"
+            log.warning(text, subject(release.schema.layout.name, name), first.key, effect)
         else:
             refused[name] = first
     return refused

@@ -4,7 +4,7 @@ Tools inspect a key with MEMORY USAGE and OBJECT REFCOUNT. The other subcommands
 the gateway does not have.
 """
 
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 from contextlib import AsyncExitStack, aclosing
 from functools import partial
 from typing import Final
@@ -266,14 +266,22 @@ async def flushdb(call: Call, request: Request) -> Reply:
 
 
 async def _flush(call: Call, databases: Iterable[Database]) -> None:
+    async for page in _pages(databases, partial(_listed, call), FLUSHED_KEYS):
+        await _delete_page(call, page)
+
+
+async def _pages(
+    databases: Iterable[Database], names_in: Callable[[bytes, bytes | None], AsyncIterator[Listed]], size: int
+) -> AsyncIterator[list[Listed]]:
+    """All names of the databases, in pages of `size` names. The last page is shorter, and may be empty."""
     page: list[Listed] = []
     for start, end in (part for database in databases for part in database.ranges()):
-        async for found in _listed(call, start, end):
+        async for found in names_in(start, end):
             page.append(found)
-            if len(page) == FLUSHED_KEYS:
-                await _delete_page(call, page)
+            if len(page) == size:
+                yield page
                 page = []
-    await _delete_page(call, page)
+    yield page
 
 
 async def _delete_page(call: Call, page: list[Listed]) -> None:
@@ -297,14 +305,9 @@ async def _delete_page(call: Call, page: list[Listed]) -> None:
 
 async def _finish_abandoned_flush(call: Call, databases: Iterable[Database], began_ts: int) -> None:
     """Finish a flush whose client has left in a stall, and may have written new values through another gateway."""
-    page: list[Listed] = []
-    for start, end in (part for database in databases for part in database.ranges()):
-        async for found in stored_names(call.services.db, start, end, call.now_ms):
-            page.append(found)
-            if len(page) == CHECKED_KEYS:
-                await _delete_unchanged(call, page, began_ts)
-                page = []
-    await _delete_unchanged(call, page, began_ts)
+    names_in = partial(stored_names, call.services.db, now_ms=call.now_ms)
+    async for page in _pages(databases, names_in, CHECKED_KEYS):
+        await _delete_unchanged(call, page, began_ts)
 
 
 async def _delete_unchanged(call: Call, page: list[Listed], since_ts: int) -> None:

@@ -57,6 +57,12 @@ class Survival(Struct, frozen=True):
     has_majorities: bool = True
     """Whether the running nodes are a majority of the control plane and of every region."""
 
+    @property
+    def relies_on_lossy_node(self) -> bool:
+        """Whether a majority remains after the loss of any node, but may then need a node that loses packets."""
+        has_weak_node = any(point.level == NODE for point in self.weak_points)
+        return self.has_majorities and self.losses.get(NODE) == 0 and not has_weak_node
+
     def lines(self) -> list[str]:
         """The result as lines of text."""
         parts = [f"any {count} {level}{'s' if count > 1 else ''}" for level, count in self.losses.items() if count]

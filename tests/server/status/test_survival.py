@@ -154,3 +154,5 @@ def test_no_promise_relies_on_a_node_that_loses_packets_and_the_cluster_stays_he
     ]
     assert found.state is HealthState.HEALTHY
     assert found.survives.has_majorities
+    assert found.survives.relies_on_lossy_node
+    assert not health("- - - - -", SPREAD).survives.relies_on_lossy_node

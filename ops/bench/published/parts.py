@@ -39,9 +39,7 @@ PARTS: Final = {
     "watches": "ops.cluster_tests watch-cost --parts puts --rounds 3 --seconds 3",
 }
 """The arguments of `python -m` for each part, in the order of the run."""
-UNRECORDED: Final = {
-    "0.6": {"versions", "redis", "replicated", "busy-regions", "batch-jobs", "table-changes", "overload"},
-}
+UNRECORDED: Final[dict[str, set[str]]] = {}
 """The parts that were added after the run of a release. Their blocks keep their text until the next release's run."""
 WITH_ROOT: Final = {"workers", "replicated", "busy-regions"}
 """The parts that limit workers by control groups."""

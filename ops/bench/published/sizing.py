@@ -59,7 +59,7 @@ def table_cores(workers: Report) -> str:
         f"For example, {gets:,} gets, {finds:,} finds, {inserts:,} inserts with local indexes and {changes:,} changes "
         f"per second use {about(used['workers_us'])} cores of workers and {about(used['routers_us'])} of routers. If "
         f"{NODES - 1} of {NODES} nodes are to use at most {CPU_SHARE * 100:.0f} % of their cores, each node needs "
-        f"{node_workers} workers and {node_routers} cores for routers."
+        f"{node_workers} workers and {node_routers} {'core' if node_routers == 1 else 'cores'} for routers."
     )
     header = ("calculated, for 1,000 calls per second", "cores of workers", "cores of routers")
     return f"{table(header, rows)}\n\n{paragraph(text)}"

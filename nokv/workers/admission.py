@@ -101,8 +101,8 @@ that the write needs on such a link. Without a longer deadline, the client would
 entry is on the way, and each repetition would become another large entry."""
 
 KEY_WORK_BYTES: Final = 128
-"""Each key of a request adds this many bytes, besides its own length, towards the size limit of an entry
-(limits.entry_batch_bytes). So an entry of 1 MiB with several requests has at most 8,192 keys, and takes about 100 ms to
+"""In a request with several keys, each key adds this many bytes, besides its own length, towards the size limit of an
+entry (limits.entry_batch_bytes). So an entry of 1 MiB combines at most 8,192 such keys, and takes about 100 ms to
 apply."""
 
 BEGINNINGS: Final = frozenset(NEEDS_COMMIT_TS - {DeleteRangeRequest})

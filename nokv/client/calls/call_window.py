@@ -45,7 +45,7 @@ class CallWindow:
         self._freed = 0
 
     def add_freed(self, places: int, timeout_s: float, now: float) -> None:
-        """Count the places of ended calls, and adapt the size at the end of a round."""
+        """Record that finished calls have freed `places` in the window. Adapt the size once all places were freed."""
         self._freed += places
         if self._freed < self.size or now <= self._since_s:
             return

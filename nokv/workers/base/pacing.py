@@ -97,7 +97,7 @@ class Pacer:
         self._saving_since_ms: int | None = None
         self._next_checkpoint_ms = 0
         self.may_write = True
-        """Whether the open transaction takes more copied data."""
+        """Whether more copied data may be written before the next checkpoint begins."""
         self.checkpoint_due_ms = NOTHING_DUE_MS
         """Time at which the copied data needs a checkpoint.
 

@@ -26,8 +26,8 @@ Waking up. After each pass, each replica that was visited gets ticks again if it
   timeout less one tick.
 - A leader wakes up when a follower sends WAKE, when the worker of a hibernating follower was silent or has
   restarted, and when a silent store returns whose follower is not hibernating.
-- Leaders do not wait for followers on silent stores. The followers send WAKE when they start, and the leader
-  notices when their store returns.
+- A leader may hibernate without the agreement of followers on silent stores. These followers send WAKE when they start,
+  and the leader notices when their store returns.
 
 Leases. A voter ignores vote requests until an election timeout has passed since it heard from its leader. For a
 hibernating follower, heartbeats of the leader's worker count as messages of the leader. When the follower wakes up, its
@@ -80,7 +80,7 @@ ANNOUNCE_TICKS: Final = 10
 Sending the index after each write takes a fifth of the workers' time in `python -m ops.bench.many_regions`.
 """
 MANY_REGIONS: Final = 32
-"""A worker postpones commit indexes only if it has at least this many recently used replicas."""
+"""Leaders delay sending their commit index only if their worker has at least this many recently used replicas."""
 
 STEADY_TICKS: Final = 5
 """A steady leader gets one in this many ticks, and is no longer steady after this many ticks without a write."""

@@ -211,7 +211,10 @@ class SnapshotSender(Job):
         return True
 
     def checkpoint_written(self) -> None:
-        """Handle a checkpoint that can be read. The responses to heartbeats make Raft request the snapshots again."""
+        """Send heartbeats from each replica whose snapshot has waited for a checkpoint.
+
+        The responses make Raft request that snapshot again.
+        """
         for replica in self._awaiting_checkpoint.values():
             replica.node.send_heartbeats()
         self._awaiting_checkpoint.clear()

@@ -24,7 +24,7 @@ from nokv.recipes.queue_layout import (
 )
 
 SPARE_IDS: Final = 8
-"""A worker lists this many spare IDs, in addition to the number of IDs that the leader had to skip last time."""
+"""A worker lists more job IDs than it wants to claim: this many more, plus as many as the leader skipped last time."""
 LISTED_BYTES_MAX: Final = 256 << 10
 """A listing also fetches the values of the jobs if they total at most about this size. That costs less than two further
 requests."""

@@ -47,8 +47,8 @@ class _Key:
     inserted_by: int
     """The time at which the insert was first acknowledged or read."""
     removed_by: int = FOREVER
-    """The end of the first scan that began after `inserted_by` and has not found the key. Real time orders all later
-    operations after this scan, so a later scan needs a dependency for this key only if it finds the key."""
+    """The end of the first scan that began after `inserted_by` and has not found the key. A scan that begins later
+    is already ordered after the removal, so it needs a dependency for this key only if it finds the key."""
     removers: list[int] = field(default_factory=list)
     found_by: list[int] = field(default_factory=list)
     missed_by: list[int] = field(default_factory=list)

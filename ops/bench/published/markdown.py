@@ -13,6 +13,7 @@ WIDTH: Final = 120
 
 def number(value: float, digits: int = 3) -> str:
     """A result with three significant digits: further digits would be noise."""
+    value = round(value, 9)  # the last bits of a `sum` differ between versions of Python
     rounded = float(f"{value:.{digits}g}")
     return f"{rounded:,.0f}" if abs(rounded) >= 100 else f"{rounded:g}"
 

@@ -69,8 +69,6 @@ class _Shared(NamedTuple):
     prefetch: Callable[[Keyspace, Iterable[Request]], Awaitable[None]]
     committed: Callable[[Keyspace], None]
     guesses: Guesses
-    large: "dict[_KeepAlive, AsyncClient]"
-    """The running transactions that have become large, each with its client."""
 
 
 class Transactions:
@@ -95,7 +93,7 @@ class Transactions:
         self._worker_keys: Final = worker_keys
         self._db: Final = db
         self._bulk_db: Final = bulk_db
-        self._shared: Final = _Shared(now_ms, prefetch, committed, Guesses(), {})
+        self._shared: Final = _Shared(now_ms, prefetch, committed, Guesses())
         self._refused_s = -inf
 
     async def execute(self, jobs: list[Job], *, drains: bool = False) -> list[Job]:
@@ -179,10 +177,7 @@ class Transactions:
 
     async def _transact(self, jobs: list[Job], keys: list[bytes], *, are_unrelated: bool, drains: bool) -> _Results:
         """Get the replies of the jobs: from a single read if all are GETs of strings, otherwise from a transaction."""
-        # A command on one collection can become large after it has begun on the first client. Nodes pause large
-        # requests only for other clients, so reads use the second client meanwhile. Writes stay, to keep their order.
-        is_diverted = jobs[0].only_reads and self._db in self._shared.large.values()
-        db = self._bulk_db if is_diverted or len(keys) > 2 * BATCH_KEYS_MAX else self._db
+        db = self._bulk_db if len(keys) > 2 * BATCH_KEYS_MAX else self._db
         access = jobs[0].access if [job.access for job in jobs].count(jobs[0].access) == len(jobs) else Access.UPDATE
         if access is Access.GET and len(keys) <= BATCH_KEYS_MAX:
             results = await _get_strings(db, jobs, keys, are_unrelated=are_unrelated)
@@ -266,7 +261,7 @@ class _Transaction:
         """Make attempts until one commits. Returns False if the transaction must begin again with `_locks_reads`."""
         attempts = self._db.attempts(timeout=LARGE_REQUEST_S, lazy=True)
         attempts.reserves = _may_reserve(self._jobs, self._keys)
-        self._keep_alive = _KeepAlive(self._shared, self._db, self._jobs, attempts, are_unrelated=self._are_unrelated)
+        self._keep_alive = _KeepAlive(self._jobs, attempts, are_unrelated=self._are_unrelated)
         try:
             await attempts.run_expecting(self._attempt)
         except nokv.CommitUnknownError as error:
@@ -350,11 +345,7 @@ class _KeepAlive:
     The `Keyspace` keeps `prolong` as a callback. A method of `_Transaction` in its place would form a reference cycle.
     """
 
-    def __init__(
-        self, shared: _Shared, db: AsyncClient, jobs: list[Job], attempts: AsyncAttempts, *, are_unrelated: bool
-    ) -> None:
-        self._large: Final = shared.large
-        self._db: Final = db
+    def __init__(self, jobs: list[Job], attempts: AsyncAttempts, *, are_unrelated: bool) -> None:
         self._jobs: Final = jobs
         self._attempts: Final = attempts
         self._are_unrelated: Final = are_unrelated
@@ -364,7 +355,6 @@ class _KeepAlive:
         """Record that the transaction has advanced, and that its next step needs `extra_s` more than the usual time."""
         if self._are_unrelated:
             raise _SeparateError
-        self._large[self] = self._db
         for job in self._jobs:
             job.is_large = True
             job.session.timer.prolong(extra_s)
@@ -374,7 +364,6 @@ class _KeepAlive:
             self._renewal = asyncio.create_task(self._attempts.keep_reserved())
 
     def stop(self) -> None:
-        self._large.pop(self, None)
         if self._renewal is not None:
             self._renewal.cancel()
 

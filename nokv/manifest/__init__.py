@@ -14,22 +14,31 @@ store heartbeat     What a store reports to all other stores: its addresses, the
 worker heartbeat    What a worker reports to the manifest process of its node: its replicas and their state.
 report              What a router, or one side of a move between workers, tells the manifest process.
 catalog             The list of this store's replicas with the worker that serves each of them.
+directory           Group 0's list of all regions. The files of a node are in its *data directory*.
 registry            Group 0's list of all stores.
+nonce               A random value that identifies one data directory. A store that has lost its data has a new nonce.
 run                 The time from one start of a node to its end. Runs are numbered, to recognise copied disks.
 
 Modules
 -------
-`core`              Receives messages and the time, and returns effects. Connects all other modules.
-`client_requests`   Answers the requests of clients.
-`status_reporter`   Builds the node's status for clients, store heartbeats and the status page.
-`__main__`          Opens the data directory, and starts the loop and the status page.
-`bootstrap`         Founds, joins or reopens the store; `identity` records its ids and number of workers.
-`processes`         Communicates with workers and routers; `status` keeps their last reports.
-`catalog`           The replicas on this store; `reconciliation` compares them with group 0's directory.
-`repairs`           Decides what a worker with damaged files does, and asks for new replicas.
-`group_zero`        The replica of group 0, the work of its leader, and requests of region leaders.
-`stores`            Heartbeats, addresses and runs of other stores, and how stores found the cluster, join and leave.
-`moves`             Replicas that move between the workers of this node.
+Begin with `core.ManifestCore`, whose docstring shows how the parts are connected.
+
+Start of the process:
+  `__main__`         Opens the data directory, and starts the loop and the status page.
+  `bootstrap`        Founds, joins or reopens the store; `identity` records the store's ids and number of workers.
+Dispatch:
+  `core`             Passes each message and each tick to the responsible part, and returns the messages to send.
+  `client_requests`  Answers the requests of clients.
+This node:
+  `processes`        Communicates with workers and routers; `compaction` passes on an operator's compaction requests.
+  `catalog`          The replicas on this store; `reconciliation` compares them with the directory.
+  `moves/`           Moves replicas between the workers of this node.
+  `repairs`          Has the replicas of a damaged or full worker replaced; `full_workers` chooses the full worker.
+  `status`           Keeps the last reports of workers and routers; `status_reporter` adds the state of the cluster.
+The cluster:
+  `group_zero/`      The replica of group 0, the work of its leader, and requests of region leaders.
+  `stores/`          Heartbeats, addresses and runs of other stores, and how stores found the cluster, join and leave.
+  `role_usage`       Adds up the bytes and request rates of each user role, so that routers can enforce quotas.
 
 Like the core of a worker, `core` does no I/O and runs in `nokv.workers.loop`, so the simulator can run it with virtual
 time.

@@ -62,7 +62,7 @@ log = logging.getLogger("nokv.manifest")
 
 
 def main() -> int:
-    """Run until SIGTERM and the end of the drain. Returns the exit code."""
+    """Run until SIGTERM has arrived and the workers have then handed over their leaderships. Returns the exit code."""
     parser = argparse.ArgumentParser(prog="python -m nokv.manifest")
     parser.add_argument("--config", required=True, help="effective configuration, JSON")
     arguments = parser.parse_args()
@@ -108,8 +108,8 @@ def run(config: NodeConfig) -> bool:
         workers=config.node.workers,
         random_cluster_id=ClusterId(entropy.getrandbits(62) | 1),
         nonce=joined.nonce if joined is not None and joined.complete else entropy.randbytes(NONCE_BYTES),
-        # A node with --join never founds a store, so it counts as new only if it has a JoinRecord. Without a
-        # JoinRecord, such a node has lost its data.
+        # A node with --join writes a JoinRecord before it creates its store. So if such a node has neither a store nor
+        # a JoinRecord, it is not new, but has lost its data.
         is_new=not opened.directory.stamp.cluster_id and (joined is not None or not config.node.join),
     )
     for note in started.notes:

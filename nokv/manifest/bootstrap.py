@@ -7,8 +7,8 @@ address only makes a connection fail. So the addresses of the file are tried fir
 - Identity, catalog and the first state of group 0 become durable in one checkpoint. So a crash never leaves a partly
   founded store.
 - All founding stores derive the same state of group 0 from the same topology.
-- The replica of group 0 is durable before it takes part in anything.
-- A new store waits for the other founders (stores/founders.py).
+- The replica of group 0 is durable before it votes or accepts entries.
+- A new store serves nothing until the other stores of the topology have started too (stores/founders.py).
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -50,7 +50,8 @@ class Founding(Struct, frozen=True):
     """The topology and the settings with which a store starts.
 
     `cluster_id` is 0 without a topology file, and a new cluster then gets a random id. `leaders` names the store that
-    should lead each region first. `next_id` is the first free id; it is raised above all ids in use.
+    should lead each region first. `next_id` is the first id that group 0 allocates, unless the stores and regions
+    already use ids that high.
     """
 
     cluster_id: ClusterId
@@ -66,10 +67,10 @@ class Founding(Struct, frozen=True):
     start: StoreStart = StoreStart()
     """The number and token that identify this start of the node (stores/runs.py)."""
     absent: tuple[StoreId, ...] = ()
-    """Founders for which a new store does not wait."""
+    """The stores of the topology without which the cluster may be founded (`node.found_without`)."""
 
     def awaited(self, own: StoreId, founders: Sequence[StoreInfo]) -> tuple[StoreId, ...]:
-        """The founders for which a new store waits."""
+        """The other stores that must run before this store can found the cluster (stores/founders.py)."""
         return tuple(store.id for store in founders if store.id != own and store.id not in self.absent)
 
 

@@ -3,7 +3,7 @@
 The catalog keeps a region on the same worker after a restart. It also tells a worker that finds no data for a region
 whether this is the first start of the replica or a loss of data.
 
-- Each region id has one entry for ever, because a removed replica leaves its tombstone.
+- An entry is never deleted. When a replica is removed, its entry becomes a tombstone.
 - Only `move` changes the worker of a replica. During a move, the old and the new worker both have the data. The new
   worker's copy becomes the replica when a checkpoint has made the changed entry durable.
 - The epoch of an entry never goes back, and its state changes only as `nokv.region.lifecycle` allows.
@@ -37,8 +37,9 @@ class CatalogEntry(Struct, array_like=True, frozen=True):
     - `confirmed` is True once the worker has reported the replica as durable. If the replica is missing later, data was
       lost.
     - `first_leader` is the store that should lead the region first, or 0 if there is no preference.
-    - `by_split` is True if the worker has created the replica itself, by a split for example. Only the worker's own
-      data and logs can create such a replica again.
+    - `by_split` is True if the worker has created the replica itself, by a split for example. If a crash undoes the
+      creation, the worker must repeat it from its own data and logs, so `regions_for` leaves the replica out until it
+      is confirmed.
     """
 
     region: Region
@@ -123,10 +124,10 @@ class Catalog:
         """Regions whose replica is or was on another worker. This worker must delete any data that it still has for
         them.
 
-        A region with a tombstone is listed only if the tombstone names one of the existing `workers`. A region that
-        returns to this store gets its former worker again if that worker exists (`reconciliation.place_replicas`).
-        Otherwise `worker_id` may have received the region, and must keep the data even if a crash has undone the new
-        catalog entry.
+        A tombstone can be outdated: the region may have returned to this store, and a crash may have undone its new
+        entry. If the tombstone's worker is among the existing `workers`, the region has returned to that worker
+        (`reconciliation.place_replicas`), so listing the region is safe. If the tombstone's worker no longer exists,
+        the region may have returned to `worker_id`, so the region is not listed.
         """
         return tuple(
             region_id
@@ -199,8 +200,8 @@ class Catalog:
         """Record the description of a region that the replica's worker has reported. Returns False if it is not newer.
 
         The description can name a different peer id for this store than the catalog does. This happens if the replica
-        was removed and added again, and a crash has undone the tombstone in the catalog, but not the data of the
-        worker.
+        was removed and added again, and a crash has then undone both changes in the catalog, while the worker has kept
+        the new replica.
 
         Raises:
             CatalogError: there is no such replica.

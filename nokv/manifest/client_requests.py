@@ -272,8 +272,8 @@ class ClientRequests:
             return
         if not self._replies.admit(address, frame):
             return
-        # Try to answer at once. A queued read costs more, because this pass of the loop would then have to process the
-        # replica too.
+        # Try to answer at once. Putting the request into the replica's read queue costs more, because the loop would
+        # then have to process the replica in this pass.
         granted = None if self._replica.reads else self._replica.read_at_once(request, now_ms, self._clock_ms)
         if granted is None:
             deadline_ms = now_ms + min(frame.deadline_ms, self._host.config.limits.read_timeout_ms)

@@ -5,10 +5,6 @@ The manifest is the only process of a node that knows all regions and their lead
 cluster. The core of the manifest does no I/O. Like the core of a worker, it gets messages and the time, returns
 `Effects`, and runs in the same loop.
 
-The core creates the parts of the process, passes each message to its part, and calls the parts in the right order.
-The protocols are in the parts: client_requests.py answers clients, stores/heartbeats.py exchanges heartbeats with other
-stores, and processes.py communicates with workers and routers.
-
 The rules of group 0 are in `nokv.control`.
 """
 
@@ -85,7 +81,19 @@ STORE_GONE_MS: Final = 200
 
 
 class ManifestCore:
-    """The state and decisions of the manifest process.
+    """Creates the parts of the manifest process, and passes messages and the time to them in the right order.
+
+    Most attributes are such parts, and each part keeps its own state. `__init__` creates them in five sections:
+
+    1. The replica of group 0: `host` runs Raft, and `machine` applies the entries to the replicated state.
+    2. This node: `processes` talks to workers and routers, and `_catalog` says which worker has each replica.
+    3. Other stores (stores/): `heartbeats` has their last reports, and `_store_lifecycle` lets them join and leave.
+    4. Services that build on group 0 (mostly group_zero/): timestamps, schedulers, the safe point, the data format,
+       access rights, repairs and quotas. Every node has these parts, but only the leader proposes commands.
+    5. Parts that use all of the above: they build the status, exchange store heartbeats, and answer clients.
+
+    The loop (`nokv.workers.loop.Core`) calls four main methods. `receive` dispatches each frame by its sender, and
+    `tick` does the periodic work. `propose` then writes new entries to the log, and `apply` applies committed entries.
 
     Times are monotonic milliseconds, except for `wall_ms`, which is milliseconds since 1970.
     """
@@ -130,7 +138,7 @@ class ManifestCore:
         self.store_id: Final = StoreId(config.node.store_id)
         self.cluster_id: Final = started.identity.cluster_id
 
-        # Group 0
+        # 1. The replica of group 0
         state = machine.state
         self.machine: Final = machine
         replica = host.replicas[GROUP_ZERO]
@@ -139,7 +147,7 @@ class ManifestCore:
         host.apply_settings(config)
         self._proposals: Final = ControlProposals(host)
 
-        # The state of this node
+        # 2. This node
         identity = started.identity
         catalog = started.catalog
         workers = started.identity.workers
@@ -152,7 +160,7 @@ class ManifestCore:
         self.moves: Final = WorkerMoves(catalog, incarnation, workers, moved=self.processes.push_routing)
         self._compactions: Final = CompactionRelay(workers)
 
-        # Other stores
+        # 3. Other stores
         self.heartbeats: Final = Heartbeats()
         self._labels: Final = StoreLabels(state, self.heartbeats)
         self._round_trips: Final = RoundTrips(self.store_id, self._stopwatch_us())
@@ -175,7 +183,7 @@ class ManifestCore:
             self.founders,
         )
 
-        # Requests to the leader of group 0
+        # 4. Services that build on group 0
         self._relays: Final = Relays(self.store_id, incarnation)
         self._grants: Final = Grants(
             self.store_id, replica, self.host.touch, self._proposals.propose, self._relays, clock_ms
@@ -203,7 +211,7 @@ class ManifestCore:
         self.repairs: Final = Repairs(config, state, replica, catalog, self.heartbeats, clock_ms())
         self._usage: Final = UsageBoard(state, self.heartbeats)
 
-        # Status, store heartbeats and requests of clients
+        # 5. Status, store heartbeats and requests of clients
         self._exchange: Final = StatusExchange() if exchange is None else exchange
         self._has_status_thread: Final = exchange is not None
         self._reporter: Final = self._new_reporter()
@@ -215,6 +223,7 @@ class ManifestCore:
         self.stores_changed = True
         self.stopped = False
 
+        # The core's own state: which work is due
         self._changes: Final = ChangeDetector()
         self._deferred_heartbeats: list[control.WorkerHeartbeat] = []
         """Worker heartbeats that arrived during a checkpoint, when the catalog could not be written."""
@@ -329,7 +338,8 @@ class ManifestCore:
 
     @property
     def wants_checkpoint(self) -> bool:
-        """Whether a received snapshot, a move between workers, a repair or the founding waits for a checkpoint."""
+        """Whether a received snapshot, a move between workers, a repair or the founding of the cluster waits for a
+        checkpoint."""
         if self.repairs.wants_checkpoint:
             return True
         return self.host.jobs.wants_checkpoint or self.moves.wants_checkpoint or self.founders.wants_checkpoint
@@ -339,8 +349,9 @@ class ManifestCore:
         """Whether the engine accepts no writes during a checkpoint (see `nokv.workers.loop.Core`). Usually True: the
         checkpoints of this process are short, and the catalog must not change until its checkpoint is durable.
 
-        On a slow disk, a checkpoint blocks the engine only if something waits for the checkpoint. If every checkpoint
-        blocked the engine of a slow disk, the oracle's windows would expire before their log entries are applied.
+        On a slow disk, a checkpoint blocks the engine only if something waits for the checkpoint. A blocked engine
+        applies no log entries. So if every slow checkpoint blocked the engine, the timestamps that the oracle reserves
+        with a log entry (its window) would be in the past before that entry is applied.
         """
         is_awaited = self.wants_checkpoint or self._catalog.has_unsaved or bool(self.host.new_replicas)
         return is_awaited or not self.host.meter.slow_syncs_us
@@ -355,8 +366,8 @@ class ManifestCore:
         own = self.processes
         to = StoreId(store_id % ALIAS_STEP)
         hello = control.PeerHello(VERSION, self.cluster_id, self.store_id, to, own.nonce, own.start, reconnects=True)
-        # A store that a recovery has given up knows this store only by its nonce from before the recovery. It would
-        # refuse the new nonce, so send none.
+        # A recovery (`nokv-node recover`) gives this store a new nonce. A store that the recovery has declared lost
+        # knows only the old nonce and would refuse the new nonce, so send no nonce to such a store.
         if self._store_lifecycle.is_lost(to):
             hello = control.PeerHello(VERSION, self.cluster_id, self.store_id, to)
         return encode(Kind.HELLO, 0, 0, encode_body(hello))
@@ -434,21 +445,24 @@ class ManifestCore:
 
         - Raft ticks first, so that the other steps see whether this replica still leads.
         - Steps that propose compete for the few proposals that the log accepts at a time. The data format comes first,
-          because its command needs a log without unapplied proposals. The oracle's window follows, because clients
-          wait for it. The commands for the safe point come after `_tick_stores`: they can be deferred, whereas changes
-          of labels and members cannot.
+          because its command needs a log without unapplied proposals. The oracle's next window of timestamps comes
+          second, because clients wait for timestamps. The commands for the safe point come after `_tick_stores`: they
+          can be deferred, whereas changes of labels and members cannot.
         - The oracle ticks before the safe point, which is computed from the oracle's clock.
-        - `_access.tick` computes the freshness that `set_freshness` sends to the routers.
+        - `_access.tick` finds out whether this node's users and roles are current, before `set_freshness` sends the
+          result to the routers.
         - `_tick_format` and `_tick_status` come before the heartbeat, which reports their results.
         - The usage of roles, `_tick_stores` and the schedulers come after the heartbeat, because they read the last
           heartbeat of every store, including this store.
         - The check for the end of the process comes after `_tick_stores`, which may begin to stop the node.
 
-        Reordering other steps still changes the order of messages, and so the run that a simulator seed produces.
+        The order of the other steps does not affect correctness. But another order changes the order of messages, so a
+        simulator seed would no longer reproduce the same events.
         """
         self._has_control_work = True
         if self.founders.is_waiting:
-            # A router that is starting drops heartbeats, so send a heartbeat in each tick.
+            # This store waits for the other founders of the cluster. Their routers drop heartbeats while they start, so
+            # send a heartbeat in each tick.
             self._heartbeat_sender.note_news()
         else:
             self.host.tick(now_ms, ticks)
@@ -476,7 +490,8 @@ class ManifestCore:
             self.stopped = self._oracle_driver.finish(now_ms)
 
     def _tick_status(self, now_ms: int) -> None:
-        """Take over the findings of the status thread, and give that thread the state of the cluster."""
+        """Copy the process states and problems that the status thread has found, and give that thread the state of the
+        cluster."""
         self._status.set_children(self._exchange.children)
         self._status.set_problems("settings", self._settings.problems())
         self._status.set_problems("processes", self._exchange.problems)
@@ -498,7 +513,8 @@ class ManifestCore:
             self._proposals.try_propose(command)
 
     def _tick_stores(self, now_ms: int) -> None:
-        """Follow changes of the registry. As the leader, also advance stores that join or leave."""
+        """Follow changes of the registry. As the leader, also take the next step for each store that joins or
+        leaves."""
         membership = self._store_membership
         if membership.update(self.host.effects, now_ms):
             self._update_connections()
@@ -539,7 +555,8 @@ class ManifestCore:
         self.stores_changed = True
 
     def propose(self, now_ms: int) -> tuple[Effects, bool]:
-        """See Core. Also propose deferred commands, and tell workers and other stores about changes."""
+        """Run the first half of a pass of the loop, which writes new entries to the log. Also propose deferred
+        commands, and tell workers and other stores about changes."""
         if self.founders.is_waiting and not self.host.checkpoint.blocks_engine:
             self.founders.advance(now_ms)
         if self._has_control_work and not self.host.checkpoint.blocks_engine:
@@ -559,11 +576,12 @@ class ManifestCore:
 
     @property
     def wants_apply(self) -> bool:
-        """See Core."""
+        """Whether the loop must call `apply` in this pass."""
         return self._has_control_work or self.host.wants_apply
 
     def apply(self, now_ms: int) -> tuple[Effects, bool]:
-        """See Core. Also tell followers about changes at once, and prepare a window of timestamps if a client waits."""
+        """Run the second half of a pass of the loop, which applies committed entries. Also tell followers about changes
+        at once, and ask for a new window of timestamps if a client waits for a timestamp."""
         if self._scheduler.is_in_pass:
             self._scheduler.resume(self.host.effects)
         self._has_control_work = self._scheduler.is_in_pass

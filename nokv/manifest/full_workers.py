@@ -8,8 +8,8 @@ chosen worker and asks for new replicas.
 - The node first waits about as long as it would take to copy the replicas again. Meanwhile space may become free, or
   the replicas may move to other stores. The wait only saves work: no guarantee depends on it.
 - No replica is given up unless the freed disk could hold new copies of all the node's replicas, measured by the sizes
-  that the leaders report. Until then the old replicas are worth more: they vote, and they catch up as soon as other
-  files are removed.
+  that the leaders report. If the new copies would not fit, keeping the old replicas is better: they still vote, and
+  they catch up as soon as somebody frees disk space.
 """
 
 from collections.abc import Callable
@@ -20,8 +20,8 @@ from nokv.proto.ids import WorkerId
 from nokv.proto.stats import WorkerStats
 
 WAIT_MS_MIN: Final = 5_000
-"""Shortest wait before a worker is chosen. Other stores on the same file system need this time to report that they are
-full too, so that this store does not rely on their replicas."""
+"""Shortest wait before a worker is chosen. Other stores may share the full file system. The wait lets them report that
+they are full too, before this store gives up a replica because it relies on their replicas."""
 COPY_BYTES_PER_MS: Final = 20_000
 """Assumed rate at which a busy cluster copies replicas."""
 
@@ -31,7 +31,8 @@ class FullWorkers:
 
     def __init__(self, config: NodeConfig) -> None:
         self._empty_bytes: Final = max(config.storage.preallocate_bytes, StorageSection().preallocate_bytes)
-        """The size of an empty data file that replaces the old file. The replacement uses the default settings."""
+        """The size of an empty data file that replaces the old file. The new file is created with the default settings,
+        so it has at least the default size."""
         self._stats: Final[dict[WorkerId, WorkerStats]] = {}
         self._since_ms: int | None = None
         self.chosen: WorkerId | None = None
@@ -59,7 +60,7 @@ class FullWorkers:
         return self._gain_bytes(worker_id) > self._empty_bytes
 
     def choose(self, can_free: Callable[[WorkerId], bool], copies_bytes: float, wait_ms_max: int, now_ms: int) -> None:
-        """Update `chosen`.
+        """Set `chosen` to the full worker that can free the most space, once the waiting time has passed.
 
         Args:
             can_free: returns whether a worker has replicas or files that it may give up.

@@ -36,8 +36,8 @@ from nokv.settings.cluster import Effective
 from nokv.workers.base.effects import Effects
 
 DRAIN_SHARE: Final = 0.6
-"""Share of the drain timeout in which workers transfer their leaderships. The remaining time is for checkpoints and
-the end of processes."""
+"""When the node stops, this is the share of `node.drain_timeout_s` in which workers transfer their leaderships. The
+remaining time is for checkpoints and the end of processes."""
 
 STORES_INTERVAL_MS: Final = 1000
 """Interval in which the list of stores is repeated to the workers."""
@@ -263,9 +263,10 @@ class Processes:
     def heartbeat(self, heartbeat: control.WorkerHeartbeat, effects: Effects, now_ms: int, *, writable: bool) -> bool:
         """Update the catalog from the heartbeat of a worker. Returns whether the range of a region has changed.
 
-        Replicas that are not in the catalog were created by a split, or were created again after a removal that a crash
-        has undone. If the engine is not `writable` because of a checkpoint, the catalog is not updated.
-        `ManifestCore.end_checkpoint` then passes the same heartbeat again.
+        The heartbeat can list a replica that the catalog lacks. Either a split has created the replica, or the replica
+        was added again after a removal, and a crash has undone its new catalog entry. If the engine is not `writable`
+        because of a checkpoint, the catalog is not updated. `ManifestCore.end_checkpoint` then passes the same
+        heartbeat again.
         """
         self._note_serving(heartbeat, effects)
         if not self._status.record_worker(heartbeat, now_ms) or not writable:
@@ -323,7 +324,7 @@ class Processes:
             self._send(worker, Kind.DRAIN, control.Drain(budget_ms), effects)
 
     def drained(self, worker_id: WorkerId) -> None:
-        """Record that a worker has finished its drain."""
+        """Record that a worker is ready for the node to stop (see `begin_drain`)."""
         self._drained.add(worker_id)
 
     def is_drained(self, now_ms: int) -> bool:

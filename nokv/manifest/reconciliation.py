@@ -93,9 +93,10 @@ def removed_replicas(directory: Directory, reported: Sequence[RegionStatus]) -> 
 def merged_replicas(directory: Directory, reported: Sequence[RegionStatus], catalog: Catalog) -> list[RegionStatus]:
     """Replicas of regions that were merged away, if no log on this store will remove them.
 
-    Only the log of the target region records the merge. The target may have been split since, so other regions may have
-    the source's keys now. A lagging replica on this store may still apply the merge and then needs the source. So a
-    merged replica is kept while it overlaps or touches a lagging replica, or another merged replica that is kept.
+    Only the log of the target region records the merge. A lagging replica of the target on this store may still apply
+    the merge, and then needs the data of the merged replica. The directory does not show which region was the target,
+    because the target may have been split since. So a merged replica is kept while it overlaps or touches any lagging
+    replica, or another merged replica that is kept.
     """
     found = list[RegionStatus]()
     behind = list[Region]()
@@ -151,8 +152,8 @@ def place_replicas(missing: Iterable[Region], catalog: Catalog, workers: int) ->
         entry = catalog.get(region.id)
         worker_id = min(counts, key=lambda worker: (counts[worker], worker))
         if entry is not None and entry.worker_id in counts:
-            # A crash may bring the older catalog entry back. If that entry named another worker, the new worker would
-            # delete its replica (`Catalog.placed_elsewhere`).
+            # Use the region's former worker, because a crash may bring the older catalog entry back. If that entry
+            # named another worker, the new worker would delete its replica (`Catalog.placed_elsewhere`).
             worker_id = entry.worker_id
         if entry is None or entry.region.state is RegionState.TOMBSTONE:
             catalog.place(new, worker_id, by_split=True)

@@ -1,10 +1,11 @@
 """Decides what a worker with damaged files does, and asks the scheduler `repair` to replace the worker's replicas.
 
-The rule is the same as for a store that was rolled back: a replica may forget its votes and entries only after its
-region has removed it. Here the rule applies to one worker, so the rest of the node continues.
+A replica may forget its votes and entries only after its region has removed it. This module applies that rule to the
+replicas of one worker, while the rest of the node continues to serve.
 
-1. The worker keeps its files closed. If each of its regions has an intact majority, the store gives the replicas up.
-   Until these majorities exist, the worker instead keeps its whole log and serves the data that it can prove intact.
+1. The worker keeps its files closed. If each of its regions has an intact majority, the store *gives the replicas up*:
+   it asks for their removal. Until these majorities exist, the worker instead keeps its whole log and serves the data
+   that it can prove intact.
 2. The regions commit the removals, and their leaders report them to the directory.
 3. When the directory shows that no region can rely on the worker, its replicas become tombstones in the catalog.
 4. When the tombstones are durable, the worker may replace its files.
@@ -115,7 +116,7 @@ class Repairs:
 
     @property
     def wants_checkpoint(self) -> bool:
-        """Whether a worker may be waiting for durable tombstones."""
+        """Whether a worker may be waiting to replace its files until the tombstones of its replicas are durable."""
         return bool(self._damaged or self._closed) and self._catalog.has_unsaved
 
     def report(self, report: DamageReport) -> None:
@@ -223,7 +224,8 @@ class Repairs:
         if not (self.settings.repair and self.settings.repair_damage):
             remedy = f"switch schedule.repair and schedule.repair_damage on, or {RESTORE}"
             return _Obstacle("the repair is off", remedy, Action.SERVE_OR_END)
-        # Older nodes do not report their own damage, so no majority is known to be intact.
+        # Below this format, other nodes may run a version that does not report damage. Their replicas are not known to
+        # be intact, so this store must keep its own replicas.
         if self._state.data_format < SCRUB_FORMAT:
             action = Action.SERVE_OR_END if directory_format < SCRUB_FORMAT else Action.SERVE
             remedy = f"complete the upgrade, replace the node, or {RESTORE}"
@@ -366,7 +368,8 @@ class Repairs:
 
 
 def is_explained_by_damage(difference: Difference, damaged: StoreId) -> bool:
-    """Whether only the data of the damaged store differ. Otherwise that store may have the only correct replica."""
+    """Whether all replicas agree, apart from the data on the damaged store. If the other replicas disagree too, the
+    damaged store may have the only correct replica."""
     return not difference.in_log and sum(group != (damaged,) for group in difference.groups) <= 1
 
 

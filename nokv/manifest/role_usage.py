@@ -84,8 +84,9 @@ class UsageBoard:
             role.name: RoleUsage(stored[role.name], tuple(rates.get(role.name, ())), role.max_rate, role.max_bytes)
             for role in limited
         }
-        # A role's own safe point makes the workers scan the role's keys. The scan is expensive, so a role gets such a
-        # safe point only when it has used half of its quota.
+        # Old versions that are kept for the holds of other users could fill a role's quota, so the role gets its own
+        # safe point. To use that safe point, the workers must scan the role's keys. The scan is expensive, so a role
+        # gets such a safe point only when it has used half of its quota.
         filling = [role.name for role in limited if 0 < role.max_bytes <= 2 * stored[role.name]]
         self.safe_points = {name: ts for name in filling if (ts := own_safe_point(self._state, policy, name))}
 

@@ -155,7 +155,7 @@ class NodeStatusBoard:
             routers=router_count(config),
         )
 
-    # ---- what comes in ----------------------------------------------------------------------------------------------
+    # ---- incoming reports -------------------------------------------------------------------------------------------
 
     def record_worker(self, heartbeat: WorkerHeartbeat, now_ms: int) -> bool:
         """Record the heartbeat of a worker. Returns False if it is ignored.
@@ -304,8 +304,8 @@ class NodeStatusBoard:
         )
 
     def _worker_state(self, worker_id: WorkerId, now_ms: int) -> tuple[str, int]:
-        """The state and pid of a worker. The supervisor's report counts if there is one, else the time since the last
-        heartbeat."""
+        """The state and pid of a worker. The state comes from the supervisor's report. Without such a report, the age
+        of the worker's last heartbeat decides."""
         silent = self.is_down(worker_id, now_ms)
         heartbeat = self._workers[worker_id].heartbeat
         child = self._children.get(f"worker {worker_id}")

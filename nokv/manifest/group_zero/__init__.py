@@ -1,7 +1,15 @@
 """This node's part in group 0: the state machine of its replica, and the work that only the leader does.
 
-The rules are pure functions and classes in `nokv.control`. The drivers here pass the time and the messages to these
-rules, and propose the resulting commands: `oracle` (timestamps), `safe_point` (collection of old versions),
-`scheduling` (changes of regions, with the announcements in `bulk_loads`). `grants` serves requests of region leaders,
-and forwards them if another store leads. `proposals` keeps the commands that the log does not accept at once.
+The rules are pure functions and classes in `nokv.control`. Most modules here have a *driver*, which passes the time and
+the messages to these rules, and turns the results into commands for the log of group 0.
+
+`state_machine`  Applies the entries of the log to the replicated state.
+`proposals`      Proposes commands, and keeps the commands that the log does not accept at once.
+`oracle`         Runs the timestamp oracle; `clock_mark` records the oracle's time for a recovery.
+`grants`         Gives timestamps and ids to region leaders, or forwards their requests to the leader of group 0.
+`safe_point`     Advances the timestamp below which old versions may be collected.
+`scheduling`     Runs the schedulers that split, merge and move regions; `bulk_loads` prepares regions for imports.
+`data_format`    Raises the data format after an upgrade.
+`access`         Manages users and roles.
+`settings`       Combines the settings of the cluster with the settings of this node.
 """

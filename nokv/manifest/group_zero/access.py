@@ -45,10 +45,11 @@ from nokv.workers.replica.replica import Replica
 log = logging.getLogger("nokv.access")
 
 BEHIND_MS: Final = 2000
-"""How long a replica may lack a change that another store has applied, before its node stops serving users."""
+"""If another store has applied a change of users or roles, and this node still lacks the change after this time, this
+node stops serving users."""
 HOLDS_MAX: Final = HOLDERS_MAX // 4
-"""Maximum number of holds of the safe point by one user. A further hold is also refused if the user already has as many
-holds as the cluster has left, so that some remain for other users (nokv.access.shares)."""
+"""Maximum number of holds of the safe point by one user. A user also gets no further hold if the number of the user's
+holds has reached the number of free places for holds, so that places remain for other users (nokv.access.shares)."""
 HOLD_AGE_MS_MAX: Final = 24 * 3_600_000
 """Age of the oldest timestamp that a user may hold. The age is limited because a hold stops garbage collection for the
 keys of all users."""
@@ -119,8 +120,8 @@ class AccessDriver:
                 self.freshness = Freshness.OUTDATED
             return
         self._behind_since_ms = None
-        # The revision in the heartbeat of a new leader may lack changes of earlier terms. So this replica must also
-        # have applied all entries of those terms.
+        # Having the leader's revision is not enough, because a new leader may not have applied the changes of earlier
+        # terms yet. So this replica must also have applied an entry of the current term.
         if self._replica.serves_reads or (leader is not None and self._replica.applied_term == self._replica.term):
             self.freshness = Freshness.CURRENT
 
@@ -244,7 +245,7 @@ class AccessDriver:
     # ---- replies ----------------------------------------------------------------------------------------------------
 
     def routes(self, address: bytes, start: bytes, limit: int) -> tuple[tuple[RegionRoute, ...], bool]:
-        """Like `Directory.routes`, with the borders that the client may see."""
+        """Like `Directory.routes`, but hides the region borders that are keys which the client may not read."""
         directory = self._state.directory
         rights = self.caller(address).rights
         if rights.read.is_everything:

@@ -1,8 +1,8 @@
 """Remembers the regions that bulk loads and restores have announced to the leader of group 0.
 
-A client waits for its regions, so they are prepared at short intervals between the passes of the other schedulers
-(`nokv.control.schedulers.bulk_loads` has the rules). Nothing here is replicated: clients repeat their request, so a new
-leader learns the keys again.
+A client announces the keys at which it wants regions to begin, and waits until these regions exist. So the regions are
+prepared at short intervals between the passes of the other schedulers (`nokv.control.schedulers.bulk_loads` has the
+rules). Nothing here is replicated: clients repeat their request, so a new leader learns the keys again.
 """
 
 from collections.abc import Collection

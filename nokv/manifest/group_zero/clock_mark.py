@@ -31,8 +31,8 @@ class ClockMark:
     def tick(self, wall_ms: int, *, has_leader: bool) -> None:
         """Write the mark if the oracle has a new window. REQUIRES: the engine is writable.
 
-        A window that is applied while there is no leader gets no mark, because it comes from the replay of the log and
-        is old.
+        A window that is applied while there is no leader comes from the replay of the log. Such a window gets no mark,
+        because the mark would pair an old window with the current time.
         """
         if self._state.tso_ahead != self._seen:
             self._seen = self._state.tso_ahead
@@ -42,7 +42,8 @@ class ClockMark:
 
 def window_age_ms(reader: Reader, window_end: Ts, wall_ms: int) -> int:
     """The time since the oracle got the window that ends at `window_end`, or 0 if the store has no mark. If the mark
-    belongs to an earlier window, the distance between the ends of the two windows is subtracted from the mark's age."""
+    belongs to an earlier window, the time is estimated: the later window is assumed to be younger than the mark by the
+    difference between the ends of the two windows."""
     stored = reader.get(ColumnFamily.META, _KEY)
     if stored is None:
         return 0

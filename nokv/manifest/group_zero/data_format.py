@@ -73,7 +73,7 @@ class FormatDriver:
     def request(
         self, data_format: int, now_ms: int, *, by_operator: bool = False
     ) -> RaiseFormatReply | errors.ErrorDetail:
-        """Answer a RaiseFormatRequest, and begin to raise the format if all stores can."""
+        """Answer a RaiseFormatRequest, and begin to raise the format if all stores support it."""
         if data_format <= self._cluster:
             return RaiseFormatReply(self._cluster)
         if not self._replica.leads:
@@ -107,7 +107,8 @@ class FormatDriver:
         return self._announced != before
 
     def command(self) -> RaiseFormat | None:
-        """The command to propose at once, if this replica leads and all directories have a higher format.
+        """The command to propose at once, if this replica leads and the data directories of all stores have a higher
+        format than the cluster.
 
         A node with an older version of NoKV exits when it meets this command. So the command is proposed only when all
         earlier entries are applied, because an unapplied entry may add a node with an older version to the cluster.
@@ -119,8 +120,8 @@ class FormatDriver:
         return RaiseFormat(data_format, stores) if data_format > self._cluster else None
 
     def _can_raise(self, now_ms: int) -> bool:
-        """Whether the cluster still lacks the wanted format, and all stores can get it. Otherwise no further node
-        should raise its format, because that node could not return to the old version."""
+        """Whether the cluster still lacks the wanted format, and all stores can get it. If not, the attempt should end,
+        because each node that raises its data directory can no longer return to the old version of NoKV."""
         is_missing = self._wanted > self._cluster and self._replica.leads
         return is_missing and not self._obstacles(self._wanted, self._released, now_ms)
 

@@ -43,8 +43,9 @@ ANSWERS: Final = frozenset({Kind.PEER_TSO_GRANT, Kind.PEER_IDS_GRANT, Kind.PEER_
 """Frames that answer a relayed request."""
 
 GRANT_ADDRESS: Final = Layout(">cQQQQ")
-"""Encodes a waiting region leader as a client address. The fields are TIMESTAMP or IDS, store, region, term,
-version. These fields are followed by the link address to which the answer goes if the region leader is on this node."""
+"""The replica replies only to client addresses, so a waiting region leader gets a made-up address with this layout. The
+fields are TIMESTAMP or IDS, store, region, term, version. These fields are followed by the link address to which the
+answer goes if the region leader is on this node."""
 TIMESTAMP: Final = b"L"
 IDS: Final = b"I"
 GRANT_TIMEOUT_MS: Final = 2000
@@ -191,8 +192,8 @@ class Relays:
         self._next_number = int(incarnation)
 
     def relay(self, request: GrantRequest) -> GrantRequest:
-        """Return the request with this process as its sender. A new relay number replaces the term, because the answer
-        echoes that field."""
+        """Return the request with this process as its sender. The field `term` is overwritten with a new relay number.
+        The answer repeats that field, so `answered` can find the original sender by the number."""
         store_id = request.store_id
         region_id = request.region_id
         self._next_number += 1

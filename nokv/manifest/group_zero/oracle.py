@@ -4,9 +4,10 @@ If the oracle followed only the clock of its own store, a leader whose clock is 
 values that are due in those hours, and timestamps never go back. So the oracle follows the median clock of group 0's
 voters.
 
-- The oracle runs only while this replica serves reads in its term, and each time starts from the windows that the
-  replica has applied by then.
-- A leader that transfers its leadership or stops releases its window. If the transfer fails, the oracle starts again.
+- The oracle runs only while this replica serves reads in its term. At each start, the oracle continues after the
+  *windows* (reserved ranges of timestamps) that the replica has applied.
+- A leader that transfers its leadership or stops releases the unused rest of its window to the next leader. If the
+  transfer fails, the oracle starts again.
 - A minority of wrong clocks, ahead or behind, has no effect. While some clocks are unknown, a clock that is behind can
   slow the oracle down, but the oracle never follows a wrong clock that is ahead.
 """
@@ -92,7 +93,7 @@ class OracleDriver:
             return
         if self._term != replica.term:
             oracle.stop()
-            # A release that was proposed in an earlier term is applied or lost by now.
+            # Stop waiting for the release of a window from an earlier term: that entry is applied or lost by now.
             self._term, self._machine.is_releasing = replica.term, False
         if not oracle.leading:
             if self._machine.is_releasing or self._stop_by_ms is not None or replica.node.is_transferring:
@@ -142,9 +143,9 @@ def _span(ms: int) -> str:
 def median_clock_ms(known_ms: Iterable[int], voters: int) -> int | None:
     """The cluster's time according to the known clocks of the voters. None unless a majority of the clocks is known.
 
-    The result is the median, or the lower of the two middle clocks. If that clock and all higher ones could be a
-    minority of the voters, they could all be wrong. Then a lower clock is used, because timestamps that are ahead
-    cannot be taken back.
+    The result is the median, or the lower of the two middle clocks. With some clocks unknown, the clocks from the
+    median upwards may be only a minority of all voters, and so may all be wrong. In that case a lower clock is used,
+    because timestamps that are too high cannot be taken back.
     """
     clocks_ms = sorted(known_ms)
     if 2 * len(clocks_ms) <= voters:

@@ -1,7 +1,8 @@
 """Proposes the commands of group 0 for which no client waits.
 
-The log accepts only a limited number of proposals at a time. A client is told to retry, but these commands are kept
-and proposed as soon as the log accepts proposals again.
+The log accepts only a limited number of proposals at a time. When that limit is reached, a client's request is refused
+and the client retries. Commands without a client are instead kept here, and proposed as soon as the log accepts
+proposals again.
 """
 
 from collections.abc import Sequence
@@ -39,8 +40,8 @@ class ControlProposals:
         A replica that does not lead drops all commands. Losing a command is harmless: the condition that caused the
         command still holds, so the next leader proposes it again.
 
-        `waiter` is a region leader that needs the result. Its command is deferred too, although the region leader
-        repeats its request, because the log may be full each time that the request arrives.
+        `waiter` is a region leader that needs the result. Its command is deferred too. Relying on the region leader's
+        retries would not be enough, because the log may be full at each retry.
         """
         replica = self._replica
         address = waiter.address if waiter else b""

@@ -69,8 +69,9 @@ class SafePointDriver:
             return []
         lifetime_ms = self.schedule.lifetime_ms
         if lifetime_ms and self._oracle.clock_ms - lifetime_ms > physical_ms(self._state.tso_ahead):
-            # The safe point cannot pass the oracle's window. Without a new window, an idle cluster would never remove
-            # the keys that were deleted last, nor the keys that have expired since.
+            # The safe point cannot pass the end of the oracle's window, and an idle oracle reserves no new window. If
+            # the oracle were not woken, an idle cluster would never remove the keys that were deleted last, nor the
+            # keys that have expired since.
             self._oracle.wake()
         steps = (
             self.schedule.advance(safe_point, self._oracle.clock_ms, now_ms, tso_ahead=self._state.tso_ahead),

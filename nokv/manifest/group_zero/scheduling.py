@@ -7,7 +7,7 @@ Once a second, the leader makes a `ClusterView` of the directory and the store h
   were at its beginning. A plan for a region that has changed since is harmless: the region's leader refuses a split,
   merge or change of members with an older epoch.
 - Nothing here is replicated. A new leader begins with an empty queue, and with the schedulers that the settings enable.
-- For a store that has not sent a heartbeat to this leader, the silence counts from the beginning of the leadership.
+- A store that has never sent a heartbeat to this leader counts as silent only since this leader was elected.
 """
 
 from collections.abc import Callable, Mapping
@@ -88,7 +88,8 @@ peak of a region's load is still decaying."""
 HEALTHY_INTERVAL_MS: Final = 60_000
 """Time between scheduler passes in an idle cluster in which no region waits for anything."""
 LEARNER_LIST_MS_MAX: Final = 60_000
-"""A new leader takes over the list of added learners only from heartbeats that are at most this old."""
+"""Store heartbeats list the learners that schedulers have added (nokv.control.added_learners). A new leader of group 0
+uses these lists only from heartbeats that are at most this old."""
 INTERVAL_MS_PER_REGION: Final = 1
 """The interval between scheduler passes is at least this value times the number of regions. A pass takes some tens of
 microseconds per region."""
@@ -154,8 +155,9 @@ class SchedulerDriver:
     def may_hand_over(self) -> bool:
         """Whether the leadership of group 0 may be transferred automatically.
 
-        The settings must let the cluster choose its leaders. And this leader must have no state that a transfer would
-        lose: no pending operation, no split trial, and no scheduler that an administrator has switched on or off.
+        The settings must enable automatic placement of leaders. And this leader must have no state that a transfer
+        would lose: no pending operation, no split whose benefit is still being measured, and no scheduler that an
+        administrator has switched on or off.
         """
         settings = self._applied_settings
         chooses_leaders = settings.spread_leaders or settings.balance_leaders or settings.leader_zone
@@ -374,7 +376,7 @@ class SchedulerDriver:
             without_replica = [id_ for id_ in store_ids if id_ not in with_replica]
             self._copy_timeout_ms.update(dict.fromkeys(without_replica or store_ids, now_ms))
 
-    # ---- the picture ------------------------------------------------------------------------------------------------
+    # ---- the view of the cluster ------------------------------------------------------------------------------------
 
     def _view(self, now_ms: int) -> Work[ClusterView]:
         listed = list(self._state.directory)
@@ -392,8 +394,8 @@ class SchedulerDriver:
             yield
             regions[region.id] = self._region_view(before_split.get(region.id, region), stores, now_ms)
         for region_id, store_ids in self.learners.existing().items():
-            # A learner whose operation is still pending is marked too. The mark is harmless, because schedulers skip
-            # busy regions.
+            # `abandoned` also gets the learners whose operation is still pending. That is harmless, because schedulers
+            # skip a region with a pending operation.
             if region_id in regions:
                 regions[region_id] = msgspec.structs.replace(regions[region_id], abandoned=store_ids)
         for region_id in self._epochs.keys() - regions.keys():

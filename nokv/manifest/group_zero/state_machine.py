@@ -99,8 +99,8 @@ class ControlMachine:
         return None
 
     def restored(self, region: Region) -> None:
-        """See Machine.restored. The entries that the snapshot replaces may contain the window of another leader, so the
-        oracle stops."""
+        """See Machine.restored. The oracle stops, because the snapshot may include a window of another leader that
+        `_apply_window` has never seen."""
         self.region = region
         self.state.reload()
         self.oracle.stop()

@@ -3,9 +3,9 @@
 The number of workers belongs to the machine and can differ at each start. Nothing is copied from other nodes. Each
 replica moves in these steps; each one is durable before the next one begins:
 
-1. The target gets a MoveRecord (nokv.workers.state.move_record), which reserves the range.
+1. The target worker gets a MoveRecord (nokv.workers.state.move_record), which reserves the range.
 2. The records are copied, in transactions of limited size, and then the complete log.
-3. The MoveRecord says that the copy is complete.
+3. The MoveRecord is updated to say that the copy is complete.
 4. The catalog assigns the replica to the target. This write is the *decision*: it commits the move.
 5. The copy becomes the replica, and the source's data is deleted.
 
@@ -190,7 +190,8 @@ class Rehoming:
         return region.state.is_here and region.peer_on(self._store_id) is not None
 
     def _plan(self, *, spread: bool) -> list[tuple[WorkerId, WorkerId, list[RegionId]]]:
-        """The moves as (source, target, replicas that one decision moves), in key order."""
+        """The moves in key order. Each move has a source worker, a target worker, and the replicas that must move
+        together."""
         by_key = [(entry.region.id, entry.worker_id) for entry in self._catalog.entries() if entry.exists]
         bundles = [frozenset(self._dependent_regions(worker_id)) for worker_id in self._parts]
         moves = plan_moves(by_key, self._workers, spread=spread, bundles=bundles)

@@ -116,8 +116,8 @@ def remove_directories(data_dir: Path, workers: int) -> None:
     """Delete the directories of workers that do not exist any more. Raises StorageError.
 
     A directory that is deleted only in part would be refused by a later start, so each directory is renamed before it
-    is deleted. Renamed directories of an earlier start are deleted first: if the same worker was added and removed
-    again, its directory needs the same new name.
+    is deleted. Renamed directories that an earlier start has left behind are deleted first, because one of them may
+    occupy the name that is needed now.
     """
     try:
         _remove_remains(data_dir)

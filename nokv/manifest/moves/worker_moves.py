@@ -97,7 +97,8 @@ class WorkerMoves:
 
     @property
     def wants_checkpoint(self) -> bool:
-        """Whether a decision, or a queued move of a new region, waits for a checkpoint."""
+        """Whether a checkpoint is needed to commit the current move, or to make the catalog entry of a new region
+        durable before that region moves."""
         return self._waits_for_entry or (self._current is not None and self._current.deciding)
 
     # ---- requests --------------------------------------------------------------------------------------------------
@@ -244,8 +245,8 @@ class WorkerMoves:
         self._send(report.worker_id, MoveDecision(report.id, report.region_id, moved), effects)
 
     def registered(self, worker_id: WorkerId, effects: Effects, now_ms: int) -> bool:
-        """Handle the restart of a worker. Returns False if it must wait for its assignment until a decision is
-        durable."""
+        """Handle the restart of a worker. Returns False if the worker must not get its list of replicas yet, because
+        the checkpoint that commits its move is not durable."""
         move = self._current
         if move is None or worker_id not in (move.source, move.target):
             return True
@@ -307,8 +308,8 @@ class WorkerMoves:
         self._rest_until_ms[move.region_id] = now_ms + REST_MS
 
     def _send_decision(self, move: Move, effects: Effects, *, moved: bool) -> None:
-        """Tell the target first, because clients wait for its replica. A worker that misses the decision asks for
-        it."""
+        """Tell both workers whether the replica has moved. The target is told first, because clients wait until it
+        serves the replica. A worker that misses the decision asks for it."""
         for worker_id in (move.target, move.source):
             self._send(worker_id, MoveDecision(move.id, move.region_id, moved), effects)
 

@@ -10,8 +10,8 @@ agree on their data directories in store heartbeats:
    their data directories to its registry. From then on it refuses other directories of these stores.
 2. When all others report the same nonces, it durably records that the cluster is founded, and stops waiting.
 
-- No request is served before every founder has pinned all directories. So any one founder that has kept its disk
-  prevents a second founding.
+- No request is served before every founder has pinned all directories. So if any founder has kept its disk, it refuses
+  the new, empty directories of the others, and the cluster cannot be founded a second time.
 - A waiting founder also stops waiting if one store that has completed the founding knows its nonce. So the loss of
   another founder cannot block it any more.
 - If a store has completed the founding but does not know the waiting founder's nonce, that store does not end the wait.
@@ -40,16 +40,17 @@ LOG_FIRST_MS: Final = 3000
 """Time after which a founder logs that it waits. Nodes that are started together need less."""
 LOG_AGAIN_MS: Final = 60_000
 YOUNG_MS: Final = 30_000
-"""A founder retires if a store of another history appears within this time after the founding, because that store was
-running all along. Later the new cluster may have data, so the founder only refuses the store."""
+"""If a store from another founding of the same cluster appears within this time after this store's founding, the
+cluster must have existed already, so this store ends for good. After this time the new cluster may have data, so this
+store keeps running and only refuses the other store."""
 FORGET_MS: Final = 60_000
-"""How long a store of another history is reported after its last heartbeat."""
+"""A store from another founding of the same cluster is reported as a problem for this long after its last heartbeat."""
 
 log = logging.getLogger("nokv.manifest")
 
 
 class _Heard(Struct, frozen=True):
-    """The last heartbeat of a store that does not know this store by another nonce."""
+    """What another store has reported about the founding in its last heartbeat."""
 
     nonce: bytes
     is_founded: bool
@@ -82,7 +83,8 @@ class Founders:
         # window of the oracle (`tso_ahead`) proves that the cluster has run, so the store does not wait.
         self.is_waiting = identity.awaits_founders and not state.tso_ahead
         self._pinned = dict(state.nonces())
-        """The pinned nonces that are durable. They are used only while the store waits."""
+        """The nonces of the founders' data directories that this store has durably recorded. They are used only while
+        the store waits for the founding."""
         self._unsaved: FoundingReport | None = None
         """The step of the founding that is written but not durable yet. Heartbeats report it only after the next
         checkpoint."""
@@ -105,10 +107,12 @@ class Founders:
         return FoundingReport(is_founded=True, nonces=dict(self._state.nonces()) if is_needed else None)
 
     def observe(self, heartbeat: StoreHeartbeat, now_ms: int) -> bool:
-        """Handle a heartbeat that the router has accepted. Returns False if the sender belongs to another history.
+        """Handle a heartbeat that the router has accepted. Returns False if the sender belongs to another founding of
+        the same cluster.
 
         Raises:
-            LostDataError: this store waits, and the sender knows it by another data directory.
+            LostDataError: this store still waits for the founding, but the sender has recorded another data directory
+                for this store's id.
         """
         if self.is_foreign(heartbeat, now_ms):
             return False
@@ -123,8 +127,8 @@ class Founders:
         return True
 
     def is_foreign(self, heartbeat: StoreHeartbeat, now_ms: int) -> bool:
-        """Whether a heartbeat comes from a store that has joined another history. Raises the same error as
-        `observe`."""
+        """Whether a heartbeat comes from a store that has joined another founding of the same cluster. Raises the same
+        error as `observe`."""
         store = heartbeat.store
         report = heartbeat.founding
         if report.nonces is None:
@@ -144,8 +148,8 @@ class Founders:
         return True
 
     def nonces(self) -> tuple[tuple[StoreId, bytes], ...]:
-        """The nonces that the routers accept. They come from the registry. Each store of another history gets a dummy
-        nonce that matches no directory, so that the routers refuse the store."""
+        """The nonces that the routers accept. They come from the registry. Each store from another founding of the
+        cluster gets a dummy nonce that matches no directory, so that the routers refuse the store."""
         registered = self._state.nonces()
         if not self._foreign:
             return registered
@@ -174,8 +178,8 @@ class Founders:
             self._write({}, is_founded=True)
         elif all(store_id in heard for store_id in self._awaited):
             self._write({self._own: self._nonce} | {id_: heard[id_].nonce for id_ in self._awaited}, is_founded=False)
-        # Another founder has already pinned this store, because it awaits fewer stores or reaches more of them. Pin the
-        # same nonces.
+        # Some founders are silent, but another founder has already recorded a set of nonces that includes this store.
+        # That founder waits for fewer stores or reaches more of them. Record the same nonces.
         elif witnesses:
             self._write(witnesses[0].known, is_founded=False)
 
@@ -224,7 +228,7 @@ class Founders:
     # ---- for the operator ------------------------------------------------------------------------------------------
 
     def problems(self, now_ms: int) -> tuple[Problem, ...]:
-        """The founders that this store waits for, and stores of another history. Logs a long wait."""
+        """The founders that this store waits for, and stores from another founding of the cluster. Logs a long wait."""
         problems = [_other_history(store) for store, at_ms in self._foreign.values() if now_ms - at_ms < FORGET_MS]
         if self.is_waiting and (missing := self._missing(now_ms)):
             stores = list(self._state.stores())

@@ -63,7 +63,8 @@ class HeartbeatRecorder:
         update_usage: Callable[[int], None],
         proposals: ControlProposals,
     ) -> None:
-        """`update_usage` is called with the current time when a router has become busy with a role (role_usage.py)."""
+        """`update_usage` is called with the current time when a router has begun to use a significant share of a role's
+        request rate (role_usage.py)."""
         self._host: Final = host
         self._state: Final = state
         self._processes: Final = processes
@@ -92,7 +93,8 @@ class HeartbeatRecorder:
         state = self._state
         replica = self._replica
         store_id = heartbeat.store.id
-        # This process cannot detect packet loss, because only workers get group heartbeats. So use their result.
+        # Only workers get the messages from which packet loss is detected. So the replica of group 0 treats the network
+        # as lossy if a worker of this node does.
         if store_id == self._store_id:
             self._host.leader_eviction.lossy_network = any(one.stats.lossy_network for one in heartbeat.node.workers)
         if not self._changes.unchanged(("cleared", store_id), heartbeat.leads):
@@ -192,7 +194,7 @@ class HeartbeatSender:
         """Ask for an early heartbeat, because other stores should learn about a change at once.
 
         Examples: a region of this node has a new range, a new worker or its first leader; the founding of the cluster
-        has advanced; a role has become busy.
+        has advanced; a router has begun to use much of a role's request rate.
         """
         self._has_news = True
 

@@ -59,8 +59,8 @@ KEY_NOT_LISTED: Final = (
     "the key of this node is not in peers.allow; run on every node of the cluster, with its --curve-dir as DIR: "
     "nokv-node keygen allow DIR '{key}' --plane peer"
 )
-"""The key of a member gives permanent access to the peer plane. So an operator must list the key; a request to join is
-not enough."""
+"""The refusal for a joining node with an unknown key. A node that has joined can send Raft messages to all stores, so
+an operator must allow its key first."""
 STEP_MS: Final = 500
 """Time between two changes of group 0's members. Within this time the previous change is applied or lost."""
 HANDOVER_MS: Final = 10_000
@@ -98,7 +98,7 @@ class StoreLifecycle:
         self._reverted_stores: set[StoreId] = set()
         """Stores that have reported that their disk was rolled back. The next `tick` proposes to record this."""
 
-    # ---- what is asked ---------------------------------------------------------------------------------------------
+    # ---- requests --------------------------------------------------------------------------------------------------
 
     def command(
         self, request: JoinRequest | DecommissionRequest, now_ms: int
@@ -145,8 +145,8 @@ class StoreLifecycle:
         return ChangeStore(store_id, StoreEvent.DECOMMISSION, request.forced)
 
     def _only_surplus_is_lost(self, refused: errors.StoreRefused, receivers: int) -> bool:
-        """Whether regions with more replicas than configured are the only reason for a refusal. Their surplus replicas
-        need no replacement."""
+        """Whether a store may leave despite the refusal TOO_FEW_STORES, because enough stores remain for
+        `schedule.replicas`. Only regions with more replicas than configured then lose a replica."""
         wanted = self.settings.replicas
         return refused.code == StoreRefusalReason.TOO_FEW_STORES and 0 < wanted <= receivers
 
@@ -254,7 +254,7 @@ class StoreLifecycle:
             return f"{text}, and no other store has {kept_bytes >> 20:,} MiB of free disk space"
         return text
 
-    # ---- what is done ----------------------------------------------------------------------------------------------
+    # ---- steps of the leader ---------------------------------------------------------------------------------------
 
     def registry_update(self, heartbeat: StoreHeartbeat) -> list[ControlCommand]:
         """The command that updates the registry if a heartbeat contains another address, a new run, or the first
@@ -353,7 +353,7 @@ class StoreLifecycle:
             self.settings.leader_zone,
         )
 
-    # ---- what is seen ----------------------------------------------------------------------------------------------
+    # ---- states of stores ------------------------------------------------------------------------------------------
 
     @property
     def can_end(self) -> bool:
@@ -365,7 +365,7 @@ class StoreLifecycle:
         return state is StoreState.TOMBSTONE or ready
 
     def is_lost(self, store_id: StoreId) -> bool:
-        """Whether a recovery has given up a store."""
+        """Whether `nokv-node recover` has declared a store lost."""
         record = self._state.store_record(store_id)
         return record is not None and record.nonce.startswith(LOST_NONCE_PREFIX)
 

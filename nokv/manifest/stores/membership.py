@@ -33,12 +33,12 @@ from nokv.workers.base.effects import Effects
 EXTRA_STORE_MS: Final = 10_000
 """How long a connection to a store that is not in the registry stays open after its last heartbeat."""
 ALIAS_STEP: Final = 1 << 54
-"""A refused run gets an alias id, so that this node can connect to both the refused and the accepted run. The alias is
-the store id plus a multiple of this value. No store has such a high id."""
+"""A node on a cloned or outdated disk has the same store id as the valid node (runs.py). It gets an alias id, so that
+this node can connect to both. The alias is the store id plus a multiple of this value. No store has such a high id."""
 LAST_VOTE_MS: Final = 3000
 """How long a store keeps running after it has lost its vote. If the other voters crash before they have stored that the
-demotion is committed, they need this store's vote again. They store the commit index with the next log entry, such as a
-window of the oracle."""
+demotion is committed, they need this store's vote again. They store the commit index only with the next log entry, so
+this time allows for one more entry, such as a window of the oracle."""
 
 
 class StoreMembership:
@@ -109,8 +109,8 @@ class StoreMembership:
         """Handle a heartbeat of a store. Returns whether a new connection is needed to answer it.
 
         If the sender has left the cluster, this node tells it so. A sender that this node's registry does not list yet
-        gets a connection too. It may be the leader of group 0, which can send the newer registry only to stores that
-        answer.
+        gets a connection too. The sender may be the leader of group 0. If this node could not answer that leader, it
+        would never receive the registry that lists the leader.
         """
         gone = self._lifecycle.is_gone(store.id)
         if not gone and any(info.id == store.id for info in self._processes.stores):
@@ -140,8 +140,8 @@ class StoreMembership:
         return False
 
     def stop_refused_runs(self, effects: Effects, now_ms: int, *, leads: bool) -> bool:
-        """Tell refused runs to end. Returns whether a new connection is needed for that. `leads` is True if this node
-        leads group 0."""
+        """Tell the nodes that run on a cloned or outdated disk to stop (runs.py). Returns whether a new connection is
+        needed for that. `leads` is True if this node leads group 0."""
         opened = False
         for number, run in enumerate(self._runs.refused(now_ms), 1):
             if not (leads or run.is_outdated):

@@ -31,8 +31,9 @@ from nokv.proto.stores import LogExtent, StoreLocation, StoreStart
 from nokv.proto.vitals import SILENT_MS
 
 GONE_MS: Final = 2 * SILENT_MS
-"""After the accepted run has been silent for this long, another run may ask for the removal of the store's replicas.
-The time is long, so that a mere pause of the accepted run does not cause the removal."""
+"""A node whose disk was rolled back asks for the removal of its store's replicas, so that it can start again. The
+request is granted once the accepted run of the same store has been silent for this long. The time is long, so that a
+mere pause of the accepted run does not cause the removal."""
 FORGET_MS: Final = 60_000
 """How long a copy is remembered after its last heartbeat."""
 
@@ -42,10 +43,11 @@ class RunStatus(Enum):
 
     ACCEPTED = auto()
     EXPECTED = auto()
-    """The run is the next one, unless another run appears at the registered address. The registry does not contain it
-    yet."""
+    """The accepted run is silent, and this run is probably its restart at a new address. This run is accepted after
+    SILENT_MS, unless another run appears at the registered address first."""
     WAITS = auto()
-    """The run may be the next one. The addresses that it announces are not used yet."""
+    """This run may be a restart, but the accepted run may still be alive. The addresses that this run announces are not
+    used yet."""
     REFUSED = auto()
 
 
@@ -97,8 +99,9 @@ class _StoreRuns:
         """Whether a run has opened a log that is shorter than it was before."""
         if start.layout != self.start.layout:
             return False
-        # Within one run, an unchanged `opened` means that the log was not opened again. Such a log has only grown, so a
-        # higher `durable` shows no loss.
+        # A log has lost data if its end at opening (`opened`) is below an end that was reported earlier (`durable`).
+        # The exception is a log that has stayed open and has simply grown: it has the same run and the same `opened` as
+        # before.
         is_same = start.token == self.start.token
         return any(
             0 <= new.opened < old.durable and not (is_same and new.opened == old.opened)
@@ -114,7 +117,7 @@ class Runs:
         self._stores: Final = {id_: _StoreRuns(start, now_ms) for id_, start in registered.items() if start.count}
         self._registered = dict(registered)
         self._first_asked_ms: Final[dict[bytes, int]] = {}
-        """When each run asked to return for the first time, by its token."""
+        """For the token of each refused run, the time at which the run first asked to be readmitted to the cluster."""
 
     def observe(
         self,
@@ -185,7 +188,8 @@ class Runs:
         self._registered = dict(runs)
 
     def is_copy(self, store_id: StoreId, token: bytes, now_ms: int) -> bool | None:
-        """Whether a run that was told to end, and asks to return, is a copy: the accepted run of its store is alive.
+        """Whether a refused run that asks to be readmitted is a clone. It is a clone if the accepted run of the same
+        store is still alive.
 
         Returns None if this is not known yet, because the accepted run may have ended just after its latest heartbeat.
         """

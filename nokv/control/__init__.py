@@ -19,10 +19,15 @@ safe point  Nobody reads below this timestamp. Old versions below the safe point
 
 What group 0 decides
 --------------------
-Its log entries decide which ids are taken (AllocIds), up to which timestamp a leader may issue (ExtendTsoWindow), which
-stores exist and in which state (RegisterStore, ChangeStore), where they are reached (PutStore), which description of a
-region is the newest one (PutRegion), who still reads old versions (HoldSafePoint), the safe point (AdvanceSafePoint),
-up to where old versions may be collected (AdvanceCollection), and which data format the nodes may write (RaiseFormat).
+The log entries of group 0 decide
+
+- which ids are taken (AllocIds), and up to which timestamp a leader may issue (ExtendTsoWindow),
+- which stores exist and in which state (RegisterStore, ChangeStore), and where they are reached (PutStore),
+- which description of a region is the newest one (PutRegion),
+- who still reads old versions (HoldSafePoint), where the safe point is (AdvanceSafePoint), and up to where old versions
+  may be collected (AdvanceCollection),
+- which data format the nodes may write (RaiseFormat),
+- the *cluster records*, which hold users, roles, labels and cluster-wide settings (ChangeRecords).
 
 The log of a region decides about its leader, its entries, its range, its replicas and its transactions. The leader of
 the region reports the result, and group 0 records it if the epoch is newer. Group 0 may therefore be out of date, but
@@ -52,7 +57,8 @@ The leader learns that ExtendTsoWindow is committed by applying it. Let A and B 
 
 If A becomes the leader again before it has noticed B, it applies B's ExtendTsoWindow before it serves anything in its
 new term. The entry names its proposer, so A sees that the window is not its own. A's oracle stops, and A must restart
-the oracle with the new `tso_ahead`. The comparison uses the proposer because two leaders can request the same `until`.
+the oracle with the new `tso_ahead`. A could not recognise its own window by `until` alone, because two leaders can
+request the same `until`.
 
 Why timestamps also rise in real time
 -------------------------------------
@@ -92,8 +98,8 @@ Before a leader transfers its leadership or ends, it stops its oracle and *relea
 ExtendTsoWindow(until, unused_from), with the highest `until` that it has proposed and the next timestamp that it would
 have issued. The next leader begins at `unused_from` if `until` is still the `tso_ahead`.
 
-- The oracle stops before the release is proposed, and starts again only after the release is applied or lost. So
-  nothing from `unused_from` on was issued from a window that precedes the release in the log.
+- The oracle stops before the release is proposed, and starts again only after the release is applied or lost. So when
+  the release is applied, no timestamp at or above `unused_from` has been issued.
 - Every later window ends above `until`. A leader must commit such a window before it issues a timestamp, and that
   window raises `tso_ahead`. So no further leader can begin at the same `unused_from`.
 - If the release is lost, or the next leader runs an older version that ignores releases, that leader begins at
@@ -140,22 +146,22 @@ safe point. Second, it puts the commit above all acknowledged commits, so it mus
 A *prefetched* write uses a separate timestamp for each task. Its start timestamp S comes from a block that the client
 has fetched in advance (nokv.client.batching.write_ids). The region's leader requests a timestamp T after the write has
 arrived, and chooses the commit timestamp as for a write that began at T (nokv.workers.timestamps.write_timestamps). The
-log entry has its usual form.
+log entry looks like that of any other one-phase commit.
 
 - Order. A write that was acknowledged before this call began has committed below every timestamp issued since, and so
   below T. This holds in all regions, so no snapshot shows the later write without the earlier one.
 - Exactly once. Every attempt gets another T, but has the same S, and regions recognise a write only by key and S.
   Recognising a repeated write does not depend on the age of S, on the leader, or on splits and merges. If the outcome
   is unknown, CheckTxnStatus finds it by S, as for any other write.
-- Reads and watches. The commit timestamp is chosen when the entry is proposed, above all reads until then. So a read
-  need not wait for a write that waits for T.
+- Reads and watches. The commit timestamp is chosen when the entry is proposed, above all reads until then. So a write
+  that still waits for T will commit above the current reads, and these reads need not wait for it.
 - Frequent writes of one key. Each write has its own T, and so has 15 possible commit timestamps.
 - Expiry counts from the commit timestamp. The write takes no lock, so no lifetime is computed from S.
 - If S is below the safe point, or not below T, the write is refused. Unless an earlier attempt may have been applied,
   the client starts again with a new timestamp.
 - If the leader runs an older version or gets no T, the client asks the oracle itself. If an earlier attempt may have
-  been applied, the client keeps S, and first reads the key at the new timestamp. All later commits of the key are above
-  this read.
+  been applied, the client keeps S, and first reads the key at the new timestamp. That read forces all later commits of
+  the key above the new timestamp, which therefore takes the place of T.
 
 Design decisions
 ----------------
@@ -167,9 +173,12 @@ Design decisions
 
 Modules
 -------
-Replicated state: `state` (the state machine), `directory`, `allocator` (ids), `store_lifecycle` (states of stores),
-`safe_point`, `data_format`. Leader of group 0: `tso` (the oracle), `oracle_placement` (which store should lead),
-`voters` (which stores vote in group 0), `schedulers` (plan changes from a `cluster_view` and the `load_history`),
-`operations` and `steps` (how these changes are carried out), `added_learners` (learners of lost operations). Every
-store: `heartbeats`, `change_detector` and `resync_backoff`.
+- The replicated state: `state` (the state machine), `directory`, `allocator` (ids), `store_lifecycle` (states of
+  stores), `safe_point` and `data_format`.
+- Decisions of the leader: `tso` (the oracle), `oracle_placement` (which store should lead group 0), and `voters` (which
+  stores vote in group 0).
+- Planning changes of regions: `schedulers` plan from a `cluster_view`. `load_history`, `disk_shares` and `split_trials`
+  add earlier observations to that view. `work` lets the planning pause.
+- Carrying out the plans: `operations`, `steps`, and `added_learners` (learners that an interrupted operation has left).
+- On every store: `heartbeats`, `change_detector` and `resync_backoff`.
 """

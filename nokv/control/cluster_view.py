@@ -29,7 +29,7 @@ from nokv.region.structures import Structure
 INFINITE_MS: Final = 1 << 62
 """Age of an event that has never happened."""
 ROOM_BYTES: Final = 1 << 30
-"""Free space that is ample for growth. This much must remain after a store has copied a region of unknown size."""
+"""A store gets a replica of unknown size only if at least this much free space remains as a safety margin."""
 UNLIMITED_BYTES: Final = 1 << 62
 NO_LOAD: Final[Mapping[RegionId, RegionLoad]] = {}
 
@@ -126,8 +126,8 @@ class RegionView(Struct, frozen=True, gc=False):
     announced: bool = False
     """Whether a bulk load or a restore is going to fill the region."""
     expected_bytes: int = UNKNOWN_BYTES
-    """The size that an announced region will have after the load. It is set only when the region needs no more
-    moves."""
+    """The size that an announced region will have after the load. It is set only when the region has reached the stores
+    and workers on which it will be filled."""
     follower_peak_us_per_s: float = 0.0
     """Like `peak_us_per_s`, for the busiest follower."""
     differs: bool = False
@@ -197,7 +197,7 @@ class ClusterView(Struct, frozen=True, dict=True):
     """`unsplittable` has the structures (such as tables) that must not be split by load. `harmful_borders` has the keys
     of splits that have not helped and should be undone (split_trials.py)."""
     on_trial: frozenset[Structure] = frozenset()
-    """The structures whose splits may still be undone."""
+    """The structures whose splits by load are still being measured, and are undone if they have not helped."""
 
     @cached_property
     def leader_counts(self) -> Mapping[StoreId, int]:

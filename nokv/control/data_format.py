@@ -4,16 +4,16 @@ A replica whose version of NoKV does not understand a log entry would silently d
 format is raised only when such an older program can never run again.
 
 1. Each store reports in its heartbeats which format it knows, and which format its data directory has.
-2. A client requests a format. If all stores know it and send heartbeats, the leader of group 0 asks them to raise their
-   directories. From then on an older program refuses to start there.
+2. A client requests a format. If all stores know it and send heartbeats, the leader of group 0 asks them to record the
+   format in their data directories. From then on an older program refuses to start there.
 3. When all directories have the format, the leader proposes RaiseFormat. The directories of a new cluster have the
    newest format from the beginning, so a new cluster skips step 2.
 4. Workers accept the requests of the format when their manifest has learned that it is recorded.
 
 - The formats of directories and of the cluster never decrease. So an old report is still true, and a new leader or a
   repeated request can continue after any step.
-- A store with the setting `node.hold_data_format` prevents step 2, unless an operator has made the request. The hold is
-  a setting of each node, because a record in group 0 would itself need a higher format.
+- A store with the setting `node.hold_data_format` prevents step 2, unless an operator has made the request. The setting
+  belongs to each node, because storing it in group 0 would itself need a higher format.
 - Every store that has not left must have the format. This includes a store without replicas, because it may get
   replicas later.
 - An older program cannot come back with another data directory, which would lack the raised format. Group 0 refuses to

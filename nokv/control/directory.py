@@ -8,8 +8,8 @@ regions report changes.
   directory and its clients never disagree about which region is newer.
 - Leaders are hints. The hint with the highest term counts, and hints are not replicated.
 - Clients (`routes`, `first`) never see a gap after a split or a merge. The regions of a split are reported one
-  after the other. Until all new regions are listed, clients get the old region. The leader of the old region then tells
-  the clients about the new regions.
+  after the other. Until all new regions are listed, clients get the old region. A client that uses the old region
+  learns the new regions from the EpochNotMatch of the region's leader.
 """
 
 from collections.abc import Iterable, Iterator
@@ -206,8 +206,8 @@ class Directory:
     def note_leader(self, region_id: RegionId, store_id: StoreId, term: Term) -> bool:
         """Record the leader of a region, unless a leader of a higher term is known. Returns whether the hint changed.
 
-        `store_id` 0 means that the sender knows no leader in `term`. A report without a leader removes only the leader
-        of an older term.
+        `store_id` 0 means that the sender knows no leader in `term`. Such a report clears the hint only if the hint is
+        from an older term.
         """
         route = self._table.get(region_id)
         if route is None:

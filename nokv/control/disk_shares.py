@@ -2,9 +2,10 @@
 whose disk was full repeatedly is also limited to less data than it held at that time.
 
 The free space does not show how much the logs and old versions of a replica will take. So a store that is too small
-could fill up, lose a replica, and get the replica back because space is free again, without end. To prevent that, the
-store gets a temporary limit from the second such loss on. The duration of the limit doubles with each further loss.
-Replicas that have shrunk enough to fit within the limit can still return, and the limit ends if the disk is enlarged.
+could fill up, lose a replica, and get the replica back because space is free again, without end. To end this cycle, the
+amount of data on a store is limited for a while when the store loses a replica in this way for the second time. The
+duration of the limit doubles with each further loss. Replicas that have shrunk enough to fit within the limit can still
+return, and the limit ends if the disk is enlarged.
 """
 
 from collections.abc import Mapping
@@ -31,8 +32,9 @@ for twice the longest duration."""
 
 
 def with_byte_weights(stores: Mapping[StoreId, StoreView]) -> dict[StoreId, StoreView]:
-    """Set `byte_weight` of the stores whose capacity is known. Stores with the same free space keep equal weights: on
-    a shared file system, their capacities differ only by the data that they happen to hold."""
+    """Set `byte_weight` of the stores whose capacity is known. If all stores have about the same free space, they
+    probably share a file system, and keep equal weights. Their capacities then differ only by the data that they happen
+    to hold."""
     known = [store for store in stores.values() if store.capacity_bytes and not store.leaving]
     free = [store.free_bytes for store in known]
     if not known or min(free) >= SAME_FREE_SHARE * max(free):

@@ -78,7 +78,8 @@ class Heartbeats:
     def is_outdated(self, heartbeat: StoreHeartbeat) -> bool:
         """Whether a later heartbeat of the same process or the same run of the node has already arrived.
 
-        The manifest processes of one run share a clock, so their heartbeats have an order even across a restart.
+        The manifest processes of one run share a clock, so their heartbeats can be ordered even if the manifest process
+        alone has restarted.
         """
         seen = self._stores.get(heartbeat.store.id)
         if seen is None:

@@ -2,7 +2,8 @@
 
 Group 0's leader passes each view of the cluster through `LoadHistory.annotate`, which adds:
 
-- `ClusterView.overloaded`: workers that have been overloaded for two cooldowns. So a short peak causes no move.
+- `ClusterView.overloaded`: workers that have been overloaded for two *cooldowns* (`schedule.cooldown_ms`). So a short
+  peak causes no move.
 - `ClusterView.unmeasured`: workers whose load has been changed by a split, a merge, a move or a transfer within the
   last cooldown, or will be changed by a pending operation. Their measurements are out of date.
 - `ClusterView.is_at_rest`: whether the last such change is long ago.
@@ -52,7 +53,8 @@ class LoadHistory:
 
     @property
     def is_cool(self) -> bool:
-        """Whether all regions are cool, so that time alone changes no annotation."""
+        """Whether all regions have had negligible load lately. No recorded peak is decaying then, so the mere passing
+        of time does not change the result of `annotate`."""
         return not self._peaks
 
     def annotate(
@@ -99,8 +101,9 @@ class LoadHistory:
     ) -> Work[None]:
         """Find the workers whose replicas have changed.
 
-        `lasting` has the regions that were not cool in the last view, and have not become cool since. A region whose
-        load has merely risen or fallen does not count as a change of its worker.
+        Only replicas with significant load are tracked, so a replica also appears or disappears when its load rises or
+        falls. That must not count as a change. So only the regions in `lasting` are compared: they had significant load
+        in the last view, and either still have it or no longer exist.
         """
         roles: dict[Worker, set[Role]] = {}
         for region_id in self._peaks:

@@ -6,8 +6,8 @@ replicas moved at once, the cluster could not serve requests. So the plans of sc
 - For each region, at most one operation of a kind is queued or running. A full queue drops further plans.
 - A tick starts at most `burst` operations. Two operations of one kind on one region are `cooldown_ms` apart.
 - A step is complete when the cluster has the state that the step describes (steps.py), whatever has caused this
-  state. Until the step is complete, its request is repeated every STEP_RETRY_MS. A reply normally only explains why the
-  step must wait. Only a permanent refusal ends the operation.
+  state. Until the step is complete, its request is repeated every STEP_RETRY_MS. A reply does not complete a step; it
+  only supplies the text that shows administrators what the step waits for. Only a permanent refusal ends the operation.
 - Every operation ends as done, cancelled or timed out.
 - The queue is not replicated. A new leader of group 0 starts with an empty queue, and its schedulers make new
   plans.
@@ -75,7 +75,7 @@ class OperationPlan(Struct, frozen=True):
     scheduler: str
     why: str
     is_urgent: bool = False
-    """Whether the operation begins without a cooldown."""
+    """Whether the operation may begin at once after an operation of the same kind on the same region."""
 
 
 class Operation:
@@ -242,7 +242,8 @@ class OperationQueue:
             self._end(operation, OperationState.CANCELLED, why, now_ms)
 
     def step_accepted(self, operation_id: int, what: str) -> None:
-        """Handle the reply that a step's request was accepted. `what` says what the effect of the step waits for."""
+        """Handle the reply that a step's request was accepted. `what` tells administrators why the step is not complete
+        yet."""
         operation = self._running.get(operation_id)
         if operation is not None:
             operation.waiting = what

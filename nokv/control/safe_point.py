@@ -106,12 +106,13 @@ def hold_refusal(name: str) -> InvalidArgument | None:
 RETRY_MS: Final = 1000
 """Time after which a command that was not applied is proposed again."""
 LOWERED_MS: Final = 10_000
-"""After the lifetime was lowered, the safe point pauses for this long, but at most for one interval. Meanwhile clients
-learn the new lifetime and request holds for their open snapshots."""
+"""After `gc.lifetime_ms` was lowered, the safe point pauses for this long, or for `gc.interval_ms` if that is shorter.
+Meanwhile clients learn the new lifetime and request holds for their open snapshots."""
 
 
 class SafePointSchedule:
-    """Decides when the leader of group 0 raises the two timestamps. `clock_ms` is the oracle's clock.
+    """Decides when the leader of group 0 raises the safe point and the timestamp of garbage collection. `clock_ms` is
+    the oracle's clock.
 
     The data of a SafePointSchedule is not replicated. A new leader knows the regions after one heartbeat interval. If a
     region is missing in the directory or has not reported, collection waits.

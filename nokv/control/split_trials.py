@@ -5,8 +5,8 @@ is the most expensive, and may pay off only after further splits. So all splits 
 one *trial*, when its regions have stopped changing.
 
 - The splits stay if the regions serve more calls than before, or if a call needs hardly more CPU time.
-- Borders between partitions also stay if hardly any call crosses them. A change of the rates is then caused by a
-  different kind of load, and not by the split.
+- Borders between partitions also stay if hardly any call crosses them. Such a border adds almost no cost, so a drop in
+  throughput must come from a change of the workload.
 - Otherwise `merge-small` removes their borders, and the structure is not split by load for a pause that grows with each
   failure. The pause ends early if the cluster has more workers, or the structure more load, than in all failed trials.
 """
@@ -63,7 +63,8 @@ class _Trial(Struct):
     after: list[_Usage] = []
 
     def has_helped(self, structure: Structure) -> bool:
-        """Whether the splits may stay. The kind of call that has gained least decides."""
+        """Whether the splits may stay. Throughput is compared for each frequent kind of call, and the worst result
+        counts."""
         old_us, _spanning_us, *before = self.before
         new_us, spanning_us, *after = (total / len(self.after) for total in _total(*self.after))
         if structure.kind is StructureKind.TABLE and spanning_us < SHARE_MIN * new_us:

@@ -171,8 +171,8 @@ class ControlState:
     def tso_unused_from(self) -> Ts:
         """No timestamp at or above this one was issued. It is `tso_ahead`, unless the newest window was released.
 
-        Every later window raises `tso_ahead` and so voids the release, even if an older version that ignores releases
-        has applied that window.
+        A release is valid only while its `until` equals `tso_ahead`. So a later window cancels the release just by
+        raising `tso_ahead`, which works even in an older version of NoKV that does not know releases.
         """
         until, unused_from = self._release
         return unused_from if until == self.tso_ahead else self.tso_ahead
@@ -465,7 +465,7 @@ def _decode(kind: type[T], key: bytes, value: bytes) -> T:
     return decode_stored(value, kind, f"group 0 record {key!r}")
 
 
-# ---- gateway checks -------------------------------------------------------------------------------------------------
+# ---- validation -----------------------------------------------------------------------------------------------------
 
 
 def _store_fault(store: StoreInfo) -> str | None:

@@ -70,8 +70,8 @@ class MergeInto(Struct, frozen=True):
     """The region is merged into its neighbour `target`, as long as the border between them is automatic or
     `even_if_fixed` is set.
 
-    The request carries the epochs of the view in which the border is automatic. Making a border fixed raises an epoch,
-    so a request that is already in flight has no effect.
+    An administrator may make the border fixed while the request is in flight. That change raises an epoch, so the
+    request, which carries the earlier epochs, has no effect.
     """
 
     target: RegionId
@@ -161,8 +161,8 @@ def step_fault(step: Step, region_id: RegionId, view: ClusterView) -> str:
             right = max(region, view.regions[step.target], key=lambda one: one.description.start)
             if not (right.automatic_start or step.even_if_fixed):
                 return f"the border at {printable(right.description.start)} is fixed"
-            # A merge that waits for a leaving store keeps the region busy, so `repair` could not move that store's
-            # replica.
+            # Cancel the merge if a leaving store cannot take part. A waiting merge would keep the region busy, so
+            # `repair` could not move that store's replica.
             for store_id in region.stores:
                 if _leaves(store_id, view) and (_is_silent(store_id, view) or view.stores[store_id].disk_full):
                     return f"store {store_id} is leaving and cannot take part in the merge"

@@ -52,7 +52,7 @@ TRANSITIONS: Final[Mapping[tuple[StoreState, StoreEvent], StoreState]] = {
     (StoreState.OFFLINE, StoreEvent.REMOVED): StoreState.TOMBSTONE,
     (StoreState.TOMBSTONE, StoreEvent.REMOVED): StoreState.TOMBSTONE,
 }
-"""(state, event) -> new state. An event that does not change the state is a repetition. Pairs that are not listed are
+"""(state, event) -> new state. Entries that keep the state allow an event to be repeated. Pairs that are not listed are
 refused."""
 
 

@@ -4,9 +4,9 @@ Transactions are ordered by timestamps, so a repeated or decreasing timestamp wo
 for each timestamp would be safe, but cost a disk sync. So the leader commits a limit for a few seconds (a *window*) and
 issues timestamps below it without further entries.
 
-- Every timestamp is below the `until` of an ExtendTsoWindow that this leader has committed in this term, and at or
-  above the `tso_unused_from` at the beginning of its leadership.
-- Every proposed window ends above the `tso_ahead` at the beginning of the leadership.
+- Every timestamp lies in a window that this leader has committed in this term (ExtendTsoWindow). The leader begins
+  above all timestamps that earlier leaders may have issued (`ControlState.tso_unused_from`).
+- Every proposed window ends above the windows of all earlier leaders (`ControlState.tso_ahead`).
 - Timestamps only rise and are multiples of TS_STEP, whatever the wall clock shows.
 
 The docstring of `nokv.control` proves that this is safe when leaders change, and says which lease the caller needs.
@@ -195,8 +195,8 @@ class Oracle:
             self._proposed.popleft()
 
     def window_dropped(self) -> None:
-        """Record that the last window could not be proposed. After this call, `wanted_window` returns the same window
-        again."""
+        """Record that the last window could not be proposed. The next call of `wanted_window` then asks for a window
+        again, without waiting for WINDOW_RETRY_MS."""
         if self._proposed:
             self._proposed.pop()
 

@@ -13,7 +13,7 @@ priority:
 3. A store that is OFFLINE loses its vote. The replica of an OFFLINE store is removed when the store has ended
   and is silent.
 4. A store of the registry that is alive becomes a learner.
-5. A voter that has been silent for `gone_ms` loses its vote, if the other voters then need a smaller majority.
+5. A voter that has been silent for `gone_ms` loses its vote, if that makes the quorum smaller.
   There is no other reason to reduce the number: a cluster that was founded by two stores keeps both voters.
 
 If stores have labels, and three or more can vote, `spread_voters` names the stores that should vote. Rule 1 then

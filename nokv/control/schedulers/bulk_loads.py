@@ -6,8 +6,8 @@ that is about to write much announces the keys at which regions should begin (`P
 - When this module compares stores and workers, an announced region counts as filled (`filled_bytes`). The other
   schedulers count the region as filled only once it is *ready*, that is, needs no more splits or moves. Otherwise they
   could move a region with data instead of the empty region.
-- A replica moves only while its region is nearly empty. Not counting the replica, the target must have less data than
-  the source, by at least half of a filled region. So the differences shrink with each move, and the moves end.
+- A replica moves only while its region is nearly empty. The target must have at least half a filled region less data
+  than the source would have without the replica. So the differences shrink with each move, and the moves end.
 - Each plan carries the name of the scheduler that would otherwise make the change after the load, such as
   `split-by-size`. A plan is made only if that scheduler is on.
 """

@@ -99,8 +99,8 @@ def had_copy_timeout(store: StoreView) -> bool:
 
 
 def pending_copies(view: ClusterView) -> int:
-    """How many replicas are being created, except on stores that had a copy timeout, where the replicas may never be
-    created."""
+    """How many replicas are being created. Stores that have lately failed to create a replica in time do not count,
+    because their copies may never finish."""
     punctual = {id_ for id_, store in view.stores.items() if not had_copy_timeout(store)}
     return sum(len(punctual.intersection(region.pending_stores)) for region in view.regions.values() if region.busy)
 
@@ -139,8 +139,9 @@ def may_change_stores(region: RegionView, view: ClusterView, settings: ScheduleS
 
     - A region that lacks replicas gets them first.
     - No healthy replica is replaced while the store of another replica is silent.
-    - The single replica of a region moves only if the cluster is configured for no further replicas. Otherwise
-      unreplicated data would be spread over more disks, each of which could lose data.
+    - The single replica of a region moves only if the cluster is configured for no further replicas. If further
+      replicas are still to come, a move would only spread unreplicated data over more disks, and the failure of any of
+      these disks would lose data.
     """
     if not all(id_ in view.stores and is_fresh(view.stores[id_]) for id_ in region.stores):
         return False

@@ -77,8 +77,8 @@ def balance_leaders(view: ClusterView, settings: ScheduleSection) -> Work[list[O
 def _is_idle(cost_us_per_s: float, settings: ScheduleSection) -> bool:
     """Whether the total CPU time of all regions is so low that leaders are balanced by number.
 
-    The limit is half of `worker_busy_min`. Between this limit and `worker_busy_min` nothing is transferred. Otherwise a
-    load near one limit would switch the mode again and again.
+    The limit is half of `worker_busy_min`. Between this limit and `worker_busy_min` nothing is transferred. Without
+    this gap, a load near the limit would switch again and again between balancing by number and by CPU time.
     """
     return cost_us_per_s < settings.worker_busy_min * US_PER_S / 2
 

@@ -130,7 +130,8 @@ def _is_unneeded(left: RegionView, right: RegionView, view: ClusterView, setting
 
 
 def _harm(right: RegionView, view: ClusterView, settings: ScheduleSection) -> str:
-    """Why the border at which a region begins is removed under any load, or ""."""
+    """The reason for merging `right` with its left neighbour even if both are busy, or "" if there is no such
+    reason."""
     if right.description.start in view.harmful_borders:
         return "has not helped"
     is_free = right.automatic_start and not settings.split_requests_per_s

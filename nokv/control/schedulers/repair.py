@@ -13,9 +13,9 @@ administrator.
   even begun to copy in time, and another store accepts a replica, the learner is removed.
 - A learner that a scheduler has added is removed if its operation was lost and the region has all its voters, or if the
   learner's disk is full.
-- A replica that its store has given up is removed before its replacement is added, as on a store that was rolled back.
-  When the store asks for the region again, it gets a learner with a new peer id (nokv.manifest.repairs). Neither step
-  has a cooldown.
+- A replica that its store has given up is removed before its replacement is added. A store gives a replica up if its
+  files are damaged or its disk is full. When the store asks for the region again, it gets a learner with a new peer id
+  (nokv.manifest.repairs). Neither the removal nor the addition waits for `schedule.cooldown_ms`.
 """
 
 from collections.abc import Mapping, Set
@@ -46,9 +46,9 @@ from nokv.region.membership import is_majority
 from nokv.region.spread import Spread
 
 ABANDONED_MS: Final = 10_000
-"""If a voter is lost and the region has had a learner for this time without changes, a replacement was interrupted by a
-change of group 0's leader. `repair` may complete the replacement even if an administrator is doing the same, because a
-region accepts only one change at a time."""
+"""If a region with a lost voter and a learner has not changed for this long, `repair` assumes that a change of
+group 0's leader has interrupted the replacement of the voter. `repair` may complete the replacement even if an
+administrator is doing the same, because a region accepts only one change at a time."""
 
 
 def repair(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationPlan]]:

@@ -6,7 +6,7 @@ replicas do not move: learners, replicas of regions that will soon be merged, an
 would move back. No move narrows the spread of a region over failure domains, so the stores of a small zone hold more
 than the others.
 
-A full store comes first. Its replicas move to any store with room, until it is no longer full.
+A store with a full disk is relieved first. Its replicas move to any store with room, until it is no longer full.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -97,8 +97,8 @@ def _best(
     for source in reversed(emptiest):
         if not evens_bytes(REPLICA_BYTES, weights[source], weights[emptiest[0]]):
             break
-        # Cache the allowed targets for each set of voters. If no replica may leave the source's zone, the loop visits
-        # all regions of the source.
+        # Cache the allowed targets for each set of voters. The cache matters if no replica may leave the source's zone,
+        # because the loop then visits all regions of the source.
         allowed: dict[frozenset[StoreId], list[StoreId]] = {}
         for region in (yield from movable(source)):
             yield

@@ -8,10 +8,10 @@ overloaded, no whole replica can move instead, and another worker has room for a
   requests, or at an end of the *structure* (table, partition, queue or lock) that lies there (nokv.region.structures).
 - If one key gets most requests, or the requests move on to ever new keys, the leader reports no key for a split by load
   (nokv.workers.metrics.key_samples).
-- A structure is cut for its size only above `structure_bytes`, and its old versions do not count.
-- A structure is cut for its load only if other workers have room for the CPU time that the cut adds.
-  nokv.control.split_trials checks the result. A hot partition first gets a region of its own. A queue stays whole,
-  because all its calls use its first or its last keys.
+- A split by size cuts through a structure only above `structure_bytes`, measured without old versions.
+- Calls that span two regions need more CPU time. So a split by load cuts through a structure only if other workers can
+  take this added load. nokv.control.split_trials checks the result. A hot partition first gets a region of its own. A
+  queue stays whole, because all its calls use its first or its last keys.
 - The new regions are measured before they are split again, so there are no unnecessary splits.
 """
 
@@ -41,8 +41,9 @@ from nokv.proto.placement.scheduling import OperationKind
 from nokv.region.structures import StructureKind, partition_of, structure_cut_by, structures_cut_by
 
 SPLIT_COST_MIN: Final = 0.75
-"""A region is split by load only if its leader uses this share of `schedule.worker_busy_min`. That is more than twice
-the load of two regions that are merged (merges.MERGE_COST_MAX), so splits and merges do not undo each other."""
+"""A region is split by load only if its leader uses this share of `schedule.worker_busy_min`. Two regions are merged
+only if their combined load is less than half as high (merges.MERGE_COST_MAX), so splits and merges do not undo each
+other."""
 SPLIT_GAIN_MIN: Final = 0.05
 """Smallest share of a worker's load that a split must take away, since the second region has a cost too."""
 OTHER_NODE_FACTOR: Final = 3
@@ -51,7 +52,8 @@ OTHER_NODE_FACTOR: Final = 3
 another worker of its own node does."""
 BUSIER_FACTOR: Final = 1.4
 """If a worker serves this many times as many calls of a table as another worker, the regions of the busier worker are
-split first. The value lies between 1 and 2, which are the ratios that result from halving regions."""
+split first. Splits halve the load, so two workers tend to serve either equally many calls or twice as many. The value
+lies between these two ratios."""
 TABLE_CUT: Final = 3.0, 2.2
 OTHER_CUT: Final = 4.5, 3.0
 """Parameters for the first split inside a table or a partition (TABLE_CUT), and inside another structure (OTHER_CUT).
@@ -127,7 +129,7 @@ def _is_relieved_by_moves(
 def _shifts_of_parts(
     source: Worker, view: ClusterView, loads: WorkerLoads, taken: set[RegionId], settings: ScheduleSection
 ) -> Iterator[Shift]:
-    """The shifts that would relieve a worker if one of its regions were split."""
+    """The moves of load (`Shift`) that would relieve a worker if one of its regions were split."""
     busy = settings.worker_busy_min * US_PER_S
     cost = loads.costs[source]
     for region, load in loads.replicas(source):
@@ -147,7 +149,8 @@ def _shifts_of_parts(
 
 
 def _will_be_made(shift: Shift, settings: ScheduleSection) -> bool:
-    """Whether a scheduler that is on makes such shifts. REQUIRES: `balance_workers` or `balance_leaders` is on."""
+    """Whether an enabled scheduler would carry out `shift` after the split. REQUIRES: `balance_workers` or
+    `balance_leaders` is on."""
     return settings.balance_workers or shift.kind is OperationKind.TRANSFER_LEADER
 
 
@@ -184,8 +187,8 @@ def _load_keys(region: RegionView) -> tuple[bytes, ...]:
 def _has_busier_part(region: RegionView, view: ClusterView) -> bool:
     """Whether another overloaded worker serves far more calls of the region's table, and can be relieved.
 
-    Calls are compared because saturated workers all use the same CPU time: the busier worker just puts more calls into
-    each log entry.
+    The rates of calls are compared instead of CPU time, because saturated workers all use the same CPU time: the busier
+    worker just puts more calls into each log entry.
     """
     cut = structures_cut_by(_load_keys(region)[0])
     if region.load is None or not cut or cut[0].kind is not StructureKind.TABLE:

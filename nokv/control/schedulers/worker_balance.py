@@ -3,8 +3,8 @@
 One process serves a replica, so a node with one busy worker and three idle ones uses a single core.
 
 - CPU time is compared and not the number of requests, because requests differ in cost.
-- An overloaded worker gives load away in the way that gains most for its effort: a leadership, a replica to another
-  worker of its node, or a replica to another node (`worker_loads`).
+- An overloaded worker can transfer a leadership, move a replica to another worker of its node, or move a replica to
+  another node. The option with the best ratio of gain to effort is chosen (`worker_loads`).
 - A short peak moves nothing, and workers whose replicas have changed are measured again first (`load_history`).
 - A replica that causes the whole load of a worker does not move. `splits` divides its region instead.
 - The parts of a split stay on their worker. So replicas with negligible load are spread by their size, before any load
@@ -33,9 +33,9 @@ from nokv.proto.ids import RegionId
 from nokv.proto.placement.scheduling import OperationKind
 
 GAIN_MIN: Final = 0.02
-"""Smallest gain of a shift (see `worker_loads`), as a share of the source's load. If a worker serves very many regions,
-each replica may use less than this share. Such a worker may make any shift whose target has enough spare CPU time, so
-that the gain equals the whole load that the source loses."""
+"""Load is moved only if the gain (`WorkerLoads.gain`) is at least this share of the source worker's load. A worker with
+very many regions may have no replica that is so busy. Such a worker may move any replica, if the target worker then
+still has less load than the source."""
 GAP_BYTES_MIN: Final = 128 * MIB
 """Workers count as balanced if their data differ by less than this. If load arrives, this much can be moved within
 seconds."""
@@ -103,8 +103,8 @@ def _by_load(view: ClusterView, settings: ScheduleSection, loads: WorkerLoads) -
 def _by_bytes(
     store: StoreView, view: ClusterView, loads: WorkerLoads, taken: set[RegionId]
 ) -> Work[OperationPlan | None]:
-    """Move the largest replica that helps from the fullest worker of a node to the emptiest. A node moves one replica
-    at a time, and none while it sends or receives one.
+    """Move a replica from the worker with the most data to the worker with the least. The largest replica that makes
+    the two more equal is chosen. A node moves one replica at a time, and none while it sends or receives one.
 
     The file of the source shrinks only when most of it is free. So each move uses additional disk space, and no move is
     planned if the node has less free space than data.

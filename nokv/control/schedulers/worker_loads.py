@@ -32,15 +32,15 @@ from nokv.proto.placement.scheduling import OperationKind, RegionLoad
 ABOVE_MEAN: Final = 1.17
 ABOVE_MEAN_AT_REST: Final = 1.27
 """A worker is overloaded only above ABOVE_MEAN times the mean load of all workers: removing smaller differences would
-need many more regions. ABOVE_MEAN_AT_REST applies when no load has been moved for a while (`ClusterView.is_at_rest`),
-so that noise starts no new changes."""
+need many more regions. The higher factor ABOVE_MEAN_AT_REST applies instead when no load has been moved for a while
+(`ClusterView.is_at_rest`), so that noise starts no new changes."""
 ERROR_SHARE: Final = 0.05
 """Assumed error of the difference between two loads, as a share of the higher load."""
 COOL_SHARE: Final = 0.02
 """A replica is *cool* if it uses less than this share of `schedule.worker_busy_min`. Cool replicas are placed by number
 and bytes, and all others by load."""
 COPY_BYTES: Final = 64 * MIB
-"""A shift that copies this many bytes must gain twice as much as a shift that copies nothing to be preferred."""
+"""Copying this many bytes adds as much to `Shift.effort` as one transfer of a leadership costs."""
 
 
 class Shift(NamedTuple):
@@ -147,7 +147,7 @@ class WorkerLoads:
         """Whether moving `cost` could overload the target, and so make `balance-workers` act.
 
         The load of a worker whose replicas have just changed (`ClusterView.unmeasured`) is not trusted: the new part of
-        a split, for example, seems cool even if it is busy.
+        a split, for example, seems idle even if it is busy.
         """
         if not self._settings.balance_workers:
             return False

@@ -24,8 +24,8 @@ Invariants
   topology tile the key space.
 - When keys pass to another region, the new owner has a higher version than the old one. So of two overlapping regions,
   the one with the higher version is the current one, and two regions with equal versions never overlap.
-- A `RouteTable` contains disjoint ranges, and each region id once. A `RouteTable` may have gaps; the caller asks the
-  directory.
+- A `RouteTable` contains disjoint ranges, and each region id once. A `RouteTable` may have gaps. For a key in a gap,
+  the caller asks the directory.
 - A replica never leaves the state TOMBSTONE. The state, range and applied index of a replica change in one storage
   transaction.
 

@@ -128,9 +128,9 @@ def may_commit(merging: Merging, target: Region) -> bool:
 def never_commits(merging: Merging, target: Region) -> bool:
     """Whether the merge can no longer commit, judged by the state that a replica of the target has applied.
 
-    REQUIRES: the replica of the source on the same store is still frozen. So the applied entries did not include the
-    CommitMerge, which would have removed the replica of the source. If the target has already passed the epoch that the
-    merge names, any later CommitMerge has no effect.
+    REQUIRES: the replica of the source on the same store is still frozen. This proves that the target's replica has not
+    applied the CommitMerge, which would have removed the source's replica. If the target has already passed the epoch
+    that the merge names, any later CommitMerge has no effect.
     """
     return target.epoch > merging.target.epoch
 

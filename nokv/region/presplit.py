@@ -3,8 +3,8 @@
 A store with one region uses one core. Dividing the byte values into equal ranges would not help: text keys use a
 quarter of the values, so most regions would stay empty. Instead, keys are assumed to be an even mixture of three kinds:
 random bytes (hashes), random alphanumeric characters (names) and random lower-case hexadecimal digits (digests, UUIDs,
-and roughly decimal numbers). The split keys are quantiles of this mixture. So each of n regions gets at most 3/n of the
-keys of any one kind.
+and roughly decimal numbers). The split keys are quantiles of this mixture. Each of n regions gets 1/n of the mixture,
+and so at most 3/n of the keys if all keys are of one kind.
 
 - The arithmetic is exact, so all machines get the same keys. The split keys ascend and are as short as
   possible.
@@ -61,7 +61,7 @@ def split_ranges(regions: int) -> tuple[tuple[bytes, bytes], ...]:
 
 
 def _quantile(wanted: Fraction, slack: Fraction) -> bytes:
-    """The shortest key below which lies the share `wanted` of all assumed keys, give or take `slack`."""
+    """The shortest key that is higher than the share `wanted` of all assumed keys, give or take `slack`."""
     key = b""
     rest = wanted
     weights: _Weights = (Fraction(1, len(KINDS)),) * len(KINDS)

@@ -94,7 +94,7 @@ class RouteTable:
             found.append((covered, end))
         return tuple(found)
 
-    # ---- what answers teach -----------------------------------------------------------------------------------------
+    # ---- updates from replies ---------------------------------------------------------------------------------------
 
     def learn(self, routes: Iterable[RegionRoute]) -> int:
         """Add a page of the directory. Returns the number of routes that have changed the table."""
@@ -135,7 +135,8 @@ class RouteTable:
         routes.
 
         An outdated route is better than none, because the leader of the outdated region names the regions that now have
-        the keys. Overlapping neighbours are removed. The same page of routes has replacements for them.
+        the keys. Overlapping neighbours are removed. Their ranges are filled again from the other `routes`, which come
+        from the same page of the directory.
         """
         filled = 0
         if self.gaps():

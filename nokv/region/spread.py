@@ -3,8 +3,9 @@
 The first placement, all schedulers, the voters of group 0 and the status use these rules, so they cannot disagree.
 
 - The *cost* of a set of voters counts the pairs of voters in one zone, then in one rack, then on one host. Costs are
-  compared in this order, so the widest domain decides. The lowest cost divides the voters as evenly as the stores
-  allow, and it can be reached by replacing one voter at a time, each time at a lower cost.
+  compared in this order, so the widest domain decides. At the lowest cost, the voters are divided as evenly as the
+  stores allow. A scheduler can reach the lowest cost by replacing one voter at a time, with each replacement lowering
+  the cost.
 - Among equally spread sets, a set with a voter in the preferred zone of leaders costs less.
 - A missing label may have any value. So a store without a zone counts as being in the zone of every other store.
 - Without labels, all sets of the same size cost the same.
@@ -19,7 +20,7 @@ from nokv.proto.labels import LEVELS, NO_LABELS, Labels
 
 Cost = tuple[int, ...]
 Domains = Mapping[str, frozenset[StoreId]]
-"""The stores that may fail with each domain of one level, by the domain's name."""
+"""Maps the name of each zone (or each rack, or each host) to the stores that may fail if it fails."""
 
 
 class Spread:
@@ -101,7 +102,7 @@ class Spread:
 
 
 def losses_survived(voters: Set[StoreId], running: Set[StoreId], domains: Domains) -> int:
-    """How many of the domains, whichever they are, can fail while a majority of the voters keeps running."""
+    """How many domains can fail in the worst case while a majority of the voters keeps running."""
     left = {store_id for store_id in voters if store_id in running}
     count = 0
     while True:

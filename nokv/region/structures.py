@@ -96,8 +96,8 @@ def tracks_collection(key: bytes, value: bytes) -> bool:
     """Whether a pair is the metadata, a sweep or the counts of a collection. A gateway writes these records when it
     removes elements, so nokv.access.draining treats them as part of a deletion.
 
-    The records are recognised on their own, because the deletes of the elements may be in another region, and so in
-    another request.
+    The check does not require the same request to delete elements, because the deletes of the elements may be in
+    another region, and so in another request.
     """
     _name, mark, rest = key.partition(MARK)  # the first MARK, because the key of an element may end with any bytes
     if mark and not rest:
@@ -107,8 +107,9 @@ def tracks_collection(key: bytes, value: bytes) -> bool:
 
 
 def nearest_end(key: bytes, share_at: Callable[[bytes], float], share_min: float) -> bytes:
-    """The end of a structure around `key` that divides a region most evenly, or `key` if each end leaves one part less
-    than `share_min`. `share_at` returns the share of the smaller part after a split at a key."""
+    """Move a split key to the start or the end of the structure that contains it, whichever divides the region more
+    evenly. Returns `key` itself if both choices leave one part with less than `share_min`. `share_at` returns the share
+    of the smaller part after a split at a key."""
     for structure in structures_cut_by(key):
         share, end = max((share_at(end), end) for end in (structure.start, structure.end))
         if share >= share_min:

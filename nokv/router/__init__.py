@@ -27,7 +27,8 @@ router, and each router has a link to each worker and to the manifest. Routers s
 
 Messages on the link are `[address, frames, address, frames, ...]` in both directions. Towards a worker, an address
 names the origin of the frames; in messages of a worker, it names their destination. `nokv.proto.replication.link`
-lists the addresses. With CURVE, the addresses `P` and `A` in messages to the manifest are followed by the sender's key.
+lists the addresses. With CURVE, the manifest also gets the public key of a sending store, after the address
+(TO_OWN_STORE or MISDIRECTED).
 
 Raft messages and other one-way frames may be dropped, since their senders repeat them. Replies to clients that do not
 read may be dropped too. A client's request is never lost: it either reaches its worker, or the client gets a typed

@@ -33,7 +33,8 @@ _REFUSED_FOR_NOW: Final = b"300"
 """The connection is closed without a reason, and libzmq retries it. So a store whose key is added later connects
 without a restart of either side."""
 _REQUEST_PARTS_MIN: Final = 6
-"""version, request id, domain, address, routing id, mechanism; with CURVE also the client's binary public key"""
+"""A ZAP request has these parts: version, request id, domain, address, routing id and mechanism. With CURVE, the
+client's binary public key follows."""
 
 
 class Allowed(Struct, frozen=True):

@@ -40,7 +40,7 @@ DUPLICATE_STORE: Final = "the process runs on a copy of the store's data, or on 
 """The message comes from a second process with the identity of a store. The router accepts only heartbeats from such a
 process."""
 WRONG_STORE: Final = "the message is for store "
-"""Beginning of the result for a message that was meant for another store, which had this address before. The router
+"""The prefix of the refusal for a message that was meant for another store, which had this address before. The router
 accepts only heartbeats from the sender, so that the sender gets a reply."""
 
 _hello: Final = msgspec.msgpack.Decoder(Hello)
@@ -67,8 +67,9 @@ def answer_hello(
         for store_id, nonce in routing.nonces
         if nonce.startswith(LOST_NONCE_PREFIX)
     )
-    # A recovery renews the nonces, so a recovered store sends no digest of its own nonce. The clients of a separate
-    # recovery then recognise this store by its id.
+    # Clients compare `own` with the `lost` lists of other stores. If two parts of a cluster were recovered separately,
+    # the other part lists this store with its nonce from before the recovery, which no longer matches. So a recovered
+    # store sends no digest, and clients compare only its id.
     own = b"" if lost else _digest(dict(routing.nonces).get(routing.store_id, b""))
     return HelloReply(VERSION, routing.cluster_id, routing.store_id, version, routing.limits or dict(limits), own, lost)
 

@@ -68,9 +68,9 @@ def new_pair() -> KeyPair:
     """A new key pair from libzmq's random source. Its public key begins with a letter or digit and has no "&" or "%".
 
     Other keys cause trouble: a leading "-" looks like an option on a command line, a leading "#" like a comment in a
-    list, and "&" and "%" have a meaning in URLs, in which clients name their node's key. Three of ten key pairs are
-    suitable. The secret key never looks like a public key, so a command that expects a public key can refuse a secret
-    key.
+    list, and "&" and "%" have a meaning in URLs, in which clients name their node's key. About three of ten random key
+    pairs are suitable, so the loop ends quickly. The secret key never looks like a public key, so a command that
+    expects a public key can refuse a secret key.
     """
     while True:
         public, secret = zmq.curve_keypair()
@@ -197,7 +197,7 @@ def read_allow_list(path: Path, before: Iterable[Allowed] = ()) -> AllowList:
     """The valid entries of an allow file in order. A missing file allows no keys.
 
     Args:
-        before: the entries in force. A file that other users can write may withdraw entries, but adds none.
+        before: the entries in force. If other users can write the file, only keys from `before` are accepted.
 
     Raises:
         KeyFileError: the file cannot be read, or has text but no keys. The caller should then keep the entries in

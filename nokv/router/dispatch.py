@@ -103,8 +103,8 @@ UNROUTED_MS: Final = 100
 """Interval at which the router reports to the manifest until it receives its first routing table. The manifest may
 connect later than the router starts."""
 SPLIT_OFF_MAX: Final = 4096
-"""Maximum number of regions that workers have split off and that no Routing lists yet. Workers cannot create this many
-regions in a second."""
+"""Maximum number of newly split regions that the router remembers until the manifest's routing table lists them. The
+table follows within about a second, in which workers cannot create this many regions."""
 _ADDRESSES: Final = {MANIFEST: TO_MANIFEST} | {worker_identity(at): worker_address(at) for at in range(WORKERS_MAX)}
 """Name of a process -> its address."""
 _TSO: Final = int(Kind.TSO)
@@ -156,7 +156,7 @@ class Dispatcher:
         self.counters: Final = RouterCounters()
 
         # region id -> queue of the process that serves the region. The routing table of the manifest determines these
-        # tables. Other stores may also send to all workers at once.
+        # tables. `_peer_routes` is for messages of other stores, and also has a route to all workers at once.
         self._manifest: Final = self._queue(MANIFEST)
         self._routes: dict[int, LinkQueue] = {GROUP_ZERO: self._manifest}
         self._peer_routes: dict[int, LinkQueue] = self._routes

@@ -30,7 +30,8 @@ FROM_CLIENTS: Final = bytes(plane_allows(Plane.CLIENT, k) and k not in _ANSWERED
 FORWARDED_FOR_CLIENTS: Final = bytes(FROM_CLIENTS[k] and k != Kind.TSO for k in range(256))
 """FROM_CLIENTS without timestamp requests, which the router combines instead of forwarding them."""
 FROM_PEERS: Final = bytes(plane_allows(Plane.PEER, k) and k not in _ANSWERED_HERE for k in range(256))
-"""Table by kind: 1 means that the kind is forwarded. A second HELLO within a store's message is not forwarded."""
+"""For each kind of frame, 1 if the router forwards such a frame from another store. A second HELLO within a store's
+message is not forwarded."""
 FROM_REMOVED_STORES: Final = bytes(k == Kind.STORE_HEARTBEAT for k in range(256))
 """Replaces FROM_PEERS for stores that have left or have lost their data. Only their heartbeats are forwarded,
 so that the manifest can tell the store to stop."""

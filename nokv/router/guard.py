@@ -1,11 +1,13 @@
-"""Checks the rights and limits of every request, and removes the keys of others from the replies of workers. The guard
-stands between the client plane and the dispatcher, which is the only way from a client to the processes of a node.
+"""Checks the rights and limits of every request, and removes the keys that a user may not read from the replies of
+workers. The guard stands between the client plane and the dispatcher, which is the only way from a client to the
+processes of a node.
 
-- Each message is checked against the key of its connection, so a withdrawal also applies to open connections.
+- Each message is checked against the CURVE key of its connection, so revoking a right also applies to open connections.
 - The guard keeps no state about connections. Instead it puts the sender's key in front of the connection identity that
   it gives to the dispatcher (proto.replication.link.caller_tag). So the address of a reply contains the key, and the
   manifest learns the sender too.
-- Until the manifest has confirmed the users and roles, only nodes are served. Monitors get a status without keys.
+- Until the manifest has confirmed the users and roles, only connections with the key of a node are served. Users with
+  the right to monitor can still get the status, in which all data keys are hidden.
 - A refused request reaches no other process.
 
 nokv.access has the rules. The manifest hides keys in its own replies.
@@ -39,7 +41,7 @@ from nokv.router.refusals import RefusalLog
 log = logging.getLogger("nokv.access")
 
 WAIT_MS_MAX: Final = 10_000
-"""Longest time for which a user's request may wait for a change.
+"""Longest time for which a user's request may wait for a change of the data.
 
 The user may lose the right to read while the request waits. That is tolerable, because the reply contains no key.
 """
@@ -62,7 +64,8 @@ _MARKS: Final = {
     int(Kind.KV_PREWRITE_UPDATES): _PREWRITE_MARK,
     _RESERVE: _RESERVE_MARK,
 }
-"""The marks for the kinds of requests whose results can contain locks, in which the guard must hide foreign keys.
+"""Each kind of request whose result can contain locks has a number, its *mark*. The guard must recognise these results,
+to hide the keys in them that the user may not read.
 
 A reply does not name the kind of its request. So the guard writes the mark into the upper bits of the request id, which
 the reply repeats.
@@ -360,7 +363,7 @@ class Guard:
             elif (reserve := decode_reserve_reply(body)).lock is not None:
                 lock = self._shown_error(reserve.lock, rights, region_id)
                 body = encode_body(msgspec.structs.replace(reserve, lock=lock))
-        except DECODE_ERRORS:  # the client has chosen an id that looks like a mark
+        except DECODE_ERRORS:  # the client itself has set the bits of the request id that _MARKS uses
             kind, body = _ERROR, encode_body(errors.InvalidArgument("request_id", "the id is reserved"))
         return encode(kind, request_id, region_id, body)
 

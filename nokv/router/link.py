@@ -39,7 +39,8 @@ READS_MAX: Final = 16
 MESSAGE_BYTES_MAX: Final = 1 << 30
 """Longest message. A longer message is not sent. If a longer one is received, the connection is closed."""
 SPARES: Final = 16
-"""Number of file descriptors that a listener reserves for its links. Clients can take all free descriptors."""
+"""Number of file descriptors that a listener reserves for its links. Without this reserve, a restarted worker could not
+connect while clients hold all free descriptors."""
 
 _LENGTH: Final = Struct("<I")
 _LENGTH_BYTES: Final = _LENGTH.size
@@ -254,7 +255,8 @@ class Links:
 
     def receive(self, ready: Iterable[int], most: int = maxsize) -> list[list[bytes]]:
         """Messages from one read of each link that is `ready`, each preceded by the name of its sender. Other
-        descriptors in `ready` are ignored. Each link with data gets an equal share of `most`, but at least one."""
+        descriptors in `ready` are ignored. The limit of `most` messages is divided equally among the links with data,
+        but each link may return at least one message."""
         links = self.behind
         self.behind = []
         for descriptor in ready:

@@ -9,9 +9,9 @@ all code that uses a socket or a clock, and dispatch.py makes all decisions.
 - The loop polls the descriptors of the ZeroMQ sockets itself, because zmq_poll makes two system calls for each socket
   in each pass. Such a descriptor is edge-triggered. So a socket is read again in the next pass unless it was found
   empty after its last use.
-- A socket is read until it raises `zmq.Again`. This exception costs as much as two queries of the socket's state, and
-  most passes of a quiet node have only one message. So after the first message, the loop queries the state before it
-  reads on.
+- A socket is read until it raises `zmq.Again`. But this exception costs twice as much as asking the socket whether it
+  has a message, and most passes of a quiet node have only one message. So after the first message, the loop asks before
+  it reads on.
 """
 
 import errno
@@ -299,7 +299,8 @@ class Loop:
     def _send_batches(self, name: bytes, batches: list[Batch], now_ms: int) -> None:
         """Send batches to a process.
 
-        A worker first gets the router's newest timestamp, because the requests in the batches may use that timestamp
+        A worker is first told the newest timestamp that this router has passed to a client. If a request uses that
+        timestamp, the worker then need not ask the oracle whether it was issued
         (nokv.workers.timestamps.issued_timestamps).
         """
         dispatcher = self._dispatcher
@@ -343,7 +344,7 @@ class Loop:
             self._unread.add(self._client_fd)
 
     def _tell_unread(self, *, again: bool = False) -> None:
-        """Tell the workers which clients are behind, if that has changed."""
+        """Tell the workers which clients have too many unread replies, if that has changed."""
         slow = self._dispatcher.slow
         state = self._reply_bytes.update(slow.bytes_by_client())
         self._told_bytes = self._reply_bytes.bytes + slow.bytes

@@ -46,8 +46,8 @@ class Batch:
 class LinkQueue:
     """Frames that wait for a worker or the manifest. The queue is normally empty after each pass.
 
-    The limit of a queue applies only while the process accepts no messages. If the limit of a queue always applied, a
-    sender that repeats its dropped frames in the same order would never get the last ones through.
+    The limit of a queue applies only while the process accepts no messages. If the limit always applied, a burst above
+    the limit would lose its last frames, and would lose the same frames each time that the sender repeats the burst.
     """
 
     __slots__ = (
@@ -71,8 +71,9 @@ class LinkQueue:
     def __init__(
         self, identity: bytes, limits: RouterSection, unsent: "dict[bytes, LinkQueue]", routers: int = 1
     ) -> None:
-        """Create an empty queue for the process with this name. While the process accepts no messages, the queues of
-        all `routers` share the limits. The queue is in `unsent` while it has frames."""
+        """Create an empty queue for the process with this name. While the process accepts no messages, the configured
+        limits are divided by the number of `routers`. The queue adds itself to the dictionary `unsent` while it has
+        frames."""
         self._unsent: Final = unsent
         self.identity: Final = identity
         self.bytes_max: Final = limits.worker_queue_bytes_max

@@ -7,8 +7,8 @@ At most SOURCES_MAX sources are remembered, and the oldest one is forgotten firs
 from typing import Final
 
 SOURCES_MAX: Final = 4096
-"""Maximum number of sources that are remembered. The maximum number of sources limits the memory use during an attack
-from many addresses."""
+"""Maximum number of sources that are remembered. The limit bounds the memory use during an attack from many
+addresses."""
 
 
 class RefusalLog:

@@ -40,9 +40,9 @@ number of connections is limited by file descriptors and not by this value."""
 KEEPALIVE_PROBES: Final = 3
 KEEPALIVE_INTERVAL_S: Final = 10
 LINK_SHARE_MIN: Final = 4
-"""The fewest messages of `router.link_send_hwm` that each router gets when the routers divide that limit.
+"""The routers of a node divide `router.link_send_hwm` among themselves, but each may queue at least this many messages.
 
-With fewer, a burst would have to wait for another pass.
+With a smaller queue, a burst would have to wait for another pass.
 """
 ZAP_ENDPOINT: Final = "inproc://zeromq.zap.01"
 """The address of the ZAP handler, fixed by RFC 27."""
@@ -160,9 +160,9 @@ def _open_zap(context: Context) -> Socket:
 def _watch(context: Context, socket: Socket, name: str) -> Socket:
     """Create a socket that receives the events of connections: accepted, closed, or failed during the handshake.
 
-    The socket has no limit, because libzmq's thread would block on a full pipe. The number of new connections between
-    two passes limits the number of waiting events. Failures to accept a connection are not watched, because libzmq
-    would report them endlessly when no descriptor is free.
+    The socket's queue has no limit, because libzmq's thread would block on a full pipe. The number of new connections
+    between two passes limits the number of waiting events. Failures to accept a connection are not watched, because
+    libzmq would report them endlessly when no descriptor is free.
     """
     endpoint = f"inproc://events-{name}"
     socket.monitor(endpoint, _WATCHED)

@@ -48,7 +48,8 @@ CLIENTS_PER_MS: Final = 16
 CLIENTS_MIN: Final = 64
 """With fewer queued clients than this, combined requests are sent without waiting for an interval."""
 SHARE_MIN: Final = 8
-"""A router needs at least this many clients of its own to estimate the number of clients of all routers."""
+"""A router estimates the node's clients as its own clients times the number of routers. With fewer clients of its own
+than this, the estimate is unreliable, and the router does not delay requests."""
 OBSERVE_MS: Final = 250
 """Time over which the load is observed to choose the interval."""
 
@@ -69,7 +70,7 @@ class _Combined:
         """(client identity, request id, number of timestamps), in order of arrival."""
         self.count = 0
         self.deadline_ms = 0
-        """The longest remaining time of a member."""
+        """The longest timeout among the clients' requests."""
         self.trace = 0
         """The trace id of the last member, for the manifest's log of slow requests."""
         self.sent_ms = 0
@@ -82,7 +83,8 @@ class _Pace:
     writes of these clients queue at the worker anyway. So their timestamp requests can wait about as long as that pass
     took without lowering the throughput. Requests are delayed only if many connections also ask for timestamps.
 
-    Intervals are powers of two and end at their multiples on the clock, so all routers of a node send together.
+    An interval is a power of two, in milliseconds, and ends when the clock shows a multiple of its length, so all
+    routers of a node send together.
     """
 
     __slots__ = ("_fixed_ms", "_interval_ms", "_routers", "_until_ms", "askers", "batch")
@@ -127,7 +129,7 @@ class TimestampCombiner:
 
         self._pace: Final = _Pace(config)
         self._paced_ms: int | None = None
-        """The time that the pace has chosen for the unsent requests."""
+        """The time at which the unsent requests may be sent, according to `_Pace`."""
         self._budget = BUDGET_MAX
         self._budget_ms = 0
         self._last_id = int(incarnation)
@@ -179,7 +181,8 @@ class TimestampCombiner:
             self._pace.batch = clients
 
     def take(self, now_ms: int) -> list[bytes]:
-        """The frames to send to the manifest now. Also refuses the members of lost requests."""
+        """The frames to send to the manifest now. If a combined request has timed out, this method also refuses the
+        clients' requests in it."""
         while self._sent and now_ms >= self._lost_ms():
             self.refuse(next(iter(self._sent)), "the manifest does not answer")
         if not self._unsent:

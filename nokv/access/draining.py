@@ -1,10 +1,11 @@
 """Decides which writes are still accepted when a quota (quotas.py) or a disk (nokv.workers.admission) is full. Taking
-data out of a queue or a collection also stores values. If all such writes were refused, the space could never be freed.
+data out of a queue or a collection also writes a few records, such as updated counts. If all such writes were refused,
+the space could never be freed.
 
-A client declares such work with the bit DRAINS of a frame, and may then use a *reserve* of space beyond the limit. No
-node can verify the declaration, so the reserve is bounded. Removals are recognised without the bit, because clients up
-to version 0.4 do not send it. This is the only code of quotas and admission that knows the keys of tables and
-collections.
+A client sets the bit DRAINS in a frame to declare that a write serves to remove data, and may then use a *reserve* of
+space beyond the limit. No node can verify the declaration, so the reserve is bounded. Removals are recognised without
+the bit, because clients up to version 0.4 do not send it. This is the only code of quotas and admission that knows the
+keys of tables and collections.
 """
 
 from collections.abc import Callable
@@ -31,8 +32,8 @@ class Purpose(IntEnum):
     DELETES = 1
     """The write stores no value."""
     REMOVES = 2
-    """The write stores only the small records of a claim, a pop or a drop. It is accepted even when the reserve is used
-    up."""
+    """The write stores only the small records that are needed to claim queue items, pop elements or drop a table. It is
+    accepted even when the reserve is used up."""
     DRAINS = 3
     """The client has declared that the write leads to less data. The write is accepted while the reserve lasts."""
     ADDS = 4

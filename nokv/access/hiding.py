@@ -3,13 +3,14 @@ and texts.
 
 Clients of all versions work with the results, because the replies keep their types and stay true for the user's keys.
 
-- A border that the user may not read moves down to the end of the user's previous range. The user's keys stay in their
-  regions, and the regions still cover all keys, so a request for a foreign key reaches a node and is refused there.
-- Only the last region is shown without an end. A request without an end stops at the end of its region, so a client
-  that later gets more rights would otherwise miss the keys of all further regions.
+- A border that the user may not read is shown as the end of the nearest readable range below it. The user's keys stay
+  in their regions, and the regions still cover all keys, so a request for a foreign key reaches a node and is refused
+  there.
+- Only the last region is shown without an end. If another region were shown without an end, a client with this cached
+  route would end its scans there, and would miss all further regions after its user has got more rights.
 - A lock that the user cannot resolve is shown with its own key in place of the transaction's primary key. The client
-  then waits as for a live transaction, and the region's leader resolves the lock. The leader also resolves a large
-  transaction, whose size is hidden.
+  then waits as for a live transaction, and the region's leader resolves the lock. The leader also resolves the locks of
+  a large transaction (`needs_leader`).
 """
 
 import re

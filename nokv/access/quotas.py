@@ -5,7 +5,7 @@ the other routers and the stored bytes (`RoleUsage`).
 
 - All users of a role share its limits. A user with several roles is subject to the limits of each.
 - Administrators have no limits.
-- A request that ends a transaction is never refused for bytes, and does not wait for the role's other requests.
+- A request that ends a transaction is never refused because of the storage quota, and has a separate rate limit.
 """
 
 from collections import deque
@@ -28,18 +28,19 @@ from nokv.settings.units import size_text
 TIMESTAMPS_PER_S: Final = 128_000
 TIMESTAMPS_BURST_MS: Final = 250
 TIMESTAMPS_COST_MIN: Final = 4
-"""One user may take half of a router's budget of timestamps (nokv.router.timestamps). Each request counts as at least
-TIMESTAMPS_COST_MIN timestamps, so that a burst of small requests takes less than half of the places for waiting
-requests."""
+"""TIMESTAMPS_PER_S lets one user take half of a router's budget of timestamps (nokv.router.timestamps). Each request
+counts as at least TIMESTAMPS_COST_MIN timestamps, so that a burst of small requests takes less than half of the places
+for waiting requests."""
 CONTROL_PER_S: Final = 500
-"""Maximum rate of one user's other requests to the manifest process. They are limited because this process also runs
-the oracle."""
+"""Maximum rate of one user's requests to the manifest process, apart from requests for timestamps. They are limited
+because this process also runs the oracle."""
 AUXILIARY_FACTOR: Final = 8
 AUXILIARY_PER_S_MIN: Final = 1000
 """Requests that end transactions or wait have their own rate limit. It is AUXILIARY_FACTOR times the role's rate, and
 at least AUXILIARY_PER_S_MIN."""
 EARLY_REPORT_MS: Final = 20
-"""Shortest time between two early reports, which a router sends when a role becomes busy (`Quotas.early_rates`)."""
+"""A router sends an additional report when it begins to use much of a role's request rate (`Quotas.early_rates`). This
+is the shortest time between two such reports."""
 
 UNMEASURED_REPORTS: Final = 3
 """The measured size of a role usually includes a write after this many reports of the router."""
@@ -85,8 +86,8 @@ class _RoleBytes:
         """The stored bytes when the reserve was first used. The reserve begins there and not at the limit, because the
         limit may have been set far below the stored bytes."""
         self._bases: Final[deque[int]] = deque(maxlen=UNMEASURED_REPORTS)
-        """Stored bytes minus written bytes, at each of the last reports. The oldest value plus the bytes written until
-        now estimates the current size."""
+        """For each of the last reports, the measured size minus `_written_bytes` at that time. Measurements lag behind
+        the writes, so the current size is estimated as the oldest of these values plus the present `_written_bytes`."""
 
     def end_period(self) -> None:
         """End the period of one report, and begin the next period."""
@@ -106,8 +107,8 @@ class _RoleBytes:
         if purpose <= Purpose.DRAINS:
             if self.stored_bytes >= limit:
                 limit = self._reserve_from = self._reserve_from or self.stored_bytes
-                # A claim counts once for each item that it may take, but only if the role is full. Otherwise claims
-                # that find few items would keep the estimate above the limit.
+                # Charge a claim of queue items for the most items that it may take. This is done only when the quota is
+                # full: below the quota, claims that find few items would inflate the estimate and delay writes.
                 if isinstance(request, kv.SequenceRequest) and request.claim is not None:
                     size_bytes *= request.claim.limit
             limit += max(role.max_bytes // 2, RESERVE_BYTES_MIN)
@@ -191,7 +192,8 @@ class Quotas:
         self._reported_ms = self._checked_ms = 0
         self._reported: dict[str, float] = {}
         self._claimed: dict[str, float] = {}
-        """The roles that have become busy since the last report. This router claims the full rate limit of each."""
+        """The roles that `early_rates` has reported since the last regular report. This router reports each role's full
+        rate limit as used, so that the other routers lower their shares."""
 
     def set_policy(self, policy: AccessPolicy) -> None:
         """Switch to the users and roles of a new policy.

@@ -11,7 +11,7 @@ from math import ceil, inf
 from typing import Final
 
 BURST_MS: Final = 1000
-"""After a pause, a burst may use the whole allowance for this much time at once."""
+"""An idle bucket saves up tokens for at most this long. A burst may use the saved tokens at once."""
 EVEN_BURST_MS: Final = 21
 """Replaces BURST_MS for work that must be spread evenly, so that it delays no other work.
 
@@ -69,15 +69,15 @@ class _Call:
         """The time from which the call's waiting request may pass, or 0 if no request waits. That request is already
         counted."""
         self.extra = 0
-        """The keys that were charged for this call, apart from the first key of each request."""
+        """The number of tokens that this call has paid for additional keys, beyond one token for each request."""
         self.has_locks = False
 
 
 class RateLimit:
     """The part of a role's rate that one process may use.
 
-    Each key counts as a request, because clients combine concurrent calls. But the keys of one call use at most the
-    allowance of one second, so that a large call neither times out nor makes the next call time out.
+    Each key counts as a request, because clients combine concurrent calls. But one call is charged for at most as many
+    keys as the rate allows in one second, so that a large call neither times out nor makes the next call time out.
     """
 
     def __init__(self, per_s: int) -> None:
@@ -94,8 +94,8 @@ class RateLimit:
         self._bucket.per_s = max(self.per_s - sum(others_per_s), self.per_s / (1 + len(others_per_s)))
 
     def reserve(self, call_id: Hashable, keys: int, now_ms: int) -> int:
-        """Give a request a turn, unless it has one, and return the time until that turn. If the result is 0 and the
-        request passes, call `use`."""
+        """Assign a request the time at which it may pass (its turn), and return the wait until then. A repeated request
+        keeps its turn. If the result is 0 and the request passes, call `use`."""
         if now_ms >= self._forget_ms:
             self._calls, self._older_calls, self._forget_ms = {}, self._calls, now_ms + REMEMBERED_MS
         call = self._calls.get(call_id) or self._older_calls.get(call_id) or _Call()

@@ -36,8 +36,8 @@ from nokv.proto.waiting.changes import AwaitChangeRequest
 from nokv.proto.waiting.reservations import AwaitUnlockRequest, ReserveRequest
 
 TIMESTAMPS_MAX: Final = 2048
-"""Maximum number of timestamps in one request of a user who is not an administrator. Clients ask for about half as many
-at most. Routers limit the sum of a user's requests (nokv.access.quotas)."""
+"""Maximum number of timestamps in one request of a user who is not an administrator. The client library never asks for
+more than about half of this number. Routers limit the sum of a user's requests (nokv.access.quotas)."""
 SHOWN_KEY_BYTES_MAX: Final = 80
 """Longer keys are cut in refusals and logs."""
 
@@ -224,7 +224,8 @@ def _reserve(rights: Rights, request: ReserveRequest) -> str:
 
 def reservable_part(rights: Rights, request: ReserveRequest) -> ReserveRequest:
     """The request without the keys and ranges that the user may only read, because a reservation delays their writers.
-    A refusal of the whole request would cost the transaction its place in the queues of the keys that it writes."""
+    The request is not refused as a whole, because the transaction should still get the reservations for the keys that
+    it writes."""
     keys = tuple(key for key in request.keys if rights.write.has(key))
     ranges = tuple(span for span in request.ranges if rights.write.has_range(*span))
     return msgspec.structs.replace(request, keys=keys, ranges=ranges)
@@ -253,7 +254,7 @@ def _prepare_load(rights: Rights, request: PrepareLoadRequest) -> str:
 
 def _raise_format(rights: Rights, request: RaiseFormatRequest) -> str:
     """Any user may ask for a format up to RECORDS_FORMAT, because clients automatically request the format that a call
-    needs. This changes nothing: a cluster with users has RECORDS_FORMAT already."""
+    needs. Such a request is harmless, because a cluster with users has RECORDS_FORMAT already."""
     return (ADMIN if request.data_format > RECORDS_FORMAT else ANY_RIGHT).check(rights, request)
 
 

@@ -1,8 +1,8 @@
 """Divides the places of a bounded table, such as waiting requests, between users, so that no user takes all of them.
 
-A user gets a place only while it has fewer places than are free. So one user gets half of the table, a second one half
-of the rest, and a user without a place is refused only if the table is full. The user "" stands for administrators and
-for clusters without users, and may fill the table.
+A user gets another place only while the table has more free places than this user holds. So one user can take at most
+half of the table, and a second user half of the rest. A user without a place is refused only if the table is full. The
+user "" stands for administrators and for clusters without users, and may fill the table.
 """
 
 from typing import Final

@@ -43,8 +43,9 @@ _FOLLOW_LIMITS: Final = frozenset(
         "router.clients_queue_bytes_max",
     }
 )
-"""Sizes of queues and messages that must be above the largest value or log entry. Each queue or message accepts a
-single item that exceeds its size, so a process works correctly before it has learned the new size."""
+"""Sizes of queues and messages that grow with the section `limits`, because they must exceed the largest value or log
+entry. A process may learn a new size late. That is harmless, because each queue or message accepts a single item that
+exceeds its size."""
 _LEAST_MS: Final = {
     "limits.lock_ttl_ms_max": (5000, "the first lock of a transaction already lives for 3 s"),
     "limits.command_timeout_ms": (100, "a write waits for the disks of a majority"),
@@ -60,7 +61,7 @@ class Effective(Struct, frozen=True):
     config: NodeConfig
     origins: dict[str, str]
     overrides: dict[str, Any]
-    """The values that the other processes of the node must put in the place of their own."""
+    """The values that the manifest sends to workers and routers, where they replace the locally configured values."""
     conflicts: tuple[str, ...] = ()
 
 
@@ -102,7 +103,7 @@ def record_changes(
     """Check a change of the cluster's settings against the settings of one node, and return the records to write.
 
     Raises:
-        ConfigError: a setting is unknown, belongs to each node, has an invalid value, or contradicts another one.
+        ConfigError: a setting is unknown, can be set only per node, has an invalid value, or contradicts another one.
     """
     types = schema()
     stored = settings_in(records)

@@ -4,8 +4,8 @@ of them should not have to find and change the others.
 A dependent setting keeps its default as long as that default fits, and always keeps a value that the operator chose.
 
 Two schedulers of version 0.2 were off by default and followed other rules. A configuration that switches one of them on
-explicitly keeps the rules of version 0.2, unless it also has the setting that chooses between the old and the new rules
-(`defaults_of_switches`).
+explicitly may have been written for that version. So it keeps the old rules, unless it also has the setting that
+chooses between the old and the new rules (`defaults_of_switches`).
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -71,8 +71,8 @@ def switch_doubts(values: Values, origins: Mapping[str, str]) -> list[str]:
 
 
 def following(values: Values) -> set[str]:
-    """The dependent settings whose value equals the result of their rule. These settings can be computed again when
-    another setting changes."""
+    """The dependent settings whose value equals the result of their rule. Such a setting is treated as not chosen by
+    the operator, and can be computed again when another setting changes."""
     defaults = flatten(NodeConfig())
     return {path for path, rule in RULES.items() if values[path] == rule(values, defaults[path])}
 
@@ -173,7 +173,7 @@ def _buffer_part(part: float, *, at_least: str = "") -> Rule:
 
 def _above(path: str, factor: int) -> Rule:
     """A rule for a timeout that must exceed the interval in the setting `path`. If the default timeout is too short,
-    the result is `factor` intervals, which is the ratio between the two defaults."""
+    the result is `factor` times the interval. `factor` is the default timeout divided by the default interval."""
     return lambda values, default: default if default > values[path] else factor * values[path]
 
 

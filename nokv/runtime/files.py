@@ -30,8 +30,8 @@ def copy_owner(model: os.stat_result, handle: int) -> None:
 
 
 def copy_owner_to_tree(model: os.stat_result, path: Path) -> None:
-    """Call `copy_owner` for all files and directories of this user at and below a path. Links are left alone, because
-    they may lead to other files of root. Raises OSError."""
+    """Call `copy_owner` for all files and directories of this user at and below a path. Symbolic and hard links are
+    skipped: if root runs the command, a link could make it give away a file outside the tree. Raises OSError."""
     _copy_to_entry(model, str(path), None)
 
 

@@ -1,7 +1,7 @@
 """Starts threads that the surrounding program does not notice, like the threads of libzmq.
 
-- `threading` does not list them, so a program that waits for all its threads ends. Their work must not log, because a
-  log record registers its thread with `threading`.
+- `threading` does not list them, so they do not block a program that joins all its threads. Their work must not log,
+  because a log record registers its thread with `threading`.
 - They receive no signals.
 - They are operating system threads even with gevent or eventlet, so their work may block.
 """

@@ -6,8 +6,9 @@ the same code are sure to work together.
   installation of the same code does not.
 - The run directory has a record of the code that the node runs. Each starting process compares its own code with this
   record (`process.check_code`). After a difference, nokv.node.supervision.code_changes restarts the node.
-- A trial is a subprocess that tests the installed code (`trial_command`). Other versions read the record and run the
-  trial, so later versions must keep the record's format, CHILD_OTHER_CODE, and the names in `_TRIAL`.
+- A trial is a subprocess that tests the installed code (`trial_command`). During an upgrade, one version of NoKV reads
+  the record of another version or tests its code, so later versions must keep the record's format, CHILD_OTHER_CODE,
+  and the names in `_TRIAL`.
 """
 
 import os

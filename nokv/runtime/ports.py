@@ -5,11 +5,11 @@ Each router has its own listening socket with SO_REUSEPORT, and the kernel sprea
 routers that run. But that option would also admit the routers of a second node of the same user. So the supervisor of
 a node with several routers first claims the port:
 
-1. It listens without SO_REUSEPORT. Only one such socket can listen on a port, even if two nodes start at the same
-   moment.
-2. It replaces SO_REUSEADDR by SO_REUSEPORT. From now on only sockets with SO_REUSEPORT can be bound, even while no
-   router runs. No node binds such a socket without a claim.
-3. It stops listening, so that it gets no connections. The socket stays bound. This step is the last one, because a
+1. The supervisor's socket listens without SO_REUSEPORT. Only one such socket can listen on a port, even if two nodes
+   start at the same moment.
+2. The supervisor replaces SO_REUSEADDR by SO_REUSEPORT. From now on only sockets with SO_REUSEPORT can be bound, even
+   while no router runs. A second node never binds such a socket, because it fails at step 1.
+3. The socket stops listening, so that it gets no connections, but stays bound. This step is the last one, because a
    socket with SO_REUSEADDR that does not listen would admit a second claim.
 """
 

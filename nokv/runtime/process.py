@@ -150,7 +150,8 @@ def check_code(config: NodeConfig) -> None:
     """Ensure that this process runs the same code as the other processes of its node. Call it after all imports.
 
     Raises:
-        ProcessRefused: the supervisor has to restart the node (CHILD_OTHER_CODE), or its code is unknown.
+        ProcessRefused: the supervisor has to restart the node (CHILD_OTHER_CODE), or has not recorded which code the
+            node runs.
     """
     run_dir = Path(config.node.run_dir)
     if not installation.is_supervised(run_dir):

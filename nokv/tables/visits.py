@@ -1,7 +1,7 @@
 """Keeps loops and updates correct although their own writes change and move the records that they visit."""
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Container, Mapping
 from contextvars import ContextVar
 from typing import Any, ClassVar, Final, TypeVar
 from weakref import WeakKeyDictionary
@@ -28,8 +28,32 @@ Update = Callable[[R], R | Unchanged | None]
 """The function of an `update`."""
 
 
-nested_writes: Final[ContextVar[dict[bytes, object] | None]] = ContextVar("nokv_nested_writes", default=None)
-"""While the function of a table's `update` runs: the last object that it has written under each stored key."""
+class NestedCalls:
+    """What the function of a table's `update` has done with the record of that update, through further table calls."""
+
+    __slots__ = ("key", "last_put", "was_read_again")
+
+    def __init__(self, key: bytes) -> None:
+        self.key: Final = key
+        """The stored key of the record."""
+        self.last_put: object = UNSET
+        """The last object that the function has written as this record."""
+        self.was_read_again = False
+        """Whether the function has fetched a second copy of the record before its first put."""
+
+    def note_read(self, keys: Container[bytes]) -> None:
+        """Record that the function reads these stored keys."""
+        if self.key in keys and self.last_put is UNSET:
+            self.was_read_again = True
+
+    def note_puts(self, prefix: bytes, puts: Mapping[bytes, NewRecord[Any]]) -> None:
+        """Record that the function writes records. `prefix` turns their primary keys into stored keys."""
+        if self.key.startswith(prefix) and (put := puts.get(self.key[len(prefix) :])) is not None:
+            self.last_put = put.given
+
+
+running_updates: Final[ContextVar[tuple[NestedCalls, ...]]] = ContextVar("nokv_running_updates", default=())
+"""One entry for each `update` whose function is running. There are several if a function itself calls `update`."""
 
 
 class Iteration:
@@ -148,26 +172,32 @@ def changed_in(
     transaction.
     """
     key = schema.layout.records + primary
-    nested: dict[bytes, object] = {}
-    token = nested_writes.set(nested)
+    nested = NestedCalls(key)
+    token = running_updates.set((*running_updates.get(), nested))
     try:
         record = schema.records.decoded(primary, raw).typed
         new = changed(schema, primary, record, function(record))
     finally:
-        nested_writes.reset(token)
+        running_updates.reset(token)
     own = tx.writes.written(key)
     if own is not None and value_of(own) != raw and new is not UNCHANGED:
-        continues_write = value_of(own) is not None and nested.get(key) is new.given
+        continues_write = value_of(own) is not None and nested.last_put is new.given
         if not continues_write:
-            _check_own_write(schema, raw, value_of(own), new)
+            _check_own_write(schema, raw, value_of(own), new, nested)
     return new
 
 
-def _check_own_write(schema: Schema[Any, R], read: bytes, written: bytes | None, new: NewRecord[R]) -> None:
+def _check_own_write(
+    schema: Schema[Any, R], read: bytes, written: bytes | None, new: NewRecord[R], nested: NestedCalls
+) -> None:
     """Judge an `update` whose function has itself replaced the stored record `read` by `written`.
 
+    If the function has fetched and changed a second copy of the record, two changes begin from the same state, and
+    storing the result `new` loses the other change. A put or delete without such a read is only the earlier of two
+    writes, which the program may mean to be temporary. It gets a warning.
+
     Raises:
-        UsageError: the result `new` of the function would undo that write.
+        UsageError: `new` would undo the change of a second copy.
     """
     form = FORMATS.get(schema.codec_name)
 
@@ -177,9 +207,9 @@ def _check_own_write(schema: Schema[Any, R], read: bytes, written: bytes | None,
     record = f"{shown(new.primary)!r:.80} of {subject(schema.layout.name)}"
     fault = f"the function of update has itself written the record {record}"
     result = new.body if form is None else form.decode(new.body)
-    if written is None or _undoes(document(read), document(written), result):
+    if written is not None and nested.was_read_again and _undoes(document(read), document(written), result):
         raise UsageError(f"{fault}, and its result would undo that: write it before or after the update")
-    log.warning("%s: if both changes are meant to add up, write it before or after the update", fault)
+    log.warning("%s, and its result replaces that: if both are meant to count, write before or after the update", fault)
 
 
 def _undoes(before: object, written: object, result: object) -> bool:

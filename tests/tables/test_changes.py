@@ -201,10 +201,35 @@ def test_a_job_that_is_forgotten_while_it_runs_changes_no_record_twice(users):
     assert set(changes(users)) == {0, 1}
 
 
-@pytest.mark.parametrize("write", [lambda table: table.update(1, older), lambda table: table.delete(1)])
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda table: table.update(1, older),
+        lambda table: table.put(replace(table.get(1), age=0)) or True,
+        lambda table: table.update(2, lambda _: table.update(1, older) and None),
+    ],
+)
 def test_the_update_of_one_record_does_not_undo_a_write_of_its_function(db, users, write):
     with db.begin() as tx, pytest.raises(nokv.UsageError, match="would undo"):
         users.on(tx).update(1, lambda user: write(users.on(tx)) and replace(user, city="Rome"))
+
+
+@pytest.mark.parametrize(
+    "write", [lambda table, user: table.put(replace(user, age=0)), lambda table, user: table.delete(user.id)]
+)
+def test_the_function_of_an_update_may_put_or_delete_its_record_temporarily(db, users, caplog, write):
+    def travel(user):
+        write(users.on(tx), user)
+        assert users.on(tx).get(1) != user
+        return replace(user, city="Rome")
+
+    before = users.get(1)
+    with db.begin() as tx:
+        users.on(tx).update(1, travel)
+
+    assert users.get(1) == replace(before, city="Rome")
+    assert "has itself written" in caplog.text
+    assert_correct(users)
 
 
 def test_the_result_of_an_update_may_replace_a_value_that_its_function_has_put(db, users, caplog):

@@ -42,7 +42,7 @@ from nokv.tables.records.versions import Migrations
 from nokv.tables.releases.declaration import check_enforced
 from nokv.tables.results import UNCHANGED, BuildProgress, CheckReport, TableJob, TablePlan, Unchanged
 from nokv.tables.schema import Schema, UnknownFields
-from nokv.tables.visits import changed_in, check_function
+from nokv.tables.visits import changed_in, check_function, running_updates
 
 K = TypeVar("K")
 R = TypeVar("R")
@@ -442,8 +442,8 @@ class AsyncTable(AsyncView, Generic[K, R]):
         the call writes nothing and returns the stored record.
 
         Raises:
-            UsageError: the function is async, has changed the primary key, or has written this record in the same
-                transaction and returns a record that would undo that write.
+            UsageError: the function is async, or has changed the primary key. Or it has read this record again and
+                stored a change of it in the same transaction, and its result would undo that change.
             NokvError: as for `get` and `put`. Any error of the function.
         """
         check_function(function)
@@ -566,6 +566,8 @@ class AsyncTable(AsyncView, Generic[K, R]):
                 raise UsageError("for_update or isolation needs a transaction: use table.on(tx)")
             if for_update:
                 await target.lock(*keys)
+        for nested in running_updates.get():
+            nested.note_read(keys)
         found = await definitions.read_records(target, self._schema, keys, isolation)
         if len(found) < len(keys):
             await self._check_keys(key for stored, key in keys.items() if stored not in found)

@@ -33,7 +33,7 @@ from nokv.tables.indexes import Indexer
 from nokv.tables.records.codec import NewRecord
 from nokv.tables.records.unknown_fields import ErasingError
 from nokv.tables.schema import Schema
-from nokv.tables.visits import nested_writes
+from nokv.tables.visits import running_updates
 
 R = TypeVar("R")
 
@@ -195,8 +195,8 @@ async def _apply_changes(
     if planned.locks:
         await tx.lock(*planned.locks)
     await _write_with(tx, planned.writes, read.keys, read.expiries)
-    if (nested := nested_writes.get()) is not None:
-        nested.update({layout.records + primary: record.given for primary, record in puts.items()})
+    for nested in running_updates.get():
+        nested.note_puts(layout.records, puts)
     if planned.assumed is not None:
         repair = partial(_repair, tx, planned.plan, read.keys, read.expiries)
         tx.assumptions.append(Assumption(planned.assumed, planned.writes.keys() - read.keys.keys(), repair))

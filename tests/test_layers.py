@@ -161,7 +161,7 @@ ORDER: dict[str, str] = {
     "gateway": """
         resp arguments command_info metrics progress outcomes notes databases fairness clients request_timer security
         lua data patterns waiting call requests types sweeping commands batching execution blocking session peers
-        listener server
+        tcp listener server
     """,
 }
 """The folders and modules of a package, from the lowest layer to the highest. The package's docstring explains them."""

@@ -31,6 +31,7 @@ The layers, from the lowest to the highest. Each imports only those before it:
     blocking.py        repeats a blocking command until it has a result
     session.py         the requests of a connection: pipelining, MULTI and WATCH
     peers.py           tells Sentinel clients which other gateways are alive
+    tcp.py             what the kernel knows about a connection
     listener.py        accepts connections: their number, keepalive, TLS handshakes
     server.py          one connection: bytes and their limits
 

@@ -17,9 +17,6 @@
 import asyncio
 import fcntl
 import resource
-import select
-import socket
-import struct
 import termios
 import time
 from collections.abc import Awaitable, Sequence
@@ -29,6 +26,7 @@ from itertools import count
 from typing import Final, NoReturn, cast
 
 from nokv import LimitError
+from nokv.gateway import tcp
 from nokv.gateway.clients.pipeline import WRITES, effects_of
 from nokv.gateway.clients.presence import CLOSED_S, CONNECTED, DISCONNECTED, Presence, State
 from nokv.gateway.clients.signs import HELD_REPLIES_MAX, SIGN_S, Signs
@@ -93,8 +91,6 @@ The client may have given up during the stall, and its close may not have arrive
 """
 DROPPED: Final = f"ERR command abandoned: the client closed its side during an outage or a pause{MAY_BE_APPLIED}"
 """The outcome is unknown, because the command may have been sent for commit before its client closed."""
-_TCP_LAST_DATA_SENT: Final = struct.Struct("44xI")
-"""A field of Linux's `tcp_info`. Until the first data are sent, it has the milliseconds since the handshake."""
 CLOSE_S: Final = 15.0
 """The time that a stopping server gives to started requests and their replies.
 
@@ -266,7 +262,7 @@ class Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start the task."""
         self._transport = cast(asyncio.Transport, transport)
-        self._opened_s = self._confirmed_s = self._opened_s - _age_s(transport)
+        self._opened_s = self._confirmed_s = self._opened_s - tcp.age_s(transport)
         metrics = self._server.metrics
         metrics.accepted += 1
         metrics.active += 1
@@ -274,6 +270,7 @@ class Connection(asyncio.Protocol):
         self._session = self._server.session(
             self._timer, self._presence, self._share, addresses, Outlet(self._push, self.abort)
         )
+        self._session.pipeline.unparsed = self._requests
         self._server.connections[self._session.id] = self
         self._task = self._loop.create_task(self._run())
 
@@ -304,7 +301,13 @@ class Connection(asyncio.Protocol):
         Returns whether the connection stays open for these replies, which is impossible with TLS.
         """
         may_write = self._requests.pending_bytes or self._session.pipeline.effects & WRITES
-        self._presence.closed(may_half_close=self._session.library.may_half_close, only_reads=not may_write)
+        silence_s = tcp.silence_s(self._transport)
+        closed_s = self._stalls.now() - silence_s  # a pause between these lines only makes the close seem later
+        self._presence.closed(
+            may_half_close=self._session.library.may_half_close,
+            only_reads=not may_write,
+            open_for_s=closed_s - self._opened_s,
+        )
         self._wake()
         return self._transport.get_extra_info("ssl_object") is None
 
@@ -372,17 +375,10 @@ class Connection(asyncio.Protocol):
         return last is None or (last.done() and last.result())
 
     def _left_in_stall(self) -> bool:
-        """Whether a stall may have delayed the current request, and the client has closed the connection.
-
-        This asks the kernel, which knows of a close even before the preceding data are read.
-        """
+        """Whether a stall may have delayed the current request, and the client has closed the connection."""
         if not self._stalls.may_have_delayed(self._opened_s, self._received_s):
             return False
-        if self._presence.state not in CONNECTED or self._transport.is_closing():
-            return True
-        poll = select.poll()
-        poll.register(self._transport.get_extra_info("socket").fileno(), select.POLLRDHUP)
-        return bool(poll.poll(0))
+        return self._presence.state not in CONNECTED or self._transport.is_closing() or tcp.has_closed(self._transport)
 
     def _needs_grace(self) -> bool:
         """Whether the next requests must wait for GRACE_S."""
@@ -473,8 +469,7 @@ class Connection(asyncio.Protocol):
         fault = await self._take(batch)
         self._has_received = False
         has_more = bool(batch and self._requests.pending_bytes)
-        for request in batch:
-            self._session.pipeline.effects |= effects_of(request)
+        self._session.pipeline.parsed(batch)
         if self._needs_grace():
             await asyncio.sleep(GRACE_S)
         async for replies in self._session.answer(batch):
@@ -644,17 +639,6 @@ def _connections_max() -> int:
     if files_max == resource.RLIM_INFINITY:
         return CONNECTIONS_MAX
     return max(1, min(CONNECTIONS_MAX, files_max - OTHER_FILES))
-
-
-def _age_s(transport: asyncio.BaseTransport) -> float:
-    """How long a new connection has waited in the kernel, which accepts connections also for a paused process."""
-    try:
-        info = transport.get_extra_info("socket").getsockopt(
-            socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_LAST_DATA_SENT.size
-        )
-    except OSError:  # the connection has ended already
-        return 0.0
-    return float(_TCP_LAST_DATA_SENT.unpack(info)[0] / 1000)
 
 
 def _address(address: tuple[str, int] | None) -> str:

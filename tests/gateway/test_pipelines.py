@@ -2,10 +2,13 @@
 
 import pytest
 
-from nokv.gateway.clients.pipeline import PART_BYTES_MIN, effects_of
+from nokv.gateway.clients.pipeline import PART_BYTES_MIN
 from nokv.gateway.request_timer import REQUEST_S, RequestTimer
+from nokv.gateway.resp import Requests
 from nokv.gateway.session import TOO_LATE, Session
 from tests.gateway.memory_gateway import MemoryGateway, words_of
+
+PART = ["INCR n"] * (PART_BYTES_MIN // len("INCR n"))
 
 
 class Client:
@@ -17,8 +20,8 @@ class Client:
         """The last reply to requests that have waited for the cluster."""
         self.session.timer.resumed()
         for line in lines:
-            self.session.pipeline.effects |= effects_of(words_of(line))
             self.session.pipeline.received(len(line), 0)
+        self.session.pipeline.parsed([words_of(line) for line in lines])
         self.gateway.clock.advance(waits_s)
         return (await self.gateway(*lines, session=self.session))[-1]
 
@@ -49,17 +52,32 @@ async def test_a_harmless_pipeline_may_be_repeated(client):
     assert await client.send("SET b 1", waits_s=REQUEST_S + 1) == TOO_LATE
 
 
-@pytest.mark.parametrize("earlier", [["INCR n"] * 2, ["MULTI", *["INCR n"] * PART_BYTES_MIN, "EXEC"]])
-async def test_a_command_after_a_complete_pipeline_may_be_repeated(client, earlier):
+@pytest.mark.parametrize("earlier", [["INCR n"] * 2, PART, ["MULTI", *PART, "EXEC"]])
+@pytest.mark.parametrize("later", [["INCR n"], ["GET n"], ["MULTI", "INCR n", "EXEC"]])
+async def test_a_command_after_a_complete_pipeline_may_be_repeated(client, earlier, later):
     await client.send(*earlier)
     client.session.pipeline.drained(is_watching=False)
-    assert await client.send("INCR n", waits_s=REQUEST_S + 1) == TOO_LATE
+    assert await client.send(*later, waits_s=REQUEST_S + 1) == TOO_LATE
 
 
 async def test_the_next_part_of_a_long_pipeline_is_never_invited(client):
-    part = ["INCR n"] * PART_BYTES_MIN
-    await client.send(*part)
+    await client.send(*PART)
     client.session.pipeline.drained(is_watching=False)
-    assert await client.send(*part) == 2 * len(part)
+    assert await client.send(*PART) == 2 * len(PART)
     client.session.pipeline.drained(is_watching=False)
-    assert (await client.send("GET n", waits_s=REQUEST_S + 1)).startswith("ERR ")
+    assert (await client.send("GET n", "GET n", waits_s=REQUEST_S + 1)).startswith("ERR ")
+
+
+async def test_a_command_with_further_bytes_behind_it_counts_as_the_next_part(client):
+    await client.send(*PART)
+    pipeline = client.session.pipeline
+    pipeline.drained(is_watching=False)
+    pipeline.unparsed = Requests()
+    pipeline.unparsed.feed(b"*2\r\n")
+    assert (await client.send("INCR n", waits_s=REQUEST_S + 1)).startswith("ERR ")
+
+
+async def test_a_pipeline_after_one_that_no_library_divides_may_be_repeated(client):
+    await client.send(*PART[1:])
+    client.session.pipeline.drained(is_watching=False)
+    assert await client.send("INCR n", "INCR n", waits_s=REQUEST_S + 1) == TOO_LATE

@@ -2,11 +2,13 @@
 
 import asyncio
 import socket
+import time
 
 import pytest
 
 from nokv import AsyncTxn
-from nokv.gateway.clients.presence import Presence
+from nokv.gateway.clients import presence
+from nokv.gateway.clients.presence import AT_ONCE_S, Presence
 from nokv.gateway.clients.stalls import Stalls
 from nokv.gateway.commands import keys
 from nokv.gateway.request_timer import RequestTimer
@@ -27,6 +29,10 @@ async def gateway():
 def connect(gateway, left_in_stall):
     timer = RequestTimer(gateway.clock)
     return Session(gateway.commands, gateway.metrics, timer, presence=Presence(timer.quiet_s, left_in_stall))
+
+
+def pause_loop(seconds):
+    time.sleep(seconds)
 
 
 def after_first_call(monkeypatch, name, action):
@@ -97,6 +103,7 @@ async def test_a_half_close_gets_the_reply_to_a_read_and_an_error_for_a_write(mo
     async with serving() as (port, _metrics):
         client = socket.create_connection(("127.0.0.1", port))
         client.sendall(sent)
+        pause_loop(3 * AT_ONCE_S)
         client.shutdown(socket.SHUT_WR)
         reader, writer = await asyncio.open_connection(sock=client)
         assert (await reader.read()).endswith(expected)
@@ -106,3 +113,28 @@ async def test_a_half_close_gets_the_reply_to_a_read_and_an_error_for_a_write(mo
         writer.write(b"EXISTS k\r\n")
         assert await reader.readline() == b":0\r\n"
         writer.close()
+
+
+async def test_a_client_that_closes_as_soon_as_it_has_connected_keeps_its_writes_through_a_pause(monkeypatch):
+    monkeypatch.setattr(Stalls, "may_have_delayed", lambda *_: True)
+    monkeypatch.setattr(presence, "AT_ONCE_S", 0.4)  # a busy machine may delay the client and the gateway
+    monkeypatch.setattr(presence, "CLOSED_S", 10)
+    async with serving() as (port, _metrics):
+        client = socket.create_connection(("127.0.0.1", port))
+        client.sendall(b"SET k 1\r\nINCR k\r\n")
+        client.shutdown(socket.SHUT_WR)
+        pause_loop(0.5)
+        reader, writer = await asyncio.open_connection(sock=client)
+        assert await reader.read() == b"+OK\r\n:2\r\n"
+        writer.close()
+
+
+@pytest.mark.parametrize(
+    ("open_for_s", "may_half_close", "commits"), [(0, True, True), (0, False, False), (2 * AT_ONCE_S, True, False)]
+)
+def test_only_a_client_that_has_never_waited_commits_after_a_long_outage(open_for_s, may_half_close, commits):
+    quiet_s = 0
+    client = Presence(lambda: quiet_s, lambda: True)
+    client.closed(may_half_close=may_half_close, open_for_s=open_for_s)
+    quiet_s = 20
+    assert client.may_commit(is_late=True) is commits

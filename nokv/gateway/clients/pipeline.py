@@ -4,8 +4,9 @@ After TRYAGAIN or CLUSTERDOWN for one command, a library may repeat all commands
 would do harm, the gateway either sends such an error or commits writes of the pipeline, but never both.
 
 The protocol does not mark the end of a pipeline. The gateway considers a pipeline ended when all received requests have
-replies. But the library or the network may divide a long pipeline. So the requests that follow a long pipeline count as
-its next part, because a needless error does less harm than a write that is applied twice.
+replies. But a library sends a long pipeline in parts, and the gateway may answer one part before the next part arrives.
+So several commands that follow a long pipeline together count as its next part. A single command or a MULTI block
+counts as a new call of the program, which must be able to repeat it.
 """
 
 from collections.abc import Sequence
@@ -13,7 +14,7 @@ from enum import Enum
 from typing import Final
 
 from nokv.gateway.command_info import COMMAND_INFO
-from nokv.gateway.resp import ClusterError, Reply
+from nokv.gateway.resp import ClusterError, Reply, Requests
 
 Request = Sequence[bytes]
 
@@ -25,8 +26,8 @@ AWAITED: Final = 4
 """Marks a request that is harmless to repeat, but whose client still gets signs of life (signs.py)."""
 PART_GAP_S_MAX: Final = 30.0
 """After a silence of more than this time, requests begin a new pipeline instead of continuing the previous pipeline."""
-PART_BYTES_MIN: Final = 1024
-"""A pipeline below this size is not divided, because it fits into one TCP segment and a library's send buffer."""
+PART_BYTES_MIN: Final = 6000
+"""redis-py and valkey-py collect this many bytes of a pipeline before they send a part."""
 _REPEATABLE: Final = frozenset({b"SETEX", b"PSETEX", b"MSET", b"FLUSHDB", b"FLUSHALL"})
 _EXPIRIES: Final = frozenset({b"EXPIRE", b"PEXPIRE", b"EXPIREAT", b"PEXPIREAT"})
 _EFFECTS: Final = {
@@ -43,7 +44,7 @@ class Stage(Enum):
     UNAPPLIED = "no harm so far"
     INVITED = "a reply has invited a repetition, so no harmful write may start"
     APPLIED = "it would apply a write twice, so no reply may invite it"
-    CONTINUED = "like APPLIED, if these requests continue the previous requests"
+    CONTINUED = "a long pipeline was applied and answered, and its next part may follow"
 
 
 class Pipeline:
@@ -53,6 +54,8 @@ class Pipeline:
         self.stage = Stage.UNAPPLIED
         self.effects = 0
         """The combined results of `effects_of` for all received requests of the pipeline."""
+        self.unparsed: Requests | None = None
+        """The received bytes that the connection has not yet parsed."""
         self._received_bytes = 0
         self._commands = 0
         """The answered commands. A MULTI block counts as one."""
@@ -68,6 +71,14 @@ class Pipeline:
         if quiet_s > PART_GAP_S_MAX and self.stage is Stage.CONTINUED:
             self.stage = Stage.UNAPPLIED
 
+    def parsed(self, requests: Sequence[Request]) -> None:
+        """Record requests that have arrived together, before the first of them starts."""
+        for request in requests:
+            self.effects |= effects_of(request)
+        if self.stage is Stage.CONTINUED and len(requests) > 1:
+            begins_with_block = not self._commands and requests[0][0].upper() == b"MULTI"
+            self.stage = Stage.UNAPPLIED if begins_with_block else Stage.APPLIED
+
     def refuses(self, requests: Sequence[Request]) -> bool:
         """Whether requests must not start, because the client will repeat them."""
         return self.effects & HARMFUL == HARMFUL and self.stage is Stage.INVITED and _has_write(requests)
@@ -77,7 +88,7 @@ class Pipeline:
         self._commands += len(replies)
         # Requests that run together fail together, so the first reply stands for all replies.
         if isinstance(replies[0], ClusterError) and invites_repetition(replies[0]):
-            if self.stage in (Stage.APPLIED, Stage.CONTINUED):
+            if self.stage is Stage.APPLIED or (self.stage is Stage.CONTINUED and self._has_several_commands()):
                 return list(map(_without_invitation, replies))
             self.stage = Stage.INVITED
         elif self.effects & HARMFUL == HARMFUL and _has_write(requests):
@@ -97,6 +108,9 @@ class Pipeline:
         self.effects = READS if is_watching else 0
         self._received_bytes = 0
         self._commands = 0
+
+    def _has_several_commands(self) -> bool:
+        return self._commands > 1 or (self.unparsed is not None and self.unparsed.pending_bytes > 0)
 
 
 def invites_repetition(reply: Reply) -> bool:

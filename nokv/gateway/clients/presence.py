@@ -6,8 +6,10 @@ circumstances:
 
 - A close right after a request counts as a *half close*: the client sends no more, but still reads. A later close means
   that the client has given up.
-- After a stall (stalls.py), the gateway does not know when the client has closed. So after a stall, every close means
-  that the client has given up, whatever its library, unless all its requests only read.
+- After a stall (stalls.py), the gateway does not know how long the client has waited before its close. So after a
+  stall, a close means that the client has given up, whatever its library, unless all its requests only read.
+- A client that closes right after it has connected has waited for nothing, so it cannot have timed out. Stalls and
+  delays do not end its commands. The kernel records the times of both events, also during a stall.
 - A client that has given up never returns, and none of its commands starts or commits. Only a flush that has begun
   continues (commands/keys.py).
 
@@ -18,6 +20,7 @@ A commit calls `may_commit` as its *fence*, which is its last check before it ta
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from enum import Enum
+from math import inf
 from typing import Final
 
 CLOSED_S: Final = 0.25
@@ -25,6 +28,8 @@ CLOSED_S: Final = 0.25
 
 After a half close, further commands start only while the connection has not been silent for longer.
 """
+AT_ONCE_S: Final = 0.02
+"""A client that closes within this time after it has connected has not waited for a reply."""
 OVERDUE_S: Final = 3.0
 """For this long after a half close, the running command may commit despite a stall or a delay, such as an election."""
 
@@ -97,18 +102,25 @@ class Presence:
         self.on_change: Final[list[Callable[[], None]]] = []
         """Called when the client has closed the connection, or the gateway stops."""
         self.state = State.OPEN
+        self._has_closed_at_once = False
         self._work = Work.PLAIN
 
     # ---- events -----------------------------------------------------------------------------------------------------
 
-    def closed(self, *, may_half_close: bool = False, is_lost: bool = False, only_reads: bool = False) -> None:
+    def closed(
+        self, *, may_half_close: bool = False, is_lost: bool = False, only_reads: bool = False, open_for_s: float = inf
+    ) -> None:
         """Record the end of the client's data.
 
         Args:
             is_lost: no reply can be sent either.
             only_reads: it is certain that no remaining request writes.
+            open_for_s: the time from the handshake to the close, or an upper limit of that time.
         """
-        is_half = may_half_close and self._quiet_s() <= CLOSED_S and (only_reads or not self._left_in_stall())
+        if may_half_close and open_for_s <= AT_ONCE_S:
+            self._has_closed_at_once = True
+        ignores_stall = only_reads or self._has_closed_at_once
+        is_half = may_half_close and self._quiet_s() <= CLOSED_S and (ignores_stall or not self._left_in_stall())
         self._move(Event.HALF_CLOSE if is_half else Event.CLOSE)
         if is_lost:
             self._move(Event.DISCONNECT)
@@ -156,7 +168,7 @@ class Presence:
 
     def may_commit(self, *, is_late: bool = False) -> bool:
         """Whether the current command may take effect. `is_late` means that the command has waited for long."""
-        if self.finishes_abandoned:
+        if self.finishes_abandoned or (self._has_closed_at_once and self.state in MAY_COMMIT):
             return True
         has_stalled = self._left_in_stall()
         if has_stalled:

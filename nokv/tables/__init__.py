@@ -5,19 +5,22 @@ Programs import the public names from `nokv`: `nokv.Table`, `nokv.AsyncTable`, `
 Invariants
 ----------
 1. A record and its index entries are written in one transaction with one ttl, so they change and expire together.
-2. A writer commits only if the stored definition is still the one that it has used. A condition, a lease or a
-   serializable read ensures that (_async/definitions.py). So a write maintains exactly the indexes that the table has
-   at its commit. Writers only read the definition, so they do not conflict on its key.
+2. A writer commits only if the stored definition is still the one that it has used. The writer ensures this with a
+   condition on its commit, a serializable read of the definition, or a lease during which the definition cannot change
+   (_async/definitions.py). So a write maintains exactly the indexes that the table has at its commit. Writers only read
+   the definition, so they do not conflict on its key.
 3. A ready index has exactly the entries of each record. An index that is being built has no entry without a record, and
    has the entries of all records up to the position of the build.
 4. A writer may change a record that the builder of an index has not reached. The writer then writes or locks the key of
    the entry that the old record would get (`Plan.changes`). So a builder that tries to add this outdated entry
    conflicts with the writer. The builder skips records that have their entries, so a record that changes all the time
-   makes the builder conflict at most once. A writer that cannot decode the old record does not know that key, and locks
-   the position of the build instead.
-5. An entry of a unique index has no primary key in its key. So two transactions that take the same value conflict.
-6. No record is written in a version below that of the table. All versions of a record have the same entries,
-   except in a replaced index (`Schema.replaced`), which has the entries of the table's version.
+   makes the builder conflict at most once. A writer that cannot decode the old record cannot compute the key of the old
+   entry. It locks the key that stores the build's position instead, which each batch of the builder writes.
+5. An entry of a unique index has no primary key in its key. So two transactions that give different records the same
+   value write the same key, and conflict.
+6. No record is written in a version below the table's version. Converting a record to another version does not change
+   its entries. The exception is an index that the program replaces (`Schema.replaced`): its entries are always computed
+   from the record in the table's version.
 7. The entries of local indexes lie under the prefix of the records. So a range that spans partitions is read with a
    `Walk`, because a plain scan would return both records and entries.
 
@@ -30,7 +33,8 @@ key includes the primary key.
 - Against a committed record: a write reads the entry, and `Plan.changes` raises UniqueError if it names another record.
   A write on a client may skip the read and commit on the condition that the entry is absent. If the condition fails,
   the next attempt reads the entry (_async/writes.py).
-- Against a concurrent write: both write the same key, so only one commits. The other's next attempt finds the entry.
+- Against a concurrent write: both write the same key, so only one commits. The other write is retried, and then finds
+  the entry.
 - Within one write: `Plan.changes` releases the old entries first, and checks each new entry against the earlier ones.
   `write_in_parts` postpones an entry that another record still holds, and checks it again after the last part.
 - Among records that are older than the index: `changes.missing_entries` raises UniqueError during the build.

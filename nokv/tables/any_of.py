@@ -65,9 +65,9 @@ class Position(NamedTuple):
         return cls(rest, primary)
 
     def key_in(self, branch: Selected) -> bytes:
-        """The key at which a branch reaches this position.
+        """The key from which to read `branch` in order to continue at this position.
 
-        The entry with this key may lie before or after the position.
+        An entry with exactly this key may sort before or after the position, so the caller must read and compare it.
         """
         key = branch.base + self.rest
         if _ends_with_primary(branch.order, key):
@@ -98,7 +98,10 @@ def branches_of(bounds: Bounds) -> list[Bounds]:
 
 
 def combined(order: Order, branches: Sequence[Selected]) -> Selected:
-    """The keys of all branches. They share no prefix, so `base` is a hash that ties page tokens to these branches.
+    """Combine the key ranges of all branches.
+
+    `Selected.base` is usually the common prefix of the keys, but the branches have different prefixes. So it is a hash
+    of these prefixes here, which makes a page token invalid for a lookup with other branches.
 
     Raises:
         UsageError: the branches have different remaining fields.
@@ -119,7 +122,7 @@ def combined(order: Order, branches: Sequence[Selected]) -> Selected:
 
 
 def _ends_with_primary(order: Order, key: bytes) -> bool:
-    """Whether the primary key follows the index value with which a key begins."""
+    """Whether the key of this entry has the primary key appended to the index value."""
     if order.name is None:
         return False
     return not order.index.unique or None in values.decode(order.place.value(key))

@@ -5,8 +5,9 @@ type. A bound on one field gives one range. A bound on several fields can give m
 must be cut out for each field.
 
 A key, value or bound whose type the field does not have is refused, because it would select nothing, or everything. The
-check uses the declared type of the field if there is one (records/field_types.py). Otherwise it reads stored keys, and
-refuses a type if they have only other types. A program repeats this read until it has found the type once.
+check uses the declared type of the field if there is one (records/field_types.py). Otherwise the check reads stored
+keys, and refuses the argument if all of them have other types. Once a stored key has the argument's type, the program
+remembers the type and skips this read.
 """
 
 from collections.abc import Iterable, Iterator
@@ -121,7 +122,11 @@ def selected(order: Order, bounds: Bounds) -> Selected:
 
 
 def _searched_records(order: SearchedOrder, first: Columns, ranges: list[Range]) -> KeyRange:
-    """The records that a lookup can select, as far as its values `first` or its ranges limit the primary key."""
+    """The range of records to scan for a lookup that cannot use the stored entries.
+
+    This is the whole table, unless the exact values `first` or the `ranges` restrict the first field of the primary
+    key.
+    """
     index = order.index
     records = order.layout.record_place
     if len(order.key_fields) == 1 or order.is_flat or index.each in order.key_fields:
@@ -145,7 +150,7 @@ def _first_column(order: Order, bound: bytes) -> bytes:
 
 
 class TypeProbe:
-    """Asks the stored keys for the type of the column that follows the columns `before`."""
+    """Checks the type of the lookup argument `column` against the stored keys that begin with the values `before`."""
 
     def __init__(self, order: Order, before: Columns, column: object) -> None:
         self._order = order
@@ -176,7 +181,7 @@ class TypeProbe:
 
 
 def type_probes(order: Order, rows: Iterable[Row]) -> Iterator[TypeProbe]:
-    """A probe for each type that the record type cannot judge.
+    """Yield a probe for each argument whose type must be checked against stored keys, not only against annotations.
 
     Raises TypeError if the record type excludes the type of a column.
     """
@@ -217,8 +222,8 @@ def _limited(order: Order, bounds: Bounds, first: Columns, base: bytes) -> tuple
     low, high = (None if bound is None else _columns(order, at, bound) for bound in (bounds.start, bounds.end))
     limits = [one for one in (None if prefix is None else (prefix,), low, high) if one is not None]
     if order.is_flat and order.types_of(0).tuple_depth and not (bounds.equal or low or prefix is not None):
-        # The entry of the empty tuple lies before the entry of None, which a bound excludes. So the empty tuple needs a
-        # range of its own.
+        # A range with a bound begins above None. The empty tuple must be selected too, but its entry sorts below None,
+        # so it needs a range of its own.
         empty = (base + values.END, prefix_end(base + values.END))
         ranges = [] if high == () else [empty, *_ranges(base, prefix, None, high)]
         ranges[1:] = [(max(one, base + values.ABOVE_NONE), other) for one, other in ranges[1:]]

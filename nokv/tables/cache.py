@@ -1,7 +1,7 @@
 """What a `Table` object remembers of the stored definition, so that a call need not decode and check it again.
 
-Nothing here expires. `_async/definitions.py` says when a call reads the definition. If its bytes are new, the table
-replaces its `Accepted`, and with it everything that was derived from the old bytes.
+Nothing here expires. `_async/definitions.py` says when a call reads the definition. If the stored definition has
+changed, `Schema.accept` creates a new `Accepted`, which discards everything that was derived from the old definition.
 """
 
 from dataclasses import dataclass, field
@@ -21,7 +21,7 @@ class Prepared(NamedTuple, Generic[R]):
     definition: Definition
     indexers: list[Indexer[R]]
     doubtful: list[Indexer[R]]
-    """The indexers whose entries the first write compares with a sample, and with the `suspects`."""
+    """The indexers that may compute other entries than are stored. `definitions.prepare` checks them on a sample."""
     suspects: list[Suspect]
     shared: list[tuple[Indexer[R], Indexer[R]]]
     """Pairs of indexers for one index: this program's indexer, and the indexer of the table's older version.
@@ -33,10 +33,14 @@ class Prepared(NamedTuple, Generic[R]):
     may_assume: bool
     """Whether a write that takes no new unique value may skip reading its entries.
 
-    This is the case if only a damaged index could make such a write fail.
+    It is false while a migration is pending, and if a `doubtful` index is unique or has a function. In these cases, the
+    stored entries may show that the write must be refused.
     """
     history: History = NO_HISTORY
-    """Decides which unknown values a write may erase. It is read only by a write that needs to erase a value."""
+    """Decides whether a write may erase stored fields that the program's record type lacks.
+
+    It stays empty until a write would erase such a field.
+    """
 
 
 @dataclass
@@ -48,7 +52,7 @@ class Accepted(Generic[R]):
     orders: dict[str | None, Order] = field(default_factory=dict)
     """The indexes that lookups have found to be ready. None stands for the primary key."""
     unsampled: dict[str | None, Indexer[R]] = field(default_factory=dict)
-    """The indexes that the next lookup without a result compares with a sample of the records."""
+    """The indexes that `definitions.check_empty_lookup` has yet to compare with a sample of the records."""
     prepared: Prepared[R] | None = None
     verified: Prepared[R] | None = None
     """It is set to `prepared` when the checks of `definitions.prepare` have passed, and is None until then."""
@@ -69,7 +73,7 @@ class DefinitionCache(Generic[R]):
     unprepared_writes: int = 0
     """Writes of a client that have begun before `accepted` was verified."""
     own_history: History = NO_HISTORY
-    """The findings of this program's trial.
+    """The `pinned`, `searched` and `suspects` that resulted from checking this program against the table.
 
     They are kept in memory because the program may lack the right to store them, and because a restore removes the
     stored copy.

@@ -1,6 +1,7 @@
 """The records and index entries that a write adds and removes. The package documentation has the invariants.
 
-Old entries are released before new entries are taken, so the records of one write may exchange their unique values.
+A write removes the old entries before it adds the new entries, so two records in one write may swap their unique
+values.
 """
 
 from collections.abc import Collection, Container, Mapping, Sequence
@@ -30,8 +31,11 @@ Primaries = dict[Indexer[R], list[bytes]]
 Mode = Literal["put", "insert", "keep_ttl"]
 """What happens to an existing record: it is replaced, the write fails, or it keeps its expiry."""
 Guess = Literal["never", "expect", "assume"]
-"""What a write does with the probable values of entries. "never": it reads the entries. "expect": the commit raises
-ConditionError if a value is wrong. "assume": the commit repairs the write if a value is wrong."""
+"""Whether a write saves a read by guessing the stored index entries (`Plan.expected`).
+
+With "never", the write reads the entries. Otherwise the commit checks the guess. After a wrong guess, the commit raises
+ConditionError with "expect", and corrects the write with "assume".
+"""
 
 
 class Expiry(NamedTuple):
@@ -45,7 +49,7 @@ NEVER: Final = Expiry()
 
 
 def kept_expiry(tx: AnyTxn, key: bytes, stored_ms: int = 0) -> Expiry:
-    """The expiry of a record: that of the transaction's own write, or else the stored one."""
+    """The expiry that a record keeps. An earlier write of `key` in this transaction overrides `stored_ms`."""
     if (own := tx.writes.written(key)) is None:
         return Expiry(at_ms=stored_ms) if stored_ms else NEVER
     ttl_ms = own.ttl_ms
@@ -86,7 +90,7 @@ class Plan(Generic[R]):
             )
 
     def expected(self, expiring: Container[bytes] = ()) -> Values:
-        """The entries that `changes` needs, with their probable values.
+        """The keys of the entries that the method `changes` examines, each with the value that is probably stored.
 
         `expiring` has the stored keys of the old records that have an expiry.
         """
@@ -101,10 +105,13 @@ class Plan(Generic[R]):
         return probable
 
     def missing(self, stored: Values, searched: Primaries[R]) -> Primaries[R]:
-        """The old records that lack an entry in a ready index, so that their stored entries must be searched.
+        """Find the old records for which a ready index lacks the entry that this program computes.
+
+        The caller must search the index for the actual entries of these records, and pass them to `correct`.
 
         Raises:
-            TableError: such a record was `searched` already, or gets a new entry from a function.
+            TableError: the entry is still missing after that search, or the write puts the record and the index has a
+                function.
         """
         missing: Primaries[R] = {}
         for (entry, primary), indexer in self.old.items():
@@ -117,10 +124,10 @@ class Plan(Generic[R]):
         return missing
 
     def guesses(self, indexer: Indexer[R], primaries: Collection[bytes]) -> list[bytes]:
-        """Guess the entries that old records have.
+        """Guess under which keys an index stores these old records, to avoid a scan of the index.
 
-        The guesses are the entries of the records that replace them, and the entries that result from decoding the old
-        records without the record type.
+        The guesses are the entries of the new records with the same primary keys, and the entries that result from
+        decoding the old records without the record type.
         """
         entries = [entry for (entry, primary), owner in self.new.items() if owner is indexer and primary in primaries]
         for primary in primaries:

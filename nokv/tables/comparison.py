@@ -1,8 +1,8 @@
 """Compares an index with the records in bounded memory, from sequential scans of both.
 
-A record and its entry must agree in a *fact*: the primary key, the key of the entry, and the expiry time. The first
-pass adds the hash of each record's fact to a bucket, and subtracts the hash of each entry's fact. All sums are 0 if the
-index is correct. Otherwise a second pass collects the facts of some buckets that differ, and names the records.
+A *fact* is the tuple (primary key, key of the entry, expiry time). A record and its entry must give the same fact. The
+first pass adds the hash of each record's fact to a bucket, and subtracts the hash of each entry's fact. All sums are 0
+if the index is correct. Otherwise a second pass collects the facts of some buckets that differ, and names the records.
 
 Without a record type, a check reads the fields as the annex describes them. If it cannot compute the values of an
 index, it still confirms that each entry has a record, and that each record has one entry unless the index has `each` or
@@ -41,7 +41,10 @@ FACTS_MAX: Final = 100_000
 """Facts that the second pass collects for each index, unless one bucket has more."""
 MARK_BITS: Final = 24
 CANDIDATES_MAX: Final = 200_000
-"""The search for duplicates marks hashes in 16 MB, and then collects the entries of at most this many hashes."""
+"""Limits for the search for duplicates.
+
+Its Bloom filter has `2 ** MARK_BITS` bytes, and its second pass examines at most CANDIDATES_MAX hashes.
+"""
 DUPLICATES_MAX: Final = 100
 """The most duplicate values that a failed build reports, and the most records that it lists for each value."""
 NAMED_MAX: Final = 10
@@ -73,7 +76,7 @@ class Sums:
         self.entries += 1
 
     def differing(self, records: int) -> set[int]:
-        """The buckets for the second pass."""
+        """The buckets whose sums are not 0, but only as many as the second pass can hold in memory."""
         count = max(1, min(DIFFERENCES_MAX, FACTS_MAX * BUCKETS // (records + self.entries + 1)))
         return set(islice((bucket for bucket, total in self._sums.items() if total), count))
 
@@ -113,7 +116,7 @@ class _Outcome(Enum):
     STALE = auto()
     """The record is missing, or has another value than the entry."""
     LEFT_TO_PASSES = auto()
-    """The record is missing. The passes report the entry too, so `add_followed` does not report it."""
+    """The record is missing. `Findings.end_pass` will report this entry, so `add_followed` must not report it too."""
     UNDECIDED = auto()
     """The record exists, but this check cannot tell which value it has in the index."""
 
@@ -131,7 +134,7 @@ class _IndexCheck(Generic[R]):
         """The pass that collects the facts. It is None if the index needs no further pass."""
         self.entries = 0
         self.undecided = 0
-        """The number of followed entries whose outcome is UNDECIDED."""
+        """The number of entries for which `add_followed` could not tell whether they match their records."""
         self.unreadable: Final[set[bytes]] = set()
         """The primary keys of the records that cannot be decoded or indexed. The passes ignore their entries."""
         self.wrong_entries: Final[list[tuple[Difference, Fact]]] = []
@@ -243,8 +246,9 @@ class Findings(Generic[R]):
             elif isinstance(ended, Details):
                 for difference, fact in ended.differences(name, self.places[name]):
                     self._report(difference)
-                    # If each record has one entry, a program that computes other entries also causes a "missing"
-                    # difference. A stale entry alone proves nothing, because a restore of 0.4 may have left it.
+                    # Decide whether the difference shows that this program computes other entries. A missing entry
+                    # does. A stale entry may be only a leftover of a restore by NoKV 0.4. So it counts only in an index
+                    # with `each` or `where`, in which a wrong program need not cause a missing entry.
                     is_extra = difference.kind == "stale" and not self._definition.indexes[name].has_one_entry
                     if difference.kind == "missing" or is_extra:
                         check.wrong_entries.append((difference, fact))
@@ -273,7 +277,7 @@ class Findings(Generic[R]):
     def _outcome(self, name: str, value: bytes, raw: bytes | None, *, is_comparable: bool) -> _Outcome:
         """Compare the value of an entry with its stored record `raw`, which is None if the record is missing."""
         if raw is None:
-            # Of the followed indexes, only the comparable ones have one entry for each record, and so have passes.
+            # A comparable index is also checked with `Sums` and `Details`, which will report this entry.
             return _Outcome.LEFT_TO_PASSES if is_comparable else _Outcome.STALE
         if not is_comparable:
             return _Outcome.UNDECIDED

@@ -1,8 +1,9 @@
 """What a table stores besides its records: the layout of its keys, its definition and annex, and positions of builds.
 
 This is a stored format, which docs/reference/tables.md describes. A version of NoKV that does not know a field or a
-state of a definition refuses the table, because it could not maintain the indexes. So a definition leaves out the
-fields that have their defaults, and whatever a client may ignore is in the annex.
+state of a definition refuses the table, because it could not maintain the indexes. To keep older clients working, a
+definition omits the fields that have their default values. Information that a client may safely ignore is stored under
+a separate key, the *annex*.
 """
 
 import re
@@ -24,8 +25,8 @@ TABLES: Final = b"_table/"
 """The prefix of all keys of all tables."""
 PERMANENT: Final = b"\x00"
 EXPIRING: Final = b"\x01"
-"""The first byte of the value of an index entry. The primary key follows. The byte says whether the entry expires. If a
-record keeps its index value, a writer can leave its entry alone only if the entry is permanent and stays so.
+"""The first byte of the value of an index entry. The primary key follows. The byte says whether the entry expires. A
+writer uses the byte to skip an unchanged entry, which it may do only if neither the old nor the new entry expires.
 """
 PRIMARY_OFFSET: Final = 1
 """The position of the primary key in the value of an index entry."""
@@ -34,7 +35,7 @@ primary_in: Final[Callable[[bytes], bytes]] = itemgetter(slice(PRIMARY_OFFSET, N
 it is an `itemgetter`, which is faster than a Python function."""
 
 DROPPED_MAX: Final = 16
-"""Dropped indexes of one name that a table remembers."""
+"""The most definitions that `Annex.dropped` keeps for one index name."""
 DECODE_ERRORS: Final = (ValueError, RecursionError, msgspec.DecodeError)
 
 
@@ -78,7 +79,7 @@ class IndexDefinition(Struct, frozen=True, forbid_unknown_fields=True, omit_defa
     local: bool = False
     """Whether the entries lie beside the records of their partition; see placement.py."""
     then_function: bool = False
-    """Whether the result of a function follows the `fields`."""
+    """Whether the index is ordered by its `fields` first, and then by the result of a function."""
 
     @property
     def has_function(self) -> bool:
@@ -107,7 +108,7 @@ class IndexDefinition(Struct, frozen=True, forbid_unknown_fields=True, omit_defa
 
     @property
     def used_fields(self) -> dict[str, str | bool]:
-        """The fields that the index reads, each with the `each` that applies to it."""
+        """Maps every field that the index reads to the option `each`, or to False if only `where` uses the field."""
         return dict.fromkeys(self.constants, False) | dict.fromkeys(self.fields, self.each)
 
     def renamed(self, name_of: Callable[[str], str]) -> Self:
@@ -154,9 +155,9 @@ class Definition(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=
     their caches. `Trial.recorded` also raises it to make programs read the history again.
     """
     version: int = 1
-    """No program writes a record of an older version."""
+    """The lowest record version that programs may write. `migrate` raises it before it converts the records."""
     oldest: int = 1
-    """No record has an older version."""
+    """The lowest version that a stored record may have. `migrate` raises it after it has converted all records."""
 
     @property
     def maintained(self) -> dict[str, IndexDefinition]:
@@ -174,14 +175,23 @@ class Definition(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=
 
 
 class StoredField(Struct, frozen=True, omit_defaults=True):
-    """A field of the primary key or of an index, in the record type of the program that has added it."""
+    """Describes a field of the primary key or of an index, so that programs can read it without the record type.
+
+    The description comes from the program that has created the table or the index.
+    """
 
     types: tuple[str, ...] = ()
     """The declared types, by the names of `values.type_name`."""
     read_as: str = ""
-    """The class to convert the stored value to, or "stored". It is empty if only the record type can read the field."""
+    """The name of the class to convert the stored value to, or "stored" if the value needs no conversion.
+
+    It is empty if the value can only be obtained by decoding the record with its record type.
+    """
     defaults: dict[int, Any] = {}
-    """The default for each step of the field's path, by the step's position. It applies if a record lacks the step."""
+    """The defaults for records that lack a part of the field's path.
+
+    For "address.city", the key 0 has the default of `address`, and the key 1 has the default of `city`.
+    """
     path: str = ""
     path_read_as: str = ""
     """For a field with an alias, `path` is its stored name, and `path_read_as` replaces `read_as`.
@@ -190,14 +200,17 @@ class StoredField(Struct, frozen=True, omit_defaults=True):
     """
     tag_field: str = ""
     kinds: tuple[Tag, ...] = ()
-    """For tagged Structs: the name of their tag, and the tags of those that have the field. See records/kinds.py."""
+    """If the record type is a tagged union, `kinds` has the tags of the Structs that have this field.
+
+    `tag_field` is the name under which a record stores its tag. See records/kinds.py.
+    """
 
     def is_absent_from(self, document: Mapping[str, object]) -> bool:
-        """Whether a stored record has the tag of a kind without this field."""
+        """Whether a stored record belongs to a Struct of the tagged union that does not have this field."""
         return bool(self.kinds) and self.tag_field in document and document[self.tag_field] not in self.kinds
 
     def without_kinds(self) -> Self:
-        """The field without its kinds, for comparing releases. Adding a kind changes no indexed value."""
+        """A copy without `kinds`, for comparing releases: adding a Struct to the union changes no indexed value."""
         return structs.replace(self, tag_field="", kinds=())
 
     def readable(self) -> Self:
@@ -206,7 +219,7 @@ class StoredField(Struct, frozen=True, omit_defaults=True):
 
 
 class Annex(Struct, frozen=True, omit_defaults=True):
-    """What a table knows beyond its definition. It changes only together with the definition."""
+    """Stored facts about a table that older clients may ignore. The annex changes only together with the definition."""
 
     fields: dict[str, StoredField] = {}
     dropped: dict[str, list[IndexDefinition]] = {}
@@ -263,8 +276,8 @@ class JobSelection(Struct, frozen=True, array_like=True):
 class BuildPosition(Struct, frozen=True):
     """The progress of a build or migration.
 
-    It has handled `records` records, up to the encoded primary key `last`. A job counts only the records that it has
-    changed, and stores its `selection`.
+    It has handled `records` records, up to the encoded primary key `last`. An `update` or `delete` of a selection uses
+    this class too. It counts only the records that it has changed, and stores its arguments in `selection`.
     """
 
     last: bytes = b""
@@ -324,7 +337,7 @@ class Layout:
         return self.jobs + checked_name("a job", job).encode()
 
     def skipped_by(self, job: str) -> bytes:
-        """The prefix of the keys that name the records which a job has passed without changing them."""
+        """The prefix under which a job lists the records that it has left for a later call (see jobs.py)."""
         return self.job_position(job) + b"/"
 
     def decoded(self, raw: bytes) -> Definition:

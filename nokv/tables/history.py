@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Struct, structs
 
 RELEASES_MAX: Final = 16
-"""Types, migrations and passed trials that a table remembers."""
+"""The most record types, and the most migrations, that a history keeps. `History.passed` may be twice as long."""
 
 
 def digest(*parts: object) -> str:
@@ -35,7 +35,7 @@ class TypeField(Struct, frozen=True, array_like=True):
     In a Struct, these options are `array_like`, `omit_defaults` and `forbid_unknown_fields`.
     """
     is_computed: bool = False
-    """Whether a function gives its default."""
+    """Whether the field's default comes from a `default_factory` such as `uuid4`, and so may differ in each read."""
 
 
 class Step(Struct, frozen=True):
@@ -57,9 +57,9 @@ class StoredType(Struct, frozen=True, omit_defaults=True):
     version: int
     fields: dict[str, TypeField]
     root: tuple[str, ...] = ()
-    """The members of the union that is the record type itself.
+    """The record type itself as text, with one item for each member if the type is a union.
 
-    It is empty if a client of 0.5 has stored the type. Such a client also stores no limits of values.
+    It is empty if a client of 0.5 has stored the type. Such a client also stores no constraints such as `max_length`.
     """
     steps: dict[int, Step] = {}
     state: Literal["started", "restarted", "retired"] = "started"
@@ -110,7 +110,8 @@ class MigrationIdentity(Struct, frozen=True):
     results: dict[str, str] = {}
     examples: list[tuple[bytes, str]] = []
     logic: str = ""
-    """Like `code`, without the values of variables."""
+    """A hash of the code that, unlike `code`, ignores the values of global variables, closures and default arguments.
+    """
 
 
 class History(Struct, frozen=True, omit_defaults=True):
@@ -128,7 +129,10 @@ class History(Struct, frozen=True, omit_defaults=True):
     compute another entry.
     """
     searched: dict[int, list[str]] = {}
-    """For each version, the indexes in which its programs may compute other entries than older writers."""
+    """Maps a version to the indexes whose values the migrations up to that version may change.
+
+    Until all records are converted, programs with these migrations scan the records instead of using these indexes.
+    """
     is_complete: bool = False
     """Whether `types` begins with the type that has created the table."""
     latest: int = -1
@@ -147,7 +151,10 @@ class History(Struct, frozen=True, omit_defaults=True):
         return structs.replace(self, pinned=pinned, searched=searched, suspects=suspects)
 
     def with_identities(self, identities: Mapping[int, MigrationIdentity], oldest: int) -> Self:
-        """The history with new identities of migrations. `oldest` is the version of the oldest record."""
+        """A copy of the history with `identities` added to `migrations`.
+
+        `oldest` is the version of the oldest record.
+        """
         migrations = self.migrations.copy()
         for to, identity in self.migrations.items():
             if to <= oldest:  # all records are converted, so the results can no longer be compared
@@ -163,7 +170,9 @@ class History(Struct, frozen=True, omit_defaults=True):
         return releases
 
     def before_upgrade(self, own: StoredType) -> StoredType | None:
-        """The type that the same release has stored with NoKV 0.5, which describes types in other words.
+        """Find the type that the program with the type `own` has stored while it still used NoKV 0.5.
+
+        NoKV 0.5 describes the same type differently, so the types are matched by their version and field names.
 
         Only the first release that matches a type of 0.5 counts as the same release. Later matches are new releases.
         """
@@ -186,7 +195,10 @@ class History(Struct, frozen=True, omit_defaults=True):
         return identities.index(identity) if (identity := (own.version, own.fields, own.root)) in identities else None
 
     def after_start(self, own: StoredType) -> Self:
-        """The history after a call of `create`. A release keeps its place, also if it has upgraded NoKV."""
+        """The history after the release with the type `own` has called `create`.
+
+        A known release keeps its position in `types`, even if it now uses a newer version of NoKV.
+        """
         types = self.types.copy()
         at = self.position(own)
         if at is None:
@@ -217,7 +229,7 @@ class History(Struct, frozen=True, omit_defaults=True):
         return structs.replace(started, types=types)
 
     def is_default(self, path: str, value: object) -> bool:
-        """Whether all releases that have a field read this value if the field is missing."""
+        """Whether `value` is the default of the field `path` in every release that has the field and is not retired."""
         running = [one.fields for one in self.types if one.state != "retired"]
         defaults = {one[name].default for one in running for name in one if fnmatchcase(path, name)}
         return defaults == {digest(value)}
@@ -235,7 +247,8 @@ class History(Struct, frozen=True, omit_defaults=True):
         The *form* of the object that contains the field is the set of its fields. This finds the first release with the
         same form as `own`, and checks that no release since then has the field.
 
-        So an object that returns to an earlier form counts as a rollback, and keeps the later fields.
+        So if `own` has the same form as an earlier release, it counts as a rollback to that release, and its writes
+        keep the fields that were added in between.
         """
         first = self.types[0].fields.get(path)
         if not self.is_complete and first is not None and first.default is not None:
@@ -249,7 +262,7 @@ class History(Struct, frozen=True, omit_defaults=True):
         """The stored bytes.
 
         A client of 0.5 compares its own type with the last stored type, and would misread the newer descriptions. So an
-        empty type of version 0 is appended.
+        empty type of version 0 is appended, which gives that client nothing to compare. `decode` removes it.
         """
         return msgspec.json.encode(structs.replace(self, types=[*self.types, StoredType(0, {})]))
 

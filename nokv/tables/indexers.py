@@ -1,8 +1,9 @@
 """Decides how a program computes the entries of the stored indexes, and whether these may differ from the stored
 entries.
 
-A program maintains an index on fields without declaring it, even if its record type lacks a field that the annex
-describes. It cannot write if it lacks the function of a stored index.
+A writer must maintain all stored indexes, including indexes that its program does not declare. If its record type lacks
+an indexed field, it reads the field from the stored bytes, as `Annex.fields` describes. But functions are not stored,
+so a program cannot write unless it declares every index that has a function.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -91,7 +92,7 @@ class Indexers(Generic[R]):
                 schema.order(name, index).compare_annex(self._definition, self._annex)
 
     def doubtful(self, history: History) -> set[str]:
-        """The indexes for which the annex does not show that this program computes the stored entries."""
+        """The indexes for which this program may compute other entries than are stored, so that they need a check."""
         if self._schema.versions.are_declared(self._definition.oldest):
             names = self.doubtful_by_type()
         else:
@@ -99,7 +100,7 @@ class Indexers(Generic[R]):
         return names - self._schema.searched(self._definition, history)
 
     def doubtful_by_type(self) -> set[str]:
-        """The indexes that are doubtful even for a record in which the migrations change no indexed field."""
+        """The indexes that are `doubtful` because of an index function or the record type, regardless of migrations."""
         functions = {name for name, index in self._definition.indexes.items() if index.needs_function}
         fields = {one.index_name for one in self._fields() if one.own != one.stored or not one.own.read_as}
         return (functions & self._schema.indexes.keys()) | fields
@@ -174,7 +175,10 @@ class Indexers(Generic[R]):
 
 
 def replacement_order(schema: Schema[Any, R], definition: Definition, name: str) -> SearchedOrder | None:
-    """The order for the old or the new name of a replaced index, until the new index is ready."""
+    """An order that scans the records, for a lookup in an index that is being replaced (`Schema.replaced`).
+
+    It applies to the old name, and to the new name until the new index is ready. Returns None for other indexes.
+    """
     for old, new in schema.replaced(definition).items():
         index = schema.indexes[new].definition
         if name == old or (name == new and definition.indexes.get(new) != index):

@@ -50,8 +50,8 @@ class Index(Generic[R_contra]):
         unique: no two records may have the same value, unless the value is or contains None.
         version: raise it whenever a function changes, so that programs with the old function cannot write.
         descending: the fields that are in descending order; for a function, positions in its result from 0.
-        each: a list field. A record has an entry for each element, and the fields in the list are those of the element.
-            For a function: True, and it returns a list.
+        each: a list field. A record gets one entry for each element of the list, and a field such as "lines.price" is
+            read from that element. For an index on a function that returns a list, pass True.
         where: only records with these values of fields, or for which this function is true, have entries.
         local: store the entries beside the records that have the same first field of the primary key, which must also
             be the first field of the index. A call for one value of this field then needs only one region. The
@@ -350,7 +350,7 @@ class Indexer(Generic[R]):
         """
         try:
             (value,) = Fields(self.index.fields).read(record.typed)
-        except MissingFieldError:  # only other kinds have the field
+        except MissingFieldError:  # only other Structs of the tagged union have the field
             return
         if isinstance(value, tuple) and len(value) == 1 and (value[0] is None or not self._flat_types.is_always_tuple):
             text = f"{value!r:.80} would have the entry of {value[0]!r:.80}: add a second field to the index"
@@ -361,7 +361,10 @@ class Indexer(Generic[R]):
 
 
 class SearchedOrder(Order):
-    """An index whose stored entries are in an older version. Lookups compute the entries from the records instead."""
+    """An index whose values a pending migration may change, so that its stored entries cannot be used.
+
+    Lookups compute the entries from the records instead.
+    """
 
     def __init__(self, order: Order, indexer: Indexer[Any], key_fields: tuple[str, ...]) -> None:
         super().__init__(order.layout, order.name, order.index, order._types)
@@ -398,7 +401,7 @@ def why_not_local(index: IndexDefinition, key: Sequence[str]) -> str | None:
 def _positions(
     descending: bool | str | Sequence[str | int], fields: tuple[str, ...], *, has_function: bool
 ) -> tuple[int, ...]:
-    """The descending columns. The result of a function follows the fields."""
+    """The positions of the descending columns. The columns that a function returns are numbered after the fields."""
     if descending is False or (descending is True and not has_function):
         return tuple(range(len(fields) * descending))
     wanted: dict[type, str] = {}

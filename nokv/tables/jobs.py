@@ -1,15 +1,16 @@
 """The position of an `update` or `delete` of a selection, and the primary keys that it handles next.
 
-A job works in the order of the primary keys, because no write moves a record in this order. So one key is its position,
-and it needs no old snapshot to continue. The calls of one job may have different ranges, because programs often compute
-a range from the current time:
+A job works in the order of the primary keys, because a write can move a record within an index, but cannot change its
+primary key. So the last primary key that was handled is enough to resume the job, without an old snapshot. The calls of
+one job may have different ranges, because programs often compute a range from the current time:
 
 - The range of a job includes the ranges of all its calls.
-- A narrower call passes through the whole range of the job. It notes the records that it does not select as *skipped*,
-  and a later call that selects them changes them. The job is complete when no skipped record is left.
-- A wider `delete` begins again at the first key. A wider `update` cannot begin again: the job's own change may have
-  moved a record into the added range, and the record would be changed twice. So the `update` continues at the position,
-  with a warning.
+- A call with a narrower range than the job still visits the whole range of the job. It notes the records that it does
+  not select as *skipped*, and a later call that selects them changes them. The job is complete when no skipped record
+  is left.
+- A `delete` with a wider range than the job begins again at the first key. A wider `update` cannot begin again: the
+  job's own change may have moved a record into the added range, and the record would be changed twice. So the `update`
+  continues at the position, with a warning.
 """
 
 from hashlib import blake2b
@@ -47,7 +48,10 @@ class JobCall:
         self._deletes = deletes
 
     def position(self, raw: bytes | None) -> BuildPosition:
-        """Where this call continues the job with a stored position. Raises UsageError if it is another job."""
+        """The position at which this call continues, given the job's stored position `raw`.
+
+        Raises UsageError if the stored job has another method or selection.
+        """
         own = self.selection
         if raw is None:
             return BuildPosition(selection=own)
@@ -101,7 +105,7 @@ class Window:
 
     def __init__(self, begin: BuildPosition) -> None:
         self.last = END
-        """The position after these keys."""
+        """The job's position after it has handled this window. It is END if all remaining keys fit into the window."""
         self.total = begin.records
         """An estimate of the records that the job will have changed at its end."""
         self.skipped: Final[set[bytes]] = set()
@@ -146,7 +150,7 @@ class Window:
 
 
 def skipped_key(prefix: bytes, primary: bytes) -> bytes:
-    """The key that notes a skipped record. It has a hash, because a primary key may be as long as a key can be."""
+    """The key that marks a record as skipped. It uses a hash, because `prefix + primary` could be too long."""
     return prefix + blake2b(primary, digest_size=16).digest()
 
 

@@ -28,7 +28,8 @@ _DIGEST_BYTES: Final = 6
 def page_token(selected: Selected, key: bytes, *, reverse: bool) -> str:
     """The token for the page that follows a key."""
     order = selected.order
-    # Local indexes may have the same `base` as the records, so the token includes the name of the index.
+    # A local index may have the same key prefix as the records. So the checksum includes the index's name, to reject
+    # the token of a lookup by primary key or in another index.
     name = str(order.name).encode() if order.index.local else b""
     text = b"%s%d %d %s" % (name, reverse, len(selected.base), key)
     digest = hashlib.sha256(text).digest()[:_DIGEST_BYTES]

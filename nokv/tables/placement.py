@@ -28,7 +28,7 @@ class Place:
         self.range: Final = KeyRange(prefix, prefix_end(prefix))
 
     def key(self, value: bytes) -> bytes:
-        """The key for an encoded value. The keys have the order of the values, also for bytes that are only bounds."""
+        """The key for an encoded value, or for a bound of a range. The keys sort in the same order as the values."""
         return self.prefix + value
 
     def value(self, key: bytes) -> bytes:
@@ -67,7 +67,7 @@ class RecordPlace(Place):
 
 
 class LocalPlace(Place):
-    """The keys of the entries of a local index. `prefix` is that of the records."""
+    """The keys of the entries of a local index. They share their `prefix` with the table's records."""
 
     def __init__(self, prefix: bytes, index: str) -> None:
         super().__init__(prefix)

@@ -72,8 +72,11 @@ _TEXTS: dict[DifferenceKind, str] = {
 
 
 class Difference(Struct, frozen=True):
-    """A record that an index does not have correctly, or that is itself damaged if `index` is "". `key` is its primary
-    key. `kind` names the fault, and `detail` is the value or an error."""
+    """A fault that `Table.check` has found for the record with the primary key `key`.
+
+    `index` names the index whose entry is wrong, or is "" if the record itself is damaged. `kind` names the fault, and
+    `detail` is the indexed value or an error.
+    """
 
     index: str
     key: object

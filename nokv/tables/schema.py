@@ -1,7 +1,7 @@
 """What a program declares about a table, and how this declaration relates to a stored definition.
 
-The stored definition decides which indexes exist. It names the fields as the table's version does, which may be older
-than the program's version.
+The stored definition decides which indexes exist. It uses the field names of the table's version. A program with a
+newer version may have renamed these fields.
 """
 
 from collections.abc import Mapping, Sequence
@@ -206,7 +206,7 @@ class Schema(Generic[K, R]):
         """The dropped indexes that `create` adds again.
 
         By default, these are the indexes that this object has dropped, and the unique indexes without a function. An
-        index with a function would stop the writers that do not declare it.
+        index with a function is left out, because programs that do not declare it could no longer write.
         """
         safe = {
             name for name, one in self.indexes.items() if one.definition.unique and not one.definition.needs_function
@@ -234,7 +234,7 @@ class Schema(Generic[K, R]):
         return is_older and (index.needs_function or not self._is_plain(index, definition))
 
     def _is_plain(self, index: IndexDefinition, definition: Definition) -> bool:
-        """Whether the names and values of the fields in the table's version are known."""
+        """Whether the indexed fields can be read without the record type, and newer migrations keep their values."""
         is_described = all(self.stored_field(field, each).read_as for field, each in index.used_fields.items())
         return is_described and self.keeps_values(index, definition.version)
 
@@ -245,7 +245,7 @@ class Schema(Generic[K, R]):
         )
 
     def stored_paths(self, index: IndexDefinition) -> list[str]:
-        """The stored names of the fields of an index that has the names of this program."""
+        """The names under which the fields of an index are stored. `index` must use this program's field names."""
         return [self.stored_field(field, each).path or field for field, each in index.used_fields.items()]
 
     def searched(self, definition: Definition, history: History) -> set[str]:

@@ -5,7 +5,8 @@ A key or an index value is a row of *columns*: the elements of a tuple, or one o
 - Each column begins with the tag of its type, so that decoding and comparing need no record type.
 - No encoded column is a prefix of another one. So the rows that begin with given columns form a range of keys.
 - Numbers of all types share one encoding, because `1 == 1.0 == True`. An Enum is encoded as its value.
-- A descending column has all its bits inverted. No tag has the highest bit, so decoding recognises such a column.
+- A descending column has all its bits inverted. All tags are below 0x80, so a first byte of 0x80 or more marks a
+  descending column.
 - Nodes also parse keys to find the end of a column, so a new type must be added to `nokv.proto.table_keys` too.
 """
 
@@ -67,7 +68,7 @@ CLASSES: Final[dict[str, tuple[type, ...]]] = {
     "timedelta": (timedelta,),
     "UUID": (UUID,),
 }
-"""The scalar types that follow from the class of a value alone."""
+"""The Python classes for each type name. `datetime` is absent, because its type name depends on the time zone."""
 
 _CONSTANTS: Final = {_NONE: None, _MINUS_INFINITY: -math.inf, _ZERO: 0, _INFINITY: math.inf}
 _EXPONENT_BIAS: Final = 1 << 15
@@ -150,7 +151,7 @@ def type_range(column: object) -> tuple[bytes, bytes]:
 def bound_columns(columns: Iterable[object], before: bytes = b"") -> Iterator[tuple[bytes, object]]:
     """Yield (preceding bytes, column) for each column of a bound that is not None, also within tuples.
 
-    A column decides the order of exactly the rows that begin with its preceding bytes.
+    A row that begins with the preceding bytes equals the bound so far. The column matters only for such rows.
     """
     for column in columns:
         if column is not None:

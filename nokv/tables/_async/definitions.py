@@ -1,4 +1,6 @@
-"""When a call reads the stored definition, and what it does with a new definition. cache.py keeps the results.
+"""Reads a table's stored definition, so that a program notices new indexes, migrations and drops.
+
+cache.py keeps the results. This overview shows when each call reads the definition:
 
     call                         reads the definition                        function
     get, get_many                with the records; but not on a client or    read_records
@@ -15,12 +17,13 @@
 
 `create`, `plan`, `migrate`, `check` and the drops work on the definition itself, so each of their steps reads it.
 
-These queries mark the key of the definition as *stable*. A worker that holds a lease on a stable key may return its
-value without a new read, and a write of the key waits until all leases have ended. So every read returns the definition
-of its snapshot.
+`lookup` and `lookup_range` mark the key of the definition as *stable*, which means that it rarely changes. A worker
+that holds a lease on a stable key may return its value without a new read, and a write of the key waits until all
+leases have ended. So every read returns the definition of its snapshot.
 
-The annex and the history are read once for each definition: by the first write, and while a migration is pending, by
-the first lookup in each index. A write that would erase unknown fields reads the history again.
+The `Annex` and the `History` are cached until the definition changes. The first write reads them. While a migration is
+pending, the first lookup in each index reads them too. A write that would erase fields which its record type lacks
+reads the history again, to see whether another release still uses these fields.
 """
 
 from collections.abc import Collection, Iterable
@@ -94,9 +97,10 @@ async def read_records(
 ) -> dict[bytes, bytes]:
     """Read records by their stored keys.
 
-    A record that is found shows that the table exists. So after TRUSTED_HITS such reads, this uses plain gets, which
-    are cheaper. If a record is missing, it reads the definition to see whether the table was dropped. A transaction
-    always reads the definition, because a write will need it.
+    The definition is read with the records, to notice a dropped table. But finding a record also shows that the table
+    exists. So after TRUSTED_HITS consecutive reads have found all their records, this function uses cheaper plain gets.
+    If a record is missing, it reads the definition to see whether the table was dropped. A transaction always reads the
+    definition, because a write will need it.
     """
     cache = schema.cache
     if cache.hits >= TRUSTED_HITS and not isinstance(view, AsyncTxn):
@@ -165,7 +169,10 @@ async def _index_order(view: Target, schema: Schema[Any, R], accepted: Accepted[
 
 
 async def check_empty_lookup(target: Target, schema: Schema[Any, R], accepted: Accepted[R], name: str | None) -> None:
-    """After a lookup without a result: check once that no pending migration changes the values of the index."""
+    """Check on a sample of records that no pending migration changes the values of the index.
+
+    Such a migration would make lookups miss records. So this check runs after the first lookup that finds nothing.
+    """
     if (indexer := accepted.unsampled.get(name)) is not None:
         async with one_snapshot(target) as view:
             if (await read(view, schema)).raw == accepted.raw:
@@ -183,10 +190,10 @@ async def prepare(
 
     `written` has the primary keys of the records that the write puts. It is None if they are not known.
 
-    A program can miss the trial of its indexes: it may write without calling `create`, or keep running while an index
-    is replaced. So before its first write, it compares some entries of each doubtful index with the entries that it
-    computes. A write that only deletes skips this check, and the sample leaves out the records in `written`. So a
-    damaged record can always be deleted or corrected.
+    `create` checks that a program computes the stored entries. But a program may write without calling `create`, or
+    keep running while an index is replaced. So the first write recomputes a sample of the entries of each index whose
+    values depend on code or defaults (`Prepared.doubtful`). A write that only deletes skips this check, and the sample
+    leaves out the records in `written`. So a damaged record can always be deleted or corrected.
     """
     if accepted.verified is not None:
         return accepted.verified
@@ -201,7 +208,8 @@ async def prepare(
         for indexer in prepared.doubtful:
             await samples.check_entries(tx, schema, indexer, ignored)
             await samples.check_suspects(tx, schema, indexer, suspects)
-        # If a suspect was skipped, the next write must check again, because this write may fail to replace its record.
+        # Suspect entries of the records in `written` were not checked. This write may fail and leave them in place, so
+        # the checks count as passed only if no suspect was left out.
         if suspects == prepared.suspects:
             accepted.verified = prepared
             schema.cache.unprepared_writes = 0

@@ -1,9 +1,9 @@
 """Reads the entries that a lookup selects, and their records. A lookup by primary key treats each record as its own
 entry.
 
-Each read gets the definition, the entries and the records at one timestamp. So it finds either a complete index or an
-error, and every record has the value under which it was found. The entries of a SearchedOrder are computed from the
-records; the callers of this module see no difference.
+Each read gets the definition, the entries and the records at one timestamp. So a read never uses a partly built or
+partly dropped index, and every record still has the value under which it was found. The entries of a SearchedOrder are
+computed from the records; the callers of this module see no difference.
 """
 
 from bisect import insort
@@ -116,9 +116,9 @@ class EntryReader(Generic[R]):
     async def visit(self, target: Target, visitor: Callable[[bytes], bool] | None, above: bytes = b"") -> int:
         """Count the entries in one snapshot, and pass their encoded primary keys to a `visitor`.
 
-        The visitor returns whether it wants higher primary keys too. If the entries come in the order of their primary
-        keys, the visit begins after the primary key `above`, and ends when the visitor returns False. Otherwise it
-        covers all selected entries.
+        The visitor returns False if it needs no primary key above the key that it has just received. If the entries
+        come in the order of their primary keys, the visit begins after the primary key `above`, and ends when the
+        visitor returns False. Otherwise it covers all selected entries.
         """
         if self.index is not None and isinstance(target, AsyncTxn):
             await target.confirm(self.schema.layout.prefix)
@@ -189,7 +189,7 @@ class EntryReader(Generic[R]):
         return hits[::-1] if reverse else hits
 
     async def _computed(self, view: Target, ranges: list[KeyRange], above: bytes) -> AsyncIterator[Hit]:
-        """The entries that a searched index would have in some ranges, in the order of their primary keys."""
+        """Scan the records, compute their entries, and yield the entries that lie in `ranges`."""
         order = self.selected.order
         assert isinstance(order, SearchedOrder) and self.selected.searched
         place = self.schema.layout.record_place

@@ -1,4 +1,7 @@
-"""Reads the branches of a lookup with `AnyOf` in one snapshot, and merges them. any_of.py defines their order."""
+"""Runs a lookup with `AnyOf` as several plain lookups, its *branches*, and merges their results.
+
+All branches are read in one snapshot. any_of.py defines the order of the merged entries.
+"""
 
 from bisect import insort
 from collections import deque
@@ -116,7 +119,7 @@ class MergedCursor:
     async def take(self, limit: int) -> list[Hit]:
         """See EntryCursor."""
         reader = self._reader
-        if not reader.branches:  # a missing table or index is still an error
+        if not reader.branches:  # an empty AnyOf selects nothing, but must still fail for a missing table or index
             await reader.follow(self._view, await definitions.read(self._view, reader.schema))
             return []
         share = max(PAGE_MIN, 2 * limit // len(reader.branches))

@@ -26,7 +26,7 @@ R = TypeVar("R")
 
 
 async def migrate(db: AsyncClient, schema: Schema[Any, R], on_progress: OnProgress) -> None:
-    """Raise the version, build the indexes that have waited for it, convert the records, and retire older releases."""
+    """Raise the version, build the indexes that need this version, convert the records, and retire older releases."""
     is_older = (await definitions.read(db, schema)).definition.version < schema.versions.newest
     # Try all records first, because raising the version cannot be undone.
     trial = await try_release(db, schema, set(), in_full=is_older)
@@ -48,8 +48,8 @@ async def _raise_version(tx: AsyncTxn, schema: Schema[Any, R]) -> None:
         await definitions.prepare(tx, schema, accepted)
         after, annex = raised(schema, accepted.definition, layout.decoded_annex(await tx.get(layout.annex)))
         await tx.write_many({layout.definition: after.encode(), layout.annex: annex.encode()})
-        # A full disk refuses this put and with it the whole transaction, so no migration begins that could not
-        # continue.
+        # A full disk refuses this put, and with it the whole transaction. So the version is not raised when there is no
+        # space to convert the records.
         await tx.put(layout.migration, BuildPosition().encode())
 
 
@@ -67,7 +67,8 @@ class _Conversion(RecordJob[R]):
             return max(cursor, self.total), True
         batch = await next_batch(tx, layout, position, size)
         old = {primary: raw for primary, (_key, raw) in batch.records.items() if schema.versions.of(raw)[0] < newest}
-        # Writing the definition may wait for leases, so it is done by a batch that writes no records.
+        # A write of the definition may have to wait until the readers' leases on it have ended. So only a batch without
+        # records to convert marks the migration as complete.
         if batch.is_last and not old:
             complete = structs.replace(definition, oldest=newest)
             await tx.write_many({layout.definition: complete.encode(), self.position_key: None})

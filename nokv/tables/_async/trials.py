@@ -1,4 +1,7 @@
-"""Runs the trial of a release on one snapshot, and stores the release in the history. `releases` has the rules."""
+"""Checks whether a release of a user's program may use a table, and adds the release to the table's history.
+
+This check is called a *trial*. This module reads its data from one snapshot, and the package `releases` judges it.
+"""
 
 from typing import Any, Final, TypeVar
 
@@ -27,7 +30,7 @@ R = TypeVar("R")
 
 
 SUSPECTS_PER_INDEX: Final = 16
-"""The suspects that one trial notes for each index. Further suspects add little evidence."""
+"""The most entries of one index that a trial stores as `Suspect`. One wrong entry is enough to reveal a fault."""
 
 
 async def try_release(
@@ -38,7 +41,7 @@ async def try_release(
     Args:
         restored: the dropped indexes that the release adds again.
         in_full: try all records in any case, and also search for duplicates.
-        is_strict: like `in_full` if the release is new.
+        is_strict: act as with `in_full`, but only if the release starts for the first time or adds an index.
     """
     release = await _read_release(db, schema, restored)
     in_full = in_full or (is_strict and release.is_new)
@@ -103,7 +106,10 @@ def _without_inherited(release: Release[R], mismatches: dict[str, Difference]) -
 
 
 async def _find_suspects(view: AsyncReadable, release: Release[R], names: set[str]) -> list[Suspect]:
-    """Compare indexes with the records as they are stored. A difference proves nothing: a migration may remove it."""
+    """Compare indexes with the stored records, without applying the migrations.
+
+    An entry that differs is only a suspect, because it may agree with the record after the migrations.
+    """
     schema = release.schema
     findings = Findings(schema.without_conversions(), release.definition, release.annex)
     await compare(view, findings, names)
@@ -118,8 +124,10 @@ async def _find_suspects(view: AsyncReadable, release: Release[R], names: set[st
 
 
 async def record(db: AsyncClient, trial: Trial[R], definition: Definition) -> Definition:
-    """Store a release that has passed, and return the definition with its new `created_ts`. A program that cannot
-    write, for lack of the right or of disk space, starts all the same."""
+    """Add a release that has passed its trial to the history, and return the definition with its new `created_ts`.
+
+    If the write fails, for example without permission or on a full disk, the error is only logged.
+    """
     schema = trial.release.schema
     layout = schema.layout
 

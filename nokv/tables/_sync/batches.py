@@ -5,7 +5,7 @@
 
 - Each batch is a transaction that also stores the position. So any program can continue after a crash, and two programs
   that try the same batch conflict on the position, so that only one commits.
-- Only one small batch is in flight, with a low priority. So other requests wait for at most that batch.
+- Only one small batch is in flight, with a low priority. So a job delays other requests by at most one batch.
 """
 
 from abc import ABC, abstractmethod
@@ -45,14 +45,15 @@ UNKNOWN_COMMITS_MAX: Final = 3
 def run_step(
     db: Client, step: Callable[Concatenate[Txn, P], R], *args: P.args, **kwargs: P.kwargs
 ) -> R:
-    """Commit one step of a change of a table."""
+    """Run `step` in a transaction, and retry it for up to STEP_TIMEOUT_S."""
     return db.attempts(timeout=STEP_TIMEOUT_S, isolation="snapshot").run(step, *args, **kwargs)
 
 
 class BatchJob(ABC, Generic[C]):
     """Work that takes many transactions. Each batch returns a *cursor* of the type C, which the next batch gets.
 
-    A cursor only saves work and reports progress. The stored position decides what a batch does.
+    The cursor lives in memory, and serves only as a cache and for progress reports. The position that is stored in the
+    database decides which keys a batch handles.
     """
 
     timeouts_max: ClassVar[int] = 0
@@ -84,8 +85,8 @@ class BatchJob(ABC, Generic[C]):
                     raise
                 size = max(1, size // 4)
             except CommitUnknownError:
-                # Continuing is safe: the next batch either reads the position that this batch has stored, or conflicts
-                # with this batch.
+                # The next batch cannot repeat work. If the uncertain batch commits, the next batch either reads the new
+                # position or conflicts on the position's key.
                 unknown_commits += 1
                 if unknown_commits > UNKNOWN_COMMITS_MAX:
                     raise

@@ -3,12 +3,12 @@
 # ruff: noqa
 """Adds the entries of a new index for the existing records, while other programs write.
 
-- A batch writes only the entries that are missing. It need not lock the records, because of invariant 4 in
-  tables/__init__.py.
-- A write of the definition may have to wait until the leases on it have ended (definitions.py). So the index becomes
-  ready in a batch that writes no entries.
-- A record that expires is written again with all its entries, in one transaction. So they expire together even below
-  data format 5, where a write cannot name an exact expiry.
+- A batch writes only the entries that are missing. It need not lock the records: a concurrent writer of a record also
+  writes or locks the key of the old entry, and so conflicts with the batch (invariant 4 in tables/__init__.py).
+- A write of the definition may have to wait until the leases on it have ended (definitions.py). Entries in the same
+  transaction would be delayed too, so a separate, final batch marks the index as ready.
+- A record with a ttl is written again with all its entries in one transaction, which gives them all the same expiry.
+  Writing only the new entry would not be enough: below data format 5, a write cannot name an exact expiry time.
 """
 
 from typing import Any, TypeVar
@@ -85,7 +85,8 @@ def _add_entries(
     tx.write_many(permanent)
     if not expiring:
         return
-    # With this read, the commit fails instead of restoring a record that has expired meanwhile.
+    # The records are written again below. This serializable read makes the commit fail if a record expires meanwhile,
+    # so that the write does not bring the record back.
     tx.get_many([pair.key for pair in expiring.values()], isolation="serializable")
     candidates = [one for other in indexers for one in entries_of(schema, other, expiring)]
     stored.update(tx.get_many([entry for entry, _ in candidates if entry not in stored], isolation="snapshot"))

@@ -3,11 +3,11 @@
 # ruff: noqa
 """Creates, lists and drops tables and indexes. Every step is a transaction, so any program can continue after a crash.
 
-- A new index is first tried on the record type and on some records, because all writers must maintain it. If its build
-  fails all the same, all indexes that this call of `create` was building are removed again.
+- A new index is first tried on the record type and on some records, because a faulty index would make all writers fail.
+  If the build fails later, all indexes that this call of `create` was building are removed again.
 - An import of an older definition can leave entries of an index that the table no longer has. These entries are deleted
   before an index gets that name again.
-- The annex remembers dropped indexes, so that the start of an older program does not add them again.
+- The table lists its dropped indexes in `Annex.dropped`, so that the start of an older program does not add them again.
 - A drop first sets the state "dropping", which stops all writers. Each later step checks that the state is still
   "dropping". Otherwise a slow program could delete the keys of a new table or index with the same name.
 """
@@ -55,7 +55,10 @@ It scans at most DROP_PAGES pages to find them, because the entries of a local i
 
 
 def definitions(view: Readable, start: bytes = TABLES, end: bytes = TABLES_END) -> dict[str, Definition]:
-    """The tables in a range of keys by name, by default all. This reads one key of each table. Raises TableError."""
+    """The definitions of the tables between `start` and `end`, by the names of the tables.
+
+    This reads one key of each table. Raises TableError.
+    """
     found = {}
     while start < end and (pairs := [pair for pair in view.scan(start, end, limit=1)]):
         name, slash, rest = pairs[0].key[len(TABLES) :].partition(b"/")
@@ -129,7 +132,8 @@ def _define(
         return stored, Annex()
     before, annex, _history = stored_or_new(schema, found)
     added = missing_indexes(schema, before, annex, restored, warns=True)
-    # The checks that read records may be skipped here, because `definitions.prepare` runs them before the first write.
+    # Decide whether to check the program against some stored records now. Skipping these checks is safe, because
+    # `definitions.prepare` runs them before the program's first write.
     reads = raw is not None and (added or not schema.versions.has_declarations)
     if reads and schema.key_order.types_of(0).is_declared:  # a program without a type may only want to read
         check_key_types(tx, schema)
@@ -149,8 +153,8 @@ def _define(
                 return definition, annex
     if raw is None or added:
         definition = structs.replace(definition, created_ts=tx.start_ts)
-        # A full disk accepts a write of the definition, but refuses a build position. Writing both together ensures
-        # that no build begins which could not continue.
+        # A full disk accepts a write of the definition, but refuses a build position. Write both in one transaction, so
+        # that a full disk refuses the new index instead of leaving a build that cannot advance.
         positions = {layout.build_position(name): BuildPosition().encode() for name in added if raw is not None}
         tx.write_many({layout.definition: definition.encode(), layout.annex: annex.encode(), **positions})
     return definition, annex
@@ -182,7 +186,11 @@ def _build_all(
 
 
 def _begin_rollback(tx: Txn, layout: Layout, names: list[str], created_ts: int) -> list[str]:
-    """Begin to drop the indexes of a failed call. A ready index stays if a later call may have created it."""
+    """Begin to drop the indexes that a failed `create` has added.
+
+    If `created_ts` has changed since, another `create` may have built an index of the same name. So ready indexes are
+    kept in that case.
+    """
     definition = layout.usable(tx.get(layout.definition))
     states = ("building", "ready") if definition.created_ts == created_ts else ("building",)
     undone = [name for name in names if name in definition.indexes and definition.indexes[name].state in states]
@@ -213,7 +221,10 @@ def _finish_drop(db: Client, layout: Layout, index: str | None) -> None:
 
 
 class _DropCursor(NamedTuple):
-    """The range that a drop still has to scan. `rest` is valid only for the definition that was written at `since`."""
+    """The range `rest` that a drop still has to scan.
+
+    `since` is the time of the definition's last write. If the definition is written again, `rest` is outdated.
+    """
 
     rest: KeyRange
     since: int | None
@@ -249,8 +260,8 @@ class _Drop(BatchJob[_DropCursor]):
         if keys or not walk.rest.is_empty:
             return _DropCursor(walk.rest, since), False
         if rest != whole and not isinstance(place, LocalPlace):
-            # Scan the whole range once more, to find keys that a restore has added meanwhile. That is cheap, except
-            # for a local index, whose range also has all records.
+            # Scan the whole range once more, to find keys that a restore has added meanwhile. A local index skips this
+            # second scan, because its range also contains all records.
             return _DropCursor(whole, since), False
         tx.write_many({layout.definition: None if index is None else definition.with_index(index, None).encode()})
         return cursor, True

@@ -29,7 +29,7 @@ R = TypeVar("R")
 
 
 def migrate(db: Client, schema: Schema[Any, R], on_progress: OnProgress) -> None:
-    """Raise the version, build the indexes that have waited for it, convert the records, and retire older releases."""
+    """Raise the version, build the indexes that need this version, convert the records, and retire older releases."""
     is_older = (definitions.read(db, schema)).definition.version < schema.versions.newest
     # Try all records first, because raising the version cannot be undone.
     trial = try_release(db, schema, set(), in_full=is_older)
@@ -51,8 +51,8 @@ def _raise_version(tx: Txn, schema: Schema[Any, R]) -> None:
         definitions.prepare(tx, schema, accepted)
         after, annex = raised(schema, accepted.definition, layout.decoded_annex(tx.get(layout.annex)))
         tx.write_many({layout.definition: after.encode(), layout.annex: annex.encode()})
-        # A full disk refuses this put and with it the whole transaction, so no migration begins that could not
-        # continue.
+        # A full disk refuses this put, and with it the whole transaction. So the version is not raised when there is no
+        # space to convert the records.
         tx.put(layout.migration, BuildPosition().encode())
 
 
@@ -70,7 +70,8 @@ class _Conversion(RecordJob[R]):
             return max(cursor, self.total), True
         batch = next_batch(tx, layout, position, size)
         old = {primary: raw for primary, (_key, raw) in batch.records.items() if schema.versions.of(raw)[0] < newest}
-        # Writing the definition may wait for leases, so it is done by a batch that writes no records.
+        # A write of the definition may have to wait until the readers' leases on it have ended. So only a batch without
+        # records to convert marks the migration as complete.
         if batch.is_last and not old:
             complete = structs.replace(definition, oldest=newest)
             tx.write_many({layout.definition: complete.encode(), self.position_key: None})

@@ -3,8 +3,9 @@
 # ruff: noqa
 """Compares a few stored keys with what the program computes.
 
-A program may run without `create`, and `create` trusts the `changes` of a migration. These checks notice the usual
-mistakes at a small cost. An error proves a fault, but only `plan`, `migrate` and `check` prove that there is none.
+A program may run without `create`, and `create` trusts the `changes` of a migration. So a program may compute other
+entries than an index stores. The samples detect the usual cases cheaply, but can miss a fault. `plan`, `migrate` and
+`check` examine all records.
 """
 
 from collections.abc import Container, Iterable
@@ -24,11 +25,11 @@ from nokv.tables.schema import Schema
 R = TypeVar("R")
 
 SAMPLE_ENTRIES: Final = 16
-"""Entries of each doubtful index that a program computes again before its first write."""
+"""How many stored entries of an index `check_entries` recomputes before a program's first write."""
 SAMPLE_RECORDS: Final = 32
 """The records that `check_records` reads from each end of the table.
 
-It runs after the first lookup without a result while a migration is pending.
+While a migration is pending, `check_records` runs once, after the first lookup that finds nothing.
 """
 
 
@@ -47,7 +48,7 @@ def check_entries(tx: Txn, schema: Schema[Any, R], indexer: Indexer[R], ignored:
 def check_suspects(
     view: Target, schema: Schema[Any, R], indexer: Indexer[R], suspects: Iterable[Suspect]
 ) -> None:
-    """Raises TableError if the program disagrees with an index about one of its suspects."""
+    """Recompute the entries that `create` could not verify. Raises TableError if the stored index differs."""
     for suspect in suspects:
         if suspect.index == indexer.name and not indexer.is_building:
             key = schema.layout.records + suspect.primary
@@ -97,13 +98,13 @@ def _check_entry(
     """
     try:
         computed = indexer.entries(schema.records.decoded(primary, raw))
-    except BAD_RECORD:  # such a record must not stop the calls for other records
+    except BAD_RECORD:  # one unreadable record must not stop the calls for other records
         return
     if is_stored == (entry in computed):
         return
     own = computed[0] if is_stored and computed else entry
     if indexer.index.has_one_entry and primary_in((peek(view, [own])).get(own, b"")) == primary:
-        return  # the computed entry exists too, so `entry` is only a leftover, as from a restore of 0.4
+        return  # the right entry exists too, so `entry` is only a leftover, for example from a restore by NoKV 0.4
     raise indexer.mismatch(own, primary)
 
 
@@ -140,7 +141,8 @@ def _compare_stored_types(view: Target, order: Order) -> None:
     if sampled := [key for key, _ in walk]:
         order.compare_key(sampled[0])
     elif not walk.rest.is_empty and order.name is not None:
-        # The sample has ended before the first entry of a sparse local index, so use the types in the annex.
+        # The sample has reached its page limit without finding an entry, as happens in a sparse local index. Compare
+        # with the types that were stored in the annex when the index was created.
         layout = order.layout
         keys = [order.layout.definition, order.layout.annex]
         found = peek(view, keys)

@@ -34,11 +34,16 @@ R = TypeVar("R")
 
 FIRST_CHUNK: Final = 32
 CHUNK_MAX: Final = 512
-"""Records that an iteration fetches at once. It begins with few, because many loops end early."""
+"""How many records the first read of an iteration fetches, and the limit for later reads.
+
+The first read is small, because many loops end early.
+"""
 REJECTED_MIN: Final = 1000
 REJECTED_PER_RECORD: Final = 10
-"""A page ends when its filter has rejected this many records for each record of its size, but at least REJECTED_MIN.
-So the time for a page does not grow with the table."""
+"""A page ends early when its filter has rejected `max(REJECTED_MIN, REJECTED_PER_RECORD * size)` records.
+
+Without this limit, one page with a rarely matching filter could scan the whole table.
+"""
 
 
 @observed(
@@ -113,8 +118,8 @@ class Selection(Generic[R]):
     def filter(self, function: Callable[[R], object]) -> "Selection[R]":
         """A new selection of those records for which `function` is true.
 
-        The function runs in this program, so the other records are read too. It may be called several times for a
-        record, and must not change it.
+        The function runs in this program, so the records that it rejects are fetched too. It may be called several
+        times for a record, and must not change the record.
 
         Raises:
             UsageError: the function is async.
@@ -141,9 +146,12 @@ class Selection(Generic[R]):
             after = self._entries.key_of(hits[0])
 
     def count(self) -> int:
-        """The number of records. This reads all their keys, because a stored counter could not follow their expiry.
+        """The number of records.
 
-        With a filter, it reads the records too.
+        This reads all their keys. A table stores no counter, because records expire without a write that could update
+        it.
+
+        With a filter, the call reads the records too.
         """
         if self._filter is None:
             return self._entries.visit(self._target, None)
@@ -211,15 +219,15 @@ class Selection(Generic[R]):
     ) -> int:
         """Change each record once, in the order of the primary key, and return their number. See the table's `update`.
 
-        A transaction changes all records or none. A client commits batches, which stay after an error, and skips a
-        record that is no longer selected when its batch runs.
+        In a transaction, the call changes all records or none. On a client, it commits the records in batches, and an
+        error does not undo earlier batches. A record that no longer matches when its batch runs is skipped.
 
         If the function returns `nokv.UNCHANGED`, its record is neither written nor counted. With asyncio, the function
         may be async.
 
         Args:
             with_tx: call `function(record, tx)`. Its writes in this transaction commit together with the record.
-            job: a name under which a client stores its position. A call with the same name continues there, and
+            job: a name under which the call stores its progress. A later call with the same name resumes the work, and
                 returns the number of all records that the job has changed.
             on_progress: called after each batch. A transaction is one batch.
 

@@ -75,7 +75,8 @@ def list_jobs(target: Target, layout: Layout) -> dict[str, TableJob]:
             start = b""
             for key, value in scan:
                 name, slash, _hash = key[len(layout.jobs) :].decode("latin-1").partition("/")
-                # A key with a slash notes a skipped record. One such key is enough, so jump over the job's others.
+                # A key with a slash marks a record that the job has skipped. The list only says whether a job has
+                # skipped any record, so restart the scan after all such keys of this job.
                 if slash:
                     with_skipped.add(name)
                     start = prefix_end(layout.skipped_by(name))
@@ -164,7 +165,7 @@ class Change(Generic[R]):
         *,
         ignores_errors: bool = False,
     ) -> _Applied:
-        """Change those of the records that are selected now."""
+        """Read the records with these primary keys, and change each record that still matches the selection."""
         schema = self.entries.schema
         keys = [schema.layout.records + primary for primary in primaries]
         # A snapshot read is enough, because `write` reads the records that it changes again, as serializable.
@@ -251,13 +252,16 @@ class _Cursor(NamedTuple):
     window: Window | None = None
     """The next primary keys to handle. It is None if `prepare` has to collect them."""
     last_skipped: bytes = b""
-    """The key up to which this call has tried the skipped records."""
+    """How far this call has got in the stored list of records that earlier calls have skipped."""
     progress: BuildProgress | None = None
     """The progress to report. It is None if the batch had nothing to do."""
 
 
 class _SelectionJob(BatchJob[_Cursor], Generic[R]):
-    """One call of a job. It moves the position to the end, and then tries the skipped records."""
+    """One call of an `update` or `delete` that commits in batches.
+
+    It first handles the records after the job's stored position, and then the records that earlier calls have skipped.
+    """
 
     timeouts_max = FAILED_READS_MAX
 

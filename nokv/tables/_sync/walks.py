@@ -4,8 +4,8 @@
 """Reads the records of a table, or the entries of an index, from a range that may also have other keys (placement.py).
 
 A walk reads pages. A *gap* is a stretch of adjacent keys that the walk does not want. If a page ends in a gap, the next
-page begins after the gap. Each page asks for twice as many keys as the previous page had before its final gap. So small
-partitions share requests, and a large gap costs one page.
+page begins after the gap. The size of the pages adapts: each page asks for twice as many keys as the previous page had,
+not counting a gap at its end. So one request reads across many small gaps, and a large gap wastes at most one page.
 """
 
 from collections.abc import Iterator
@@ -27,14 +27,16 @@ Target = Client | Txn | Snapshot
 PAGE_MIN: Final = 32
 """The smallest page after a gap. Reading this many keys costs less than a further request."""
 SAMPLE_PAGES: Final = 4
-"""Pages that a sample reads at most, because a local index may have no entry in many partitions."""
+"""The most pages that `sample` reads. Otherwise a sample of a sparse local index could scan the whole table."""
 
 
 @dataclass
 class Walk:
-    """The pairs of a place within a range, for one `for`. On a client, each page has its own snapshot.
+    """Iterates once over the records or index entries of `place` in the range `keys`.
 
-    It ends after `limit` pairs or `pages` pages. `isolation` applies only to a transaction.
+    If `view` is a client, each page is read from a new snapshot.
+
+    The walk ends after `limit` pairs or `pages` pages. `isolation` applies only to a transaction.
     """
 
     view: Readable
@@ -81,7 +83,7 @@ class Walk:
 
 
 def sample(view: Readable, place: Place, limit: int, *, reverse: bool = False, keys_only: bool = False) -> Walk:
-    """Some of the first pairs of a place. The commit of a transaction does not depend on them."""
+    """Read up to `limit` records or entries of `place`. In a transaction, this read causes no conflicts."""
     return Walk(
         view, place, limit=limit, pages=SAMPLE_PAGES, reverse=reverse, keys_only=keys_only, isolation="snapshot"
     )
@@ -93,7 +95,7 @@ def one_snapshot(target: Target) -> AbstractContextManager[Target]:
 
 
 def peek(view: Target, keys: list[bytes]) -> dict[bytes, bytes]:
-    """The values of keys. The commit of a transaction does not depend on them."""
+    """Read the values of keys. In a transaction, this read causes no conflicts."""
     if isinstance(view, Txn):
         return view.get_many(keys, isolation="snapshot")
     return view.get_many(keys)

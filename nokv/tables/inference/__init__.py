@@ -1,15 +1,45 @@
-"""Derives from the code of a program what the program does not declare.
+"""Estimates what a user's migrations, validators and index functions do, where the program does not declare it.
 
-It exists so that programs of 0.5 keep their results, and it gets no further features. Other modules import only from
-this file.
+Such code can change an indexed value, and lookups then miss records. So a table must know which fields the code
+changes, and whether the code was edited since the last release of the program. This package reads bytecode and calls
+migrations to find that out. It is an exception to the rule that NoKV does not inspect a user's functions, and exists
+for two reasons:
 
-- `Inference` runs before the trial of a release, which sees only its result `Inferred`.
-- A migration with `changes` is never inspected.
-- A migration counts as edited only if both its code and its results differ. A result in which the migration has added a
-  date or time is not compared, because that value may come from the clock.
+- Programs for NoKV 0.5 have migrations without the argument `changes`, and these programs must keep their results. If
+  all migrations of a program declare `changes`, no migration is inspected or called with made-up records.
+- A validator cannot declare its changes, and a user may edit an index function without raising the index's `version`.
+  So validators and index functions are inspected in every program, even if all its migrations declare `changes`.
 
-code      a summary of the bytecode of functions
-made_up   calls of migrations with made-up records
+What depends on this package
+----------------------------
+Every result is an estimate. Each item names the code that uses a result, and the effect of a wrong result.
+
+- `Inferred.changed_indexes` (releases/trial.py) makes lookups read the records instead of an index until `migrate`. If
+  an index is missing there, a lookup may miss records that an older program writes. If an index is listed needlessly,
+  its lookups are slow and `create(require_compatible=True)` refuses the release. For an index in `renamed_values`,
+  a plain `create` refuses the release too.
+- `Inferred.edited` (releases/trial.py) refuses a release that has edited a migration which is already in use. If an
+  edit is missed, the table mixes the results of the old and the new migration. To avoid wrong refusals, both the code
+  and a result must differ. Results to which the migration has added a date or time are not compared, because that value
+  may come from the clock.
+- The `*_digest` functions (releases/release.py) tell `create` whether code has changed. A needless difference makes
+  `create` read the records again. If an edit is missed, `create` does not compare the indexes with the records, and
+  only the samples of _async/samples.py can still stop a program whose lookups miss records.
+- `may_change` (records/field_types.py) decides whether a field can be indexed without running the validators. After a
+  wrong False, programs may compute different entries for one record. After a wrong True, a program whose record type
+  lacks the field cannot write.
+- `check_repeatable` (records/codec.py) makes a read fail if a migration gives other values each time, such as a random
+  id. If the check misses such a migration, the reads of one record differ until the record is written again.
+
+If programs compute different entries, a unique index may also accept duplicates. `Table.check` finds wrong entries by
+comparing them with the records. Dropping the index and creating it again repairs them.
+
+Modules
+-------
+Other packages import only from this file.
+
+code      summarises bytecode. Its docstring lists what to check for each new version of Python
+made_up   calls migrations with made-up records. A side effect that code.py overlooks then happens with made-up values
 """
 
 import re
@@ -53,7 +83,7 @@ class Inferred(NamedTuple):
     changed_indexes: dict[str, str]
     """The indexes in which an older program may write a value that a migration changes, each with an example."""
     renamed_values: dict[str, str]
-    """The part of `changed_indexes` in which the migration replaces one constant by another."""
+    """The items of `changed_indexes` whose migration replaces one constant by another, such as "new" by "open"."""
     edited: set[int]
     reconfigured: set[int]
     """The versions whose migrations give other results than before.
@@ -61,18 +91,21 @@ class Inferred(NamedTuple):
     In `edited`, the code has changed. In `reconfigured`, only the values of variables have changed.
     """
     identities: dict[int, MigrationIdentity]
-    """The new identities for the history."""
+    """For each migration, the hashes of its code and results. The history stores them to detect later edits."""
 
     def steps_between(self, older: StoredType, own: StoredType) -> list[Step]:
-        """The migrations from an older release, with the `changes` that the records have shown."""
+        """The migrations from `older` to `own`.
+
+        If a migration has no `changes`, the fields that changed in the stored records take their place, if known.
+        """
         steps = {to: step for to, step in own.steps.items() if to > older.version}
         if all(step.changes is not None for step in steps.values()) or not steps.keys() <= self.paths.keys():
             return list(steps.values())
         older_paths = set(older.fields)
         for step in steps.values():
             older_paths = {renamed(path, step.renamed) for path in older_paths}
-        # The records show only a part of the changes, so a field that only one of the two record types has counts as
-        # changed.
+        # The stored records may not trigger every change that a migration can make. So also assume that it changes each
+        # field that only one of the two record types has.
         single = older_paths ^ own.fields.keys()
         return [structs.replace(step, changes=(*self.paths[to], *single)) for to, step in steps.items()]
 
@@ -100,7 +133,10 @@ def index_digest(classes: Sequence[type], functions: Sequence[object]) -> str:
 
 
 def check_repeatable(versions: Versions, raw: bytes, body: bytes) -> None:
-    """Raises CodecError if the migrations give a record other values than `body` each time, apart from times."""
+    """Raises CodecError if converting the stored record `raw` gives a different result each time.
+
+    `body` is the result of the first conversion. Differences in dates and times are ignored.
+    """
     if body != (second := versions.upgraded(raw)):
         texts = [_TIME.sub("", ascii(versions.format.decode(one))) for one in (body, second, versions.upgraded(raw))]
         if texts[0] != texts[1] != texts[2]:  # require two differences, because a clock may tick between two reads
@@ -119,11 +155,12 @@ class Inference:
         self._former = {to: one for to, one in history.migrations.items() if one.code != self._own.get(to, one).code}
         self._highest_key = dict.fromkeys(self._own, "g")
         self._body: bytes | None = None
-        """A record of the table's version."""
+        """A stored record in the table's version, which serves as the template for made-up records."""
         self._edited: Final[set[int]] = set()
         self._reconfigured: Final[set[int]] = set()
         for to, former in self._former.items():
-            # A completed migration does not count as edited if it now fails, does nothing, or sees other variables.
+            # Once a migration has converted all records, the program may replace it with a stub. So it does not count
+            # as edited if it now fails or does nothing, or if only the values of its variables have changed.
             is_done = to <= definition.oldest
             if is_done and former.logic == logic[to]:
                 continue
@@ -132,7 +169,7 @@ class Inference:
                     self._note_other_result(to)
 
     def add(self, to: int, body: bytes, converted: bytes) -> None:
-        """Add a stored record before and after the migration to a version."""
+        """Note that the migration to version `to` has turned the stored record `body` into `converted`."""
         self._body = body if to == self._version + 1 else self._body
         if (own := self._own.get(to)) is None:
             return
@@ -157,7 +194,7 @@ class Inference:
                 own.examples.append((example, outcome))
 
     def result(self, paths: Mapping[int, Set[str]], indexed: Iterable[IndexedField]) -> Inferred:
-        """The result after the last record.
+        """Return the findings. Call this after all records were passed to `add`.
 
         `paths` has the fields that each migration has changed in the records.
         """

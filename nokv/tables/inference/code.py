@@ -63,7 +63,7 @@ _EFFECTS: Final = {
 }
 """The operations and built-in functions that count as side effects.
 
-No such list is complete. A migration that declares its `changes` never gets made-up records.
+No such list is complete. A program avoids calls with made-up records by declaring `changes` in all its migrations.
 """
 
 _Line = tuple[str, str]
@@ -90,7 +90,10 @@ class _Summary:
         self._owner = owner
         self._with_variables = with_variables
         self._seen: dict[int, object] = {}
-        """The visited values that may be part of a cycle, by id. Holding a value prevents the reuse of its id."""
+        """The functions, dicts and lists that were visited, by `id`, so that the walk does not follow a cycle.
+
+        The dict keeps each value alive, because Python could otherwise reuse its `id`.
+        """
 
     def walk(self, value: Any, depth: int) -> Iterator[_Line]:
         """The lines for a value. Functions of `_LIBRARIES` and objects of unknown classes have no lines."""
@@ -181,7 +184,7 @@ def is_self_contained(value: Any, seen: tuple[object, ...] = (), pure: Set[str] 
 
     Args:
         value: the function, or any value that a function reaches.
-        seen: the functions whose check is in progress. They end the check of a recursive function.
+        seen: the functions whose check is in progress. They are not checked again, so that recursion ends.
         pure: the names of the modules that are trusted to have no side effects.
     """
     kind = type(value)
@@ -295,7 +298,7 @@ def may_change(owner: type, field: str, *, is_scalar: bool) -> bool:
 
 def _summary_if_large(container: Sized) -> str:
     order: Any = "deterministic" if isinstance(container, set | frozenset) else None
-    with suppress(TypeError, ValueError, OverflowError, RecursionError):  # it has more than plain data
+    with suppress(TypeError, ValueError, OverflowError, RecursionError):  # the container holds arbitrary objects
         if len(data := msgspec.msgpack.encode(container, order=order)) > _DATA_BYTES_MAX:
             return blake2b(data, digest_size=8).hexdigest()
     return str(len(container)) if len(container) > _ELEMENTS_MAX else ""

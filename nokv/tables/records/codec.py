@@ -1,5 +1,8 @@
-"""Converts between the records of a program and their stored bytes. It adds to the program's codec the primary key, the
-migrations, and the stored fields that the record type lacks."""
+"""Converts between the records of a program and their stored bytes.
+
+It wraps the program's codec. In addition, it encodes the primary key, applies the migrations, and preserves stored
+fields that the record type lacks.
+"""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -49,10 +52,14 @@ class Record(Struct, Generic[R], frozen=True):
 
 
 class NewRecord(Record[R], frozen=True):
-    """A record to write. Its entries are those of `typed`, because later writers compute them from the bytes."""
+    """A record to write.
+
+    Its index entries are computed from `typed`, not from `given`. A later writer has only the stored bytes, and must
+    compute the same entries in order to remove them.
+    """
 
     given: R
-    """The object of the program."""
+    """The object that the program has passed to the write."""
     body: bytes
     """The result of the program's codec, from which `typed` was decoded."""
     is_converted: bool = False
@@ -276,8 +283,9 @@ class RecordCodec(Generic[K, R]):
         except CodecError as error:
             text = f"the write would erase fields that the record type refuses ({error})"
             raise CodecError(f"{text}: update the program, or pass unknown_fields='drop' to the table") from error
-        # If the kept fields change the decoded record, the type reads them under another name. They are not unknown
-        # then, and are dropped. This test is meaningless if two reads of the same bytes differ too.
+        # A field that is really unknown cannot affect the decoded record. If the merged fields do affect it, the record
+        # type reads them under an alias, so write the record without them. The second comparison rules out a type that
+        # decodes the same bytes differently each time.
         if difference(plain, record, data_fields) and not difference(plain, self._codec.decode(body), data_fields):
             return body
         text = "%s keeps stored fields that its record type lacks (%s): if obsolete, pass unknown_fields='drop'"
@@ -299,7 +307,7 @@ def name_of(codec: object) -> CodecName:
 
 
 def not_kept(before: object, after: object) -> str:
-    """The fault of a key or an indexed value that the codec changes."""
+    """The error text for a key or an indexed value that is different after encoding and decoding."""
     return (
         f"{before!r:.80} would be read back as {after!r:.80}, so a lookup would not find it: use a record type that "
         "declares and stores the field, or convert the value first"

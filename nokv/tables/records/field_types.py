@@ -1,6 +1,6 @@
 """Derives from a record type what the values of a field are, and how they are stored.
 
-Each type has its own range of keys, so a lookup with another type could only give a wrong result.
+Lookups use these types to check their arguments. For example, the str "1" could never find the stored int 1.
 """
 
 import collections.abc
@@ -24,7 +24,7 @@ from nokv.tables.records.kinds import has_field, kinds_of, tag_field_of
 from nokv.tables.records.stored_types import EMPTY_FACTORIES
 
 ELEMENT: Final = ""
-"""The step of a path from a list to its elements."""
+"""In the path of a field, this step means "each element of the list", as in ["lines", ELEMENT, "price"]."""
 READ_AS: Final[Mapping[str, type]] = {kind.__name__: kind for kind in (Decimal, datetime, date, time, UUID)}
 """The types that all codecs store as the same text. See StoredField."""
 AS_STORED: Final = "stored"
@@ -62,7 +62,7 @@ class _Gap(Enum):
 
 
 class _Leaf(NamedTuple):
-    """One member of the union that a field has."""
+    """One possible type of a field. A field of the type `int | str` has two leaves."""
 
     hint: Any
     defaults: Mapping[int, object] | None
@@ -90,8 +90,11 @@ def field_types(record_type: object, codec: CodecName, field: str, each: str | b
 
 
 def lacks(record_type: object, field: str, each: str | bool = False) -> bool:
-    """Whether no record has the field. A stored definition must not make a program read the internals of its objects,
-    so no type has a field that begins with two underscores."""
+    """Whether the record type certainly lacks the field.
+
+    A name that begins with two underscores always counts as lacking. Otherwise a stored index could make a program read
+    Python's internal attributes, such as `__class__`.
+    """
     return ".__" in f".{field}" or {leaf.hint is _Gap.LACKING for leaf in _leaves(record_type, field, each)} == {True}
 
 

@@ -72,7 +72,7 @@ class Fields:
 
 
 def stored_steps(name: str, each: str | bool, stored: StoredField | None) -> list[str]:
-    """`steps_of` with the aliases of a stored field."""
+    """Split a field's path as `steps_of` does, but use the stored names if the field has an alias."""
     names = iter((stored.path if stored and stored.path else name).split("."))
     return [step and next(names) for step in steps_of(name, each)]
 

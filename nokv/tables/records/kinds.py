@@ -1,9 +1,9 @@
-"""The *kinds* of a record type, which are the Structs of a tagged union. In an index, a field that only other kinds
-have counts as None.
+"""The *kinds* of a record type, which are the Structs of a tagged union. If a record's kind lacks an indexed field that
+another kind has, the record is indexed under None.
 
-A kind may also lack a field because this release is older than the field. None would then be a wrong entry. So the
-field counts as missing, which is an error, if the kind had it when the index was added, or if the stored record has a
-value for it.
+But a kind may also lack a field only in this program, because a newer release has added the field. Indexing the record
+under None would then be wrong, so the write fails instead. This case is assumed if the kind had the field when the
+index was created, or if the stored record has a value for the field.
 """
 
 import types
@@ -63,7 +63,7 @@ class AbsentFields:
                 self.by_kind[kind] = absent
 
     def as_none(self, read: Callable[[Any], T]) -> Callable[[Any], T]:
-        """A reader of fields that gets None for the absent fields."""
+        """Wrap `read` so that it sees None for each field that the record's Struct does not have."""
         if not self.by_kind:
             return read
         return lambda record: read(self._as_dict(record) if type(record) in self.by_kind else record)

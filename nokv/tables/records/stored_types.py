@@ -16,7 +16,7 @@ EMPTY_FACTORIES: Final = (list, dict, set, frozenset, tuple)
 _LEVELS_MAX: Final = 5
 """The most levels of nested classes that a stored type describes.
 
-Classes that refer to each other have exponentially many paths.
+Without this limit, classes that refer to each other would give exponentially many field paths.
 """
 _NAMES: Final = {"none": "NoneType", "any": "Any", "uuid": "UUID", "decimal": "Decimal", "vartuple": "tuple"}
 _PARTS: Final = ("key_type", "value_type", "item_type", "item_types", "keys_schema", "values_schema", "items_schema")
@@ -50,7 +50,11 @@ class _Member(NamedTuple):
 
 
 class Description:
-    """The fields of a type at all levels by their stored paths, its classes, and the members of the type itself."""
+    """Describes a record type.
+
+    `fields` has all fields, including nested fields, by their stored paths. `classes` has the classes that own these
+    fields, and `root` has the type itself as text.
+    """
 
     def __init__(self, kind: Any) -> None:
         self.fields: Final[dict[str, TypeField]] = {}
@@ -63,7 +67,10 @@ class Description:
             self.root = self._texts(node, "", ())
 
     def _texts(self, node: Any, prefix: str, outer: tuple[object, ...]) -> tuple[str, ...]:
-        """The members of a type as text, without the names of the program's classes. Adds the fields of its objects."""
+        """Describe a type as text, with one item for each member of a union.
+
+        A class with fields appears as "object", and its fields are added to `self.fields`.
+        """
         members = list(self._of_pydantic(node) if isinstance(node, dict) else _of_msgspec(node))
         objects = [one for one in members if one.kind]
         texts = set()

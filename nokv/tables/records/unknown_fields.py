@@ -21,7 +21,7 @@ class ErasingError(CodecError):
 
 
 def may_lose_fields(stored: object, new: object) -> bool:
-    """Whether `stored` has a field that `new` lacks. This needs no `known`, and is false for most writes."""
+    """Whether `stored` has a field that `new` lacks. This cheap test lets most writes skip the merge."""
     if isinstance(stored, dict) and isinstance(new, dict):
         for key, value in stored.items():
             if key not in new or (value != new[key] and may_lose_fields(value, new[key])):
@@ -128,8 +128,8 @@ def _essential(document: Any, path: str, may_erase: MayErase) -> Any:
 def _elements(stored: list[Any], known: list[Any], new: list[Any], path: str, may_erase: MayErase) -> list[Any]:
     """Merge the unknown fields into the elements of a list.
 
-    Elements have no identity, so only an unchanged element keeps its unknown fields. A field whose value is None counts
-    as absent.
+    A changed element cannot be matched with the stored element from which it came. So only an unchanged element keeps
+    its unknown fields. A field whose value is None counts as absent.
     """
     whole = [_merged(old, seen, seen, (None, None), path, may_erase) for old, seen in zip(stored, known, strict=True)]
     if whole == known:

@@ -4,8 +4,8 @@ A *document* is a record as JSON or MessagePack decode it without a type. A prog
 migration. The table has the version of its oldest writers, which only `migrate` raises.
 
 - A record above version 1 begins with a header that names its version. No JSON or MessagePack begins like that.
-- A program writes the lowest version that it can reach without going below that of the table. So older programs can
-  read its records during a rollout, if the migrations can be reversed.
+- Before a program stores a record, it downgrades the record towards the table's version, as far as its migrations
+  allow. So older programs can read its records during a rollout, if the migrations can be reversed.
 """
 
 import re
@@ -203,7 +203,7 @@ class Versions:
         return overlaps(path, names)
 
     def name_now(self, version: int, field: str) -> str:
-        """The name in this program of a field of an older version."""
+        """Translate the name that a field has in `version` to its name in this program."""
         for to in range(version + 1, self.newest + 1):
             field = renamed(field, self.steps[to].renamed)
         return field
@@ -236,12 +236,12 @@ def _as_number(value: object) -> object:
 
 
 def is_declared(path: str, names: Iterable[str]) -> bool:
-    """Whether a field is one of these fields, or lies within one."""
+    """Whether the field `path` is in `names`, or is nested in such a field, as "home.zip" is in "home"."""
     return any(fnmatchcase(f"{path}.", f"{name.replace('[', '[[]')}.*") for name in names)
 
 
 def overlaps(path: str, names: Collection[str]) -> bool:
-    """Whether a field `is_declared`, or has one of these fields within it."""
+    """Whether the field `path` is one of `names`, is nested in one of them, or contains one of them."""
     return is_declared(path, names) or any(name.startswith(f"{path}.") for name in names)
 
 

@@ -1,7 +1,7 @@
 """Decides whether two releases can use a table side by side. docs/reference/table-changes.md shows all RULES.
 
 `obstacles` compares what the releases declare. It reads no record and runs no code of a program, so it cannot see what
-a validator or a migration does. dry_run.py tries these on the stored records.
+a validator or a migration does. dry_run.py runs the validators and migrations on the stored records.
 
 Each release reads what the other one writes. So the rules for fields hold in both directions, and at every level.
 The primary key and the codec cannot change at all: `Schema.accept` refuses that.
@@ -19,7 +19,7 @@ from nokv.tables.records.versions import is_declared, overlaps, renamed
 
 
 class Severity(IntEnum):
-    """How an obstacle is reported. Each level includes those before it."""
+    """How an obstacle is reported. Each level also has the effects of the lower levels."""
 
     RISK = 0
     """`plan` reports it. Only some records or writes are affected, or the other release has probably ended."""
@@ -30,7 +30,7 @@ class Severity(IntEnum):
 
 
 class Rule(NamedTuple):
-    """A kind of change. The first rule that `applies` decides."""
+    """Says whether one kind of change is safe. Each change is judged by the first rule in RULES that `applies`."""
 
     subject: type
     applies: Callable[[Any], object]
@@ -38,7 +38,7 @@ class Rule(NamedTuple):
     remedy: str = ""
     """What makes the change safe. It is empty if the change is always safe."""
     obstacle: str = ""
-    """The text in a plan. `{0}` is the subject."""
+    """The message that `plan` reports. `{0}` stands for the change, which is an instance of `subject`."""
     severity: Severity = Severity.STOPS
 
 
@@ -58,7 +58,7 @@ class SingleField(NamedTuple):
     siblings: list[TypeField]
     is_added: bool
     containers: set[str]
-    """The kinds of containers around its object, such as "list" and "dict"."""
+    """The kinds of containers in which the field is nested, such as "list" and "dict"."""
 
 
 class ConflictingStep(NamedTuple):
@@ -232,7 +232,10 @@ def obstacles(
 
 
 def _with_tuple_names(before: dict[str, TypeField], now: dict[str, TypeField]) -> dict[str, TypeField]:
-    """Give the renamed fields of NamedTuples their new names. Only their positions are stored."""
+    """Give the renamed fields of NamedTuples their new names in `before`.
+
+    A NamedTuple is stored without its field names, so renaming a field must not count as a change.
+    """
     for new, field in sorted(now.items()):  # an outer field comes before its inner fields
         if new in before or field.position is None or not field.is_closed:
             continue

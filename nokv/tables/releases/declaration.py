@@ -19,7 +19,10 @@ R = TypeVar("R")
 
 
 def stored_or_new(schema: Schema[Any, R], found: Mapping[bytes, bytes]) -> tuple[Definition, Annex, History]:
-    """The table in stored keys, or a new table whose `created_ts` is 0. Raises TableError or UsageError."""
+    """Decode a table's definition, annex and history from the keys in `found`.
+
+    If the table does not exist, this describes a new table whose `created_ts` is 0. Raises TableError or UsageError.
+    """
     layout = schema.layout
     newest = schema.versions.newest
     if (raw := found.get(layout.definition)) is None or layout.decoded(raw).state == "dropping":
@@ -39,7 +42,7 @@ def with_indexes(
     added: Mapping[str, IndexDefinition],
     state: IndexState,
 ) -> tuple[Definition, Annex]:
-    """The definition and the annex with the result of `missing_indexes`."""
+    """Add the indexes in `added`, which come from `missing_indexes`, to copies of the definition and the annex."""
     for name, index in added.items():
         definition = definition.with_index(name, index.in_state(state))
         own = schema.indexes[name].definition.used_fields.items()
@@ -50,7 +53,7 @@ def with_indexes(
 
 
 def raised(schema: Schema[Any, R], definition: Definition, annex: Annex) -> tuple[Definition, Annex]:
-    """The definition and the annex with the version and the names of the program."""
+    """The definition and the annex after `migrate` has raised the table to the program's version and field names."""
     names = dict(zip(definition.key, schema.key.fields, strict=True))
     indexes = definition.indexes.copy()
     for name, stored in definition.maintained.items():

@@ -1,5 +1,8 @@
-"""Does with each stored record what a release will do, without writing: read it, convert it, verify the `changes` of
-the migrations, and compute its entries. trial.py judges the findings."""
+"""Tries a release of a program on each stored record, without writing anything.
+
+It decodes and converts the record, verifies the `changes` of the migrations, and computes the index entries. trial.py
+judges the findings.
+"""
 
 from collections.abc import Callable
 from typing import Final, Generic, TypeVar
@@ -19,7 +22,9 @@ from nokv.tables.values import are_same, shown
 R = TypeVar("R")
 
 PATHS_MAX: Final = 1000
-"""Changed fields that are noted for each migration. Their paths may contain keys of dicts."""
+"""The most changed fields that are noted for one migration. Each key of a dict counts as a field, so there can be any
+number of them.
+"""
 
 
 class DryRun(Generic[R]):
@@ -57,7 +62,7 @@ class DryRun(Generic[R]):
         self.renamed: Final[dict[str, bool]] = {}
         """For each field that a Rename names, whether a record has it."""
         self.obstacles: Final[dict[str, tuple[str, Severity]]] = {}
-        """For each kind of obstacle, the text for its first record."""
+        """For each kind of obstacle, its severity and a message about the first record that has caused it."""
 
     def add(self, primary: bytes, raw: bytes) -> None:
         """Try a stored record."""
@@ -142,7 +147,7 @@ class DryRun(Generic[R]):
                 self._may_vary.append(indexer)
 
     def _is_plainly_written(self, record: Record[R], document: object) -> bool:
-        """Whether `_try_writes` would find nothing. This test is faster (ops/bench/table_changes.py)."""
+        """Whether a quick test shows that the record needs no `_try_writes` (ops/bench/table_changes.py)."""
         schema = self._schema
         try:
             body = schema.codec.encode(record.typed)

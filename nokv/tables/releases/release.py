@@ -72,7 +72,10 @@ class Release(Generic[R]):
 
     @cached_property
     def is_new(self) -> bool:
-        """Whether the release starts for the first time, or adds an index. An upgrade of NoKV makes no new release."""
+        """Whether the release starts for the first time, or adds an index.
+
+        A program that has only upgraded NoKV does not count as new.
+        """
         if self.added:
             return True
         own = self.schema.records.stored_type
@@ -83,14 +86,16 @@ class Release(Generic[R]):
 
     @property
     def needs_dry_run(self) -> bool:
-        """Whether `create` tries the release on all records. A program that declares `changes` leaves this to
-        `plan`."""
+        """Whether `create` tries the release on all records.
+
+        If the migrations declare `changes`, `create` trusts them, and the user can call `plan` to try the records.
+        """
         has_doubts = bool(self.doubtful) and not self.schema.versions.has_declarations
         return (self._needs_inference or has_doubts) and not self._has_started
 
     @property
     def may_convert(self) -> bool:
-        """Whether `create` may convert the older records."""
+        """Whether `create` may run the migrations in memory, to compare older records with the indexes."""
         return self._needs_inference or self.schema.versions.only_rename(self.definition.oldest)
 
     @property
@@ -124,7 +129,10 @@ class Release(Generic[R]):
         return self._has_started and name in self.schema.index_codes and name not in self.history.index_codes
 
     def fingerprint(self, definition: Definition) -> str:
-        """The identity of the release in the history. If it declares `changes`, its code is not a part of it."""
+        """A hash that identifies the release in `History.passed`.
+
+        If a migration declares `changes`, the hash leaves out the code of validators and index functions.
+        """
         if self.schema.versions.has_declarations:
             return self._fingerprint(self.schema.migrations_digest, definition)
         return self.code_fingerprint(definition)

@@ -24,7 +24,7 @@ R = TypeVar("R")
 
 EARLIER: Final = "beside an earlier release; call retire_other_releases() if it runs no longer"
 SUSPECTS_MAX: Final = 64
-"""Suspects that a table remembers. Each process reads their records once."""
+"""The most items in `History.suspects`. The limit is low, because every process reads the record of each suspect."""
 
 
 @dataclass(frozen=True)
@@ -39,7 +39,7 @@ class Trial(Generic[R]):
     suspects: list[Suspect]
     duplicates: list[NokvError]
     has_compared: bool
-    """Whether all unproved indexes were compared with the converted records."""
+    """Whether all indexes in `Release.unproved` were compared with the converted records."""
 
     @property
     def is_provisional(self) -> bool:
@@ -71,8 +71,11 @@ class Trial(Generic[R]):
             log.warning("%d records fail in this release, such as: %s", self.dry_run.failed, failures[0])
 
     def admit_migration(self) -> None:
-        """Judge a call of `migrate`. A migration that has begun may continue despite wrong records and entries,
-        because the conversion names these records and corrects these entries."""
+        """Raise an error if `migrate` must not run.
+
+        Faulty records and index entries prevent only the start of a migration. An interrupted migration may resume,
+        because the conversion itself reports faulty records and corrects wrong entries.
+        """
         errors = self._wrong_migrations()
         if self.release.is_newer:
             errors = [*self.dry_run.failures.values(), *errors, *self.wrong_indexes(), *self.duplicates]
@@ -94,7 +97,11 @@ class Trial(Generic[R]):
         )
 
     def recorded(self, history: History, definition: Definition, now_ts: int) -> tuple[History, Definition]:
-        """The history with this release. The definition changes if running programs must read the history again."""
+        """Return the history with this release added, and the definition to store with it.
+
+        Running programs cache the history until the definition changes. So if they need the new findings, the
+        definition gets a new `created_ts`.
+        """
         release = self.release
         changed = list(self.inferred.changed_indexes)
         searched = {release.schema.versions.newest: changed} if changed else {}
@@ -129,7 +136,10 @@ class Trial(Generic[R]):
     # ---- refusals ---------------------------------------------------------------------------------------------------
 
     def wrong_indexes(self) -> list[NokvError]:
-        """The errors for the indexes that the release declares or converts, and whose entries it does not compute."""
+        """An error for each index whose stored entries differ from the entries that this release computes.
+
+        An index that the release does not declare counts only if the release has records to convert.
+        """
         errors: list[NokvError] = []
         for name, first in self.mismatches.items():
             if self.dry_run.older or name in self.release.schema.indexes:
@@ -186,8 +196,9 @@ class Trial(Generic[R]):
     def _by_rules(self) -> dict[str, Severity]:
         """The obstacles of all stored releases that may still run.
 
-        Programs need not retire their old releases, so most stored releases have probably ended. Therefore only the
-        release that has called `create` last can stop this release.
+        Programs need not retire their old releases, so most stored releases have probably ended. Therefore an obstacle
+        keeps the severity STOPS only if it concerns the release that has called `create` last, or a release whose
+        fields are unknown.
         """
         history = self.release.history
         if not self.release.definition.created_ts:

@@ -7,9 +7,9 @@ same result on all replicas: they use no clock, no randomness, no hash order and
 
 Vocabulary
 ----------
-- *timestamp*: 64 bits from group 0's oracle: physical milliseconds and a logical counter. A transaction has a
-  `start_ts`, which is both its snapshot and its id. A committed transaction also has a `commit_ts`, and reads at or
-  above it see the transaction's writes.
+- *timestamp*: 64 bits with physical milliseconds and a logical counter, issued by the cluster's timestamp oracle. A
+  transaction has a `start_ts`, which is both its snapshot and its id. A committed transaction also has a `commit_ts`,
+  and reads at or above it see the transaction's writes.
 - *version*: a committed PUT or DELETE of a key. A committed LOCK is not a version: it changes no value, but it counts
   as a commit for conflicts.
 - *lock*: a prewritten change whose transaction is undecided. One key of each transaction is its *primary*. The
@@ -20,8 +20,8 @@ Vocabulary
   again.
 - *blind write*: the writer has read nothing. So a newer version does not conflict with a blind write, and the write
   gets a higher commit_ts than that version.
-- *safe point*: no read uses a timestamp below it, and by the time that garbage collection uses it, no lock is left that
-  could commit below it.
+- *safe point*: the lowest timestamp at which reads are allowed. Garbage collection uses a safe point only after all
+  locks that could commit below it are resolved.
 
 Where the records are (bytes in records/encoding.py, keys in nokv.storage.keys)
 -------------------------------------------------------------------------------
@@ -35,7 +35,7 @@ Invariants
 1. Commit records of a key are added in ascending order of commit_ts. (While a key is locked, no other transaction
    commits it. A prewrite requires that the newest commit is at or below its start_ts, and its transaction commits above
    start_ts. All other writes commit above the newest commit.)
-2. So a transaction that found no newer commit is always the first commit above its own start_ts, and one seek shows
+2. If a transaction found no commit above its start_ts, its own commit is the first above start_ts, so one seek shows
    whether it committed. A blind write that found newer commits stores its commit_ts in a RAISED record at (key,
    start_ts), so one get shows whether it committed.
 3. Rollback records are at (key, start_ts) in DEFAULT, where no commit record can be. So a rollback record and another
@@ -92,8 +92,8 @@ timestamp when it proposes the entry:
     commit_ts < every future           so a transaction that starts after the reply sees the write, and no
     timestamp of the oracle            timestamp of the oracle can be equal to it (proto.ids.TS_STEP)
 
-The start_ts of a write may be seconds old, so a commit just above it would lie in the past. Therefore the leader also
-commits the write above a timestamp that it has requested after the write arrived
+The start_ts of a write may be seconds old, so `start_ts + 1` would date the commit to a time before the write arrived.
+Therefore the leader also commits the write above a timestamp that it has requested after the write arrived
 (nokv.workers.timestamps.write_timestamps).
 
 A conflict (a commit above start_ts) refuses the request, unless it is blind. All mutations of a blind request are
@@ -116,13 +116,13 @@ commits in one step (Gray's "last agent" optimisation):
 
 A one-phase commit saves one request and the timestamp from the oracle. A reader that meets the lock on b asks the
 region of a as usual. The region of a either has a commit record, or writes a rollback record so that the commit must
-fail. But there is no lock on a whose TTL could be extended, so a commit that has to wait for another lock continues in
-two phases.
+fail. But the primary has no lock whose TTL heartbeats could extend. So if the one-phase commit has to wait for the lock
+of another transaction, the client switches to two phases.
 
-A refusal is final even without a rollback record. If a request is not blind, its conflict is a commit above start_ts,
-and that commit refuses every duplicate too. Garbage collection can remove the commit only after the safe point has
-passed start_ts, and duplicates then fail with SnapshotTooOld. Only KeyIsLocked is not final: the same request may
-succeed later. A caller that gives up after KeyIsLocked rolls its keys back first.
+A conflict of a request that is not blind is final even without a rollback record. The conflict is caused by a commit
+above start_ts, and every duplicate of the request meets that commit too. Garbage collection can remove the commit only
+after the safe point has passed start_ts, and duplicates then fail with SnapshotTooOld. Only KeyIsLocked is not final:
+the same request may succeed later. A caller that gives up after KeyIsLocked rolls its keys back first.
 
 A client that does not know the outcome of a one-phase write cannot always repeat it: after a split, one request no
 longer covers the keys. Instead, the client sends CheckTxnStatus for any of the keys, with rollback_if_not_exist.
@@ -150,25 +150,27 @@ Serializable transactions, and why a refresh is enough
 A *step* is a timestamp of the oracle and the 15 values that follow it (proto.ids.start_of_step). The oracle issues only
 the first value of a step, and one-phase commits use the other values.
 
-A transaction reads at start_ts and writes at commit_ts. If nothing that it has read differs between the two, it might
-as well have run at commit_ts. The *refresh* (refresh.py) confirms this, in one of two ways:
+A transaction reads at start_ts and writes at commit_ts. If everything that it has read is still the same at commit_ts,
+the result is as if the whole transaction had run at commit_ts. The *refresh* (refresh.py) confirms this, in one of two
+ways:
 
 - Between the two phases, when all keys are locked and commit_ts has come from the oracle. The refresh is a snapshot
   read at commit_ts. So it meets the lock or the commit of every writer at or below commit_ts, and later writers commit
   above it.
-- In the log entry of a one-phase commit (one_phase.py). Such commits may share a timestamp of the oracle, and an
-  update may raise the commit timestamp when the entry is applied. So the leader guarantees an order only between steps:
-  later writes of the region commit in the same step or in a later one.
+- In the log entry of a one-phase commit (one_phase.py). Several such commits may fall into one step, and an update may
+  raise the commit timestamp when the entry is applied. So the leader guarantees an order only between steps: later
+  writes of the region commit in the same step or in a later one.
 
-The serial order is that of the steps. Within a step, the two-phase commit at its first timestamp comes first, and then
-the one-phase commits in the order in which their deciding entries were applied. Every dependency follows this order:
+Transactions are serialized in the order of the steps in which they commit. Within a step, the two-phase commit at its
+first timestamp comes first, and then the one-phase commits in the order in which their deciding entries were applied.
+Every dependency follows this order:
 
 - B reads what A has written. So A has committed at or below B's snapshot, and B commits above it. The snapshot is the
   first value of a step, which no one-phase commit uses. So if A has committed in one phase, A is in an earlier step
   than B. Otherwise A is in an earlier step too, or comes first in B's step.
 - B overwrites or updates what A has written. B commits above A, and is decided after A.
 - B overwrites what A has read. A's refresh has found neither B's commit nor a lock with which B could commit in A's
-  step or earlier. So B is in a later step, or has reached the key after A was decided, and is in no earlier step.
+  step or earlier. So B either commits in a later step than A, or commits in the same step and was decided after A.
 
 A snapshot at a timestamp of the oracle sees all earlier steps and nothing else, so read-only transactions need no
 refresh. A transaction that begins after a reply is in a later step, so the order agrees with real time.

@@ -12,7 +12,7 @@ the first execution has left:
 If garbage collection has removed the version that was read, the reply is WriteConflict. WriteConflict is a correct
 reply too: the operation had no effect and never will have one, so the caller may start again with another start_ts.
 
-The rules for timestamps are those of one_phase.py.
+An atomic operation gets its commit timestamp in the same way as a blind write in one_phase.py.
 """
 
 from typing import Final
@@ -145,6 +145,7 @@ def _repeated(
         current = read_value(reader, state.encoded, decode_commit(raw))
     outcome = operate(request, current, value_bytes_max=limits.append_bytes_max)
     if isinstance(outcome, Swap):
-        # The request is not a repetition: another request has used the same start_ts.
+        # The first execution had no effect, but this request would have one. So it is a different request that reuses
+        # the start_ts.
         return refused
     return AtomicReply(False, current) if isinstance(outcome, NoSwap) else outcome

@@ -1,12 +1,13 @@
 """Checks the conditions of a commit in its log entry: a key has a given value or none, or a range is empty.
 
-A client that can guess the state of its keys need not read them first.
+Conditions save a round trip: a client guesses the state of its keys instead of reading them, and the commit fails if
+the guess is wrong.
 
 - A condition is checked against the state at the commit. Changes since start_ts do not matter.
 - The commit timestamp must be above the versions that satisfy the conditions, just as an update commits above the
   version that it changes.
-- A lock refuses the request, as it would refuse a read, if the lock may commit in the same step as the request or
-  earlier. A step is the interval between two timestamps of the oracle (proto.ids.TS_STEP).
+- The request is refused if a checked key is locked by a transaction that may commit before the request, or in the same
+  *step*. A step is the interval between two timestamps of the oracle (proto.ids.TS_STEP).
 """
 
 from collections.abc import Sequence

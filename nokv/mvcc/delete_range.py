@@ -1,8 +1,8 @@
 """Range deletion: deletes the keys of a range that were visible at start_ts and were not changed since. Each request
 deletes a bounded number of keys. Deleting key by key would cost one request for each key.
 
-- The deletion is ordered before every concurrent write. So the deletion never conflicts, and a repeated request
-  never deletes later writes.
+- A key that is written after start_ts keeps its new value, as if the deletion had come first. So the deletion never
+  conflicts, and a repeated request never deletes later writes.
 - A transaction that committed a LOCK on a key was promised that the key does not change before this commit. So the
   deletion of such a key gets a higher commit_ts than the LOCK.
 - Each key is deleted exactly once.

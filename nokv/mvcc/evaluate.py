@@ -2,7 +2,7 @@
 single entry point, all replicas evaluate a command in the same way.
 
 A result depends only on the engine's state and the arguments: there is no clock, randomness, hash order or
-configuration of the node. A refusal is a result like any other.
+configuration of the node. A refusal is returned, not raised, and is the same on all replicas too.
 
 The leader assigns commit_ts and ts_limit and checks requests before it proposes them (nokv.workers, validate.py).
 """
@@ -159,7 +159,7 @@ def evaluate_read(
     A read at timestamp 0 is never refused, because no version exists at this timestamp that could have been collected.
     `index` is passed to `scan`, and `recent` is passed to `changes`. Both only make reads faster.
 
-    REQUIRES: validate(request, limits) found nothing; this replica may answer.
+    REQUIRES: validate(request, limits) found nothing; the caller has checked that this replica may serve reads.
     """
     if NO_TS < request.ts < safe_point:
         return SnapshotTooOld(request.ts, safe_point)

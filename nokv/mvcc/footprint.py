@@ -17,12 +17,15 @@ from nokv.proto import kv
 from nokv.proto.ids import LATEST, Ts, start_of_step
 
 RANGE_KEYS: Final = 1024
-"""A command over a range counts as this many keys.
+"""The estimated cost (`Footprint.work`) of a command over a range, in keys.
 
 Such a command may read thousands of keys (ApplyLimits), and each read takes a microsecond.
 """
 REFRESHED_RANGE_KEYS: Final = 256
-"""The ranges that a commit refreshes count as this many keys (ApplyLimits.refresh_visited_max, at 1 µs each)."""
+"""The estimated cost (`Footprint.work`) of checking that the ranges which a transaction has read are unchanged.
+
+The check reads up to ApplyLimits.refresh_visited_max records, at 1 µs each.
+"""
 
 _BLIND_OPS: Final = frozenset({kv.MutationOp.PUT, kv.MutationOp.DELETE})
 _UPDATES: Final = frozenset({kv.MutationOp.UPDATE})
@@ -56,12 +59,12 @@ class Footprint(Struct, gc=False):
     A write without this dependency, such as a blind put, commits above all existing versions.
     """
     has_snapshot: bool = True
-    """Whether start_ts is a snapshot.
+    """Whether the client has read a snapshot at start_ts.
 
     If not, start_ts only identifies the write and does not show how old the write is.
     """
     refreshes: bool = False
-    """Whether a write refreshes reads in its log entry."""
+    """Whether applying the write also checks that the transaction's reads are unchanged (refresh.py)."""
 
     calls: int = 1
     """The number of client calls in the request. A client combines the calls of concurrent tasks into one request."""
@@ -163,8 +166,8 @@ def _one_phase(write: kv.OnePhaseRequest) -> Footprint:
         return found
     conditions = write.conditions if isinstance(write, kv.ConditionalWriteRequest) else ()
     spans = found.spans = (*write.reads, *map(_span, conditions))
-    # The entry refreshes the reads in the step (proto.ids.TS_STEP) of min_commit_ts or later, so the request counts as
-    # a read at the start of that step.
+    # When the entry is applied, it checks the transaction's reads at min_commit_ts or later. Later writes must not
+    # commit below that check. So record a read at min_commit_ts, rounded down to a timestamp of the oracle.
     found.read_ts = max(write.start_ts, start_of_step(write.min_commit_ts))
     found.observes = bool(spans) or not _UPDATES.issuperset(ops)
     found.refreshes = type(write) is kv.ExtendedOnePhaseRequest and bool(spans)

@@ -28,7 +28,9 @@ _END: Final = (b"", b"")
 
 
 def due_after_write(cf: ColumnFamily, stored: bytes, raw: bytes, is_first: bool) -> Ts:
-    """The lowest due timestamp that a new record can give its key, in whichever order records are written.
+    """The earliest safe point at which a new record can cause garbage in its key.
+
+    The result is a lower bound, and holds in whichever order the key's records are written.
 
     `is_first` says that the key had no commit record before.
     """
@@ -40,7 +42,7 @@ def due_after_write(cf: ColumnFamily, stored: bytes, raw: bytes, is_first: bool)
 
 
 def due_of(reader: Reader, key: bytes) -> Ts:
-    """The due timestamp of a key. The work does not grow with the number of its versions."""
+    """The lowest safe point at which `gc` removes a record of this key. Only the oldest records are read."""
     oldest = list(islice(reader.scan(_WRITE, key, after_versions(key), reverse=True), 2))
     return _with_rollbacks(reader, key, oldest, _due_of_commits(oldest))
 
@@ -125,7 +127,8 @@ def portion(reader: Reader, key: bytes, safe_point: Ts, records_max: int) -> tup
     stored = reader.seek_key(_DEFAULT, key + encode_ts(safe_point))
     while stored is not None and stored < end:
         txn_records += 1
-        # Most of these records are rollback records, which are short and cheap to read.
+        # Each commit has at most one long value. So above this count, most records are short rollback records, and the
+        # scan below can afford to read their values.
         if txn_records > len(commits) + records_max:
             last = next(islice(reader.scan(_DEFAULT, key, end, reverse=True), records_max, None))
             return decode_ts(last[0]), records_max

@@ -116,8 +116,11 @@ class _Budget(Struct):
     bytes: int
 
     def ends(self, garbage: _Garbage) -> bool:
-        """Whether the call stops between the versions of a key. The call must have records to remove before it may
-        stop there. If a call removed no record, the next call would read the same records again."""
+        """Whether the call stops between the versions of a key.
+
+        It stops there only after it has found some garbage. Otherwise the next call would read the same records again,
+        and collection would never advance.
+        """
         return len(garbage) >= self.records or (self.bytes <= 0 and len(garbage) > 0)
 
 
@@ -161,8 +164,8 @@ def _remove_dead_run(
 
     Returns the number of removed keys and the end of the removed range.
 
-    This has the same effect as `_garbage_of`, in a fraction of the time (ops/bench/scaling/queue_costs.py). Rollback
-    records and the key at which the budget ends are left to `_garbage_of`.
+    This has the same effect as `_garbage_of`, in a fraction of the time (ops/bench/scaling/queue_costs.py). It stops
+    before a key that has a rollback record or would exceed the budget, and `_garbage_of` handles that key.
     """
     keys, records = dead_run(engine, low, high, safe_point, keys_max, budget.records - 1)
     if len(keys) < RUN_KEYS_MIN:
@@ -282,8 +285,10 @@ class GcState(Struct, array_like=True, frozen=True):
         return GcState(safe_point, request.safe_point, reply.resume or None)
 
     def within(self, start: bytes, end: bytes) -> "GcState":
-        """The state of a part of the region, `start <= key < end` (b"" as end: unbounded). A pass of collection
-        continues at the same key."""
+        """The state of a part of the region, `start <= key < end` (b"" as end: unbounded).
+
+        The cursor is kept if it lies in this part.
+        """
         cursor = self.cursor
         if cursor is None or (end and cursor >= end):
             return msgspec.structs.replace(self, cursor=None)

@@ -5,10 +5,10 @@ Reading the state of a key needs a constant number of engine calls: three, and o
 start_ts. So the work of an applied command does not grow with the history of a key. Three facts make a constant number
 of calls possible:
 
-1. Commit records of a key are added in ascending order. So a transaction that found no commit above its
-  start_ts is always the *first* commit above its start_ts.
-2. The only exceptions are writes that were committed above newer commits. A write that was committed above
-  newer commits leaves a RAISED record at (key, start_ts).
+1. Commit records of a key are added in ascending order. So if a transaction found no commit above its start_ts, its own
+   commit is the *first* above start_ts, and one seek finds it.
+2. A write that was committed despite newer commits, such as a blind write, stores its commit_ts in a RAISED record at
+   (key, start_ts), where one get finds it.
 3. Rollback records are not among the commit records, so no reader steps over them. A committed LOCK names the
   newest PUT or DELETE beneath it (`last_change`), so a reader skips any number of consecutive LOCKs with one get.
 """
@@ -74,7 +74,7 @@ class KeyState:
 
     @property
     def last_change(self) -> Ts:
-        """The `last_change` of a LOCK that is committed next: the newest PUT or DELETE, 0 for none."""
+        """The commit_ts of the key's newest PUT or DELETE, or 0. A new LOCK commit stores it as its `last_change`."""
         if self.newest is None:
             return NO_TS
         return decode_commit(self.newest[1]).last_change if is_lock(self.newest[1]) else self.newest_ts
@@ -212,7 +212,8 @@ def newest_version(
         return commit
     last_change = commit[1].last_change
     raw = reader.get(_WRITE, encoded + encode_ts(last_change)) if last_change else None
-    # If there is no record, garbage collection has removed a DELETE without older versions.
+    # The record may be missing because garbage collection has removed a DELETE and all older versions. The key then has
+    # no value.
     return None if raw is None else (last_change, decode_commit(raw))
 
 

@@ -1,5 +1,6 @@
-"""Reads keys, a page of a range, and the keys that the values of the page name, in one step. An index lookup then needs
-one request. FoundationDB calls this a mapped range.
+"""Reads single keys and a page of a range, and then the keys to which the values in that page point.
+
+So one request returns both the entries of an index and their records. FoundationDB calls this a mapped range.
 
 At LATEST a lookup reads the newest state. Without a timestamp, it cannot decide whether a value has expired, or whether
 a locked change is visible. So a lookup at LATEST must be repeated with a timestamp if it meets a lock or a value that
@@ -132,8 +133,9 @@ def lookup(
         if not isinstance(found, GetReply):
             if start == region_start or ts == LATEST:
                 return found
-            # The locked key lies outside the region that got this request, so leave the key out. The client then asks
-            # the key's own region, whose report of the lock speeds up the lock's cleanup.
+            # The locked key lies outside the region that got this request, so leave the key out. The client then reads
+            # the key from its own region. That region sees that the lock blocks a reader, which speeds up the lock's
+            # cleanup.
             continue
         if found.passed_ts:
             continue

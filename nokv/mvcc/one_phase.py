@@ -7,7 +7,8 @@ evaluated as a ConditionalWriteRequest.
 - Blind writes and updates do not conflict with newer commits of their keys. The whole transaction commits above these
   commits, up to `ts_limit`. An update is evaluated on the newest value.
 - The request is refused if a key that the transaction has read has any version above start_ts, even a version above the
-  commit timestamp. So a duplicate with any other commit timestamp is refused too, and the refusal is final.
+  commit timestamp. The result of this check thus does not depend on the commit timestamp, so a duplicate of the request
+  is refused too.
 - A refused request changes nothing, unless a duplicate could succeed later. A duplicate could succeed if the request is
   blind or has a condition or an update. So the final refusal of such a request leaves a rollback record.
 - Three refusals are not final: KeyIsLocked; CommitTsTooLow, after which the request needs a new timestamp; and
@@ -94,7 +95,8 @@ def one_phase(
     gives up after KeyIsLocked rolls the keys back first.
 
     REQUIRES: validate(request) found nothing; commit_ts > start_ts and > every timestamp this region has read at. If
-    the request has reads or conditions, the leader assigns no timestamp of an earlier step afterwards.
+    the request has reads or conditions, all commit timestamps that the leader assigns later are at least
+    `start_of_step(commit_ts)`.
     """
     assert commit_ts > request.start_ts
     write = request if isinstance(request, ConditionalWriteRequest) else ConditionalWriteRequest(*astuple(request))
@@ -103,8 +105,8 @@ def one_phase(
     if are_short_puts(write) and start_ts >= safe_point and commit_short_puts(engine, write, commit_ts, limits):
         return OnePhaseReply(commit_ts)
     if isinstance(request, ConditionalWriteRequest) and (write.reads or write.conditions):
-        # The leader protects the reads of a ConditionalWriteRequest only within the step (proto.ids.TS_STEP) of its
-        # commit timestamp. So the commit must not be raised beyond that step.
+        # The reads and conditions are known to hold only up to the oracle's next timestamp after commit_ts
+        # (proto.ids.TS_STEP). So the commit timestamp may be raised only as long as it stays below that timestamp.
         ts_limit = end_of_step(commit_ts)
     states = [read_key_state(engine, mutation.key, start_ts) for mutation in write.mutations]
     effective_ts = commit_ts
@@ -117,8 +119,9 @@ def one_phase(
         if state.newest_ts >= effective_ts:
             effective_ts = Ts(state.newest_ts + 1)
     if start_ts < safe_point:
-        # This check comes before the check for conflicts. WriteConflict tells the client that nothing was written. But
-        # the transaction may have committed, and garbage collection may have removed its record.
+        # An earlier copy of this request may have committed, and garbage collection may have removed its record. So
+        # check the safe point before the conflicts: a WriteConflict would wrongly tell the client that nothing was
+        # written.
         return SnapshotTooOld(start_ts, safe_point)
     if locked is not None:
         return locked
@@ -203,7 +206,7 @@ def _commit(
 def refresh_in_entry(
     engine: Engine, request: ExtendedOnePhaseRequest, commit_ts: Ts, limits: ApplyLimits
 ) -> RefreshRefusal | LimitExceeded | None:
-    """Check that the reads of the request stay valid for the whole step of `commit_ts`. Returns a refusal or None."""
+    """Check that the reads of the request stay valid up to `end_of_step(commit_ts)`. Returns a refusal or None."""
     visited_max = limits.refresh_visited_max
     ts = end_of_step(commit_ts)
     outcome = refresh(engine, request.reads, request.start_ts, ts, versions_ts=LATEST, visited_max=visited_max)
@@ -220,8 +223,8 @@ def _repeated(
     Clients choose the start_ts, so the commit may belong to another request, even of another user. The request is a
     repetition only if all keys that it writes have the same commit, or still have a lock of the same transaction.
 
-    The caller must write nothing, not even a rollback record: replicas of version 0.3 write nothing for such a request,
-    and differ only in their reply. The refusal is final nevertheless, because the commit refuses every duplicate.
+    The caller must write nothing, not even a rollback record. Replicas of version 0.3 write nothing for such a request,
+    and all replicas must store the same data. A refusal is still final, because every duplicate meets the same commit.
     """
     assert committed.outcome
     if all(

@@ -9,8 +9,8 @@ the version while physical_ms(ts) < expire_ms. So all replicas return the same r
 
 A read at LATEST has no timestamp to compare with, and the leader knows no reliable one: its last timestamp from the
 oracle may be old, and its own clock may be wrong. So a read at LATEST returns even an expired value, with its expiry.
-After a read at LATEST that returns an expiry, the client requests a timestamp. If the timestamp is not below the
-expiry, the client reads again at the timestamp (nokv.client). Only reads of keys that expire have this additional cost.
+The client then requests a timestamp from the oracle. If the value has expired by that timestamp, the client reads the
+key again at that timestamp (nokv.client). Only reads of keys that expire have this additional cost.
 """
 
 from collections.abc import Sequence

@@ -1,8 +1,9 @@
 """The refresh of a serializable transaction: confirms that its reads would have the same results at its commit
 timestamp. The transaction then behaves as if it had run entirely at that timestamp.
 
-- A span has changed if one of its keys has a version above start_ts, or a value that has expired since start_ts. A
-  committed LOCK is no change. The keys of a range include those that did not exist at start_ts.
+- A *span* is a key or range that the transaction has read. It has changed if one of its keys has a version above
+  start_ts, or a value that has expired since start_ts. A committed LOCK is no change. The keys of a range include those
+  that did not exist at start_ts.
 - A lock of another transaction that may commit at or below the commit timestamp refuses the refresh, as it would refuse
   any read.
 - The work of one call is bounded. The reply says where the next call continues, and every call makes progress.

@@ -3,9 +3,10 @@ versions. So a page ends when it reaches a limit on pairs, bytes or records read
 The scan is complete only when `more` is False. An empty page does not mean the end of the range.
 
 - Every page makes progress. `versions_up` and `_versions_down` yield each key at most once, because the next page may
-  begin at any yielded key. A key that was yielded twice could be the start of every further page.
-- A lock refuses the scan if the scan reaches its key before another limit ends the page. The first lock that
-  refuses the scan, in scan direction, is reported.
+  begin at any yielded key. If a key were yielded twice, a page could end at the key at which it began, and the scan
+  would never advance.
+- The scan returns KeyIsLocked for the first blocking lock in its direction. Locks beyond the end of the page are
+  ignored.
 - The scan reads a limited number of records for each key, however many versions the key has. An index lets
   scans skip *runs* of dead keys, which are adjacent keys whose values were deleted or have expired.
 

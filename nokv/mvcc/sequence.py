@@ -12,9 +12,10 @@ concurrent clients do not conflict. `kv.SequenceRequest` defines the terms.
   sequence has.
 - A claim can join or leave the line of the clients that wait for items (`kv.Line`), so a client needs no separate log
   entry for that.
-- Each attempt of a request may write different keys. So only the receipt key shows whether the request was applied.
-  After any commit of that key, the request writes nothing and returns no items. A client that does not know the outcome
-  of a request can therefore commit a lock on the receipt key, to ensure that the request is not applied later.
+- Each attempt of a request may choose different items, but all attempts commit the key `request.receipt`. So this key
+  shows whether the request was applied. After any commit of that key, the request writes nothing and returns no items.
+  A client that does not know the outcome of a request can therefore commit a lock on the receipt key, to ensure that
+  the request is not applied later.
 """
 
 from functools import partial
@@ -128,8 +129,9 @@ def write_sequence(
     for suffix, value in request.appended:
         key = request.prefix + name_at(commit_ts) + suffix
         mutations[key] = Mutation(MutationOp.PUT, key, value)
-    # If the items were listed below the safe point, later writes of their marks may have been collected. A finished
-    # item would then look free, so the request claims nothing.
+    # The client has read the names of the items at `listed_ts`. If that is below the safe point, garbage collection may
+    # have removed the records which show that an item was claimed and finished since. That item would look free, so the
+    # request claims nothing.
     is_outdated = claim is not None and 0 < claim.listed_ts < safe_point
     claimed = [] if claim is None or is_outdated else _claimable(engine, request, claim, ts_limit, region_end)
     for _name, _value, marks in claimed:

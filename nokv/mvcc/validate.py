@@ -69,8 +69,10 @@ Refusal = InvalidArgument | LimitExceeded | CommitTsTooLow
 
 _UPDATE: Final = MutationOp.UPDATE
 GIVING_VALUES: Final = frozenset({MutationOp.PUT, MutationOp.INSERT})
-"""Mutations to which limits.key_bytes_max applies. `limits.key_bytes_max` may have been lowered after longer keys were
-written. Keys longer than a lowered limit can still be read and deleted, and their transactions can be finished."""
+"""The mutations that store a value, and so must obey the configured `limits.key_bytes_max`.
+
+Deletes and locks are exempt, so that existing long keys can still be removed after the limit was lowered.
+"""
 
 
 def validate(request: KvRequest, limits: Limits) -> Refusal | None:

@@ -24,7 +24,8 @@ A value of at most SHORT_VALUE_BYTES_MAX bytes is stored in the lock and then in
 longer value is stored in the transaction record by prewrite and never moved. So a put costs few engine calls and few
 bytes.
 
-Kinds, flags and tags are on disks and must not change. Decoding is strict and raises CorruptionError.
+The numbers of kinds, flags and tags are stored on disk and must not change. Decoding is strict and raises
+CorruptionError.
 """
 
 import struct

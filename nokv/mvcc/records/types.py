@@ -22,17 +22,18 @@ TXN_SIZE_MAX: Final = (1 << 32) - 1
 
 
 class WriteKind(IntEnum):
-    """The effect of a lock or a commit on its key. The values of this enum are on disks, and equal to those of
-    proto.kv.MutationOp."""
+    """The effect of a lock or a commit on its key. The values of this enum are stored on disk, and equal the values of
+    proto.kv.MutationOp.
+    """
 
     PUT = 0
     DELETE = 1
     LOCK = 2
-    """The key was only locked and not changed. The commit of a LOCK is not a version, but conflicts like one."""
+    """The key was only locked and not changed. Reads ignore such a commit, but concurrent writes conflict with it."""
 
 
 class TxnRecordTag(IntEnum):
-    """Kinds of transaction records. The values of this enum are on disks, so they must not change."""
+    """Kinds of transaction records. The values of this enum are stored on disk, so they must not change."""
 
     VALUE = 1
     ROLLED_BACK = 2
@@ -71,7 +72,8 @@ class LockRecord(Struct, frozen=True, gc=False):
         """Whether a reader may raise min_commit_ts.
 
         A reader must not give a min_commit_ts to a lock that has none, because its owner does not expect
-        CommitTsTooLow. In a `raised` lock, min_commit_ts serves only to keep the commit above the key's other commits.
+        CommitTsTooLow. A `raised` lock is not pushed either: it always has a min_commit_ts, to stay above the key's
+        newer commits, even if its owner has not asked for one.
         """
         return bool(self.min_commit_ts) and not (self.raised or self.is_closed)
 

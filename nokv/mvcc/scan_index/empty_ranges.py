@@ -1,7 +1,8 @@
 """An ordered set of key ranges without values. Scans use the set of empty ranges to skip deleted and expired keys,
 which stay in the engine until garbage collection, in nearly constant time.
 
-- Ranges are disjoint. A range guarantees that no read at or above its `since` finds a value in it.
+- Ranges are disjoint. Each range has a timestamp `since`, and no read at or above that timestamp finds a value in the
+  range.
 - Adjacent ranges are skipped together. Ranges are grouped into pages, and each page stores the latest `since` of its
   ranges, so a scan skips a million deleted keys with about a hundred comparisons.
 - There are at most RANGES_MAX ranges. Removing ranges makes scans slower, but never wrong.
@@ -246,9 +247,10 @@ class EmptyRanges:
         return Page(self._next_number, ranges, changed=True)
 
     def thin_out(self) -> None:
-        """If the set is full, halve it. Adjacent ranges are merged in pairs. In the older half (by `since`) longer runs
-        are merged too, because few reads use such old timestamps. If few ranges are adjacent, the ranges with the
-        fewest keys are removed."""
+        """If the set is full, halve it. Adjacent ranges are merged in pairs. A merged range gets the later `since`, so
+        older reads can no longer skip it. Such reads are rare for the older half of the ranges, so any number of
+        adjacent ranges are merged there. If few ranges are adjacent, the ranges with the fewest keys are removed.
+        """
         if self._count < self._ranges_max:
             return
         kept = list(self)

@@ -12,11 +12,11 @@ change of a commit record to the range index:
   becomes a range. A new range reaches up to the nearest key with a value on each side, so the later deletion of such a
   key touches the range and extends it.
 - A value that expires counts as deleted from its expiry on. So a range is empty only for reads at or above its
-  timestamp `since`, which may be in the future. A range that is already empty never takes in a value that has yet to
-  expire, because scans could then no longer skip the range.
+  timestamp `since`, which may be in the future. If `since` has passed, the range is never extended over a value that
+  has yet to expire. That would move `since` into the future, and scans could no longer skip the range.
 - If a scan still reads `run_keys_min` dead keys in a row, the index adds a range for these keys (`learn`), so the next
-  scan does not read them again. Such keys were deleted before their expiry, or their range was removed, or they come
-  from a version of NoKV without this index.
+  scan does not read them again. The index can lack such keys if they were deleted before their expiry, if their range
+  was removed to save memory, or if they were written by a version of NoKV without this index.
 
 Each checkpoint stores the index in the same engine transaction as the data, together with the transaction's number. So
 after a crash the index matches the data. If a program without the index, such as an older version, has changed the
@@ -60,7 +60,7 @@ class IndexLimits(NamedTuple):
     pending_max: int = 16
     """Number of deletions that are processed together.
 
-    A scan processes the pending deletions as soon as there are half as many.
+    A scan triggers the processing earlier, if at least half this number are pending.
     """
     explore_every: int = 8
     """The index explores the neighbours of one in this many deletions that are not next to an empty range."""
@@ -112,7 +112,7 @@ class RangeIndex:
         """The sorted keys that no scan may skip. `stopping_at` sets them."""
         self._isolated = 0
         self._stored = False
-        """Whether the engine has stored records of the index, so that each checkpoint must update their stamp."""
+        """Whether the engine has stored records of the index, so that each checkpoint must store `_STAMP` again."""
         self.ranges = self._load()
         engine.watch(_WRITE, self)
 
@@ -266,8 +266,9 @@ class RangeIndex:
     def _add_expiring(self, found: EmptyRange, stored: bytes) -> None:
         """Update an empty range into which a value that expires was written.
 
-        The range remains, with a later `since`. But a range that is already empty is split. A full range is split too,
-        because new values could otherwise postpone its `since` for ever.
+        Usually the range's `since` is raised to the value's expiry. But if scans can already skip the range, it is
+        split at the key instead. A range with `range_keys_max` keys is split too, because new values could otherwise
+        postpone its `since` for ever.
         """
         key = stored[:-TS_BYTES]
         if found.keys < self.limits.range_keys_max and found.since > self._now:
@@ -286,7 +287,9 @@ class RangeIndex:
 
     def _remove_key(self, found: EmptyRange, key: bytes) -> None:
         """Remove a key that has a value from its range. The range is split at this key, and a part without keys is
-        dropped. The upper part begins at its first key, so that further ascending keys do not split it again."""
+        dropped. The upper part begins at its first key, not directly after `key`. So a writer that adds keys in
+        ascending order does not split it again with each key.
+        """
         bounds = []
         if (first := self._engine.seek_key(_WRITE, found.start)) is not None and first < key:
             bounds.append((found.start, key))
@@ -314,12 +317,14 @@ class RangeIndex:
         if found is None:
             return self._explore(key, self._now)
         if found.since <= self._now:
-            return 0  # scans of the present can skip the range
+            return 0  # only this scan is too old to skip the range; newer scans can
         return self._cut_out(found, key) + self._explore(key, self._now)
 
     def close_gap(self, key: bytes) -> None:
-        """Extend the range at or below `key` up to the next range, if no record lies between them. Each gap costs a
-        scan a seek."""
+        """Extend the range at or below `key` up to the next range, if no record lies between them.
+
+        Otherwise every scan would need an extra seek to cross the gap.
+        """
         lower, upper = self.ranges.around(key)
         if lower is None or upper is None or lower.end == upper.start:
             return
@@ -467,6 +472,9 @@ class RangeIndex:
         return added
 
     def _may_merge(self, neighbour: EmptyRange, since: Ts, keys: int) -> bool:
-        """Whether a range and a run are small enough together, and either both or neither are already empty."""
+        """Whether `keys` dead keys may be added to the range `neighbour`.
+
+        The result must fit `range_keys_max`, and the two `since` timestamps must be both past or both in the future.
+        """
         fits = neighbour.keys + keys <= self.limits.range_keys_max
         return fits and (neighbour.since <= self._now) == (since <= self._now)

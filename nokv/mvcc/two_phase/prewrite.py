@@ -2,7 +2,7 @@
 it until the outcome of the primary is known (Percolator, figure 6).
 
 - If one key is refused, no key is changed.
-- For each key, another transaction's lock is reported before a conflict, and a conflict before an existing value.
+- If a key has several faults, the first of these is reported: KeyIsLocked, WriteConflict, AlreadyExists.
 - An existing lock of the same transaction is not changed.
 """
 

@@ -51,7 +51,7 @@ def rollback_lock(engine: Engine, encoded: bytes, lock: LockRecord) -> None:
 
 
 def write_rollback_record(engine: Engine, encoded: bytes, start_ts: Ts) -> None:
-    """Write a rollback record. The rollback record replaces a long value of the transaction.
+    """Write a rollback record. It overwrites a long value that the prewrite has stored under the same key.
 
     REQUIRES: the transaction is not committed on this key.
     """

@@ -74,8 +74,8 @@ def expired(lock: LockRecord, current_ts: Ts) -> bool:
 def _alive(engine: Engine, encoded: bytes, lock: LockRecord, request: CheckTxnStatusRequest) -> CheckTxnStatusReply:
     """The reply for a live lock. The lock's min_commit_ts is raised if this allows the caller to ignore the lock.
 
-    A caller at LATEST does not raise min_commit_ts. No timestamp is above LATEST, and the lock on a primary does not
-    block such a read.
+    For a caller that reads at LATEST, min_commit_ts stays unchanged. It cannot be raised above LATEST, and need not be,
+    because such a read ignores the lock on a primary.
     """
     caller = request.caller_start_ts
     min_commit_ts = lock.min_commit_ts

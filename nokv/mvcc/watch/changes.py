@@ -98,8 +98,8 @@ def changes(
 def _fence(locks: Locks, limits: Limits) -> ChangesReply | KeyIsLocked:
     """Answer a fence, which is a request with after_ts == ts. A fence returns no changes and only checks for locks.
 
-    Only a lock on a primary key refuses a fence, because reads at LATEST ignore such a lock. Other locks stop all reads
-    anyway.
+    A fence reports only locks on the primaries of transactions, because a read at LATEST ignores these locks. Other
+    locks need no report, because they block every read anyway.
     """
     visited = 0
     while locks.encoded:

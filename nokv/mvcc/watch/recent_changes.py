@@ -5,9 +5,9 @@ takes the place of the engine for commands of the region, and records each commi
 there is no record, and writes have no additional cost.
 
 - A record has all commits above the timestamp `since`. When recording begins, `since` is unknown, because earlier
-  commits may have any timestamp that the oracle has issued. Later a client sends a timestamp together with the record's
-  id, which proves that it requested the timestamp after recording began (`known_at`). All unrecorded commits are at or
-  below this timestamp.
+  commits may have any timestamp that the oracle has issued. Later a client that has learned the record's id requests a
+  new timestamp, and sends both (`known_at`). The id proves that the timestamp was issued after recording began. All
+  unrecorded commits are at or below this timestamp.
 - A record has at most `entries_max` entries. A full record drops its older half, and `since` rises.
 - An entry is a commit record as it is stored. A commit record never changes, so reads need not fetch it again.
 - If many commits are above the `after_ts` of a request, the record is also sorted by key, so that the request visits
@@ -32,7 +32,7 @@ _commit_ts: Final = itemgetter(0)
 _stored_key: Final = itemgetter(1)
 
 _FEW: Final = 128
-"""Up to this number of entries, visiting each one is cheaper than sorting all by key."""
+"""A request filters up to this many new entries one by one. For more entries, it uses a list sorted by key."""
 
 
 class RecentChanges:

@@ -2,8 +2,9 @@
 
 The leader decides again after each relevant change, so a waiter sends only one request, however often the line moves.
 
-The result is only a hint, because the claim that follows checks everything again. So the decision needs no confirmed
-timestamp. If the state of the sequence is unusual or too large, the reply tells the client to read that state itself.
+A woken client still has to claim the item, and the claim checks everything again. So a wrong wake-up is harmless, and
+the decision needs no fresh timestamp. If the state of the sequence is unusual or too large, the reply tells the client
+to read that state itself.
 """
 
 from typing import Final, NamedTuple
@@ -77,8 +78,8 @@ def _search_items(
 
     The search reads at LATEST, because a two-phase commit may have a timestamp above `ts`.
     """
-    # `now` may come from the client and is unchecked. So the scans below get `ts` instead, because the scan index takes
-    # their timestamp for the present time.
+    # `now` may come from the client, and may lie far in the future. The scan index would take it for the present time,
+    # so the scans below get the leader's `ts` instead.
     now = max(ts, request.after_ts)
     due_ms = turn.until_ms
     start = request.start

@@ -26,8 +26,9 @@ Vocabulary
 
 Invariants
     - A term has at most one leader. A node votes once per term, and its vote is durable before it is sent. A candidate
-      stores its own vote before it requests other votes. Without its stored vote, a candidate could begin the same term
-      again after a crash, perhaps with a shorter log, and win with votes that were meant for its longer log.
+      stores its own vote before it requests other votes. Otherwise a candidate could crash, lose both its new term and
+      the end of its log, and campaign in the same term again. It could then win with delayed votes that were granted
+      for its earlier, longer log.
     - If two logs have an entry with the same term and index, they are equal up to this entry.
     - A leader has every committed entry, because nodes do not vote for candidates whose log is behind their own.
     - A leader never removes or replaces an entry of its own log.

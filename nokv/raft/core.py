@@ -4,8 +4,8 @@ A message passes three checks, each in one place: whether it is well formed (mes
 current term (`Raft.step`), and what the node's role does with it (the tables at the end of this module).
 
 - After the start, term and vote change only in election.py.
-- Every outgoing message goes through `send` or `post`. `send` holds back a promise until the data that it confirms is
-  durable.
+- Every outgoing message goes through `send` or `post`. `send` holds back votes and acknowledgements (*promises*) until
+  the data that it confirms is durable.
 """
 
 from collections.abc import Callable
@@ -69,15 +69,19 @@ class Raft:
         )
         self.tracker: Final = Tracker(config.max_inflight_msgs, config.max_inflight_bytes)
         self.replaced: Tracker | None = None
-        """The configuration from before a snapshot that waits to be applied. `membership.apply` uses it for changes
-        that the owner received before the snapshot."""
+        """The configuration that a received snapshot has replaced.
+
+        The owner may still be applying older configuration changes. `membership.apply` applies them to this
+        configuration, because the snapshot's configuration already includes them.
+        """
         self.lead = NO_PEER
         self.state: RoleState = Follower()
         self.role = Role.FOLLOWER
         self.election_elapsed = 0
         """Ticks since the last message of the leader. On a leader, ticks since the last check of the quorum."""
         self.election_timeout = 0
-        """Ticks until a campaign. A new random value is drawn for each role."""
+        """Ticks until a campaign. The value is drawn at random whenever the node becomes follower, candidate or leader.
+        """
 
         self.outbox: list[Message] = []
         self.promises: list[Message] = []
@@ -154,13 +158,14 @@ class Raft:
             # this node can take part in the next election.
             self.send(_T.APP_RESP, message.sender)
         elif kind is _T.PRE_VOTE:
-            # Without a response to a pre-vote request of a lower term, nodes that raised their term before pre_vote was
-            # enabled would never learn of each other's term.
+            # Reject the request instead of dropping it, so that the sender learns this node's term. If this node raised
+            # its term before pre_vote was enabled, the sender might otherwise never learn that term, and never win.
             election.log_vote(self, "rejected", message)
             self.send(_T.PRE_VOTE_RESP, message.sender, term=self.term, reject=True)
         elif kind is _T.STORAGE_APPEND_RESP:
-            # A later leader may have replaced these entries since, so they are not marked as durable. A snapshot counts
-            # in any term, because it is committed.
+            # The storage confirms a write from an earlier term. A later leader may have replaced its entries since, so
+            # they are not marked as durable. A stored snapshot is still accepted, because it has only committed
+            # entries.
             if message.index and self.sink is not None:
                 self.sink.info(
                     f"{self.id:x} [term: {self.term}] ignored entry appends from a {TYPE_NAMES[kind]} message with "

@@ -197,7 +197,8 @@ def on_vote_request(raft: "Raft", message: Message) -> None:
         or (raft.vote == NO_PEER and raft.lead == NO_PEER)
         or (is_pre_vote and message.term > raft.term)
     )
-    # Learners vote as well. A learner that was promoted may not know this yet, and its vote may be needed.
+    # Learners vote as well. A learner may have been promoted to voter without having applied that change yet, and the
+    # election may need its vote.
     if can_vote and raft.log.is_up_to_date(message.log_term, message.index):
         log_vote(raft, "cast", message)
         # The response to a pre-vote request has the term of the request. A response with the node's own term would be

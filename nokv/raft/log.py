@@ -173,8 +173,8 @@ class Log:
     def last_index(self) -> LogIndex:
         """Index of the last entry.
 
-        Entries after a snapshot may be stored before the snapshot's data. Such entries are no longer unstable, but
-        still belong to the log.
+        The entries that follow a snapshot may become durable while the snapshot itself is still unstable. So if only
+        the snapshot is unstable, the log ends at `unstable.offset - 1`, which may be above the snapshot's index.
         """
         unstable = self.unstable
         if unstable.entries:
@@ -360,9 +360,9 @@ class Log:
         self._applying_paused = self._applying_bytes > 0 and self._applying_bytes >= self._max_applying_bytes
 
     def handed_out(self) -> tuple[int, bool, LogIndex, int, bool]:
-        """Return a mark of how far the log was handed out to be stored and applied.
+        """Record which entries the owner has received so far for storing and for applying.
 
-        `take_back` returns to this mark.
+        Passing the result to `take_back` restores this state.
         """
         tail = self.unstable
         return tail.in_progress, tail.snapshot_in_progress, self.applying, self._applying_bytes, self._applying_paused

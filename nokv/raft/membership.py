@@ -89,8 +89,9 @@ def apply(raft: "Raft", change: ConfChangeV2) -> ConfState:
         ConfChangeError: the change is impossible. Nothing was changed.
     """
     if raft.log.has_snapshot():
-        # The change was handed out before the snapshot arrived, and the snapshot already includes the change. The owner
-        # may crash before it has stored the snapshot, so return the configuration as of this entry.
+        # A snapshot has arrived since the owner received this change, so `raft.tracker` already includes the change.
+        # But the owner stores the result with this entry, and may crash before it stores the snapshot. So apply the
+        # change to the configuration from before the snapshot, and return that result.
         before = raft.replaced
         assert before is not None
         before.switch(*confchange.apply_change(before, raft.log.last_index(), change))

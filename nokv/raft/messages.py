@@ -24,9 +24,10 @@ LOCAL_APPLY_THREAD: Final = PeerId((1 << 64) - 2)
 LOCAL_THREADS: Final = (LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD)
 
 TERM_LEAD_MAX: Final = 1 << 32
-"""Maximum difference between the term of a message and the term of this node. No group has so many elections while a
-peer is away. Without the limit, one faulty message could raise a node's term to nearly NUMBER_MAX. That node could not
-campaign any more, and other nodes could not decode its messages."""
+"""Maximum difference between the term of a message and the term of this node. A correct message never exceeds it,
+because no peer misses 2**32 elections. Without the limit, one faulty message could raise a node's term to nearly
+NUMBER_MAX. That node could not campaign any more, and other nodes could not decode its messages.
+"""
 SNAPSHOT_INDEX_MAX: Final = NUMBER_MAX >> 1
 """Highest last index of a snapshot. The limit leaves enough indexes for the entries after the snapshot."""
 
@@ -52,12 +53,14 @@ TERMLESS_TYPES: Final = frozenset({_T.PROP, _T.READ_INDEX})
 FROM_SELF_TYPES: Final = frozenset(
     {_T.APP_RESP, _T.VOTE_RESP, _T.PRE_VOTE_RESP, _T.PROP, _T.READ_INDEX, _T.TRANSFER_LEADER}
 )
-"""Message types that a node may get from itself: its own promises after they are durable, and its own requests if they
-were forwarded in a circle."""
+"""Message types that a node may get from itself: its own votes and acknowledgements after they are durable, and its own
+requests if a peer has forwarded them back.
+"""
 AFTER_APPEND_TYPES: Final = frozenset({_T.APP_RESP, _T.VOTE_RESP, _T.PRE_VOTE_RESP})
-"""The types of promises, which are sent only when the data that they confirm is durable. The owner must hold back a
-VOTE in the same way. VOTE is not in this set, because the test cases of etcd/raft expect it to be sent as an ordinary
-message."""
+"""Votes and acknowledgements, which are sent only when the data that they confirm is durable. The owner must also hold
+back a VOTE request until the candidate's own vote is durable. VOTE is not in this set, because the test cases of
+etcd/raft expect it to be sent as an ordinary message.
+"""
 
 _LEADER: Final = Role.LEADER
 _STORAGE_APPEND_RESP: Final = _T.STORAGE_APPEND_RESP
@@ -86,7 +89,7 @@ def check_storage_response(raft: "Raft", message: Message) -> None:
 
 
 def check(raft: "Raft", message: Message) -> None:
-    """Check a message of a peer, or a promise of this node to itself.
+    """Check a message of a peer, or a vote or acknowledgement that this node has sent to itself.
 
     Raises:
         StepError: the message is invalid.

@@ -5,7 +5,7 @@ An owner with many groups drives all of them from one loop. So no method of a Ra
 thread.
 
 - Each Ready contains only new work.
-- Promises are sent after the owner has saved all data that was handed out before them.
+- Votes and acknowledgements (*promises*) are sent only after the owner has saved all data that it received before them.
 """
 
 from collections.abc import Collection
@@ -56,7 +56,8 @@ class RawNode:
         self._async: Final = config.async_storage_writes
         self._allow_unstable: Final = not config.async_storage_writes
         """Whether entries may be applied in the same Ready that saves them. True with synchronous writes, because the
-        storage is then never behind."""
+        owner then saves the entries of a Ready before it applies them.
+        """
 
         self._raft: Final = Raft(config)
         self._last_hard_state = self._raft.hard_state()
@@ -163,7 +164,7 @@ class RawNode:
         snapshot.reported(self._raft, peer, ok=ok)
 
     def resume(self, silent_ticks: int, *, heartbeat_now: bool = True, silent_peers: Collection[PeerId] = ()) -> None:
-        """Continue after a pause without ticks. A group without work needs no ticks.
+        """Resume a group that the owner has stopped ticking because it was idle.
 
         After this call, a leader has a whole election timeout to hear from a quorum.
 
@@ -285,8 +286,9 @@ class RawNode:
         raft = self._raft
         hard_state = ready.hard_state or _EMPTY_HARD_STATE
         if ready.entries or ready.hard_state is not None or ready.snapshot is not None or promises:
-            # The promises come before the storage's own response. So a leader handles its own acknowledgement while the
-            # entries are still in the unstable log, and need not read their terms from the storage.
+            # The votes and acknowledgements in `promises` are delivered before the STORAGE_APPEND_RESP. So a leader
+            # handles its own acknowledgement while the entries are still in the unstable log, and need not read their
+            # terms from the storage.
             if raft.log.unstable.entries or ready.snapshot is not None:
                 promises.append(self._stored(ready))
             ready.messages.append(
@@ -317,12 +319,12 @@ class RawNode:
     def _stored(self, ready: Ready) -> Message:
         """The response that the append thread returns when all data that was handed out so far is durable.
 
-        The response of the append thread names the last entry even if the Ready has no entries. Suppose that entries of
-        term 1 are being written when a leader of term 2 replaces them, and a leader of term 3 restores the entries of
-        term 1. The entries of term 1 are then written twice. The response to the first write would mark them as
-        durable, although term 2 overwrites them and their second write has not finished. Therefore a response counts
-        only in the term of its request, and each Ready of a new term requests another response while any data is not
-        durable.
+        A response counts only in the term of its request. To see why, suppose that entries of term 1 are being written,
+        a leader of term 2 replaces them, and a leader of term 3 restores them. Three writes are now queued. The
+        response to the first write must not mark the entries as durable, because the second write will overwrite them.
+
+        Since a response may be ignored, a later response must cover its entries. So the response names the last
+        unstable entry, even if this Ready has no entries.
         """
         raft = self._raft
         term, index = raft.log.last_id() if raft.log.unstable.entries else (Term(0), LogIndex(0))
@@ -358,7 +360,7 @@ class RawNode:
 
     @property
     def is_transferring(self) -> bool:
-        """Whether this node leads and waits for its successor. It accepts no proposals meanwhile."""
+        """Whether this node is transferring its leadership. It accepts no proposals meanwhile."""
         state = self._raft.state
         return isinstance(state, Leader) and state.transferee != NO_PEER
 

@@ -117,8 +117,8 @@ def send_append(raft: "Raft", peer: PeerId, progress: Progress, *, if_empty: boo
     entries: list[Entry] = []
     try:
         log_term = log.term(previous)
-        # If the window is full, only an empty append may be sent. If all appends in the window were lost, the response
-        # to the empty one reopens the window.
+        # If the window is full, only an empty append may be sent. The empty append prevents a stall if all appends in
+        # flight were lost: the peer rejects it, and the leader then sends the entries again.
         if not has_all and (progress.flow is not _REPLICATE or not progress.inflights.full):
             entries = log.entries(progress.next, raft.config.max_size_per_msg)
     except StorageReadError:
@@ -202,8 +202,8 @@ def on_append_response(raft: "Raft", message: Message) -> None:
     if message.reject:
         _on_rejection(raft, message, progress)
     elif progress.acked(message.index) or (0 < progress.match == message.index and progress.flow is _PROBE):
-        # A response with index 0 is not an acknowledgement. It answers a message from the leader of an older term, and
-        # that leader may have been this node.
+        # A response with index 0 is not an acknowledgement. A peer sends it only to report its term
+        # (`Raft._answer_old_term`), after a delayed message that this node sent as the leader of an older term.
         _on_ack(raft, message, progress)
 
 
@@ -236,8 +236,8 @@ def _on_ack(raft: "Raft", message: Message, progress: Progress) -> None:
     elif progress.flow is _REPLICATE:
         progress.inflights.free_to(message.index)
     elif progress.match + 1 >= log.first_index():
-        # The leader has all entries after the peer's match index, so replication can resume. The peer may have applied
-        # a different snapshot from the one that the leader sent.
+        # The peer was waiting for a snapshot, but the leader's log now has all entries that the peer lacks. So resume
+        # replication, even if the peer has caught up with another snapshot than the leader has sent.
         if raft.sink is not None:
             raft.sink.debug(
                 f"{raft.id:x} recovered from needing snapshot, resumed sending replication messages to {peer:x} "
@@ -346,8 +346,8 @@ def learn_commit(raft: "Raft", commit: LogIndex) -> bool:
     """Commit up to an index that this follower has acknowledged to its leader. Returns False without any change if the
     log may not have the leader's entry at this index.
 
-    A disk that loses its last writes can leave a shorter log, or entries that the leader had replaced. A log that ends
-    with an entry of the leader's term has no replaced entries.
+    If the disk has lost its last writes, the log may end before `commit`, or again contain old entries that the leader
+    had replaced. The second case is ruled out if the last entry has the leader's term.
     """
     log = raft.log
     if commit > log.committed:

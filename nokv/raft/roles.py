@@ -11,7 +11,7 @@ core.py. The tables that say how each role handles a message are in core.py too.
 A leader keeps the linearizable reads that wait for a quorum to confirm its leadership (thesis 6.4):
     - The index of a read is the commit index at the time of the request.
     - Only responses to heartbeats that were sent after the request confirm the read.
-    - A confirmed read confirms all earlier ones.
+    - When a read is confirmed, all earlier reads are confirmed too, because the heartbeat was also sent after them.
 """
 
 from collections import Counter

@@ -110,7 +110,7 @@ class Progress:
         self._sent_commit = 0
 
     def copy(self) -> "Progress":
-        """A copy that shares the window. Configuration changes are prepared on copies."""
+        """A copy that shares `inflights` with the original. Configuration changes are prepared on copies."""
         twin = Progress(
             match=self.match,
             next_index=self.next,
@@ -126,7 +126,7 @@ class Progress:
         return twin
 
     def begin_period(self) -> None:
-        """Begin a new period after a check of the quorum."""
+        """Reset `recent_active` after a check of the quorum, and keep its old value in `was_active`."""
         self.was_active = self.recent_active
         self.recent_active = False
 
@@ -166,8 +166,7 @@ class Progress:
             if count:
                 self.next += count
                 self.inflights.add(self.next - 1, size_bytes)
-            # A message that fills the window, or that is sent although the window is full, serves as a probe: the next
-            # append waits for the response.
+            # While the window is full, send no further append, not even an empty one, until the peer responds.
             self.paused_after_append = self.inflights.full
         else:
             assert self.flow is Flow.PROBE, "sent while a snapshot is on its way"

@@ -3,8 +3,8 @@ configurations.
 
 Commits, elections, the confirmation of reads and `check_quorum` all use these functions (thesis 4.3).
 
-- An empty majority agrees with everything, so it has no effect on a joint quorum.
-- The second majority of a joint quorum is empty exactly when the configuration is not joint.
+- A set without voters counts as agreeing to everything, so it has no effect on a joint quorum.
+- The set of outgoing voters is empty exactly when the configuration is not joint.
 """
 
 from collections.abc import Mapping
@@ -19,7 +19,7 @@ Joint = tuple[Majority, Majority]
 """Incoming and outgoing voters. A quorum needs a majority of each set."""
 
 EVERYTHING: Final = LogIndex((1 << 64) - 1)
-"""Committed index of the empty majority, higher than every real index."""
+"""The committed index of a set without voters. It is above every real index, so it never limits a joint quorum."""
 
 
 class VoteResult(Enum):
@@ -55,7 +55,7 @@ def joint_committed(voters: Joint, acked: Mapping[PeerId, LogIndex]) -> LogIndex
 
 
 def majority_vote(voters: Majority, votes: Mapping[PeerId, bool]) -> VoteResult:
-    """Result of a vote in one majority. The empty majority agrees."""
+    """The result of a vote among one set of voters. The result for an empty set is WON."""
     if not voters:
         return VoteResult.WON
     granted = missing = 0

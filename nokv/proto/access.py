@@ -33,9 +33,9 @@ LIMITS_FORMAT: Final = 4
 Older nodes would ignore the limits, and would drop them when they change a role.
 """
 BUSY_SHARE: Final = 0.125
-"""When a router begins to use this share of a role's request rate, the other routers are told at once.
+"""When a router's requests reach this share of a role's `max_rate`, the other routers are told at once.
 
-Otherwise each router would allow the whole rate for some seconds.
+All routers share the limit. If they waited for the periodic reports, each would allow the whole rate for some seconds.
 """
 LIMIT_MAX: Final = (1 << 63) - 1
 

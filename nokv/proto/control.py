@@ -115,9 +115,9 @@ class TsoReply(Struct, array_like=True, frozen=True):
     """The timestamps first, first + step, ..., `count` of them, all newer than every timestamp issued before.
 
     `origin` is a lower bound for all timestamps in this cluster's history. A cluster that is founded again has another
-    origin, even with the same id. The origin also changes when `TsoRequest.above` moves the oracle beyond its window,
-    because the skipped timestamps belong to the cluster that made the backup. The origin is 0 if it is unknown, because
-    an older version has founded the cluster or runs on this node.
+    origin, even with the same id. The origin also changes when a restore moves the oracle (`TsoRequest.above`) beyond
+    the timestamps that it has reserved, because the skipped timestamps belong to the cluster that made the backup. The
+    origin is 0 if it is unknown, because an older version has founded the cluster or runs on this node.
     """
 
     first: Ts
@@ -158,15 +158,18 @@ class RegionStatus(Struct, array_like=True, frozen=True):
     collected_ts: Ts = Ts(0)
     """Versions that no read at or above this timestamp can see are being collected, or were collected."""
     durable: bool = True
-    """Whether a checkpoint contains the replica. If not, a crash loses the replica, and the log of its parent region
-    repeats the split that creates it."""
+    """Whether a checkpoint contains the replica. If not, a crash loses the replica. It is then created again when its
+    parent region replays the split from its log.
+    """
     snapshot_range: Region | None = None
     """While a snapshot is received or installed: a range that covers all keys of the snapshot. No other replica may be
     created in this range."""
     split_off: bool = False
-    """True if this store led the parent region when this region was split off, and the region has had no leader yet. So
-    this store's description of the region is as reliable as that of a leader, and this store is the first to
-    campaign."""
+    """True if this store led the parent region when this region was split off, and the region has had no leader yet.
+
+    In that case, this store's description of the region is trusted as if it came from a leader, and this store
+    campaigns first.
+    """
 
 
 class StatusRequest(Struct, array_like=True, frozen=True):
@@ -246,9 +249,10 @@ class ReplicaHashReply(Struct, array_like=True, frozen=True):
     An empty `cursor` means that the region is finished. Replicas are equal if all their pages are equal at the same
     applied index.
 
-    If the request has a timestamp, the hash is the sum of SHA-256 over each pair, modulo 2**256. Pages end at different
-    keys, depending on a replica's old versions. So replicas that have applied all commits up to the timestamp are equal
-    if their page hashes have the same total.
+    If the request has a timestamp, the hash is the sum of SHA-256 over each pair, modulo 2**256. Single pages cannot be
+    compared then, because replicas have different old versions and so end their pages at different keys. Instead, add
+    up the hashes of all pages of each replica. Equal replicas have the same total once they have applied all commits up
+    to the timestamp.
     """
 
     applied: LogIndex
@@ -282,8 +286,9 @@ class ExtendTsoWindow(Struct, array_like=True, frozen=True, omit_defaults=True, 
     """The leader that has proposed this command may issue timestamps below `until`. Later leaders issue timestamps
     from `until` on.
 
-    With `unused_from`, the leader releases its window instead: it has stopped, and no timestamp from `unused_from` on
-    was issued. The next leader may begin there. Older nodes ignore the field and begin at `until`, which is also safe.
+    With `unused_from`, the command instead gives back unused timestamps: the leader has stopped, and has issued no
+    timestamp from `unused_from` on. The next leader may begin there. Older nodes ignore the field and begin at `until`,
+    which is also safe.
 
     If `origin` is above all earlier windows, it becomes the cluster's origin (see TsoReply). Older nodes ignore the
     field, which is safe because no command's result depends on the origin.
@@ -322,7 +327,7 @@ class PutRegion(Struct, array_like=True, frozen=True, tag=4):
 
 
 class AdvanceSafePoint(Struct, array_like=True, frozen=True, tag=5):
-    """Raise the safe point to `target`, or as far as the holds allow.
+    """Raise the safe point to `target`, but not above a timestamp that a client holds (HoldSafePoint).
 
     `now_ms` is the oracle's time. Holds that have expired by then are removed.
     """
@@ -375,8 +380,8 @@ class PeerTsoRequest(Struct, array_like=True, frozen=True):
     """A region leader requests `count` new timestamps from group 0. Group 0's leader sends them with the region's id to
     `store_id`.
 
-    `version` is the version of the region's epoch that the sender knows. With `term` 0, the timestamps are for
-    prefetched writes, and `version` is the number of the request.
+    `version` is the version of the region's epoch that the sender knows. With `term` 0, the timestamps are for writes
+    that need a fresh timestamp from their leader (kv.STAMPED_KINDS), and `version` is the number of the request.
     """
 
     store_id: StoreId
@@ -472,8 +477,9 @@ class StoreHeartbeat(Struct, array_like=True, frozen=True):
     """Addresses that the registry does not have yet: addresses that other stores have reported to the sender, and the
     address on which the sender listens if it advertises another one."""
     logs: tuple[LogExtent, ...] = ()
-    """Lengths of the logs of the manifest and of each worker. If other stores remember longer logs, the disk of the
-    sender was reverted to an earlier state."""
+    """Lengths of the logs of the manifest and of each worker. These lengths only grow. So if the sender has reported a
+    longer log before, the disk of the sender was reverted to an earlier state.
+    """
     added_learners: tuple[tuple[RegionId, StoreId], ...] = ()
     """The learners that the sender's schedulers have added (nokv.control.added_learners)."""
     labels: Labels = NO_LABELS
@@ -585,8 +591,11 @@ class Routing(Struct, array_like=True, frozen=True):
 
     `removed_store_keys` are the CURVE keys of stores that have left. The router ignores all messages of such a store
     except heartbeats, and the store is told that it has left. The router also refuses a store whose nonce differs from
-    `nonces`, and a process that uses a copy of a store's data. A process counts as a copy if its token is in
-    `copied_runs`, or if its token differs from the one in `runs` and its start count is not higher.
+    `nonces`, and a process that uses a copy of a store's data.
+
+    Each start of a node has a random token and a count (StoreStart), and `runs` has the known start of each store. A
+    process counts as a copy if its token is in `copied_runs`, or if it has another token than in `runs` without a
+    higher count.
     """
 
     cluster_id: ClusterId
@@ -619,10 +628,10 @@ class SafePoints(Struct, array_like=True, frozen=True):
     """The manifest's incarnation. A new value shows that the manifest has restarted and lost the workers' reports, so
     the workers report every replica again."""
     of_roles: dict[str, Ts] = {}
-    """Maps a role to the safe point that would apply without the holds of other users.
+    """Maps a role to the safe point that would apply if users outside the role did not hold it back.
 
-    A role is listed only if it has used half of its quota, which the old versions kept for these holds could fill
-    (nokv.manifest.role_usage).
+    The old versions that other users keep alive should not fill the role's storage quota. This matters only near the
+    quota, so a role is listed only if it has used half of its quota (nokv.manifest.role_usage).
     """
 
 

@@ -41,7 +41,10 @@ SCRUB_FORMAT: Final = 7
 IPV6_FORMAT: Final = 7
 """Nodes that know this format can connect to IPv6 addresses."""
 DISK_SHARES_FORMAT: Final = 7
-"""From this format on, replicas are balanced by the size of the disks. An older scheduler would move them back."""
+"""From this format on, replicas are balanced by the size of the disks.
+
+This needs a data format because the scheduler of an older node would undo these moves.
+"""
 NEWEST_FORMAT: Final = 7
 """The highest format that this version knows."""
 HOLD_SETTING: Final = "node.hold_data_format"
@@ -54,8 +57,9 @@ class NodeFormats(Struct, array_like=True, frozen=True):
     known: int = FIRST_FORMAT
     """The highest format that all processes of the node know, or 0 until every worker has reported.
 
-    A node that holds its format (HOLD_SETTING) reports the format of its data directory instead. A leader of version
-    0.3, which does not know the setting, then takes the node for an older version and does not raise the format.
+    If HOLD_SETTING forbids raising the format, the node reports the format of its data directory instead. A leader of
+    version 0.3, which does not know the setting, then takes the node for an older version and does not raise the
+    format.
     """
     directory: int = FIRST_FORMAT
     """The format that is recorded in the node's data directory.
@@ -70,7 +74,7 @@ class NodeFormats(Struct, array_like=True, frozen=True):
     Otherwise 0.
     """
     withheld: int = 0
-    """The higher format that the node knows, if it holds its format (HOLD_SETTING). Otherwise 0."""
+    """The highest format that the node really knows, if HOLD_SETTING makes `known` report a lower one. Otherwise 0."""
     released: int = 0
     """The format that an operator has requested, if this node leads group 0.
 

@@ -33,16 +33,18 @@ VERSION: Final = 1
 HEADER: Final = Struct(">2sBBIIIQQ")
 HEADER_BYTES: Final = HEADER.size
 FRAME_BYTES_MAX: Final = 64 << 20
-"""Longest frame, in bytes. A write has at most 16 MiB and a Raft append at most 1 MiB. The remaining room is for
-one oversized entry, which must be sent in one frame."""
+"""Longest frame, in bytes. A write has at most 16 MiB and a Raft append at most 1 MiB. The limit is higher than both,
+because a single log entry may exceed the limit of an append, and cannot be divided among frames.
+"""
 LOW_PRIORITY: Final = 1 << 31
 """This bit of `deadline_ms` gives a read or write a lower priority than other requests.
 
-Nodes of version 0.3 read the bit as part of a long deadline, which they shorten to their own limit.
+Nodes of version 0.3 read the bit as part of a long deadline, which they shorten to their own limit. So the bit does no
+harm there.
 """
 DRAINS: Final = 1 << 30
-"""This bit of `deadline_ms` lets a write use the reserve of a full quota or disk, because the write helps to remove
-data (nokv.access.draining).
+"""This bit of `deadline_ms` marks a write that helps to remove data. Such a write may use the reserved space when a
+quota or disk is full (nokv.access.draining).
 
 Nodes up to version 0.4 read the bit as part of a long deadline.
 """

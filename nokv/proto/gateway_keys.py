@@ -37,6 +37,7 @@ GROUPS: Final = b"g"
 FENCE: Final = MARK + b"\0"
 """A collection's name followed by these bytes is a key that never has a value.
 
-Sweeps and restores delete this key in their commits, so they conflict with each other, but not with commands. They
-delete the key instead of locking it, because a full disk still accepts deletes.
+A restore and a *sweep*, which removes the leftover keys of a collection, both delete this key in their commits. So they
+conflict with each other, but not with Redis commands. They delete the key instead of locking it, because a full disk
+still accepts deletes.
 """

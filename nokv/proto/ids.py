@@ -61,8 +61,9 @@ def end_of_step(ts: Ts) -> Ts:
 def repeated_start_ts(start_ts: Ts) -> Ts:
     """The start timestamp with which a transaction repeats its commit, after a refusal has rolled back `start_ts`.
 
-    The transaction needs a new id but must keep its reads. The preceding timestamp is such an id, because the oracle
-    never issues it. nokv.mvcc explains why this is safe. A blind write has no snapshot, so 0 stays 0.
+    A start_ts is both the id and the snapshot of a transaction. The repetition needs a new id with the same snapshot.
+    `start_ts - 1` sees the same data, and no other transaction uses it, because the oracle never issues it. nokv.mvcc
+    explains why this is safe. A blind write has no snapshot, so 0 stays 0.
     """
     return Ts(max(0, start_ts - 1))
 

@@ -59,9 +59,9 @@ class GetRequest(Struct, array_like=True, frozen=True, gc=False):
 class GetReply(Struct, array_like=True, frozen=True, gc=False):
     """The value of a key and the commit timestamp of its version. They are None and 0 if the key was not found.
 
-    `expire_ms` is the physical time of the oracle at which the value expires, or 0 if it never expires. The value in
-    the reply to a read at LATEST may have expired already. So the reader compares the value's expiry with a timestamp
-    that it requests after the reply.
+    `expire_ms` is the physical time of the oracle at which the value expires, or 0 if it never expires. A read at
+    LATEST may return a value that has already expired. To detect this, the client then requests a timestamp from the
+    oracle and compares it with `expire_ms`.
 
     A read at LATEST ignores a lock on the primary key of a transaction. If this read has ignored such a lock,
     `passed_ts` is the start_ts of that transaction, and otherwise 0. The transaction may still commit below timestamps
@@ -163,10 +163,10 @@ PAGES_PAIRS_MAX: Final = 256
 class LookupRequest(Struct, array_like=True, frozen=True):
     """Read `keys`, up to `limit` pairs of `start <= key < end`, and the keys that these pairs name, from one snapshot.
 
-    If `ts` is 0, the leader takes a timestamp after the request has arrived, and nobody else gets this timestamp.
-    LATEST has the same effect, but also allows the leader to answer without a timestamp. A reply without a timestamp
-    must contain everything that was requested. If `may_continue` is set, such a reply may lack keys, but must still
-    have all pairs of the range. From data format 5 on, `keys` may lie in any region.
+    If `ts` is 0, the leader gets a new timestamp from the oracle, which is used only for this request. LATEST has the
+    same effect, but also allows the leader to answer without a timestamp. A reply without a timestamp must contain
+    everything that was requested. If `may_continue` is set, such a reply may lack keys, but must still have all pairs
+    of the range. From data format 5 on, `keys` may lie in any region.
 
     `stable` is a key of another region that seldom changes. The reply has its value if the leader has a lease on the
     key. `pages` has the ranges of concurrent calls that share this request, and these ranges cannot be read at LATEST.
@@ -208,8 +208,8 @@ class LookupReply(Struct, array_like=True, frozen=True):
     complete reply to a request with a range.
     """
     group: int = 0
-    """A number for the regions that a node can read together. If regions of a node reply with the same number, one
-    lookup can probably read all of them.
+    """A hint for combining lookups: if several regions of one node reply with the same number, a single lookup can
+    probably read keys from all of them.
 
     0 means that a lookup can read only this region.
     """
@@ -335,8 +335,8 @@ class MutationOp(IntEnum):
 class Until(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
     """An expiry (see GetReply) in place of a time to live.
 
-    If that time has passed, the value expires 1 ms after its commit, because watchers must see a put before its expiry.
-    This type needs data format 5.
+    If `expire_ms` has already passed at the commit, the value expires 1 ms after its commit, because watchers must see
+    a put before its expiry. This type needs data format 5.
     """
 
     expire_ms: int
@@ -770,13 +770,14 @@ class Claim(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """Write `marks` for each of the first `limit` items that are due and free.
 
     An item is free if two conditions hold. For each prefix in `unless`, the key `prefix + name` has no value. For each
-    prefix in `unless_prefixed`, no key that begins with `prefix + name` has a value. A mark that deletes the item makes
-    the claim a pop.
+    prefix in `unless_prefixed`, no key that begins with `prefix + name` has a value. To pop items instead of reserving
+    them, use a mark that deletes the item's own key.
 
     If `listed_ts` is above 0, the items may lie in another region. Such a claim needs data format 6. The client has
     listed the items at `listed_ts`, and offers them in the request's `names`. An item is then free only if the keys of
-    its marks have not been written since `listed_ts`. The region cannot see the items themselves, so each removal of an
-    item must write one of these keys. The reply has no values.
+    its marks have not been written since `listed_ts`. The region cannot see whether an item still exists. So a client
+    that removes an item must also write one of the item's marks, which prevents a claim from an outdated list. The
+    reply has no values.
 
     A claim with a `line` needs data format 7, and the whole sequence must lie in one region.
     """
@@ -835,7 +836,7 @@ class SequenceRequest(Struct, array_like=True, frozen=True, forbid_unknown_field
 
 
 class ClaimedItem(Struct, array_like=True, frozen=True, gc=False):
-    """An item with its value. `updated` has the new values of its marks that are updates."""
+    """A claimed item with its value. `updated` has the resulting value for each `Mark` whose operation is UPDATE."""
 
     name: bytes
     value: bytes
@@ -959,9 +960,11 @@ PLAIN_KINDS: Final[dict[int, int]] = {
 Both kinds have the same request and reply.
 """
 STAMPED_KINDS: Final = frozenset({*PLAIN_KINDS, Kind.KV_CONDITIONAL_WRITE, Kind.KV_SEQUENCE})
-"""Writes that commit above a timestamp which the leader requests after they have arrived. The start_ts of such a write
-may be *prefetched*, that is, taken from the oracle before the call began: if the write is blind, its start_ts only
-identifies it."""
+"""Writes for which the leader requests a fresh timestamp from the oracle, and which commit above that timestamp.
+
+The commit timestamp thus does not depend on a recent start_ts. So a client that has read nothing may use a *prefetched*
+start_ts, which it took from the oracle before the call began, and which only identifies the write.
+"""
 COMMIT_KINDS: Final = (
     Kind.KV_ONE_PHASE,
     Kind.KV_EXTENDED_ONE_PHASE,

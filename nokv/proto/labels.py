@@ -67,7 +67,8 @@ def label_fault(value: str) -> str:
 def label_doubts(labels: Mapping[StoreId, Labels]) -> list[str]:
     """A warning for each group of failure domains whose names differ only in case or punctuation.
 
-    If such names mean the same place, the loss of that place can destroy a majority of a region's replicas.
+    NoKV treats "Zone-A" and "zone_a" as two places, and may put a replica in each. If they are really one place, its
+    loss can destroy a majority of a region's replicas.
     """
     spellings: dict[tuple[str, ...], dict[str, StoreId]] = {}
     for store_id, one in sorted(labels.items()):

@@ -1,9 +1,9 @@
 """The format of Raft messages, log entries, configuration changes and snapshot chunks on sockets and disks. The Raft
 core, the log and the transport share these types, so none of them needs a separate codec.
 
-- Numbers are 0 for "none" and below 2**63. Decoding checks the range of numbers. So sums of a few numbers fit
-  into 64 bits, and no message from a socket can name a local storage thread as its sender, because the ids of these
-  threads lie outside the range.
+- Numbers are 0 for "none" and below 2**63. Decoding checks this range, so a sum of two numbers fits into 64 bits. The
+  ids of the local storage threads lie outside the range, so a message from a socket cannot claim to come from such a
+  thread.
 - Enum values must not change.
 
 Snapshot chunks: a lagging replica receives the state of its region in chunks, numbered from 0. Each acknowledgement has

@@ -95,8 +95,9 @@ class Region(Struct, array_like=True, frozen=True, gc=False):
     automatic_start: bool = False
     """Whether a scheduler has made the border at `start` and may remove it again. Otherwise the border is fixed.
 
-    Versions without this field drop it, which makes the border fixed. So two descriptions of one epoch can differ in
-    this field, and no other effect of a log entry may depend on it."""
+    Older versions of NoKV drop this field, which makes the border fixed. So replicas with the same epoch can disagree
+    about the field. Applying a log entry may change the field, but must not otherwise depend on it.
+    """
 
     def covers(self, key: bytes) -> bool:
         """Whether `key` is in this region's range."""

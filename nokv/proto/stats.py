@@ -198,10 +198,11 @@ class OracleStats(Struct, array_like=True, frozen=True, gc=False):
     """The timestamp oracle of this node's replica of group 0, since its process started.
 
     `steps_back`, `jumps` and `refused_readings` count implausible readings of the wall clock; if they rise, check the
-    node's time service. `foreign_windows` counts the leaderships that ended because another leader committed a window.
-    `waits` counts the requests that had to wait for a window. `ahead_ms` says how far the oracle is ahead of the
-    corrected wall clock. `wall_off_ms` says how far the node's wall clock is ahead of the median of all voters,
-    negative if it is behind. Followers measure `wall_off_ms` too.
+    node's time service. A *window* is a range of timestamps that the oracle reserves in group 0's log before it issues
+    them. `foreign_windows` counts the leaderships that ended because another leader committed a window. `waits` counts
+    the requests that had to wait for a window. `ahead_ms` says how far the oracle is ahead of the corrected wall clock.
+    `wall_off_ms` says how far the node's wall clock is ahead of the median of all voters, negative if it is behind.
+    Followers measure `wall_off_ms` too.
     """
 
     leading: bool = False
@@ -341,7 +342,8 @@ def has_control_leader(named: Mapping[int, int]) -> bool:
     `named` has the `control_leader` of each store that was asked, 0 if the store does not respond.
 
     A store without a vote may still name a leader that was replaced. So if store A names store B, and B was asked too,
-    B must also name a leader. B need not name itself, because the leader may have changed between the two responses.
+    A's answer counts only if B also names a leader. B need not name itself, because the leader may have changed between
+    the two responses.
     """
     return any(leader and named.get(leader, leader) for leader in named.values())
 

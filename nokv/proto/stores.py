@@ -159,8 +159,8 @@ class StoreRecord(Struct, array_like=True, frozen=True):
 class RegisterStore(Struct, array_like=True, frozen=True, tag=16):
     """Add a store to the cluster.
 
-    With id 0, the store gets a new id. A command with a known nonce is a repetition by the same store. `known_format`
-    is the highest data format that the store's program knows.
+    With id 0, the store gets a new id. If `nonce` is already registered, the same store has repeated its request.
+    `known_format` is the highest data format that the store's program knows.
     """
 
     store: StoreInfo

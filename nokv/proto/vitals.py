@@ -1,7 +1,7 @@
 """Judges the speed and the space of a disk, and the silence of a process or node. Workers, schedulers, `status`, `top`,
 `doctor` and `/readyz` take their levels and limits from here, so that they agree.
 
-The more a reaction costs, the higher the level or the longer the silence that triggers it.
+Cheap reactions, such as a warning, have low thresholds. Costly reactions, such as moving leaders, have higher ones.
 """
 
 from collections.abc import Mapping, Sequence
@@ -27,7 +27,7 @@ class Speed(IntEnum):
     A client that waits for each write gets at most 50 commits a second.
     """
     LAGGING = 3
-    """A write waits for up to two syncs, which takes so long that clients repeat the write.
+    """Syncs are so slow that clients resend their writes, because each write waits for up to two syncs.
 
     Leaderships move to other stores, and elections get more time.
     """
@@ -93,8 +93,10 @@ This much is enough for the log and the small checkpoints that deleting data nee
 
 
 def is_exhausted(free_bytes: int, free_bytes_min: int, own_bytes: int, *, was_exhausted: bool) -> bool:
-    """Whether a FULL disk has only its reserve left. The reserve serves to shrink the worker's files, so it need not
-    exceed their size, `own_bytes`."""
+    """Whether a FULL disk has only its reserve left.
+
+    The reserve is the working space for shrinking the worker's files, so it need not exceed their size, `own_bytes`.
+    """
     reserve_bytes = min(free_bytes_min // 2, RESERVE_BYTES_MAX, own_bytes)
     return free_bytes < (2 * reserve_bytes if was_exhausted else reserve_bytes)
 
@@ -123,4 +125,4 @@ ABSENT_MS: Final = 4_000
 FRESH_MS: Final = 10_000
 """A region or store without a report for longer than this is not changed, because its present state is unknown."""
 UNHEARD_MS: Final = 15_000
-"""A store that accepts connections but has sent nothing for this long cannot reach this store."""
+"""If another store accepts connections but sends nothing for this long, it probably cannot reach this store."""

@@ -25,7 +25,7 @@ NO_NEEDS: Final = RepairNeeds()
 
 
 class DamageReport(Struct, array_like=True, frozen=True):
-    """A worker has not opened its damaged files, and asks for an order.
+    """A worker has not opened its files because they are damaged, and asks its manifest what to do (DamageOrder).
 
     `is_usable` says that the worker could try to serve requests from these files.
     """

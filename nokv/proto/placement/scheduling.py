@@ -50,7 +50,7 @@ class RegionLoad(Struct, array_like=True, frozen=True, gc=False):
     A split can change the number of requests, but does not change these rates.
     """
     multi_key_percent: int = 0
-    """The share of the calls that need several keys, which a split could separate."""
+    """The share of the calls that need several keys. After a split, such a call may need two regions."""
     multi_partition_percent: int = 100
     """The share of the calls that need several partitions of a table, which a split between partitions could separate.
     """
@@ -199,7 +199,7 @@ class SchedulersReply(Struct, array_like=True, frozen=True):
 LOAD_STARTS_MAX: Final = 1024
 """Maximum number of keys in a PrepareLoadRequest. The regions of a larger restore are split further by size."""
 LOAD_HOLD_MS: Final = 60_000
-"""Time after a PrepareLoadRequest for which its regions are expected to be filled, and so are not merged."""
+"""How long the regions of a PrepareLoadRequest are protected from merges, so that the load has time to fill them."""
 
 
 def stored_bytes(keys: int, key_bytes: int, value_bytes: int) -> int:

@@ -15,9 +15,9 @@ names the sender.
 | R | all routers | a router |
 | O | the oracle, followed by the asking worker's number; from the manifest: that worker | the other side |
 
-Frames with the address O use the link between the worker and the manifest. These requests and grants carry numbers, so
-they need not stay in order with other messages. The first router passes on all other messages between the processes of
-the node. So these messages keep their order, even across different senders.
+Frames with the address O use the link between the worker and the manifest. They are requests for timestamps and their
+replies, which are matched by number, so they may overtake other messages. The first router passes on all other messages
+between the processes of the node. So these messages keep their order, even across different senders.
 """
 
 from collections.abc import Sequence

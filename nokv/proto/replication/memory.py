@@ -16,7 +16,7 @@ limited."""
 VALUE_KINDS: Final = frozenset({*COMMIT_KINDS, *PLAIN_KINDS, Kind.KV_PREWRITE, Kind.KV_PREWRITE_UPDATES})
 """The requests that contain values.
 
-Other writes never wait for a memory budget, because they end transactions or keep them alive.
+Only these writes wait for memory. Other writes end transactions or keep them alive, so they must not be delayed.
 """
 NO_MEMORY: Final = "the large writes in progress fill the node's buffer (node.buffer_bytes)"
 
@@ -24,7 +24,8 @@ NO_MEMORY: Final = "the large writes in progress fill the node's buffer (node.bu
 class UnreadReplies(Struct, array_like=True, frozen=True):
     """The state of a router's replies.
 
-    The router sends this message after each change, and repeats it as long as a client is behind or the budget is full.
+    The router sends this message after each change, and repeats it as long as a client has too many unread replies or
+    the budget is full.
     """
 
     router: int

@@ -39,7 +39,7 @@ the other regions of the worker wait meanwhile."""
 class SplitRequest(Struct, array_like=True, frozen=True):
     """Split the region at `keys`, in ascending order. A key at which the region already begins creates no region.
 
-    The borders at all `keys` are fixed afterwards, unless the request is `automatic`.
+    Unless the request is `automatic`, the borders at all `keys` become *fixed*: no scheduler removes them by a merge.
     """
 
     epoch: RegionEpoch
@@ -47,7 +47,7 @@ class SplitRequest(Struct, array_like=True, frozen=True):
     automatic: bool = False
     """Whether a scheduler sends the request.
 
-    If so, new borders are automatic, and an existing border stays as it is.
+    If so, schedulers may later remove the new borders by merges, and an existing border stays as it is.
     """
     automatic_start: bool = False
     """`Region.automatic_start` as the caller knows it. The leader's replica may have lost the value, because older
@@ -155,8 +155,8 @@ class RollbackMerge(Struct, array_like=True, frozen=True, tag=4):
 
 
 class CancelMerge(Struct, array_like=True, frozen=True, tag=5):
-    """An entry in the target's log: raise the version of the target, so that an earlier CommitMerge of `source` has no
-    effect.
+    """An entry in the target's log: raise the version of the target, so that a CommitMerge of `source` that was
+    prepared for the old version has no effect.
 
     With `fix_start`, the entry also makes the border at which the region begins fixed, and `source` is 0. The higher
     version stops every merge that was planned while the border was automatic.

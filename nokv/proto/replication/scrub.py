@@ -9,7 +9,7 @@ from nokv.proto.ids import LogIndex, RegionId, StoreId
 
 
 class ScrubRequest(Struct, array_like=True, frozen=True):
-    """Make the workers of a node begin a scrub. A worker ignores an `id` that it knows."""
+    """Make the workers of a node begin a scrub. A worker ignores a repeated request with the same `id`."""
 
     id: int
 
@@ -64,8 +64,8 @@ class PageRequest(Struct, array_like=True, frozen=True, tag=2):
 class PageReply(Struct, array_like=True, frozen=True, tag=3):
     """The hash of one page of a replica.
 
-    `digest` is empty if the replica does not have the requested state. `pause_ms` is the time that the replica's worker
-    needs for its clients before the next page.
+    `digest` is empty if the replica does not have the requested state. `pause_ms` says how long the leader should wait
+    before it requests the next page, so that the replica's worker can serve its clients.
     """
 
     store_id: StoreId

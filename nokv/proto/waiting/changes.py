@@ -51,9 +51,9 @@ class AwaitChangeRequest(Struct, array_like=True, frozen=True, gc=False):
 class AwaitChangeReply(Struct, array_like=True, frozen=True, gc=False):
     """If `changed` is False, the range has certainly not changed. If it is True, the range may have changed.
 
-    `recorder` is the id of the leader's record of recent changes. Every timestamp that the oracle issues after this
-    reply is above all changes that the record lacks. So a client sends the id with its next ChangesRequest, and later
-    requests need not search the whole range for changes. The id is 0 if there is no record.
+    `recorder` is the id of the leader's record of recent changes. The client takes a new timestamp after this reply,
+    and sends it with the id in its next ChangesRequest. The leader then knows that its record has all changes above
+    that timestamp, and can answer later requests without searching the range. The id is 0 if there is no record.
 
     If the request has a `turn`, `free_item` is the checksum of the name of an item that a claim will probably get.
     `changed` without a `free_item` means that the client must read the line and the items. If `due_ms` is above 0, an

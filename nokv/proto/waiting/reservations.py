@@ -23,7 +23,10 @@ CONTENDED_KEYS_MAX: Final = 64
 WAIT_MS_MAX: Final = 2000
 """Longest wait of one request. The client then asks again, which shows that it is alive."""
 HOLD_MS_MAX: Final = 3000
-"""Longest reservation after a reply. A client that dies delays other writers about as long as with a lock."""
+"""The longest time for which a reservation lasts after its reply.
+
+With this limit, the reservation of a crashed client delays other writers about as long as its lock would.
+"""
 RESERVED: Final = "an older transaction has reserved the key"
 """The reason in ServerIsBusy for a write of a reserved key. Clients of all versions retry after this error type."""
 

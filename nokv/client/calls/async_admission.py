@@ -177,8 +177,8 @@ class AsyncAdmission(Forkable):
         is_blocked = 2 * in_flight < begun
         if is_blocked:
             self._failure = next(filter(None, (call.last for call in calls)), None)
-        # Do not measure during an outage, or while many calls from before the window's restart are in flight. These
-        # durations say nothing about the current window.
+        # Some durations say nothing about the current window. After a restart, these are the durations of the many
+        # calls that the old, larger window has admitted. Otherwise they are the durations of calls in an outage.
         is_misleading = in_flight > 2 * window.size if window.is_restarted else is_blocked
         if is_misleading:
             window.begin_round(now)

@@ -15,6 +15,7 @@ import pytest
 import nokv
 from nokv.recipes import AsyncQueue, Queue, async_work, work
 from nokv.testing import AsyncMemoryClient, MemoryStore
+from tests.client.fakes.memory_stores import DenyingStore
 from tests.processes.waiting import wait_until
 from tests.recipes.support import in_virtual_time, keys_of, now
 
@@ -360,6 +361,59 @@ async def test_other_queues_are_served_during_an_outage_and_the_worker_continues
         assert handler.done[20:] == [1]
         worker.cancel()
         await asyncio.wait([worker])
+
+
+@pytest.mark.parametrize("backlog", [0, 30])
+@pytest.mark.parametrize("order", ["priority", "turns"])
+@virtual
+async def test_a_worker_reports_lost_rights_once_and_continues_when_they_return(backlog, order, caplog):
+    store = DenyingStore()
+    async with AsyncMemoryClient(store) as db:
+        queues = queues_of(db, 2)
+        await queues[0].put_many([1] * backlog)
+        handler = Sleeper()
+
+        async with working(queues, handler, concurrency=3, order=order):
+            for outages in (1, 2):
+                store.denies = True
+                await asyncio.sleep(60)
+                store.denies = False
+                await queues[1].put(0)
+                await asyncio.sleep(30)
+
+                assert handler.done.count(0) == outages
+                assert caplog.text.count("has lost access") == 2 * outages
+    assert store.denied < 500
+
+
+@virtual
+async def test_a_worker_that_starts_without_the_rights_for_one_of_its_queues_fails():
+    store = DenyingStore()
+    store.denies = True
+    async with AsyncMemoryClient() as db, AsyncMemoryClient(store) as denied:
+        queues = queues_of(db, 1) + queues_of(denied, 1)
+        await queues[0].put_many([1] * 5)
+
+        with pytest.raises(nokv.PermissionDeniedError):
+            await asyncio.wait_for(async_work(queues, Sleeper(), concurrency=3), 10)
+
+
+def test_a_thread_that_waits_for_its_rights_stops(caplog):
+    store = DenyingStore()
+    stop = threading.Event()
+
+    def withdraw(job):
+        store.denies = True
+
+    with nokv.testing.MemoryClient(store) as db, ThreadPoolExecutor() as pool:
+        queue = Queue(db, b"q:", nokv.Int())
+        queue.put(1)
+        worker = pool.submit(work, queue, withdraw, stop=stop)
+        try:
+            wait_until(lambda: "has lost access" in caplog.text, "the warning")
+        finally:
+            stop.set()
+        assert worker.result(10) is None
 
 
 @virtual

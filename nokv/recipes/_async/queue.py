@@ -331,6 +331,9 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
             return await self._get(1, timeout, raises_if_lost=False, gate=gate)
         except DeclinedError:
             raise no_job_error() from None
+        except PermissionDeniedError:
+            self._hints.may_write_tickets = True  # the worker continues, and this right may return with the others
+            raise
 
     async def _get(
         self, limit: int, timeout: float | None, *, raises_if_lost: bool, gate: Gate | None = None

@@ -16,14 +16,14 @@ from typing import Final, Generic, TypeVar, cast, get_args
 
 from nokv.client.background.blocking_helper import CANCEL_S, BlockingHelper
 from nokv.client.deadline import deadline
-from nokv.client.errors import CodecError, NokvError, TimeoutError, UsageError, is_no_job
+from nokv.client.errors import ACCESS_ERRORS, CodecError, NokvError, TimeoutError, UsageError, is_no_job
 from nokv.client.limits import checked_seconds
 from nokv.proto.region import printable
 from nokv.recipes._sync.job import Job, Jobs
 from nokv.recipes._sync.queue import Queue
 from nokv.recipes._sync.retries import log
 from nokv.recipes.arguments import WORK_HINT, Event, checked_kind
-from nokv.recipes.errors import WrongHandler, overdue
+from nokv.recipes.errors import DeclinedError, WrongHandler, overdue
 from nokv.recipes.jobs.blocking_handler import call_handler, check_handler
 from nokv.recipes.jobs.sigterm import Sigterm
 from nokv.recipes.jobs.slots import QueueOrder, Runner, Slots, State
@@ -32,6 +32,8 @@ TICK_S: Final = 0.1
 """How often the caller looks for a stop and for overdue jobs, which needs no request. Runners see a stop at once."""
 LEAVE_S: Final = 1.0
 """How long a stopping worker tries to remove its tickets. Other workers skip a remaining ticket after some seconds."""
+DENIED_PAUSE_S: Final = 2.0
+"""How often a worker asks a queue to which it has lost access."""
 
 V = TypeVar("V")
 
@@ -50,7 +52,8 @@ def work(
     """Call `handler(job)` for the jobs of one or more queues, until SIGTERM arrives or `stop` is set.
 
     A job is finished when its handler returns. If the handler raises an exception, the error is logged, and the job is
-    tried again later or becomes a dead job. The worker continues, also after an outage.
+    tried again later or becomes a dead job. The worker continues, also after an outage. If it loses its access rights,
+    it waits for them.
 
     Args:
         concurrency: how many jobs may run at the same time.
@@ -63,7 +66,8 @@ def work(
 
     Raises:
         TypeError, UsageError: an argument is invalid.
-        NokvError: a retry cannot help, for example without the rights for a queue. With `until_idle`, also an outage.
+        NokvError: a retry cannot help, or the worker has started without the rights for a queue. With `until_idle`,
+            also an outage or lost rights.
     """
     served = _checked_queues(queues)
     if not callable(handler):
@@ -232,7 +236,22 @@ class Worker(Generic[V]):
                 raise
             if self._until_idle and runner.may_take:
                 runner.note_empty()
+        except ACCESS_ERRORS as error:
+            if self._until_idle or not runner.source.has_started:
+                raise
+            self._pause_after_denial(runner, queue, error)
         return None
+
+    def _pause_after_denial(self, runner: Runner, queue: Queue[V], error: NokvError) -> None:
+        """Wait without a slot. Access may return: for example, a restore adds the users of a rebuilt cluster last."""
+        try:
+            runner.before_wait(b"")
+        except DeclinedError:
+            return
+        if not runner.source.is_denied:
+            runner.source.is_denied = True
+            log.warning("the worker has lost access to %s, and waits for it: %s", printable(queue._prefix), error)
+        self._runners[runner].wait_for(lambda: False, DENIED_PAUSE_S)
 
     def _call(self, job: Job[V], name: str) -> None:
         timeout_s = self._timeout or math.inf

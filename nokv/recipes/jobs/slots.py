@@ -44,6 +44,11 @@ class Source:
     empty_after: int | None = None
     """The value of `Slots.ended_jobs` when the queue was last found empty, for `until_idle`. A job that has ended since
     then may have added jobs, so the queue must be asked again."""
+    has_started: bool = False
+    """Whether the queue has returned a job or accepted a ticket, or another queue has done so and then failed. Until
+    then, a denied access ends the worker, because its credentials have never worked."""
+    is_denied: bool = False
+    """Whether access was denied since the last job or ticket."""
 
 
 class Slots:
@@ -127,6 +132,14 @@ class Runner:
         with self._slots.lock:
             self.ticket = ticket or self.ticket
             self.source.streak = 0
+            if ticket:
+                self.source.has_started = True
+                self.source.is_denied = False
+            elif not self.ticket and self.source.has_started:
+                # A wait without a ticket follows an error. The queues behind a backlog are now asked for the first
+                # time, and may meet the same outage.
+                for source in self._slots.sources:
+                    source.has_started = True
             if self._slots.is_stopping() or (self.may_take and self.source.has_waiter):
                 raise DeclinedError
             self._become(State.WAITING)
@@ -149,6 +162,8 @@ class Runner:
             assert self.may_take
             if self.state is State.ASKING:
                 self.source.streak += 1
+            self.source.has_started = True
+            self.source.is_denied = False
             self.ticket = b""
             self._become(State.RUNNING)
             self._slots.assign()

@@ -341,7 +341,7 @@ def run_commit(model: CommitModel, mutations: Sequence[Mutation], protocol: str)
     reads, start_ts = ReadSpans((), fits_entry=protocol != "two phases"), model.next_ts()
     write = Write(mutations, reads=reads, snapshot_ts=start_ts, stamp_ts=start_ts * (protocol == "plain"))
     client = ModelClient(model, write)
-    commits = Commits(CommitParts(*[client] * 5), None, (), lambda _write: NokvError("", outcome="unknown"))
+    commits = Commits(CommitParts(*[client] * 5), None, (), lambda _ctx, _write: NokvError("", outcome="unknown"))
     commits._background = client
     try:
         commits.commit(CallContext("commit", 0.0, 1.0, RANDOM), write)

@@ -17,6 +17,7 @@ from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import RegionEpoch
 from nokv.recipes import AsyncQueue
 from tests.client.fakes.fake_cluster import FakeCluster, Fault, ReceivedRequest
+from tests.client.fakes.full_store import FULL_DISK
 from tests.client.fakes.simulation import Simulation
 
 EPOCH = RegionEpoch(1, 1)
@@ -53,6 +54,35 @@ def test_an_unreadable_reply_leaves_the_outcome_unknown(sim: Simulation, keys: t
 
     sim.run(scenario())
     assert not sim.cluster.count(Kind.KV_BATCH_ROLLBACK)
+
+
+def test_the_deadline_cuts_off_no_repetition_of_a_commit_that_a_full_disk_refuses(sim: Simulation) -> None:
+    sim.cluster.rule(lambda one: FULL_DISK if one.kind == Kind.KV_ONE_PHASE else None)
+
+    async def scenario() -> None:
+        async with sim.client(timeout=0.1) as db:
+            for _ in range(200):
+                began = sim.now()
+                with pytest.raises(nokv.TimeoutError, match="the disk is full") as caught:
+                    await commit(db, b"a")
+                assert caught.value.outcome == "not_applied"
+                assert sim.now() - began >= 0.099
+
+    sim.run(scenario())
+
+
+@pytest.mark.parametrize("keys", [(b"a",), (b"a", b"z")])
+def test_a_lost_answer_on_a_full_disk_leaves_the_outcome_unknown_and_names_the_disk(sim: Simulation, keys) -> None:
+    answers = iter([Fault.LOSE_REPLY])
+    sim.cluster.rule(lambda one: next(answers, FULL_DISK) if one.kind == Kind.KV_ONE_PHASE else None)
+
+    async def scenario() -> None:
+        async with sim.client() as db:
+            with pytest.raises(nokv.AsyncCommitUnknownError, match="the disk is full") as caught:
+                await commit(db, *keys)
+            assert await caught.value.resolve()
+
+    sim.run(scenario())
 
 
 @pytest.mark.parametrize(("before", "outcome"), [((), "not_applied"), ((Fault.LOSE_REPLY,), "unknown")])

@@ -105,7 +105,7 @@ class Commits:
         parts: CommitParts,
         lookups: Lookups,
         hooks: Sequence[Hooks],
-        unknown: Callable[[Write], NokvError],
+        unknown: Callable[[CallContext, Write], NokvError],
     ) -> None:
         """`unknown` makes the CommitUnknownError for a write."""
         self._parts = parts
@@ -167,7 +167,7 @@ class Commits:
                 except NokvError as error:
                     if error.outcome != "unknown" or isinstance(error, CommitUnknownError):
                         raise
-                    raise self._unknown(write) from error
+                    raise self._unknown(ctx, write) from error
         finally:
             if write.progress.start_ts:
                 for hook in self._hooks:
@@ -462,7 +462,7 @@ class Commits:
         if not write.progress.commit_ts:
             error = error or error_of(machine.failure or OutcomeUnknown(RegionId(ctx.region)))
             if ctx.maybe_applied:
-                raise ctx.failed(self._unknown(write)) from error
+                raise ctx.failed(self._unknown(ctx, write)) from error
             error.outcome = "not_applied"
             raise ctx.failed(error)
 

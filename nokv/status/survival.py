@@ -56,12 +56,8 @@ class Survival(Struct, frozen=True):
     """Labels and settings that are probably mistakes."""
     has_majorities: bool = True
     """Whether the running nodes are a majority of the control plane and of every region."""
-
-    @property
-    def relies_on_lossy_node(self) -> bool:
-        """Whether a majority remains after the loss of any node, but may then need a node that loses packets."""
-        has_weak_node = any(point.level == NODE for point in self.weak_points)
-        return self.has_majorities and self.losses.get(NODE) == 0 and not has_weak_node
+    doubtful_nodes: tuple[StoreId, ...] = ()
+    """The nodes after whose loss one of their Raft groups has a majority only with a node that loses packets."""
 
     def lines(self) -> list[str]:
         """The result as lines of text."""
@@ -99,7 +95,16 @@ def assess_survival(
     if not unreliable:
         return survival
     note = f"the network of {_listed([f'node {id_}' for id_ in sorted(unreliable)])} loses packets"
-    return structs.replace(survival, losses=assess(working - unreliable).losses, notes=(*survival.notes, note))
+    reliable = working - unreliable
+    doubtful = {
+        store_id
+        for voters in _voter_sets(layout.group_zero.quorums(), placements)
+        for store_id in voters & working
+        if _stops((voters,), working - {store_id}, reliable - {store_id})
+    }
+    return structs.replace(
+        survival, losses=assess(reliable).losses, notes=(*survival.notes, note), doubtful_nodes=tuple(sorted(doubtful))
+    )
 
 
 @lru_cache(maxsize=2)  # a node repeats its calls each second, usually with the same arguments
@@ -112,7 +117,7 @@ def _assess(
 ) -> Survival:
     labels = dict(labelled)
     levels: dict[str, Domains] = {**Spread(labels).domains(), NODE: {str(id_): frozenset({id_}) for id_ in labels}}
-    voter_sets = {*control, *(voters for quorums, _count in placements for voters in quorums)}
+    voter_sets = _voter_sets(control, placements)
     losses = {
         level: min(losses_survived(voters, running, domains) for voters in voter_sets)
         for level, domains in levels.items()
@@ -125,6 +130,10 @@ def _assess(
             if (stops_control := _stops(control, running, left)) or regions:
                 points.append(WeakPoint(level, name, regions, stops_control))
     return Survival(losses, tuple(points), _notes(labels, leader_zone, running), _has_majorities(voter_sets, running))
+
+
+def _voter_sets(control: Quorums, placements: Placements) -> set[frozenset[StoreId]]:
+    return {*control, *(voters for quorums, _count in placements for voters in quorums)}
 
 
 def _stops(quorums: Quorums, before: frozenset[StoreId], after: frozenset[StoreId]) -> bool:

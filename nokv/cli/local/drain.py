@@ -39,8 +39,9 @@ def drain(url: str, topology: str, store_id: int | None, timeout: float, as_json
         points = health.survives.weak_points if health.problems and health.survives else ()
         if any((point.level, point.name) == (NODE, str(node.store_id)) for point in points):
             warn(f"the cluster does not survive the loss of node {node.store_id} now: {health.sentence}")
-        elif health.survives and health.survives.relies_on_lossy_node:
-            warn(f"the cluster may not survive the loss of a node now: {'; '.join(health.survives.notes)}")
+        elif health.survives and node.store_id in health.survives.doubtful_nodes:
+            notes = "; ".join(health.survives.notes)
+            warn(f"the cluster may not survive the loss of node {node.store_id} now: {notes}")
         send_signal(node, signal.SIGTERM)
         while node.supervisor.is_running() and node.supervisor.status() != psutil.STATUS_ZOMBIE:
             if time.monotonic() - began >= timeout:

@@ -154,5 +154,10 @@ def test_no_promise_relies_on_a_node_that_loses_packets_and_the_cluster_stays_he
     ]
     assert found.state is HealthState.HEALTHY
     assert found.survives.has_majorities
-    assert found.survives.relies_on_lossy_node
-    assert not health("- - - - -", SPREAD).survives.relies_on_lossy_node
+
+
+@pytest.mark.parametrize(("lossy", "doubtful"), [((), ()), ((5,), (1, 3)), ((4,), ()), ((3, 5), (1, 3, 5))])
+def test_the_loss_of_a_node_is_doubtful_if_its_groups_then_need_another_node_that_loses_packets(
+    lossy, doubtful
+) -> None:
+    assert health("- - - - -", SPREAD, lossy=lossy).survives.doubtful_nodes == doubtful

@@ -8,7 +8,7 @@ requests, and the connection with the lowest time is served next. So a connectio
 - A user's request is queued only while the user occupies less of the queue than is still free. So there is always space
   for another user.
 - A request that has waited for half of its time is refused as busy. Its client then knows that nothing was written and
-  that the leader is alive. The repeated request gets its former position.
+  that the leader is alive. The repeated request gets its former position, up to POSITION_COST_MAX.
 """
 
 from bisect import insort
@@ -31,6 +31,11 @@ REQUEST_BYTES_MIN: Final = 4096
 """A request counts as at least this many bytes, which limits their number to 32,768."""
 REFUSED_CALLS_MAX: Final = 256
 """Maximum number of refused calls of one connection whose position in the queue is remembered."""
+POSITION_COST_MAX: Final = 1000
+"""A refused call loses its position when this much of its work has been served since the refusal.
+
+A large commit is one call of many rounds. With a lasting position, it would starve the later calls of its connection.
+"""
 FORGET_MS: Final = 2000
 """An idle connection keeps its virtual time for this long: twice the longest pause of a client between attempts."""
 
@@ -64,11 +69,21 @@ T = TypeVar("T", bound=Queued)
 _call_ms: Final = attrgetter("call_ms")
 
 
+class _Position:
+    """The position of a refused call, and the cost that has been served since the refusal."""
+
+    __slots__ = ("call_ms", "cost")
+
+    def __init__(self, call_ms: int) -> None:
+        self.call_ms: Final = call_ms
+        self.cost = 0
+
+
 class _Connection(Generic[T]):
     def __init__(self, user: bytes) -> None:
         self.user: Final = user
         self.waiting: deque[T] = deque()
-        self.refused: Final[dict[int, int]] = {}  # trace of a call -> its call_ms
+        self.refused: Final[dict[int, _Position]] = {}  # by the trace of the call
         self.virtual_time = 0
         self.active_ms = 0
 
@@ -107,7 +122,8 @@ class FairQueue(Generic[T]):
         if not connection.waiting:
             self._user_connections[connection.user] += 1
             self._schedule(address, connection)
-        request.call_ms = connection.refused.get(request.frame.trace, now_ms)
+        position = connection.refused.get(request.frame.trace)
+        request.call_ms = position.call_ms if position and position.cost < POSITION_COST_MAX else now_ms
         if request.call_ms < now_ms:
             insort(connection.waiting, request, key=_call_ms)
         else:
@@ -123,8 +139,10 @@ class FairQueue(Generic[T]):
         if request.is_late(now_ms):
             self._refuse_late(connection, request)
         else:
-            cost = serve(request, now_ms) * self._user_connections[connection.user]
-            connection.virtual_time = self._virtual_time + cost
+            cost = serve(request, now_ms)
+            connection.virtual_time = self._virtual_time + cost * self._user_connections[connection.user]
+            if position := connection.refused.get(request.frame.trace):
+                position.cost += cost
         if connection.waiting:
             self._schedule(address, connection)
         else:
@@ -162,7 +180,7 @@ class FairQueue(Generic[T]):
 
     def _refuse_late(self, connection: _Connection[T], request: T) -> None:
         if request.frame.trace:
-            connection.refused[request.frame.trace] = request.call_ms
+            connection.refused[request.frame.trace] = _Position(request.call_ms)
             if len(connection.refused) > REFUSED_CALLS_MAX:
                 del connection.refused[next(iter(connection.refused))]
         self._refuse(request.address, request.frame, WAITED)

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from nokv.proto.frame import Frame, Kind
-from nokv.workers.fairness.fair_queue import FULL, QUEUE_BYTES_MAX, WAITED, FairQueue, Queued
+from nokv.workers.fairness.fair_queue import FULL, POSITION_COST_MAX, QUEUE_BYTES_MAX, WAITED, FairQueue, Queued
 
 
 class Queue:
@@ -70,6 +70,19 @@ def test_a_call_that_was_refused_after_half_of_its_time_keeps_its_position():
     assert queue.refused == [(first, WAITED)]
     queue.add(b"a", now_ms=510, call=first)
     assert queue.serve(2, 510) == [(b"a", first), (b"a", second)]
+
+
+def test_a_refused_call_of_many_rounds_does_not_starve_a_later_call():
+    queue = Queue()
+    long = queue.add(b"a")
+    later = queue.add(b"a", now_ms=400)
+    queue.queue.expire(501)
+
+    for now_ms in (510, 520, 530):
+        queue.add(b"a", cost=POSITION_COST_MAX // 2, now_ms=now_ms, call=long)
+        queue.serve(1, now_ms)
+
+    assert [call for _, call in queue.served] == [long, long, later]
 
 
 @pytest.mark.parametrize("seed", range(5))

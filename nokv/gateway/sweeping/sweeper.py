@@ -48,6 +48,12 @@ OTHER_KEYS: Final = 5
 
 OTHER_KEYS of them are reserved for the fence, the metadata and the Sweep record.
 """
+LISTED_SWEEPS: Final = 32
+"""Sweeps in one page of the search for due sweeps.
+
+A worker counts a longer page with a low priority as large, even if it is empty. It would then always treat this client
+as a batch job, and pause no large request for it (nokv.workers.fairness.large_requests).
+"""
 STEP_TIMEOUT_S: Final = 60.0
 """The timeout of one step. It is long, because the step's scan may have to skip many deleted elements."""
 
@@ -78,7 +84,7 @@ async def sweep(db: AsyncClient) -> None:
     count = max(1, step_keys // SWEEP_KEYS_MIN)
     end = sweeps_at(now_ms + 1)
     with nokv.low_priority():
-        while due := [pair.key async for pair in db.scan(start, end, limit=count, keys_only=True)]:
+        while due := [pair.key async for pair in db.scan(start, end, limit=count, page=LISTED_SWEEPS, keys_only=True)]:
             await _carry_out(db, due, now_ms, step_keys)
             start = due[-1] + b"\0"
 

@@ -65,7 +65,7 @@ from nokv.client.limits import (
 from nokv.client.lookup import Found, Query
 from nokv.client.priority import priority_bits
 from nokv.client.results import CasResult, Change
-from nokv.client.routing.retry import RegionRequest, waits_for_space
+from nokv.client.routing.retry import RegionRequest
 from nokv.client.routing.scan_range import scan_range, watch_range
 from nokv.client.spaces.codecs import Codec
 from nokv.client.transactions.retry_state import OnRetry
@@ -673,7 +673,7 @@ class AsyncClient:
         start_ts = write.progress.start_ts
         primary = write.mutations[0].key
         text = f"transaction {start_ts} may be committed: the commit was sent, but not answered in time"
-        if waits_for_space(ctx):
+        if ctx.last is not None and ctx.last.code == "disk_full":
             text += f"; another attempt was refused: {ctx.last}"
         return AsyncCommitUnknownError(text, start_ts=start_ts, primary=primary, client=self)
 

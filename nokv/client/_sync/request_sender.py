@@ -36,16 +36,7 @@ from nokv.client.routing.discovery import Discovery
 from nokv.client.routing.local_reads import LocalReads
 from nokv.client.routing.older_nodes import OlderNodes
 from nokv.client.routing.region_cache import RegionCache, learn_topology
-from nokv.client.routing.retry import (
-    Exchange,
-    NextStep,
-    OnRefusal,
-    RegionRequest,
-    classify,
-    is_temporary,
-    pause_for_space,
-    waits_for_space,
-)
+from nokv.client.routing.retry import Exchange, NextStep, OnRefusal, RegionRequest, classify, is_temporary
 from nokv.proto.control import HelloReply, RegionRoute, RoutesRequest, StoreInfo
 from nokv.proto.errors import KeyIsLocked, NotLeader, OutcomeUnknown, decode_error
 from nokv.proto.frame import Kind, encode_body
@@ -394,8 +385,6 @@ class RequestSender:
             latest = self.cache.current(route)
             if latest is not None and ctx.attempts_in(route.region.id).is_new(latest.region):
                 return 0.0
-            if waits_for_space(ctx):
-                return pause_for_space(ctx, decision.delay_s, self.net.now())
         elif decision.lock is not None:
             if resolve_lock is None:
                 raise ctx.failed(error_of(decision.lock))

@@ -55,10 +55,6 @@ ELECTION_PAUSE_S: Final = 0.25
 RESERVED_PAUSE_S: Final = 0.02
 """Longest pause of a write that has met a reserved key and does not queue. The leader admits its first retry unless the
 reservation is strict."""
-LAST_ROUND_S: Final = 0.05
-LAST_ROUND_SHARE: Final = 0.1
-"""A write that a full disk has refused is not repeated in the last LAST_ROUND_S of its call, or in this share of a
-shorter call. A longer time would make more writes miss space that returns just before their deadline."""
 READ_ONLY_KINDS: Final = READ_KINDS | {Kind.TSO, Kind.STORE_LIST, Kind.OPERATIONS, Kind.ACCESS}
 """Requests that change nothing. SCHEDULERS is missing because it can switch schedulers, too."""
 
@@ -210,23 +206,6 @@ def classify(
         decision.next_step.value, decision.delay_s, trace_text(ctx.trace),
     )  # fmt: skip
     return decision
-
-
-def waits_for_space(ctx: CallContext) -> bool:
-    """Whether the last refusal of a leader was for its full disk."""
-    return ctx.last is not None and ctx.last.code == "disk_full"
-
-
-def pause_for_space(ctx: CallContext, delay_s: float, now: float) -> float:
-    """The pause after a refusal for a full disk: `delay_s`, or all remaining time if little would be left after it.
-
-    The next request would probably be refused too. But if its answer missed the deadline, the outcome would be unknown.
-    """
-    left_s = ctx.deadline - now
-    needed_s = min(LAST_ROUND_S, LAST_ROUND_SHARE * (ctx.deadline - ctx.started))
-    if ctx.maybe_applied or left_s - delay_s >= needed_s:
-        return delay_s
-    return max(delay_s, left_s)
 
 
 def learn(cache: RegionCache, *, route: RegionRoute, store_id: StoreId, answer: Answer) -> None:

@@ -56,21 +56,6 @@ def test_an_unreadable_reply_leaves_the_outcome_unknown(sim: Simulation, keys: t
     assert not sim.cluster.count(Kind.KV_BATCH_ROLLBACK)
 
 
-def test_the_deadline_cuts_off_no_repetition_of_a_commit_that_a_full_disk_refuses(sim: Simulation) -> None:
-    sim.cluster.rule(lambda one: FULL_DISK if one.kind == Kind.KV_ONE_PHASE else None)
-
-    async def scenario() -> None:
-        async with sim.client(timeout=0.1) as db:
-            for _ in range(200):
-                began = sim.now()
-                with pytest.raises(nokv.TimeoutError, match="the disk is full") as caught:
-                    await commit(db, b"a")
-                assert caught.value.outcome == "not_applied"
-                assert sim.now() - began >= 0.099
-
-    sim.run(scenario())
-
-
 @pytest.mark.parametrize("keys", [(b"a",), (b"a", b"z")])
 def test_a_lost_answer_on_a_full_disk_leaves_the_outcome_unknown_and_names_the_disk(sim: Simulation, keys) -> None:
     answers = iter([Fault.LOSE_REPLY])

@@ -539,13 +539,15 @@ def raise_format(path: str | os.PathLike[str], data_format: int) -> int:
     if stamp is None:
         raise MissingDataError(where, missing_text("the data of the node"))
     if stamp.format >= data_format:
-        sync_directory(where)  # the process that has replaced the stamp may have died before this step
+        # An earlier process may have raised the format, and died before it synced the directory.
+        sync_directory(where)
         return stamp.format
     raised = msgspec.structs.replace(stamp, format=data_format)
     try:
         write_stamp(where, raised)
     except OutOfSpaceError:
-        _overwrite(where / STAMP_FILE, format_stamp(raised))  # a full disk must not stop the manifest process
+        # Overwriting in place needs no free space, so a full disk does not stop the manifest process.
+        _overwrite(where / STAMP_FILE, format_stamp(raised))
     return data_format
 
 
@@ -670,7 +672,7 @@ class Condition(Struct, frozen=True):
     """The check that the files have failed, or "" if the files count as intact."""
     run: int = 0
     ends: int = 0
-    """How often known damage has ended the worker in the run of the node with the number `run`."""
+    """How often known damage has ended the worker since the node was started. `run` has the number of that start."""
     abandoned: dict[int, int] = {}
     """Maps the incarnation (one start) of a proposing process to the sequence number from which the writes of that
     proposer have no effect (nokv.workers.damage).

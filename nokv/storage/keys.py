@@ -174,7 +174,10 @@ def has_timestamp(key: bytes) -> bool:
 
 
 def next_key(encoded_key: bytes) -> bytes:
-    """Like `after_versions`, but no longer than the key, so that the bound can be stored."""
+    """Return a bound above all versions of a key.
+
+    Unlike the result of `after_versions`, the bound has the same length as the key, so it is short enough to be stored.
+    """
     return encoded_key[:-1] + bytes([encoded_key[-1] + 1])
 
 

@@ -106,7 +106,7 @@ class MemoryEngine(_Tables):
     def __init__(self, *, capacity_bytes: int | None = None, manual_checkpoints: bool = False) -> None:
         super().__init__(tuple(SortedDict() for _ in ColumnFamily))
         self._live_tables = self.tables
-        # Constant, or set by the owner.
+        # Settings. The engine itself never changes them.
         self.capacity_bytes = capacity_bytes
         self.manual_checkpoints = manual_checkpoints
         # The value that each changed key had at the last checkpoint, or None if the key was absent. `crash` restores
@@ -126,7 +126,7 @@ class MemoryEngine(_Tables):
         self._watcher: Watcher | None = None
         self._tracker: Tracker | None = None
         self._tally: Tally | None = None
-        # Derived.
+        # Values that are derived from the data.
         self._used_bytes = 0
         self._dirty_bytes = 0
         self._checkpoints = 0

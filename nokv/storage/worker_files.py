@@ -26,8 +26,9 @@ HEAD_BYTES: Final = 8192
 An empty file would count as missing.
 """
 RECORDS_PER_LOG: Final = 1 << 44
-"""Each new log begins at the next multiple of this position, which takes 5 years to reach at 100,000 records per
-second. Positions must not fall, because other stores would conclude from a shorter log that the disk was rolled back.
+"""A log that replaces another log numbers its records from the next multiple of this value. A log needs 5 years to
+write this many records, at 100,000 per second. Positions must not fall, because other stores would conclude from a
+shorter log that the disk was rolled back.
 """
 
 

@@ -152,7 +152,8 @@ class FileCopy:
 
     @property
     def is_urgent(self) -> bool:
-        """Whether the next step must not wait, because the engine has changed so much."""
+        """Whether the next step must run without a pause, because the copy has many uncommitted pages or has fallen
+        behind the writes to the engine."""
         if self._bound.estimate() * self.page_bytes >= COMMIT_BYTES:
             return True
         return self._owed_bytes >= COMMIT_BYTES and not self.is_waiting
@@ -284,7 +285,7 @@ class FileCopy:
             raise StorageError(f"replacing {data_file}: {error}") from error
 
     def discard(self) -> None:
-        """End the transaction and remove the names. The caller frees the file with `free_file`."""
+        """End the copy's transaction and unlink its files. The caller frees their space with `free_file`."""
         self._txn.abort()
         self.unlink()
 
@@ -351,7 +352,8 @@ def remove_copies(directory: Path) -> None:
     """
     leftovers = sorted(directory.glob(f"{COPY_PREFIX}*"))
     if leftovers:
-        # The data file may have been replaced. Its name may not be durable yet, and the lock file may be the old one.
+        # The crash may have come just after the copy was renamed to the data file. So remove the lock file, which may
+        # belong to the old data file, and make the rename durable.
         (directory / LOCK_FILE).unlink(missing_ok=True)
         sync_directory(directory)
         for path in leftovers:

@@ -225,7 +225,7 @@ class LmdbEngine(LmdbReads):
         super().__init__((), ReadAhead())
         assert map_bytes_initial >= 2 * map_margin_bytes
         assert map_bytes_step >= 2 * map_margin_bytes
-        # Constant.
+        # Fields that never change.
         self._path = Path(path).resolve()
         self._step_bytes = map_bytes_step
         self._margin_bytes = map_margin_bytes
@@ -233,7 +233,7 @@ class LmdbEngine(LmdbReads):
         self._preallocate_bytes = preallocate_bytes
         self._readers_max = readers_max
         self._data_fd = -1
-        # Volatile.
+        # State that exists only in memory.
         self._synced = False
         """Whether the last commit is durable."""
         self._running: Future[None] | None = None
@@ -246,7 +246,7 @@ class LmdbEngine(LmdbReads):
         self._tracker: Tracker | None = None
         self._tallies: list[Tally | None] = [None for _ in ColumnFamily]
         self._long_read_bytes = 0
-        # Compaction.
+        # The state of a compaction.
         self.copy: FileCopy | None = None
         """The new file, until a checkpoint has switched to it."""
         self.has_holes = False
@@ -779,8 +779,8 @@ class LmdbEngine(LmdbReads):
             remove_copies(self._path)
             file_bytes = existing.stat().st_size if existing.exists() else 0
             map_bytes = max(map_bytes_initial, self._rounded(file_bytes + self._margin(file_bytes)))
-            # Open with sync first. Opening may create the databases, and there may be no kept head yet with which to
-            # undo that commit after a crash.
+            # Open the file once with LMDB's own syncs. Opening may create the databases in a commit, and head.py may
+            # not yet have saved the meta pages that it needs to undo an unsynced commit after a crash.
             self._environment(self._path, map_bytes, sync=True)[0].close()
             self._env, self._dbs = self._environment(self._path, map_bytes, sync=False)
             self._env.reader_check()

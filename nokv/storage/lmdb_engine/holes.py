@@ -60,7 +60,7 @@ class FreePages:
         self.last_page: Final[int] = last_page
 
     def runs(self, key_max: int) -> Iterator[Run]:
-        """The runs of the records up to a key, in descending order."""
+        """Yield the series of adjacent free pages that the free list has up to a key, in descending order."""
         for key, pages in self._records(self._root, self._depth, key_max):
             first = _END
             count = 0

@@ -56,12 +56,12 @@ class PageBound:
     )
 
     def __init__(self, shapes: Sequence[TreeShape], *, page_bytes: int, file_pages: int) -> None:
-        # Constant.
+        # Fields that never change.
         self._shapes = tuple(shapes)
         self._file_pages = file_pages
         self._page_bytes = page_bytes
         self._node_max = page_bytes // 2 - PAGE_HEADER_BYTES - NODE_OVERHEAD_BYTES
-        # Counted, for each tree.
+        # Counters of the changes, with one item for each tree.
         self._changes = [0] * len(self._shapes)
         self._bytes = [0] * len(self._shapes)
         self._whole_pages = 0

@@ -95,7 +95,7 @@ class Pages:
         return range(number, number + count)
 
     def long_value(self, pages: range, value_bytes: int) -> bytes:
-        """The value in the result of `overflow_pages`."""
+        """Extract a long value from the pages that `overflow_pages` has returned."""
         data = self._read(pages.start * self.page_bytes, len(pages) * self.page_bytes)
         return data[_OVERFLOW.size : _OVERFLOW.size + value_bytes]
 

@@ -32,7 +32,8 @@ The true size depends on the device.
 """
 READ_FACTOR: Final = 8
 PAUSED_MAX: Final = 256
-"""Number of the latest runs that a scan can continue."""
+"""Number of recently ended runs (series of related reads) that are remembered, so that a later scan can continue
+them."""
 LONG_VALUE_BYTES: Final = 16 << 10
 QUIET_CHECKS: Final = 64
 """After this many calls of `check` without a read from the disk, the engine assumes that values are in memory, and
@@ -70,7 +71,8 @@ class ReadAhead:
         return self._ranges[0] if len(self._ranges) == 1 else (0, 0)
 
     def step(self) -> None:
-        """Switch read-ahead according to what the run has used and read."""
+        """Switch read-ahead on or off, by comparing the bytes that the current run has used with the bytes that it has
+        read from the disk."""
         self._count()
         self._switch(on=0 < self._read_bytes <= READ_FACTOR * self._used_bytes - WINDOW_BYTES)
         self.bytes_left = self._step_bytes = STEP_BYTES if self.is_on else RUN_BYTES

@@ -33,7 +33,7 @@ _SEEDS: Final = tuple(
     tuple(extend(0, bytes([cf]) + length.to_bytes(2, "little")) for length in range(ENGINE_KEY_BYTES_MAX + 1))
     for cf in ColumnFamily
 )
-"""Checksums over column family and key length, from which the checksum of a value continues."""
+"""Precomputed CRCs for each column family and key length. The checksum of a record starts from one of these values."""
 _RESIDUE: Final = extend(0, bytes(CHECKSUM_BYTES))
 """Any bytes followed by their own CRC have this constant CRC. So a read verifies a stored value without splitting off
 its checksum."""

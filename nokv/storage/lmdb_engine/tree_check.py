@@ -135,7 +135,7 @@ class _Walk:
             raise self._file.damage(f"{name} has {records:,} records instead of {tree.records:,}")
 
     def _descriptions(self) -> dict[ColumnFamily | None, Tree]:
-        """The trees of the file. A file that was never used lacks some."""
+        """Read the descriptions of the file's trees. A file that was never used does not have all trees yet."""
         families = {database_name(cf): cf for cf in ColumnFamily}
         trees: dict[ColumnFamily | None, Tree] = {None: self._file.free}
         for leaf in self._leaves(self._file.main, b"", has_numbers=False):

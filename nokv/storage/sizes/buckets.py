@@ -33,7 +33,7 @@ _META: Final = ColumnFamily.META
 _STAMP: Final = b"1 %d"
 """Version of the format, and the transaction whose data the buckets match."""
 _TRACKED_STAMP: Final = b"2 %d"
-"""The stamp that says that the records of the engine's Tracker match the data too.
+"""A variant of _STAMP. It says that the stored records of the engine's Tracker (the garbage map) also match the data.
 
 These records cannot have a separate stamp, because version 0.3 would not delete that stamp when a compaction renumbers
 the transactions. An outdated stamp could then match a new number by chance.
@@ -139,7 +139,8 @@ class Buckets:
     def added_run(self, keys: Sequence[bytes], sizes: Sequence[int], are_first: Sequence[bool]) -> None:
         """See Tally."""
         bucket = self.items[self.index(keys[-1])]
-        if bucket.start > keys[0][:-TS_BYTES]:  # several buckets count these records and their keys
+        # The keys span several buckets, so count each record separately.
+        if bucket.start > keys[0][:-TS_BYTES]:
             for key, size_bytes, is_first in zip(keys, sizes, are_first, strict=True):
                 self.added(key, size_bytes, is_first)
             return

@@ -53,7 +53,10 @@ class RangeSize(NamedTuple):
 
 
 class Budget:
-    """The cost of the reads that are still allowed. The last scan may exceed it."""
+    """How much a caller may still read, in the cost units of `Engine.record_sizes`.
+
+    The last scan may exceed the budget.
+    """
 
     __slots__ = ("cost",)
 
@@ -120,8 +123,9 @@ class SizeMap:
     def smaller_share(self, start: bytes, key: bytes, end: bytes, budget: Budget) -> float | None:
         """The share of a range's bytes on the smaller side of `key`, or None if the budget does not suffice.
 
-        The bucket that has `key` inside counts for neither side, and is cut only if `maintain` would not join it again.
-        So the result may be too low by twice MIDDLE_ERROR_MAX. REQUIRES: `measure` has returned the size of the range.
+        A large bucket that contains `key` is cut there. A small bucket is not cut, because `maintain` would join it
+        again, and it counts for neither side. So the result may be too low by twice MIDDLE_ERROR_MAX. REQUIRES:
+        `measure` has returned the size of the range.
         """
         buckets = self._buckets
         items = self._buckets.items
@@ -286,7 +290,7 @@ class SizeMap:
         return _Scanned(commits, txn_records, stop or end)
 
     def _cut(self, at: int, scanned: _Scanned, end: bytes) -> bool:
-        """Give the part of a bucket below `end` the counts of the scan.
+        """Cut a bucket at `end`. The lower part gets the exact counts that the scan has found.
 
         Returns False if this part is the whole bucket.
         """

@@ -104,7 +104,7 @@ class GroupIndex:
     )
 
     def __init__(self, region_id: RegionId, table: SegmentTable) -> None:
-        # Constant.
+        # Fields that never change.
         self.region_id = region_id
         self._table = table
         # Small state, and the position of its latest record (None: never written).

@@ -48,7 +48,7 @@ from nokv.storage.wal.segments import (
 
 ENTRY: Final = int(RecordKind.ENTRY)
 HARD_STATE: Final = int(RecordKind.HARD_STATE)
-"""Plain numbers, because comparing them is faster."""
+"""The kinds of records as plain integers, which are faster to compare than the members of an enum."""
 
 KIB: Final = 1 << 10
 MIB: Final = 1 << 20
@@ -122,7 +122,7 @@ class Wal:
 
     def __init__(self, disk: Disk, *, segment_bytes: int = SEGMENT_BYTES, cache_bytes: int = CACHE_BYTES) -> None:
         assert SEGMENT_BYTES_MIN <= segment_bytes <= SEGMENT_BYTES_MAX
-        # Constant.
+        # Fields that never change.
         self._disk = disk
         self._segment_bytes = segment_bytes
         # In-memory view of the durable records, for the reclaimer and the groups.

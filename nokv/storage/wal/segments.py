@@ -109,7 +109,7 @@ class SegmentScan:
     __slots__ = ("data", "end", "last", "segment", "sequence", "tells_synced", "torn_bytes")
 
     def __init__(self, segment: int, data: bytes, *, last: bool) -> None:
-        # Constant.
+        # Fields that never change.
         self.segment = segment
         self.data = data
         self.last = last
@@ -198,7 +198,8 @@ def is_torn(data: bytes, start: int) -> bool:
     if zeros_from == start:
         return True
     border = -(-zeros_from // SECTOR_BYTES) * SECTOR_BYTES
-    # The bytes before the border were written. So the bad record is torn only if it extends beyond the border.
+    # `border` is the first sector boundary from which only zeros follow. The bytes before it were written, so the bad
+    # record is torn only if it extends beyond `border`.
     reaches = start + HEAD_BYTES if head is None else end
     return border < size and border < reaches
 

@@ -77,7 +77,9 @@ def run(config: NodeConfig, worker_id: WorkerId) -> int:
         return findings.process_ends(error, order)
     except StorageError as error:
         if not isinstance(error, OtherVersionError | OutOfSpaceError):
-            record_crash(part / "lmdb")  # LMDB reports some damage as another failure
+            # LMDB reports some damage as a general failure. So count the error like a crash: after repeated crashes,
+            # the next process checks the file.
+            record_crash(part / "lmdb")
         raise
     finally:
         findings.close()

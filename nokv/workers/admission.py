@@ -194,7 +194,11 @@ class Admission:
         self._throttle = _throttle_of(config)
         self.free_bytes = -1  # the disk was not checked yet
         self.disk_full = False
-        """Whether the disk is full. Unlike the other flags of this name (`Worker.set_disk`), damage does not set it."""
+        """Whether the disk is full.
+
+        Other classes also set their `disk_full` flag for damaged files, but this class does not (see
+        `Worker.set_disk`).
+        """
         self.reusable_bytes = 0
         """Size of the free pages in the data file.
 
@@ -204,7 +208,8 @@ class Admission:
         """The reserve of a full disk is used up when the free space has fallen to this size."""
         self._log_full = False
         self.refuses_deletes = False
-        """Whether the rest of a full disk is needed to collect the keys that are already deleted."""
+        """Whether deletes are refused, because garbage collection needs the last free space of the disk to remove the
+        keys that are already deleted."""
         self.degraded_disks: tuple[StoreId, ...] = ()
         """Stores with a slow or nearly full disk. Such a store would pass on any leadership that it receives
         (leader_eviction.py)."""
@@ -336,7 +341,9 @@ class Admission:
         if type(read) is LookupRequest and read.ts in (0, LATEST):
             return self._offer_unstamped(address, frame, read, replica, effects, now_ms)
         if self._reserve.is_exhausted and replica.leader and not replica.leads:
-            return replica.not_leader()  # the read could wait for entries that this follower ignores
+            # A follower with almost no disk space may ignore new entries (base/disk_reserve.py). The read could wait
+            # for these entries in vain, so send the client to the leader.
+            return replica.not_leader()
         if type(read) is ChangesRequest and read.ts != LATEST and replica.leads:
             self.watchers.note(address, read, now_ms)
         deadline_ms = now_ms + min(frame.deadline_ms, self._config.limits.read_timeout_ms)
@@ -500,12 +507,14 @@ class Admission:
             return True  # otherwise it would overtake a waiting write of the same client and key
         is_prewrite = isinstance(footprint.request, PrewriteRequest)
         if write.assign_ts and proposals.must_stamp:
-            # The write must commit above the LookupReply.issued_ts of earlier lookups. If it cannot get a timestamp,
-            # a recorded read raises its commit timestamp instead.
+            # An earlier lookup was answered without a timestamp, and this write must commit above the `issued_ts` in
+            # that reply. A new timestamp ensures this order. If the write cannot get a new timestamp, record a read
+            # instead, because a write always commits above all recorded reads.
             if not is_prewrite and not self._timestamps.is_silent:
                 return True
             proposals.note_read(self._issued.passed_ts())
-        # A user with limited rights may have made up a start timestamp that the oracle has not confirmed.
+        # A user with limited rights may have made up the start timestamp. If the oracle has not confirmed it yet, the
+        # write waits for a new timestamp, against which its start timestamp is checked.
         return is_from_user and not is_prewrite and footprint.read_ts > self._issued.limit_ts
 
     def _awaits_oracle(self, address: bytes, kind: int, request: KvRequest) -> bool:
@@ -544,7 +553,8 @@ class Admission:
         self, request: KvRequest, replica: Replica, effects: Effects, now_ms: int
     ) -> errors.ServerIsBusy | None:
         """Refuse a lock that would delay the reads and backups of other users for long after its client has gone. The
-        clock of this node may be behind, so the leader asks the oracle, and the client may try again."""
+        expiry may only seem too late because this node's clock is behind. So the leader asks the oracle for the time,
+        and the client may try again."""
         if isinstance(request, PrewriteRequest):
             expiry_ms = physical_ms(request.start_ts) + request.lock_ttl_ms
         elif isinstance(request, TxnHeartbeatRequest):
@@ -609,7 +619,7 @@ def _with_free_items(
 
 
 def overwritten_by(later: Footprint, writes: Sequence[PendingWrite]) -> Iterator[PendingWrite]:
-    """The prefetched writes with a key that a later request begins to write."""
+    """Return the waiting prefetched writes that have a key which a later request also writes."""
     request = later.request
     if isinstance(request, DeleteRangeRequest):
         start, end = request.start, request.end

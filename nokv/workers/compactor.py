@@ -39,9 +39,10 @@ CHECK_MS: Final = 1000
 BUSY_CHECK_MS: Final = 100
 """Replaces CHECK_MS during a compaction, while a command waits, and while the disk is full."""
 BUCKETS_PER_MS: Final = 100
-"""After adding up the sizes of all key ranges (buckets), the compactor waits a millisecond for this many buckets.
+"""Limits how often the compactor adds up the sizes of all key ranges (buckets).
 
-So the sums take less than 1 % of the time even for large files.
+After each sum, it waits one millisecond for every BUCKETS_PER_MS buckets. So the sums take less than 1 % of the time
+even for large files.
 """
 SYNC_POLL_MS: Final = 2
 """Time after which a step that waits for a sync looks again."""
@@ -57,7 +58,10 @@ LOG_WAIT_MS_MAX: Final = 30_000
 KEEP_FREE_BYTES_MIN: Final = 8 * MIB
 """Space that a copy always leaves for logs and checkpoints. See `_keep_free_bytes`."""
 PUNCH_FACTOR: Final = 1.5
-"""Holes are punched for this multiple of the copy's expected size, which may be too low by a third."""
+"""Free pages are returned to the file system until it has room for this multiple of the copy's expected size.
+
+The margin is needed because the expected size may be too low by a third.
+"""
 
 
 class Phase(Enum):
@@ -235,7 +239,8 @@ class Compactor(Job):
         policy = self._policy
         disk_full = self._worker.admission.disk_full
         is_due = policy.is_due(self._host.config.gc, now_ms, disk_full=disk_full)
-        is_due &= disk_full or not self._host.copies_data  # a replica that arrives or leaves changes the size
+        # A replica that arrives or leaves changes the size of the data, so wait for it unless the disk is full.
+        is_due &= disk_full or not self._host.copies_data
         if commands.open:
             commands.update(commands.open, CompactionStage.WAITING, self._size_bytes())
         if not (is_due or commands.open) or self._worker.admission.is_shutting_down or not self._turn.take():
@@ -245,7 +250,8 @@ class Compactor(Job):
         needed_bytes = policy.copy_bytes + self._keep_free_bytes()
         punchable_bytes = max(policy.unused_bytes - self._engine.hole_bytes(), 0)
         if free_bytes < needed_bytes:
-            # The pages that further checkpoints free cannot be punched, and checkpoints into holes need space.
+            # The copy fits only if free pages of the old file are returned to the file system. Checkpoints then need
+            # extra space: they must allocate such pages again, and the pages that they free cannot be returned.
             needed_bytes += 2 * policy.work_bytes
         if free_bytes + punchable_bytes < needed_bytes:
             self._turn.release()

@@ -220,7 +220,9 @@ class LeaderEviction:
                 self._slow_sync_ms = now_ms
             self._busy_ticks = self._late_ticks = 0
         if self._slow_syncs >= SLOW_SYNCS_MAX and not any(replica.leads for replica in self._replicas.values()):
-            self.slow = True  # a store without leaderships cannot compare disks, but should not get a leadership
+            # Only a leader can compare its disk with those of other stores. A store that leads nothing goes by the
+            # number of its slow syncs instead, so that it is not given a leadership.
+            self.slow = True
         self.slow &= now_ms - self._slow_sync_ms < RECOVERED_MS
 
     def _transfer_to_better_stores(self) -> None:

@@ -90,7 +90,7 @@ class TickTimer:
         self.ticks = self.due_ms // tick_ms - now_ms // tick_ms
 
     def shorten(self, now_ms: int) -> None:
-        """Shorten a long tick, because a replica has woken up."""
+        """Bring the next tick forward if it was to cover several intervals, because a replica has woken up."""
         if self.ticks > 1:
             self.due_ms = min(self.due_ms, now_ms + self._tick_ms)
             self.ticks = 1

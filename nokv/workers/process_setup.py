@@ -80,7 +80,8 @@ def open_part(config: NodeConfig, name: str, holds: DirectoryKind, *, make: bool
     """
     storage = config.storage
     directory = DataDir.open(Path(config.node.data_dir) / name, holds, wait_s=ENDING_S, make=make)
-    # The engine raises CorruptionError for a damaged file, which begins the repair of a worker.
+    # For a worker that can be repaired, check only that the files exist. If a file is damaged, opening the engine
+    # raises CorruptionError, and that error begins the repair.
     is_repairable = holds is DirectoryKind.WORKER and not read_condition(directory.path).is_replacing
     find_fault = absent_files if is_repairable else missing_files
     if directory.stamp.cluster_id and (lacks := find_fault(directory.path)):

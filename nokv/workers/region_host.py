@@ -175,7 +175,8 @@ class RegionHost(ReplicaHost):
         self._led.learn([RegionRoute(one.region) for one in self._led_changes.take().values() if one.leads])
 
     def _prepare_read(self, replica: Replica, now_ms: int) -> None:
-        # Raft may have ended the leadership of a touched replica. Such a replica renews its lease in its visit.
+        # A replica in `_touched` has unprocessed input, which may have ended its leadership. So its lease is renewed
+        # only later, when the pass visits the replica.
         if replica.region_id not in self._touched:
             self.hibernation.renew_lease(replica, now_ms)
         self.tracker.note(Change.READ, {replica.region_id: replica})
@@ -243,11 +244,12 @@ class RegionHost(ReplicaHost):
         """See ReplicaHost. For hibernating replicas, all `ticks` count."""
         leader = self.changes.moves.moving_leader
         if leader is not None and leader.state is State.STOPPED:
-            # This worker's heartbeats would keep the followers from electing another leader.
+            # The leader is stopped for a move. Wake its followers, which would otherwise take this worker's heartbeats
+            # as a sign of a live leader, and never elect another one.
             self.hibernation.wake_others(leader)
         super().tick(now_ms, ticks)
         self.changes.tick(now_ms)
-        self._update_led()  # releases the stopped replicas
+        self._update_led()  # drops the references to stopped replicas, so that their memory is freed
         self.write_timestamps.tick(self.effects, now_ms)
         self.issued.tick(self.effects, now_ms)
 

@@ -244,7 +244,8 @@ class ReplicaHost:
             if message.type is _APP_RESP:
                 self.ranking.acknowledged(StoreId(frame.request_id), replica.region_id, message)
             elif message.type is _TIMEOUT_NOW and self._cannot_lead:
-                return False  # the leader picks another successor after an election timeout
+                # Decline the leadership transfer. The leader picks another successor after an election timeout.
+                return False
             if self.reserve.is_exhausted and message.type is _APP:
                 # A follower protects the last space of its disk by ignoring entries (base/disk_reserve.py).
                 lacks_committed = message.commit > replica.log.last_index()
@@ -269,7 +270,8 @@ class ReplicaHost:
 
     def tick(self, now_ms: int, ticks: int) -> None:
         """Advance the logical clocks of awake replicas by one tick. `ticks` tick intervals have passed."""
-        self._has_ticked = True  # followers must now apply entries, even if the sync has not ended
+        # After a tick, followers no longer postpone applying their entries, even if their log sync has not ended.
+        self._has_ticked = True
         if self._awaiting_tick:
             waiting = self._awaiting_tick
             self._awaiting_tick = {}
@@ -383,7 +385,9 @@ class ReplicaHost:
         records. The owner then follows the `events`, and lets the jobs take a step."""
         if self.events:
             self.events.clear()
-        if not (self._touched or self.jobs.active):  # jobs can fill the transaction too
+        # With active jobs, continue even without replicas to visit: jobs write to the open transaction too, so `_apply`
+        # must check whether it is full.
+        if not (self._touched or self.jobs.active):
             self._sync_ended = self._has_ticked = False
             return False
         touched = self._touched
@@ -400,9 +404,11 @@ class ReplicaHost:
         checkpoint = self.checkpoint
         has_ticked = self._has_ticked
         self._sync_ended = self._has_ticked = False
-        # A transaction that cannot be committed anyway may grow to the full size, so that deletes continue for longer.
+        # On a nearly full disk, transactions are kept small so that their checkpoints fit. If a checkpoint has failed
+        # anyway, allow the full size, so that deletes can be applied for longer.
         bytes_max = TRANSACTION_BYTES_MAX // (1 if checkpoint.lacks_space else checkpoint.divisor)
-        if checkpoint.transaction_full or has_ticked or self.jobs.active:  # applied entries are measured below
+        # Check whether the transaction is full. The loop below checks again after it has applied entries.
+        if checkpoint.transaction_full or has_ticked or self.jobs.active:
             checkpoint.set_full(full=self._engine.dirty_bytes() >= bytes_max)
         late: list[Replica] = []
         logged = False

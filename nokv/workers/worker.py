@@ -278,7 +278,8 @@ class Worker:
         exhausted = full and self._is_exhausted(free_bytes)
         if exhausted != self.host.reserve.is_exhausted:
             self.host.reserve.is_exhausted = exhausted
-            self._next_heartbeat_ms = 0  # leaders on other stores may have to refuse writes
+            # Report the change at once, because leaders on other stores may have to refuse writes.
+            self._next_heartbeat_ms = 0
         self.admission.set_disk(free_bytes=free_bytes, full=full, log_full=self.host.log_full)
         # The next three `disk_full` flags are also set for damaged files, however much space is free.
         is_unfit = full or self.findings.is_damaged
@@ -340,7 +341,8 @@ class Worker:
         elif frame.kind == Kind.UNREAD_REPLIES:
             self.host.replies.add_report(_unread_decoder.decode(frame.body), now_ms)
         else:
-            self.gc.lock_cleanup.hurry(RegionId(frame.region_id), self.admission.data_format)  # LOCK_MET
+            # The frame is LOCK_MET: a lock has blocked a user who may not resolve it.
+            self.gc.lock_cleanup.hurry(RegionId(frame.region_id), self.admission.data_format)
 
     # ---- ticks, passes and checkpoints -------------------------------------------------------------------------------
 
@@ -474,7 +476,8 @@ class Worker:
         cost = known_cost(footprint, frame.end - frame.start)
         if not self._large.holds(address, frame, footprint, cost, arrived_ms, now_ms):
             self._admit(address, frame, footprint, arrived_ms, now_ms)
-        return REQUEST_KEYS + min(cost, SMALL_COST_MAX)  # a large request is only decoded in this pass
+        # Cap the cost: this pass has only decoded a large request, which is admitted later.
+        return REQUEST_KEYS + min(cost, SMALL_COST_MAX)
 
     def _admit(self, address: bytes, frame: Frame, footprint: Footprint, arrived_ms: int, now_ms: int) -> None:
         if frame.kind == Kind.KV_LEASED_WRITE:
@@ -513,7 +516,9 @@ class Worker:
         host = self.host
         kind = frame.kind
         if kind != Kind.KV_RESERVE:
-            self._secondaries.hurry(RegionId(frame.region_id))  # the request waits in the region, or changes it
+            # This request may wait for keys of the region, or change the region. So first propose the commits of
+            # secondary locks that the region has deferred.
+            self._secondaries.hurry(RegionId(frame.region_id))
         if kind == Kind.KV_AWAIT_CHANGE:
             self.change_waits.request(address, frame, host.effects, now_ms)
         elif kind in (Kind.KV_RESERVE, Kind.KV_AWAIT_UNLOCK):
@@ -541,8 +546,8 @@ class Worker:
             self._refuse(address, frame, self.findings.refusal(error, region))
 
     def _receive_removal(self, frame: Frame) -> bool:
-        """Handle PeerRemoved. A deletion in a damaged tree could hit other replicas, so the data stay until the files
-        are replaced."""
+        """Handle PeerRemoved. If the data file is damaged, deleting the replica could destroy records of other
+        replicas. Its data then stay until the files are replaced."""
         return not self.findings.is_damaged and self._changes.removals.receive(frame)
 
     def _peer_frame(self, frame: Frame, now_ms: int) -> None:
@@ -619,7 +624,8 @@ class Worker:
         elif frame.kind == Kind.DAMAGE:
             order = decode_damage_order(frame.body)
             if order.incarnation == self._incarnation and order.action is Action.WAIT and self.findings.is_damaged:
-                self.stopped = True  # the next process keeps the files closed
+                # End this process. The next process keeps the damaged files closed (damage/quarantine.py).
+                self.stopped = True
             elif order.incarnation == self._incarnation and order.action is Action.CLOSE:
                 self.stopped = self.offers_files = True
         elif frame.kind == Kind.COMPACTION:

@@ -136,27 +136,27 @@ class Pacer:
 
     @property
     def yields(self) -> bool:
-        """Whether background work yields to requests."""
+        """Whether background work must pause between its steps, to leave time for requests."""
         return self.serving or self.node_serving
 
     def copy_share(self) -> float:
-        """The share for sending snapshots, for receiving them, and for deleting replicas."""
+        """The share of the time for sending snapshots, for receiving them, and for deleting replicas."""
         if not self.yields:
             return 1.0
         guaranteed = min(self.request_share * COPY_PER_REQUEST_TIME, SHARE_MAX)
         return max(SHARE_MAX * self._cpu_availability, SHARE_MIN, guaranteed)
 
     def scrub_share(self) -> float:
-        """The share for checking files, and for comparing replicas."""
+        """The share of the time for checking files, and for comparing replicas."""
         return SCRUB_SHARE if self.yields else SCRUB_SHARE_IDLE
 
     def move_source_share(self) -> float:
-        """The share for sending a replica to another worker."""
+        """The share of the time for sending a replica to another worker."""
         return max(self.copy_share(), min(self.request_share, MOVE_SHARE))
 
     def move_target_share(self) -> float:
-        """The share for receiving a replica from another worker. The source sets the pace, because it knows how urgent
-        the move is."""
+        """The share of the time for receiving a replica from another worker. The source sets the pace, because it knows
+        how urgent the move is."""
         return MOVE_SHARE if self.serving else 1.0
 
     # ---- checkpoints -------------------------------------------------------------------------------------------------

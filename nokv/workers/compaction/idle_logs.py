@@ -1,7 +1,7 @@
 """Truncates the logs of regions that are hardly written any more. The usual rules (replica/log_retention.py) cut a log
 only when it grows, so each region would keep up to 64 MiB of entries for ever, even after its keys are deleted.
 
-Only entries that all replicas have are removed, so no replica needs a snapshot because of it.
+Only entries that all replicas have are removed, so no replica needs a snapshot because of the truncation.
 """
 
 from typing import Final

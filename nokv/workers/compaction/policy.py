@@ -37,7 +37,8 @@ SETTLED_SHARE: Final = 0.999
 SHRUNK_SHARE: Final = 0.8
 """The data counts as shrunk if at most this share is left."""
 SMALL_GAIN_SHARE: Final = 0.2
-"""Share of the file that a follow-up, or a compaction on a full disk, must return."""
+"""Minimum share of the file that a compaction must free under the rules "follow-up" and "full disk" (see the module
+docstring)."""
 REST_FACTOR: Final = 4
 REST_MS_MAX: Final = 30_000
 """A compaction is followed by a pause of REST_FACTOR times its duration, at least WINDOW_MS and at most REST_MS_MAX.
@@ -128,7 +129,7 @@ class CompactionPolicy:
         return self._gain_bytes(self._packed_bytes())
 
     def is_due(self, settings: GcSection, now_ms: int, *, disk_full: bool) -> bool:
-        """Whether one of the rules applies."""
+        """Whether a compaction is due under one of the rules in the module docstring."""
         gain_bytes = self.reclaimable_bytes
         file_bytes = self.use.file_bytes
         if not settings.compact_free_share or now_ms < self._rest_until_ms or gain_bytes < settings.compact_bytes_min:
@@ -169,7 +170,7 @@ class CompactionPolicy:
         return self.use.tree_bytes + self.use.long_value_bytes + self.use.other_bytes
 
     def _estimate_bytes(self) -> int:
-        """The pages of the records if all leaves were full."""
+        """Estimate the bytes that the records would take if all leaf pages were full."""
         use = self.use
         leaf_bytes = max(self._samples[-1].data_bytes - use.long_value_bytes, RECORD_BYTES_MIN * use.records)
         return leaf_bytes + RECORD_OVERHEAD_BYTES * use.records + use.long_value_bytes + use.other_bytes

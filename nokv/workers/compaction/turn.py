@@ -68,5 +68,6 @@ class Turn:
         return True
 
     def _write(self) -> None:
-        with suppress(OSError):  # without the number, the other workers only refuse writes earlier
+        # A failed write is harmless: the other workers then count less free space, and refuse writes earlier.
+        with suppress(OSError):
             os.pwrite(self._fd, b"%0*d" % (_DIGITS, self._borrowed_bytes), 0)

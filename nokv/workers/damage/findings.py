@@ -81,7 +81,7 @@ class Findings:
         try:
             self._store(replace(self._condition, finding=str(error), ends=ends, abandoned=self.abandoned))
         except StorageError:
-            return EXIT_DATA_DIR  # without a record there is no repair
+            return EXIT_DATA_DIR  # the damage could not be recorded, so the next process could not repair it
         return EXIT_DATA_DIR if may_recur and order is Action.SERVE_OR_END else EXIT_UNEXPECTED
 
     def _store(self, condition: Condition) -> None:
@@ -107,7 +107,10 @@ class Findings:
         return ServerFault("damaged-data", f"{text}, which has no other replica: restore a backup")
 
     def write_refusal(self, reader: Reader, keys: Iterable[bytes], region: Region) -> ServerFault | ServerIsBusy | None:
-        """The refusal of a write whose entry would meet damage at one of its keys, and so would end the process."""
+        """Return a refusal if the stored data of one of the write's keys is damaged.
+
+        Applying such a write would end the process.
+        """
         try:
             for key in keys:
                 read_lock(reader, key)

@@ -47,14 +47,14 @@ IDLE_SPEEDUP: Final = 4
 RUN_SPEEDUP: Final = 16
 """A record in a run (a series of adjacent deleted keys) is collected about this many times as fast as a single key.
 
-So within a run, it takes this many times the usual credit to begin a step before its pause has ended. The step is then
-larger, and takes as long as other steps.
+So within a run, a step begins early only when writes have earned this many times the usual credit (the number of
+records that may be removed). Such a step removes more records, but takes no longer than other steps.
 """
 CATCH_UP_FACTOR: Final = 2
 CREDIT_MAX: Final = 16_384
-"""Maximum credit, in records, which limits a step that keeps up with writes.
+"""Maximum credit: the most records that one step may remove to keep up with writes.
 
-The writes of two passes can produce about this much.
+The writes of two passes can produce about this much garbage.
 """
 
 FREE_BYTES_PER_KEY: Final = 128 << 10
@@ -178,7 +178,11 @@ class GarbageCollector(Job):
                     del self._visiting[region_id]
 
     def _next_unchecked(self) -> list[Replica]:
-        """The next few replicas of a round over all of them, which follows each decision of group 0."""
+        """Return the next few replicas to check.
+
+        Whenever group 0 decides a new safe point or collection timestamp, all replicas are checked once, CHECKS_MAX at
+        a time.
+        """
         decided = self.safe_points.safe_point, self.safe_points.collect_ts
         if not self._unchecked and decided != self._checked_for:
             self._checked_for = decided
@@ -264,7 +268,8 @@ class GarbageCollector(Job):
         for _ in range(len(self.collecting)):
             replica = self.collecting.pop(next(iter(self.collecting)))
             if self._replicas.get(replica.region_id) is not replica or not _is_ready(replica):
-                continue  # a replica that becomes ready is visited again
+                # Drop the region from the queue. `_visit_regions` adds it again when its replica is ready.
+                continue
             is_pending = self._progress_of(replica).is_pending(_machine(replica), now_ms)
             if is_pending or self._has_garbage(replica):
                 self.collecting[replica.region_id] = replica
@@ -291,7 +296,8 @@ class GarbageCollector(Job):
         progress.cursor = step.cursor
         self._speedup = RUN_SPEEDUP if step.is_run else 1
         if step.requests and progress.safe_point(_machine(replica)) < safe_points.safe_point:
-            # A region that always has a step in flight would not get to propose the safe point by itself.
+            # Add the new safe point to this step. It is proposed separately only while no step is in flight, which may
+            # never be the case in a region with much garbage.
             step.requests.append(GcRequest(region.epoch, safe_points.safe_point, b"", 0))
         self._propose(replica, step.requests, now_ms)
         return step.records

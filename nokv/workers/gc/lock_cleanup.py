@@ -105,7 +105,8 @@ class _LockScans:
     next_expired_scan_ms: int = 0
     expired_cursor: bytes = b""
     grace_ms: int = GRACE_MS
-    asks_early: bool = False  # the next scan includes overdue locks
+    # Whether the next scan also asks about live locks that are older than OVERDUE_MS.
+    asks_early: bool = False
     has_backlog: bool = False  # a large transaction has ended and left its locks
     lock_free_index: int = -1  # the region had no lock at all at this applied index
 
@@ -247,8 +248,9 @@ class LockCleanup:
             scans.lock_free_index = replica.applied
 
     def hurry(self, region_id: RegionId, data_format: int) -> None:
-        """Make the next scan for expired locks at once and without grace, because a lock blocks a user who may not
-        resolve it. The user's client repeats its request, so this method is called until the lock is gone."""
+        """Scan for expired locks at once, without waiting GRACE_MS after their expiry. A lock has blocked a user who
+        lacks the right to resolve it. The user's client repeats its request, so this method is called until the lock is
+        gone."""
         if region_id in self._replicas:
             scans = self._scans_of(region_id)
             scans.next_expired_scan_ms = scans.grace_ms = 0

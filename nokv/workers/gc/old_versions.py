@@ -55,7 +55,7 @@ class OldVersions:
                     del periods[period]
 
     def refusal(self, pairs: Sequence[tuple[bytes, bytes]], spare_bytes: int) -> InvalidArgument | None:
-        """Refuse a write of a key whose old versions take more than the space that is left for all others."""
+        """Refuse a write of a key whose old versions take more than the space that is left for all other keys."""
         for name in {key.partition(MARK)[0]: None for key, _value in pairs}:
             if name in self._names and (old_bytes := self._names[name][1].total()) > max(NOTED_BYTES, spare_bytes):
                 text = f"old versions of the key {printable(name)} take {old_bytes >> 20} MiB of a nearly full disk"

@@ -21,7 +21,8 @@ from nokv.workers.state.garbage_map import GarbageMap
 SURVEY_COST: Final = 32
 """A survey (`GarbageMap.survey`, a scan for garbage) takes about as long as the collection of this many keys."""
 RUN_RECORDS_MAX: Final = 2048
-"""Maximum number of records of one request. With twice as many, `gc` would stop at its ApplyLimits before the end."""
+"""Maximum number of records of one request. A request of twice this size would exceed the ApplyLimits of
+`nokv.mvcc.gc`, and would be carried out only in part."""
 DISTANCE_MAX: Final = 4
 """A request is extended by up to this many keys to reach the next due key, which is cheaper than another request."""
 
@@ -80,7 +81,9 @@ def plan_step(
                 records = records + len(run)
                 continue
             if requests:
-                break  # the rest of the limits may have been too small for a run
+                # Leave this range to the next step. With its full limits, that step may find a run of deleted keys
+                # here, and then needs no survey.
+                break
             garbage.survey(cursor, high, collect_ts)
             keys = keys + SURVEY_COST
             records = records + SURVEY_COST

@@ -2,6 +2,13 @@
 
 A cluster can have thousands of regions, but only a few busy ones. The cost of a region must depend on its load.
 
+In short, each worker sends *group heartbeats*: one message to each other store, for all its Raft groups together. For
+an idle region, they replace Raft's heartbeats. They keep the followers from campaigning, and renew the leader's lease.
+The followers hibernate first, and then the leader. A replica wakes up when it has work, or when the heartbeats stop.
+
+"Leases" below explains why reads stay correct, and "Elections" why a failed leader is still replaced. "Commit indexes"
+and "Steady leaders" only save CPU time. The docstring of `Hibernation` names the method for each step.
+
 Followers. A leader sends SLEEP_REQUEST to its followers. A follower that agrees replies with SLEEP_READY. After
 SLEEP_READY, the follower treats all group heartbeats of the leader's worker (store_heartbeats.py) as heartbeats of its
 leader, so it needs no ticks. A hibernating follower still accepts and acknowledges entries. SLEEP_REQUEST contains the
@@ -11,12 +18,13 @@ Leaders. A leader needs ticks while it has waiting requests, a follower that lac
 hibernate. A hibernating leader answers reads as long as group heartbeats renew its lease (see "Leases").
 
 Commit indexes. While many regions are written, a leader may hibernate before its followers know that its last writes
-are committed. The next append carries the commit index to the followers. Otherwise the leader wakes up after
-ANNOUNCE_TICKS, or when a follower reads.
+are committed. The next append carries the commit index to the followers. If no append follows, the leader wakes up to
+send the index after ANNOUNCE_TICKS, or when a follower reads.
 
 Steady leaders. While a region is written, its appends do the work of ticks: they carry the commit index, and their
 acknowledgements show that the followers are alive. So a worker with several written regions skips most ticks of a
-leader whose followers hibernate and keep up. Such a tick only sends the delayed entries.
+leader whose followers hibernate and keep up. In place of a skipped tick, the leader only sends the entries that it has
+held back for batching.
 
 Waking up. After each pass, each replica that was visited gets ticks again if it needs them (`update`).
 
@@ -36,20 +44,24 @@ The timer never counts more ticks than have passed. Stores echo heartbeats, so t
 that a quorum of hibernating voters has received. Its lease counts from the time at which its worker sent those
 heartbeats (`lease_from_ms`).
 
-The leader must know that these followers still hibernate. So each heartbeat of a worker says how often its followers
-have woken up. This number exceeds the WAKE messages received if one was lost, or if a follower woke up without sending
-one. If the two numbers differ, the leader no longer assumes that any follower of that worker hibernates. Heartbeats
-that arrive after newer ones are ignored. Heartbeats that a follower received before it began to hibernate also count
-for the lease: a hibernating follower is in the leader's term, so it has not voted in a later term.
+The lease is safe only while the followers of that quorum still hibernate. So each heartbeat of a worker says how often
+its followers have woken up. The leader's worker compares this number with the number of WAKE messages that it has
+received. The numbers differ if a WAKE was lost, or if a follower woke up without sending WAKE. The leader then no
+longer assumes that any follower of that worker hibernates. Heartbeats that arrive after newer ones are ignored.
+Heartbeats that a follower received before it began to hibernate also count for the lease: a hibernating follower is in
+the leader's term, so it has not voted in a later term.
 
 Elections. If the process of a leader fails or is disconnected, no heartbeats arrive. The followers of this leader wake
 up and campaign as if the last group heartbeats had been a Raft heartbeat. So the election begins at most one heartbeat
-interval later than without hibernation. The worker of a leader that steps down continues to send heartbeats, and the
-former leader may be unable to campaign. So it sends WAKE to all other replicas at its next tick, and again after each
-election timeout until it knows a leader. A replica that starts sends WAKE to all other replicas too. If the replica was
-the leader before its restart, the other replicas must no longer rely on it. If the replica was a follower, its leader
-must send heartbeats to it. If these WAKE messages are lost, the started replica campaigns, which wakes all other
-replicas. A leader that is stopped for a move to another worker sends WAKE at once and in each tick.
+interval later than without hibernation.
+
+Followers cannot tell from group heartbeats that their leader has stepped down, because its worker keeps sending them.
+The former leader may also be unable to wake them by a campaign. So the former leader sends WAKE to all other replicas
+at its next tick, and again after each election timeout until it knows a leader. A replica that starts sends WAKE to all
+other replicas too. If the replica was the leader before its restart, the other replicas must no longer rely on it. If
+the replica was a follower, its leader must send heartbeats to it. If these WAKE messages are lost, the started replica
+campaigns, which wakes all other replicas. A leader that is stopped for a move to another worker sends WAKE at once and
+in each tick.
 
 Each replica is either in `awake` or in `_hibernating`, and gets ticks only in `awake`. Hibernation changes no rule of
 Raft: missing ticks are like those of a slow machine. With `hibernate_ticks` 0, no replica hibernates.
@@ -71,8 +83,11 @@ from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.states import Activity, State
 
 IN_USE_TICKS: Final = 10
-"""After a read under a lease from group heartbeats, these heartbeats stay as frequent as Raft heartbeats for this many
-ticks."""
+"""Number of ticks for which group heartbeats stay as frequent as Raft heartbeats, after they have renewed a lease for a
+read.
+
+The higher frequency keeps the lease valid for further reads.
+"""
 
 ANNOUNCE_TICKS: Final = 10
 """Longest time for which a hibernating leader postpones sending its commit index to its followers.
@@ -83,7 +98,10 @@ MANY_REGIONS: Final = 32
 """Leaders delay sending their commit index only if their worker has at least this many recently used replicas."""
 
 STEADY_TICKS: Final = 5
-"""A steady leader gets one in this many ticks, and is no longer steady after this many ticks without a write."""
+"""A leader is *steady* while its region gets writes and its hibernating followers keep up (`_is_steady`).
+
+Such a leader gets only one in this many ticks, and is no longer steady after this many ticks without a write.
+"""
 STEADY_REGIONS_MIN: Final = 4
 """A worker skips the ticks of steady leaders only if at least this many replicas are awake (`python -m
 ops.bench.scaling.replicated`).
@@ -155,7 +173,11 @@ class LedGroup:
         """Tick at which followers that do not hibernate get the next SLEEP_REQUEST."""
         self.requested_commit = NO_INDEX
         self.ticked_at = NO_INDEX
-        """Applied index at the last tick. A tick must follow each change, because ticks truncate the log."""
+        """The applied index at the leader's last tick.
+
+        The leader needs another tick after it has applied further entries, because it proposes truncations of the log
+        only in ticks.
+        """
         self.last_index = NO_INDEX
         """The end of the log at the worker's last tick."""
         self.written_at = 0
@@ -170,12 +192,29 @@ class LedGroup:
 
 
 def has_work(replica: Replica) -> bool:
-    """Whether a replica needs ticks apart from writes, for a deadline or because something is in progress."""
+    """Whether a replica needs ticks for a reason other than writes: reads wait, the replica is not RUNNING, or no
+    checkpoint contains it yet."""
     return bool(replica.reads) or replica.state is not _RUNNING or replica.activity is _NEW
 
 
 class Hibernation:
-    """Decides which replicas of one worker get ticks."""
+    """Decides which replicas of one worker get ticks.
+
+    A region begins to hibernate in three steps:
+
+    1. In a tick, the leader sends SLEEP_REQUEST (`_ask_followers`).
+    2. Each follower records its leader in `_followed`, and replies with SLEEP_READY (`_receive_sleep_request`). It
+       hibernates after the pass, unless it has work (`update`).
+    3. The leader records the replies in `_groups` (`_receive_sleep_ready`). It hibernates when it has no work and its
+       followers are up to date (`_is_settled`).
+
+    RegionHost calls the four methods that wake replicas:
+
+        update        a pass has left the replica with work
+        before_step   a follower gets a Raft message other than the usual messages of its leader
+        receive       group heartbeats contain WAKE, or reveal a missing WAKE, a restarted worker or a returned store
+        tick          another worker has been silent for too long, or a leader must send its commit index
+    """
 
     def __init__(
         self,
@@ -186,13 +225,18 @@ class Hibernation:
         obstacle: Callable[[Replica], str],
         touch: Callable[[Replica], None],
     ) -> None:
-        """`obstacle` describes a change that keeps a replica awake. `touch` includes a replica in the coming pass."""
+        """Begin without replicas.
+
+        `obstacle` describes the change of a region, such as a split, that keeps a replica awake, or returns "". `touch`
+        makes the loop visit a replica in its next pass.
+        """
         raft = config.raft
         manifest = config.manifest
         store_id = StoreId(config.node.store_id)
         self._config: Final = raft
         self._store_id: Final = store_id
-        # A long tick delays heartbeats to the manifest. This limit keeps the delay from looking like a failure.
+        # An idle worker sleeps for several ticks at once, which delays its heartbeats to the manifest. This limit keeps
+        # the delay so short that the manifest does not consider the worker failed.
         self._idle_ticks_max: Final = max(1, (manifest.down_after_ms - manifest.heartbeat_ms) // (2 * raft.tick_ms))
         self._replicas: Final = replicas
         self._obstacle: Final = obstacle
@@ -230,7 +274,8 @@ class Hibernation:
         self.wake_others(replica)
 
     def wake_others(self, replica: Replica) -> None:
-        """Tell the other replicas of a region that they must not rely on this one."""
+        """Send WAKE to the other replicas of a region, so that they stop assuming that this replica leads or
+        hibernates."""
         for other in replica.region.peers:
             if other.id != replica.peer_id:
                 self._send(GroupMessageKind.WAKE, replica, other)
@@ -438,7 +483,8 @@ class Hibernation:
         elif group is not None:
             group.hibernating.pop(sender.id, None)
             self._wake(replica)
-        if replica.leads and sender.role is PeerRole.LEARNER:  # a new replica waits for its snapshot
+        # A learner that has just started may need a snapshot. Its response to a heartbeat makes Raft send one.
+        if replica.leads and sender.role is PeerRole.LEARNER:
             replica.node.send_heartbeats()
             self._touch(replica)
         if replica.campaign_again():  # the first leader of a new region may need the vote of a replica that starts
@@ -522,7 +568,8 @@ class Hibernation:
                     replica.sender.flush_entries(replica.region, replica.term, effects)
                     del ticking[region_id]
             elif (followed := self._followed.get(replica.region_id)) is not None:
-                replica.node.resume(max(0, self._silent_ticks(followed) - 1))  # not counting the tick that follows
+                # Set the election timer to the leader's silence, less the tick that the replica is about to get.
+                replica.node.resume(max(0, self._silent_ticks(followed) - 1))
             elif not replica.leader and (group := self._groups.get(replica.region_id)) and self._ticks >= group.wake_at:
                 group.wake_at = self._ticks + self._config.election_ticks
                 self.wake_others(replica)
@@ -553,7 +600,9 @@ class Hibernation:
             return False
         if not self._is_steady(replica, group, sent_index):
             self._prepare_hibernation(replica, group)
-        elif (self._ticks + replica.region_id) % STEADY_TICKS:  # the regions take turns
+        elif (self._ticks + replica.region_id) % STEADY_TICKS:
+            # Skip most ticks of a steady leader. Adding the region id spreads the remaining ticks of all regions
+            # evenly.
             return False
         group.ticked_at = replica.applied
         return True
@@ -594,7 +643,8 @@ class Hibernation:
             follower = group.hibernating.get(other.id)
             if self.is_absent(replica, other):
                 if other.id not in group.notified_absent:
-                    group.notified_absent.add(other.id)  # the follower may still receive messages of this store
+                    # Ask a silent follower once anyway, because it may still receive messages from this store.
+                    group.notified_absent.add(other.id)
                     self._request_hibernation(replica, other, match)
             elif follower is None or (settled and match == replica.applied > follower.commit):
                 self._request_hibernation(replica, other, match)

@@ -134,7 +134,10 @@ class StoreHeartbeats:
         return store_id in self._alive
 
     def _responds(self, store_id: StoreId) -> bool:
-        """Whether heartbeats have lately passed in both directions. An echo normally takes up to two intervals."""
+        """Whether a store has lately sent heartbeats, and has confirmed (echoed) recent heartbeats of this worker.
+
+        The confirmation normally takes up to two heartbeat intervals.
+        """
         if store_id not in self._alive:
             return False
         since_ms = self._last_tick_ms - 4 * self._interval_ticks * self._tick_ms
@@ -154,7 +157,7 @@ class StoreHeartbeats:
         known.heard_ms = now_ms
         known.silent_ticks = 0
         if heartbeats.number <= known.number:
-            return True  # newer heartbeats have arrived before
+            return True  # these heartbeats are outdated: newer ones have already arrived
         arrived = known.wakes + sum(message.kind is GroupMessageKind.WAKE for message in heartbeats.messages)
         known.number = heartbeats.number
         known.sent_ms = heartbeats.sent_ms
@@ -174,7 +177,8 @@ class StoreHeartbeats:
     def tick(self, ticks: int, now_ms: int) -> list[RemoteWorker]:
         """Count ticks. Returns the workers that have now been silent for an election timeout less one tick.
 
-        If heartbeats of a worker arrived during a long tick, only the time since then counts.
+        If heartbeats of a worker arrived while several ticks passed at once, only the time since their arrival counts
+        as silence.
         """
         silent = []
         alive = set()
@@ -196,8 +200,8 @@ class StoreHeartbeats:
     def schedule(self, stores: Collection[StoreId], effects: Effects, now_ms: int, next_ticks: int) -> None:
         """Schedule heartbeats to each of `stores` that cannot wait for the next tick, which is `next_ticks` away.
 
-        While ticks are short, group heartbeats are as frequent as Raft heartbeats, so that leases do not expire between
-        two of them.
+        While ticks pass one at a time, group heartbeats are as frequent as Raft heartbeats, so that leases do not
+        expire between two of them.
         """
         messages = effects.group_messages
         assert messages is not None, "a worker collects group messages"

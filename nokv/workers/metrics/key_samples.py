@@ -33,8 +33,10 @@ PART_MIN: Final = 0.15
 would be nearly as busy as before."""
 HOT_SHARE_MIN: Final = 0.1
 HOT_SAMPLES_MIN: Final = 4
-"""A key is hot if it gets a tenth of its region's requests, in several samples. Random variation alone does not reach
-this."""
+"""A key is hot if it gets HOT_SHARE_MIN of its region's requests, and appears in at least HOT_SAMPLES_MIN samples.
+
+Random variation alone does not reach both limits.
+"""
 HOT_PARTITION_MIN: Final = 0.5
 """A partition is hot if it gets this share of its region's requests."""
 KEYS_EXAMINED_MAX: Final = 16
@@ -44,7 +46,7 @@ _key_of: Final = itemgetter(0)
 _weight_of: Final = itemgetter(2)
 
 _Sample = tuple[bytes, bool, float]
-"""A key, whether it was written, and the number of keys of its request for which it stands."""
+"""A sampled key, whether it was written, and its weight: how many keys of its request the sample represents."""
 
 
 class KeySamples:
@@ -98,13 +100,17 @@ class KeySamples:
         return key, Skew.NONE
 
     def hot_partition(self) -> tuple[bytes, float, float]:
-        """The first key of the hot partition, with the shares of all requests that read it and that write it. The
-        shares add up to 1 if no other key is used, except for definitions. Without a hot partition, the key is b""."""
+        """Find the table partition that gets at least HOT_PARTITION_MIN of the region's requests.
+
+        Returns its first key, the share of the requests that read it, and the share that write it. Requests for table
+        definitions are not counted. Without such a partition, the key is b"".
+        """
         samples = sorted(chain.from_iterable(self._periods), key=_key_of)
         partition = partition_of(samples[len(samples) // 2][0]) if len(samples) >= SAMPLES_MIN else None
         if partition is None:
             return b"", 0.0, 0.0
-        first = bisect_right(samples, partition.start, key=_key_of)  # the first key is a record without a partition
+        # Exclude the key `partition.start` itself, which is a record that belongs to no partition.
+        first = bisect_right(samples, partition.start, key=_key_of)
         inside = samples[first : bisect_left(samples, partition.end, key=_key_of)]
         if 4 * _weight(inside) < _weight(samples):
             # Skip the search for table definitions. A request names at most one definition, so leaving the
@@ -145,10 +151,13 @@ class CallSamples(Struct, gc=False):
         """Add a request."""
         request = footprint.request
         calls = footprint.calls
-        if isinstance(request, kv.LookupRequest) and request.pages:  # the first page stands for all calls
+        # A lookup may read several pages. Use the range of the first page as the sample for all of them.
+        if isinstance(request, kv.LookupRequest) and request.pages:
             footprint = Footprint(request, request.keys, bounds=(request.pages[0].start, request.pages[0].end))
         named = islice(chain(footprint.keys, map(_key_of, footprint.spans)), KEYS_EXAMINED_MAX)
-        used = set(filterfalse(defines_table, named))  # workers lease a definition in another region
+        # Leave out table definitions. If a split puts a definition into another region, workers lease it
+        # (value_leases.py), so the call still needs only one region.
+        used = set(filterfalse(defines_table, named))
         keys = len(used)
         separate = 1 if is_write and footprint.has_snapshot else calls  # the keys of a transaction are one call
         if isinstance(request, kv.PrewriteRequest | kv.CommitRequest) or (
@@ -170,7 +179,8 @@ class CallSamples(Struct, gc=False):
             self.ranges += calls * (footprint.bounds is not None)
 
     def served(self, reads_per_s: float, writes_per_s: float) -> tuple[float, ...]:
-        """RegionLoad.served_per_s, from the exact rates of the calls."""
+        """Estimate the keys read, ranges read and keys committed per second (RegionLoad.served_per_s), by scaling the
+        samples to the exact rates of reads and writes."""
         read = reads_per_s / max(self.reads, 1e-9)
         write = writes_per_s / max(self.writes, 1e-9)
         return (self.keys * read, self.ranges * read, self.commits * write) if read or write else ()

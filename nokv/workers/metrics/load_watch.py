@@ -50,7 +50,8 @@ QUIET_MS: Final = SMOOTH_MS
 """Time without work after which the rates of a replica are 0. Smoothed rates would fade for about a minute, and each
 new value is sent to all nodes."""
 COPY_LINGERS_MS: Final = 5000
-"""Time after a copy in which its CPU time is still being measured, or the old replica is being deleted."""
+"""Time after the copy of a replica for which the measured CPU time is still too high: it includes the copy, or the
+deletion of the old replica."""
 
 WORK_US: Final = 50.0
 """CPU time of a unit of work, which is a read that arrives alone.
@@ -108,7 +109,10 @@ class _Known:
         return self.version == replica.region.epoch.version and self.leads == replica.leads
 
     def weight(self, passed_ms: int) -> float:
-        """The weight of the newest measurement. The first rates are plain means, so they are right at once."""
+        """The weight of the newest measurement in the smoothed rates.
+
+        During the first SMOOTH_MS, the weight yields a plain mean, so that the rates need not rise slowly from 0.
+        """
         return min(1.0, passed_ms / max(1, min(SMOOTH_MS, self.measured_ms)))
 
 
@@ -285,7 +289,9 @@ class LoadWatch:
             self._cpu_read_ms = meter.cpu_read_ms
         self._copied_ago_ms = 0 if self._host.copies_data else self._copied_ago_ms + passed_ms
         if passed_ms < MEASURE_MS:
-            return  # replicas have come, gone or begun to lead, and the time is too short for a rate
+            # This measurement is early, because replicas were added, removed or elected. Too little time has passed to
+            # compute a rate.
+            return
         if work_per_s:
             measured = self._cpu_us_per_s / work_per_s
             copies = self._copied_ago_ms < COPY_LINGERS_MS
@@ -356,5 +362,6 @@ def _work_between(old: _Counts, new: _Counts, *, leads: bool) -> float:
     """The work of a replica between two counts, in reads."""
     served = new.reads - old.reads + WRITE_WORK * (new.writes - old.writes) + BYTE_WORK * (new.bytes - old.bytes)
     mutations = new.mutations - old.mutations
-    entries = min(new.entries - old.entries, mutations)  # a snapshot skips entries
+    # A snapshot raises the applied index without applying entries, so count at most one entry for each mutation.
+    entries = min(new.entries - old.entries, mutations)
     return served + MUTATION_WORK * mutations + ENTRY_WORK * (1 + leads) * entries

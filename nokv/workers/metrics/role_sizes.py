@@ -111,7 +111,8 @@ class RoleSizes:
                 size_bytes += self._locked_bytes(turn, budget)
                 if turn in self._lock_scans:
                     size_bytes = max(size_bytes, sizes[part])
-                if size_bytes < sizes[part] and turn in self._retained:  # garbage collection has continued
+                # The part has shrunk. Assume that garbage collection has removed some of its retained old versions.
+                if size_bytes < sizes[part] and turn in self._retained:
                     ts, retained = self._retained[turn]
                     self._retained[turn] = ts, max(0, retained - (sizes[part] - size_bytes))
                 if size_bytes != sizes[part]:

@@ -40,7 +40,10 @@ LATE_COST_MAX.
 Passes are long during a bulk load, and the scans must keep up with the writes.
 """
 REPORT_COST: Final = 2 * BUCKET_RECORDS_MAX
-"""Budget of `size_of` between two steps. It suffices for the new border and the middle keys of a split."""
+"""The budget for scans that calls of `size_of` may use between two steps.
+
+After a split, it is enough to measure both regions and to find their middle keys.
+"""
 VISIT_COST: Final = 32
 """Cost of a visit without scans."""
 PAUSE_MS_MIN: Final = 10
@@ -136,7 +139,8 @@ def probe(engine: Engine, low: bytes, high: bytes, ts: Ts) -> tuple[float, float
     first = engine.seek_key(ColumnFamily.DEFAULT, low)
     low = max(low, first[:-TS_BYTES]) if first is not None and (not high or first < high) else low
     records = list(islice(engine.scan(ColumnFamily.WRITE, low, high), PROBE_RECORDS))
-    decided = low[:-TS_BYTES] if has_timestamp(low) else b""  # the newest version of this key has been passed
+    # `decided` is the last key whose newest version lies behind the scan, so its further records are old versions.
+    decided = low[:-TS_BYTES] if has_timestamp(low) else b""
     long_bytes = 0
     sizes = list[int]()
     live = dict[bytes, int]()
@@ -150,7 +154,9 @@ def probe(engine: Engine, low: bytes, high: bytes, ts: Ts) -> tuple[float, float
             decided = key
             live[key] = sizes[-1] * record.has_value_at(ts)
     of_keys = sum(map(bool, live.values())) / max(1, len({stored[:-TS_BYTES] for stored, _raw in records}))
-    if len(records) == PROBE_RECORDS:  # the first record is seldom an old version, however many there are
+    # Leave the first record out of a full sample. A probe usually begins at the newest version of a key, so this record
+    # would make the live share seem too high.
+    if len(records) == PROBE_RECORDS:
         live.pop(records[0][0][:-TS_BYTES], None)
         del sizes[0]
     return (
@@ -192,12 +198,14 @@ class SizeWatch(Job):
         return bool(self._waiting or self.roles.waiting or self.roles.scans) or self._map.has_large
 
     def size_of(self, replica: Replica) -> RangeSize:
-        """The current size of a replica. It is unknown only while a new border waits for a scan."""
+        """The current size of a replica. The size is unknown only if the region's range has changed, and the keys
+        around its new border are not scanned yet."""
         region = replica.region
         budget = Budget(0) if self._checkpoint.blocks_engine else self._report_budget
         size = self._measure(replica, budget)
         if budget.spent and size.size_bytes and not size.middle_key:
-            self._waiting[region.id] = self._changed[region.id] = replica  # the next report gets a better answer
+            # The budget did not suffice to find the middle key. Queue the replica, so that a later report has the key.
+            self._waiting[region.id] = self._changed[region.id] = replica
         return size
 
     def set_roles(self, roles: Iterable[Role]) -> None:
@@ -248,7 +256,8 @@ class SizeWatch(Job):
                 self._waiting[region_id] = replica
             elif last.applied != replica.applied:
                 self._written[region_id] = replica
-                self.roles.note_change(replica.region)  # quotas do not wait for the turn
+                # Quotas depend on the sizes of roles, so measure these without waiting for the replica's turn.
+                self.roles.note_change(replica.region)
         for region_id in tuple(islice(self._written, REVISITS_MAX)):
             self._waiting.setdefault(region_id, self._written.pop(region_id))
         if len(self._visits) > len(self._replicas):
@@ -292,7 +301,8 @@ class SizeWatch(Job):
         if replica.leads and is_costly_cut(key, region):
             if (live := self._live_size(replica, size_bytes, budget)) is None:
                 return RangeSize(size_bytes, keys)
-            # The old versions of a structure must not hide its neighbours.
+            # Choose the split key again, with a minimum part size that is relative to the live bytes. Otherwise the old
+            # versions of a structure, such as a queue, would make its neighbours seem too small to split off.
             key = nearest_end(middle_key, share_at, PART_MIN * max(1, live[0]) / size_bytes)
         return RangeSize(size_bytes, keys, b"" if None in shares.values() else key, live)
 

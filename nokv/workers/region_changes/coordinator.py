@@ -13,7 +13,7 @@ A region has at most one request of each kind at a time. WAITS_FOR says which ot
 A merge lasts from the first question to the other stores until the source's replica has stopped, also if a snapshot
 stops it. A change of members lasts until the joint configuration is left and a majority knows of a removal.
 
-The table only avoids useless work. The log keeps concurrent changes safe: each entry names the epoch that it was made
+WAITS_FOR only avoids useless work. The log keeps concurrent changes safe: each entry names the epoch that it was made
 for, and each change raises the epoch, so the second of two concurrent entries has no effect. Besides, some states
 refuse a change: a region that is frozen for a merge accepts no other change, a region in a joint configuration is not
 merged, and a replica that is LEAVING or REMOVED (replica/states.py) accepts no split.

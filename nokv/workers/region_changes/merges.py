@@ -233,7 +233,8 @@ class Merges(Job):
                 del self._waiting[region_id]
                 self._supplied.pop(region_id, None)
             elif self._supplied.get(region_id) != self._waiting[region_id]:
-                self._supplied[region_id] = self._waiting[region_id]  # once per tick: the entries may wait for a sync
+                # Supply the entries only once per tick, because the source may still be syncing the previous ones.
+                self._supplied[region_id] = self._waiting[region_id]
                 self._supply_entries(target.awaited_merge, now_ms)
 
     def applied(self, changed: Sequence[RangeChanged], awaiting: Sequence[RegionId], effects: Effects) -> None:
@@ -279,7 +280,8 @@ class Merges(Job):
             if known is None or not never_commits(merging, known):
                 return
             applied_all = target is not None or known.peer_on(self._store_id) is not None
-            # an unchanged version proves that the target has not committed the merge
+            # Roll back only if the target has certainly not committed the merge. Either its replica here has missed no
+            # entries, or its epoch still has the old version, which a merge would have raised.
             if applied_all or known.epoch.version == merging.target.epoch.version:
                 done = propose(self._host, source, RollbackMerge(merging.target.id))
             else:
@@ -298,7 +300,8 @@ class Merges(Job):
         """Send the source's replica the entries that it lacks, as its leader would."""
         source = self._replicas.get(command.source.id)
         if source is None:
-            # a crash has undone the split that created the source; the log of the other region repeats the split
+            # A crash has undone the split that created the source. Wait until the parent region applies that split
+            # again.
             return
         message = append_with_missing(source, command)
         if message is not None and source.step(message, now_ms):

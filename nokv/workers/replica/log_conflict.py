@@ -19,7 +19,8 @@ def conflicting_index(log: RaftLog, commit: LogIndex, append: Message) -> LogInd
             break
         if _has_other_term(log, entry.index, entry.term):
             return entry.index
-        # A voter that has forgotten its vote can elect a second leader in the same term.
+        # Compare the contents too. A voter that has forgotten its vote can elect a second leader in the same term, so
+        # two entries with equal index and term may differ.
         if entry.index >= log.first_index() and log.entries(entry.index, LogIndex(entry.index + 1), 1) != [entry]:
             return entry.index
     return None
@@ -28,5 +29,7 @@ def conflicting_index(log: RaftLog, commit: LogIndex, append: Message) -> LogInd
 def _has_other_term(log: RaftLog, index: LogIndex, term: Term) -> bool:
     base = LogIndex(log.first_index() - 1)
     if index < base:
-        return term > log.term(base)  # the entry is compacted, but terms never fall within a log
+        # The entry is compacted, so its term is unknown. But terms never fall within a log, so its term was at most the
+        # term at `base`.
+        return term > log.term(base)
     return term != log.term(index)

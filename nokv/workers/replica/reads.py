@@ -68,7 +68,7 @@ class PendingRead:
         self.deadline_ms = deadline_ms
         self.mode = mode
         self.is_large = False
-        """Whether the read has not fitted into the budget of replies."""
+        """Whether the read was postponed because its reply was too large for the memory that is left for replies."""
         self.wait_index = NO_INDEX
         """Index that must be applied before the read is evaluated."""
         self.round = 0
@@ -271,7 +271,8 @@ def evaluate_reads(
             frame = _evaluate_within(read, machine, allowance)
             if not frame and allowance is Allowance.SMALL:
                 read.is_large = True
-                read.deadline_ms = (clock_ms() + read.deadline_ms) // 2  # the reply needs time to reach the client
+                # Halve the time that the read may still wait, because a large reply needs time to reach the client.
+                read.deadline_ms = (clock_ms() + read.deadline_ms) // 2
         else:
             outcome = machine.read(read.request)
             frame = b"" if outcome is None else reply_frame(outcome, read.request_id, region_id)

@@ -147,7 +147,30 @@ class Host(Protocol):
 
 
 class Replica:
-    """One member of a region's Raft group. Times are monotonic milliseconds."""
+    """One member of a region's Raft group. Times are monotonic milliseconds.
+
+    The class connects the following parts, and keeps the state that they share, such as term, leader and applied index:
+
+        node, log         the Raft algorithm and its log (nokv.raft, nokv.storage.raft_log)
+        proposals         batches writes into entries; its `pipeline` has the entries in flight (proposals.py)
+        pending_sync      writes log records, and holds messages back until the records are durable (pending_sync.py)
+        sender            sends Raft messages (transport/raft_sender.py)
+        machine           applies entries and evaluates reads (state/state_machine.py)
+        reads, lease      decide when a read may be answered (reads.py, lease.py)
+        timestamp_floor   gets the timestamp that a new leader needs before it proposes writes (timestamp_floor.py)
+        log_retention     decides how far the log is truncated (log_retention.py)
+
+    Input arrives through `offer_write` and `offer_read` (clients), `step` (other replicas), `synced` (the disk) and
+    `tick` (the clock). In a pass of the loop, ReplicaHost then *visits* the replica, with these calls as needed:
+
+    1. `propose` passes the gathered writes to Raft.
+    2. `collect` takes Raft's output: records to log, messages to send, and committed entries.
+    3. `apply` applies the committed entries, and replies to their clients.
+    4. `serve_reads` answers the reads for which the applied state is recent enough.
+
+    Begin with these four methods. Other packages decide about splits, merges and moves (region_changes/), transfer
+    snapshots (snapshots/), and choose the replicas that get ticks (hibernation/).
+    """
 
     def __init__(
         self,
@@ -213,8 +236,11 @@ class Replica:
         self.state = _RUNNING
         self.activity = activity
         self._blocked_by: CommitMerge | Region | None = None
-        """The content of the next entry: the merge while AWAITING_MERGE, and the region without this replica while
-        REMOVED."""
+        """The content of the entry that cannot be applied now.
+
+        In the state AWAITING_MERGE, this is the merge command. In the state REMOVED, it is the description of the
+        region without this replica.
+        """
         self.term = Term(0)
         self.leader = PeerId(0)
         self.leads = False
@@ -312,7 +338,10 @@ class Replica:
 
     @property
     def has_timestamp_floor(self) -> bool:
-        """Whether this leader has its first timestamp of the term, so that it proposes writes."""
+        """Whether this leader has got its first timestamp of the term.
+
+        It proposes no writes before that (timestamp_floor.py).
+        """
         return self.leads and self.proposals.has_timestamp_floor
 
     @property
@@ -331,7 +360,8 @@ class Replica:
 
     @property
     def only_replicates(self) -> bool:
-        """Whether no client waits for a visit of this replica, and its need for ticks is unchanged."""
+        """Whether the host may postpone the second half of a pass for this replica: no client waits for that half, and
+        it would not change whether the replica needs ticks."""
         if self.reads or self.has_backlog:
             return False
         if self.leads:
@@ -354,14 +384,18 @@ class Replica:
         self._host.tracker.note(Change.STATUS, {self.region_id: self})
 
     def set_difference(self, difference: Difference | None) -> None:
-        """Note whether the replicas of the region differ. The scrubber stores and reports the change."""
+        """Record that the data of the region's replicas differ, or with None that no difference is known.
+
+        The scrubber stores and reports the change.
+        """
         if difference != self.difference:
             self.difference = difference
             self.has_log_conflict = difference is not None and difference.in_log
             self.note_status_change()
 
     def may_differ_from(self, peer_id: PeerId) -> bool:
-        """Whether the replicas of the region differ, and another replica is not known to equal this one."""
+        """Whether the replica `peer_id` may have other data than this replica: a difference was found in the region,
+        and the two replicas were not found to be equal."""
         if self.difference is None:
             return False
         stores = {peer.store_id for peer in self.region.peers if peer.id in (peer_id, self.peer_id)}
@@ -375,12 +409,15 @@ class Replica:
         self._blocked_by = blocked_by
 
     def set_activity(self, activity: Activity) -> None:
-        """Begin another activity."""
+        """Change the activity, which says whether the replica gets ticks (states.py)."""
         assert activity in NEXT_ACTIVITIES[self.activity], f"{activity.name} cannot follow {self.activity.name}"
         self.activity = activity
 
     def begin_leaving(self) -> None:
-        """Refuse new requests, so that the replica can move. A replica in another state cannot move yet anyway."""
+        """Refuse new requests, so that the replica can move to another worker.
+
+        Does nothing unless the replica is RUNNING.
+        """
         if self.state is _RUNNING:
             self._enter(State.LEAVING)
 
@@ -437,7 +474,8 @@ class Replica:
         """Propose the promised safe point ahead of a write whose start_ts is below it.
 
         The safe point is applied first, so the state machine refuses the write. Even if this proposal is lost, the
-        write cannot commit below the safe point, because the promise is also recorded as a read.
+        write cannot commit below the safe point, because this method also records a read just below the safe point, and
+        writes commit above all recorded reads.
         """
         self.proposals.note_read(Ts(self._promised_safe_point - 1))
         body = encode_body(GcRequest(self.region.epoch, self._promised_safe_point, b"", 0))
@@ -572,7 +610,8 @@ class Replica:
         if target is None or target.role is PeerRole.LEARNER:
             return errors.InvalidArgument("to_store", f"region {self.region_id} has no voter on store {to_store}")
         if target.id != self.peer_id:
-            if not self.node.hears(target.id):  # while Raft waits for the successor, the region accepts no writes
+            # Refuse a silent successor, because the region would accept no writes while Raft waits for it.
+            if not self.node.hears(target.id):
                 reason = f"store {to_store} has not answered lately and cannot become leader of region {self.region_id}"
                 return errors.ServerIsBusy(reason, SILENT_RETRY_MS)
             self.hand_over()
@@ -665,7 +704,8 @@ class Replica:
         """
         seen = self.node.basic_status()
         if not self._campaign_ticks or seen.lead or seen.role is Role.CANDIDATE:
-            return False  # another campaign would lose votes that are on their way
+            # In particular, a candidate must not campaign again, because it would lose the votes that are on their way.
+            return False
         self.node.campaign()
         return True
 
@@ -818,7 +858,9 @@ class Replica:
             for entry in message.entries:
                 if entry.index <= self.applied:
                     continue  # already applied, either in an earlier pass or with a snapshot
-                if applied_data is not None:  # the cost of the last entry of a turn is never needed
+                # Charge the previous entry only now. This saves computing the cost of the last entry, which is never
+                # needed.
+                if applied_data is not None:
                     bytes_left -= apply_cost_bytes(applied_data)
                 self.has_backlog = bytes_left <= 0
                 if self.has_backlog or not self._apply_entry(entry, effects):
@@ -968,7 +1010,8 @@ class Replica:
         origin = command.decode_origin(data)
         waiters = self.pipeline.complete(origin.incarnation, origin.sequence)
         if origin.marker == command.COMPACT:
-            if not self.frozen:  # a merge may need the entries from its min_index on
+            # A frozen region keeps its log, because the merge may have to pass its last entries to lagging replicas.
+            if not self.frozen:
                 self.log_retention.compaction_applied(command.compact_index_of(data))
             return
         before = self.machine.region

@@ -29,7 +29,10 @@ class PendingWrite(Waiter, gc=False):
     observes: bool = False
     """Whether the write depends on the data at `start_ts`, so that it counts as a snapshot read at `start_ts`."""
     refreshes: bool = False
-    """Whether the write refreshes reads, which must then hold for every timestamp at which it may commit."""
+    """Whether the write checks that the reads of its serializable transaction are still valid.
+
+    These reads must then stay valid up to every timestamp at which the write may commit.
+    """
     prefetched: bool = False
     """Whether the write waits for a new timestamp (nokv.workers.admission)."""
     keys: tuple[bytes, ...] = ()
@@ -44,7 +47,10 @@ class PendingWrite(Waiter, gc=False):
     that maps each sequence to the last name that earlier claims of the same entry have taken.
     """
     preceding: bytes = b""
-    """The frame of a command without a client that `complete` puts directly before this write, in the same entry."""
+    """The frame of an extra command that is proposed directly before this write, in the same entry.
+
+    `complete` may set it. No client waits for its result.
+    """
     work_bytes: int = 0
     """Cost of applying the write, as extra bytes that count towards the size limit of an entry."""
     cost_bytes: int = 0

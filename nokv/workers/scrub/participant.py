@@ -88,7 +88,10 @@ class Participant:
         return PageReply(self._store_id, request, page.digest, page.cursor, max(0, self._pace.due_ms - now_ms))
 
     def finish(self, replica: Replica, result: ComparisonResult) -> None:
-        """Keep a result. Only a comparison of all replicas ends an earlier difference."""
+        """Record the result of a comparison.
+
+        A known difference is cleared only if all replicas took part and were equal.
+        """
         begun = self._begun.get(replica.region_id)
         if begun is None or begun.comparison != result.comparison or replica.has_log_conflict:
             return

@@ -233,7 +233,7 @@ class Scrubber(Job):
         region = replica.region
         last = self._participant.completed.get(region.id)
         if replica.difference is not None and (last is None or last.epoch != region.epoch):
-            return True  # the replica that differed may have been replaced
+            return True  # compare again, because the replica that differed may have been replaced since
         if self._scrub is None or self._scrub.file_check is not None or len(region.peers) == 1:
             return False
         return last is None or last.began_ms < self._scrub.since_ms or last.epoch.version != region.epoch.version

@@ -254,7 +254,8 @@ class SnapshotReceiver(Job):
         snapshot = self._incoming.get(replica.region_id)
         if snapshot is None or (snapshot.staged.id, snapshot.staged.sender) != (chunk.id, chunk.sender):
             if chunk.head is None or chunk.number:
-                # the transfer began before this worker restarted, so it begins again
+                # This chunk is from the middle of an unknown transfer, for example after a restart of this worker. Ask
+                # the sender to begin again with chunk 0.
                 self._ack(replica, chunk.sender, chunk.id, 0)
                 return True
             refusal = self._refusal(replica, chunk.head)
@@ -274,7 +275,9 @@ class SnapshotReceiver(Job):
             waiting.append(chunk)
             snapshot.chunk_bytes = max(snapshot.chunk_bytes, len(chunk.data))
         elif not self.disk_full:
-            self._ack_staged(snapshot)  # a chunk or an acknowledgement was lost, or the chunks wait for long
+            # Tell the sender again which chunk is needed. A chunk or an acknowledgement was lost, or the sender has
+            # repeated chunks that still wait here.
+            self._ack_staged(snapshot)
         return True
 
     def _refusal(self, replica: Replica, head: SnapshotHead) -> str:

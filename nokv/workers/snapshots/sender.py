@@ -78,7 +78,7 @@ class Transfer:
         self.begins: list[tuple[Position, int]] = [(BEGIN, 0)]
         """Position of each chunk, and the checksum of the data before it."""
         self.read_bytes = 0
-        """Size of all chunks so far. It is at most a window ahead of the receiver."""
+        """Size of all chunks that were read so far, including those that the receiver has not acknowledged yet."""
         self.acked = 0
         self.next = 0
         self.window = 1
@@ -187,8 +187,9 @@ class SnapshotSender(Job):
         view = self._engine.snapshot()
         region = stored_region(view, replica.region_id)
         metadata = message.snapshot.metadata
-        # Raft's snapshot is not the last checkpoint if a newer one was written since. A checkpoint with an older
-        # description may lack the receiving member, or have keys that were split off.
+        # The last checkpoint must match the snapshot that Raft has requested. Its applied index differs if a newer
+        # checkpoint was written since the request. If its epoch is outdated, it may lack the receiving member, or have
+        # keys that were split off.
         if (
             region is None
             or region.epoch != replica.region.epoch

@@ -45,7 +45,10 @@ class MapLimits(NamedTuple):
 
 MAP_LIMITS: Final = MapLimits()
 UNKNOWN: Final = Ts(1)
-"""The `rest` of data that was not tracked."""
+"""The due timestamp (`rest`) of keys whose writes the map has not seen.
+
+Such keys count as due until they are surveyed.
+"""
 EMPTY_CHECKS: Final = 8
 """Number of sections that each checkpoint checks, to clear those without any records.
 
@@ -152,7 +155,9 @@ class GarbageMap:
         self._cut(end)
         section = _Section(low, rest, {key: found[key] for key in order[:count]})
         self._replace(self._index(low), self._index_above(end), section)
-        self._store(low)  # an idle worker makes a checkpoint only after a write, and a restart must keep the result
+        # Store the section now, so that the result survives a restart. An idle worker would make no checkpoint without
+        # this write.
+        self._store(low)
 
     def _recent_deletions(self, low: bytes, high: bytes) -> tuple[Ts, bytes]:
         """Find out when the deleted keys at the beginning of a range can be due, without a survey.

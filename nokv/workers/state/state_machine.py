@@ -444,7 +444,9 @@ class RegionStateMachine:
         after = taken.get(request.prefix, b"")
         end = self.region.end
         names = free_names(self._engine, request, after, ts, end, self._index)
-        if self.decided:  # the claim follows these commits in the log
+        # Pending commits of secondary locks precede the claim in the log, so the claim must see the items that they
+        # add.
+        if self.decided:
             added = [key for one in self.decided.values() for key in one.keys if key.startswith(request.prefix)]
             if added:
                 after = max(after, min([*names, *(key[len(request.prefix) :] for key in added)])[:-1])

@@ -87,7 +87,10 @@ class WriteTimestamps:
         self._hold_until_ms = 0
 
     def due_ms(self, otherwise_ms: int) -> int:
-        """The time at which a request stops waiting for entries, if that is before `otherwise_ms`."""
+        """The time at which the next oracle request is sent even if earlier entries are still in flight (HOLD_MS).
+
+        Returns `otherwise_ms` if that is earlier, or if no request is held back.
+        """
         return min(self._hold_until_ms, otherwise_ms) if self._granted and self.waiting else otherwise_ms
 
     def refusal(self, replica: Replica, effects: Effects, now_ms: int) -> ServerIsBusy | None:
@@ -126,7 +129,9 @@ class WriteTimestamps:
         timestamps = chain(range(grant.ts, last, TS_STEP), repeat(last))
         for region_id, replica in asked.items():
             if self._replicas.get(region_id) is replica:
-                if is_shared:  # lookups cannot share a timestamp, because it may identify a transaction
+                # The grant has too few timestamps. Refuse the lookups: they cannot share a timestamp, because it may
+                # become the start_ts that identifies a transaction.
+                if is_shared:
                     replica.refuse_reads(replica.reads.take_asked(), SILENT, effects)
                 replica.receive_write_timestamps(timestamps, effects, now_ms)
                 self._touch(replica)
@@ -169,8 +174,8 @@ class WriteTimestamps:
             self._send(region_id, effects, now_ms)
 
     def _send(self, region_id: RegionId, effects: Effects, now_ms: int) -> None:
-        """Send the request to the oracle's store, or to this node's manifest, which answers or forwards it. For a
-        grant of another store, the router finds this worker by the region."""
+        """Send the request to the oracle's store, or to this node's manifest, which answers or forwards it. The request
+        names `region_id`, so that the router can deliver another store's reply to this worker."""
         self._sent_ms = now_ms
         self._sent_for = region_id
         request = PeerTsoRequest(self._store_id, region_id, NO_TERM, self._number, self._count)

@@ -44,7 +44,10 @@ class Secondaries:
         """The leaders that have deferred the commit of secondary locks since the last tick."""
 
     def announce(self, request: DecidingRequest, reply: bytes) -> None:
-        """Pass on the commit timestamp in the reply to a deciding request."""
+        """Send the commit timestamp to the regions with the transaction's secondary locks.
+
+        `request` has committed the transaction, and `reply` is its result.
+        """
         commit_ts = _decode_reply(reply).commit_ts
         for store_id, region_id, keys in request.secondaries:
             status = PeerTxnStatusReply(request.start_ts, commit_ts, keys=keys)
@@ -69,7 +72,7 @@ class Secondaries:
                 return
 
     def hurry(self, region_id: RegionId) -> None:
-        """Give the waiting commits of a region an entry now."""
+        """Propose the deferred commits of a region now, without waiting for another write."""
         replica = self.deferred.get(region_id)
         if (
             replica is not None

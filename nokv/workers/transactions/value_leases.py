@@ -227,14 +227,14 @@ class HeldLeases:
         return self.holdings.get(key)
 
     def _usable(self, holding: _Holding, now_ms: int) -> ValueLease | None:
-        """The lease, unless a commit that begins now would probably come too late."""
+        """Return the held lease, or None if it would probably end before a commit that begins now."""
         is_recent = now_ms + holding.duration_ms // (2 * ROUND_TRIPS) < holding.ends_ms
         return holding.lease if is_recent else None
 
     def _renew(self, replica: Replica, key: bytes, holding: _Holding, now_ms: int) -> None:
         """Ask for the next lease if it is due."""
         if holding.lease is not None and holding.lease.until <= self._host.issued.limit_ts:
-            holding.ends_ms = 0  # the oracle's clock has jumped
+            holding.ends_ms = 0  # the lease has already ended by the oracle's clock, which may have jumped
         if holding.question or now_ms < max(holding.next_question_ms, holding.ends_ms - holding.duration_ms // 2):
             return
         self._question += 1
@@ -367,7 +367,8 @@ class GrantedLeases:
         old = read_lock(self._reader, key)
         assert isinstance(replica.machine, RegionStateMachine)
         safe_point = max(replica.machine.safe_point, self._safe_point())
-        # Under these conditions nothing can refuse the new lock once the old lock is removed.
+        # Remove the old lease only if the new lock is sure to be accepted in its place. That requires a start_ts above
+        # both the old lock and the safe point.
         if old is not None and is_lease(old) and max(old.start_ts, safe_point) < start_ts:
             duration_ms = max(duration_ms, physical_ms(old.start_ts) + old.ttl_ms - physical_ms(start_ts))
             rollback = BatchRollbackRequest(epoch, (key,), old.start_ts)

@@ -139,7 +139,8 @@ class ConnectionMonitor:
         elif event & _HANDSHAKE_FAILED:
             self._fail(store_id, _fault_of(event, value))
         elif event == zmq.EVENT_DISCONNECTED:
-            if not watched.connected and not ended_before:  # incompatible socket types cause no other event
+            # Count a disconnect before the handshake as a failure. It is the only sign of incompatible socket types.
+            if not watched.connected and not ended_before:
                 self._fail(store_id, DialFault.NO_HANDSHAKE)
             watched.connected = False
         elif event == zmq.EVENT_CONNECT_RETRIED and not ended_before:
@@ -149,7 +150,8 @@ class ConnectionMonitor:
         self._failed += 1
         self._failed_ms = time.time_ns() // 1_000_000
         failures, known = self._failures.get(store_id, (0, fault))
-        if known is DialFault.WRONG_NODE:  # that node does not answer any more
+        # The wrong node no longer answers at this address, so the new fault replaces WRONG_NODE.
+        if known is DialFault.WRONG_NODE:
             known = fault
         self._failures[store_id] = failures + 1, min(fault, known, key=_RANKS.__getitem__)
 

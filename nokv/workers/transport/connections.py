@@ -189,7 +189,8 @@ class Transport:
         metrics = self._normal.update()
         for store_id, fault in metrics.reasons.items():
             if fault is DialFault.WRONG_NODE:
-                # The connection for large messages would notice the wrong node only by losing a message.
+                # Reopen the connection for large messages too. By itself, it would notice the wrong node only after it
+                # has lost a message.
                 self._large.give_up(store_id)
         self._large.update()
         return metrics

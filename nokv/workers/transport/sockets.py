@@ -47,7 +47,7 @@ def open_peer_sender(context: Context, config: NodeConfig, keys: KeyPair | None,
     socket.affinity = affinity_of(info.peer_addr)
     set_version(socket, info.peer_addr)
     socket.sndhwm = router.send_hwm
-    socket.rcvhwm = 1  # only a wrong node replies
+    socket.rcvhwm = 1  # the right node never replies on this socket; a wrong node does
     socket.handshake_ivl = router.handshake_ms
     socket.tcp_maxrt = router.heartbeat_timeout_ms  # also applies to keepalive probes
     socket.reconnect_ivl = router.reconnect_ms

@@ -83,7 +83,7 @@ class StallDetector:
             return
         last = connection.last
         if heartbeats.number <= last.number:
-            return  # newer heartbeats have arrived before
+            return  # these heartbeats are outdated: newer ones have already arrived
         self._note_lateness(now_ms)
         delay_ms = (now_ms - connection.heard_ms) - (heartbeats.posted_ms - last.posted_ms)
         if delay_ms >= STALL_MS and self._late_ms < connection.heard_ms:

@@ -113,13 +113,17 @@ class ChangeWaits:
         self.next_sweep_ms = 0
         """Time at which `step` is due even without watched regions, so that stopped replicas are released."""
         self._waiting: Final[dict[Waiting, str]] = {}
-        """The requests with their users."""
+        """Maps each waiting request to the user who has sent it."""
         self._shares: Final = Shares(WAITING_MAX)
         self._deadlines: list[tuple[int, int, Waiting]] = []
         """A heap by deadline and number of arrival. It may still contain requests that were answered."""
         self._arrivals = 0
         self._undecided: Final[dict[Waiting, None]] = {}
-        """The requests with a turn that are new, or whose range has changed."""
+        """The requests of clients that wait in line (`turn`), for which the leader must still decide whether to wake
+        the client.
+
+        These requests are new, or their range has changed.
+        """
 
     def __len__(self) -> int:
         """Number of waiting requests."""
@@ -142,7 +146,8 @@ class ChangeWaits:
         waiting = Waiting(address, frame.request_id, replica.region_id, request)
         if request.turn is not None:
             self._undecided[waiting] = None
-        elif region.record.commits(waiting.low, waiting.high, request.after_ts) != []:  # None: the record is too short
+        elif region.record.commits(waiting.low, waiting.high, request.after_ts) != []:
+            # The range has changed, or the result is None because the record does not reach back to `after_ts`.
             _answer(region, waiting, effects, MUST_READ)
             return
         region.waiting.add(waiting)

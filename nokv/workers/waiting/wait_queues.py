@@ -267,11 +267,13 @@ class _RegionQueues:
                 self._note_refusal(address, frame.trace, keys)
                 return key
             elif own is None and (address, frame.trace) in self._priorities:
-                # An older reservation has gone ahead. The write must still end the reservation of its own call, which
-                # would otherwise delay other calls.
+                # This call has queued, but an older reservation is now first. Find the call's own reservation further
+                # back, so that the write ends it. Otherwise that reservation would delay other calls.
                 reservations = (self._reservations[place] for place in queue)
                 own = next((one for one in reservations if one.trace == frame.trace), None)
-        began_ts = min(start_ts, self.priority_of(address, frame))  # a younger reader may have been granted too
+        # Only the ranges of older readers may block this write. A call that has queued is as old as its priority, even
+        # if this attempt has a later start_ts.
+        began_ts = min(start_ts, self.priority_of(address, frame))
         for reader in self._readers.values():
             may_refuse = reader.priority < began_ts and reader.trace != frame.trace and (reader.strict or not is_exempt)
             if may_refuse and (key := reader.first_read(keys)):
@@ -313,7 +315,8 @@ class _RegionQueues:
         self._has_requests = False
         for write in [write for write in self._writes if write not in effects.pending]:
             reservation = self._writes.pop(write)
-            if reservation not in self._writes.values():  # a large commit sends several requests together
+            # A large commit sends several writes together. The reservation ends when the last one is answered.
+            if reservation not in self._writes.values():
                 self._remove(reservation)
         for unlock in [unlock for unlock in self._unlocks if unlock not in effects.pending]:
             del self._unlocks[unlock]

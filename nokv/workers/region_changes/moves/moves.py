@@ -366,7 +366,7 @@ class WorkerMoves(Job):
             self._report(outgoing.id, outgoing.region_id, MoveStage.COPYING, effects, now_ms)
             return
         if outgoing is not None and outgoing.stopped:
-            return  # the region first waits for a decision about an earlier move
+            return  # no move begins while the previous move waits for the manifest's decision
         if outgoing is not None:
             self._fail(outgoing, MoveFailed("another region is to be moved"), effects)
         replica = self._host.replicas.get(message.region_id)
@@ -443,8 +443,8 @@ class WorkerMoves(Job):
                 logged = True
                 site("move.begin")
             elif chunk.number == copy.next_chunk and (copy.durable or not self.disk_full):
-                # If the copy is durable, the source may have stopped the replica. After the stop, little data is left,
-                # and writing it ends the pause.
+                # A durable copy continues even on a full disk, because the source may already have stopped the replica.
+                # Little data is left then, and the region is paused until this data is written.
                 self._write_pace.begin_step()
                 logged |= copy.write(chunk)
                 self._write_pace.end_step()
@@ -493,7 +493,9 @@ class WorkerMoves(Job):
                 self._fail(outgoing, MoveFailed("the move was cancelled"), effects)
             return False
         if not decision.moved and self._host.durable_position < outgoing.stop_position:
-            return True  # the replica may start again after the next sync; the next report gets the same decision
+            # The move is cancelled, but the replica may restart here only after its log is synced. Ignore the decision
+            # for now: the manifest repeats it in reply to the next progress report.
+            return True
         self._end_outgoing(outgoing)
         if not decision.moved:
             self._start_replica(outgoing.region_id, now_ms).resume_leadership(outgoing.led_term)
@@ -565,7 +567,8 @@ class WorkerMoves(Job):
 
     def _acknowledge(self, copy: IncomingCopy, effects: Effects, now_ms: int) -> None:
         """Report the progress of an incoming copy to the source and the manifest."""
-        # a source that has stopped the replica ignores this refusal
+        # Refuse an unfinished copy if the disk is full. The source ignores the refusal if it has already stopped the
+        # replica.
         refused = DISK_FULL if self.disk_full and not copy.ready else ""
         ack = CopyAck(copy.id, copy.region_id, copy.next_chunk, copy.durable, refused)
         effects.local.append((copy.source, _frame(copy.region_id, ack)))

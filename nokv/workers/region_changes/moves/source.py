@@ -324,7 +324,9 @@ class OutgoingCopy:
             return True
         replica.begin_leaving()
         if replica.state is not State.LEAVING:
-            return True  # its next entry waits for a merge or removes it, so its requests would not end
+            # The replica cannot apply its next entry, which is a waiting merge or its own removal. Its requests would
+            # not end, so do not wait for them.
+            return True
         waiting = len(replica.pipeline) or len(replica.proposals) or bool(replica.reads)
         return not waiting and replica.applied == replica.log.last_index()
 

@@ -44,7 +44,7 @@ The timer never counts more ticks than have passed. Stores echo heartbeats, so t
 that a quorum of hibernating voters has received. Its lease counts from the time at which its worker sent those
 heartbeats (`lease_from_ms`).
 
-The lease is safe only while the followers of that quorum still hibernate. So each heartbeat of a worker says how often
+A follower counts for such a renewal of the lease only while it hibernates. So each heartbeat of a worker says how often
 its followers have woken up. The leader's worker compares this number with the number of WAKE messages that it has
 received. The numbers differ if a WAKE was lost, or if a follower woke up without sending WAKE. The leader then no
 longer assumes that any follower of that worker hibernates. Heartbeats that arrive after newer ones are ignored.

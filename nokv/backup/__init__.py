@@ -19,12 +19,12 @@ Restore
 - Blocks, rights, limits and space are checked before anything is written (restore_plan.py, restore_space.py).
 - A key that already has the same value and expiry as in the backup is not written again.
 - An incremental backup is restored together with its parents.
-- source.py finds the backups that have the wanted moment and keys.
+- source.py finds the backups that contain the requested keys at the requested time.
 - The cluster creates and places the regions for the data before the first write (layout.py).
 - Each batch contains keys of one region, and several batches are written at once. An interrupted restore continues when
   it is repeated.
 - Redis gateways and drops of tables delete keys in the background, but never a restored key (restore_order.py).
 - A cluster that contains keys is refused unless `overwrite` or `replace` is set.
-- A value keeps its remaining life (clocks.py). Values that have expired are left out.
+- A value keeps its remaining time to live (clocks.py). Values that have expired are left out.
 - Timestamps after a restore are above the timestamp of the backup, so fencing tokens continue to rise.
 """

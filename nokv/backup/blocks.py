@@ -10,8 +10,8 @@ Grammar (integers little-endian)::
     end    := u32(0) u64(changes in the file) u32(crc32c of those 8 bytes)
 
 Files that were truncated, damaged or edited are detected before a restore. A truncated part can be continued after its
-last complete block. Keys rise through a file. Backups of earlier versions may have the same change twice in a row,
-which the count in `end` includes twice. A reader returns such a change only once.
+last complete block. The keys of a file are in ascending order. Backups of earlier versions may have the same change
+twice in a row. The count in `end` then includes both copies. A reader returns such a change only once.
 """
 
 import zlib

@@ -5,8 +5,8 @@ oracle stays ahead of the real time, perhaps by a year. So expiry times cannot b
 its nodes' clocks must be taken into account.
 
 - A backup has the oracle's time in `ts` and the time of the nodes' clocks in `made`. The difference is the lead.
-- Real time that passes between backup and restore counts towards the life of a value.
-- A value never gets more life than it had left at the backup, whatever the clocks show.
+- Real time that passes between backup and restore is subtracted from a value's time to live.
+- A restored value never gets a longer time to live than it had left at the backup, even if a clock is wrong.
 """
 
 from datetime import UTC, datetime

@@ -1,8 +1,8 @@
 """The files of a backup: the index is replaced atomically, and parts are written and read in checked blocks.
 
 A part is synced before the index lists it as done. The index fixes the timestamp and the range of each part, so
-programs that continue the same backup in an object store write equal keys and values. The first upload of a part stays,
-and the index only gains finished parts.
+programs that continue the same backup in an object store write equal keys and values. If two programs upload the same
+part, the first upload is kept. A part that the index lists as done never becomes unfinished again.
 """
 
 import heapq

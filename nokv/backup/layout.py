@@ -31,7 +31,7 @@ PATIENCE_S: Final = 10.0
 """The restore begins when no further region has become ready for this long."""
 
 Sample = tuple[bytes, float]
-"""A key, and the share of a region that the pairs from this key to the next sample fill."""
+"""A key, and the amount of data from this key to the next sample, as a fraction of the wanted region size."""
 
 
 @asynccontextmanager
@@ -71,8 +71,9 @@ def region_starts(pairs: Iterable[Pair], borders: Sequence[bytes], sizes: Prepar
 
 
 def _between_structures(starts: Sequence[bytes], structure_regions: int) -> list[bytes]:
-    """Move each new border that cuts a structure (a partition, queue or table) to the start of the largest such
-    structure that can stay whole. `starts` has the start of an existing region, followed by its new borders."""
+    """Move new borders so that they do not cut a structure (a partition, queue or table). A border moves to the start
+    of the largest structure that contains it and can stay in one region. `starts` has the start of an existing region,
+    followed by its new borders."""
     cuts = Counter(one for key in starts[1:] for one in structures_cut_by(key) if one.start >= starts[0])
     whole = {one for one, count in cuts.items() if count < structure_regions + (one.kind is StructureKind.PARTITION)}
     return sorted({next((one.start for one in structures_cut_by(key) if one in whole), key) for key in starts})

@@ -1,6 +1,7 @@
 """Restores keys under another prefix, for example beside the damaged keys, to compare them.
 
-Only keys change. That suffices for tables and queues, whose values name their other keys without the prefix.
+Only keys change, not values. Tables and queues still work, because a value that refers to another key stores that key
+without the prefix.
 """
 
 from typing import Final, NamedTuple
@@ -48,7 +49,8 @@ class Renaming(NamedTuple):
             is_in_place = was_table and key.removeprefix(TABLES).partition(b"/")[2] == inside
             is_valid = bool(slash) and is_name(name.decode("latin-1")) and is_whole and is_in_place
         else:
-            # Keys of a table may leave _table/ only if all keys get a new prefix. They then become plain keys.
+            # A key of a table may move out of _table/ only if `old` is empty, which puts the new prefix in front of
+            # every key. The table's keys then become plain keys.
             is_valid = not (was_table and self.old)
         if not is_valid:
             raise BackupRefusedError(

@@ -2,16 +2,18 @@
 once. Keys that the backup lacks are deleted last, so that they remain if the cluster refuses the writes.
 
 The cluster first creates and places the regions for the data (layout.py). The batches are taken from several key ranges
-in turn, so that several regions are written at once. Batches follow the regions as they were at the start; a batch that
-a split divides is written as a transaction. A few keys are also written before all batches (restore_order.py). The
-records that tell Redis gateways to delete unused elements (*sweeps*) are written last, because a sweep that began
-earlier would miss the elements that are restored later.
+in turn, so that several regions are written at once. Batches are cut at the region borders that exist when the writes
+begin. If a later split spreads a batch over two regions, the batch is written as a transaction. A few keys are also
+written before all batches (restore_order.py). The records that tell Redis gateways to delete unused elements (*sweeps*)
+are written last, because a sweep that began earlier would miss the elements that are restored later.
 
 Keys that expire together in the backup, such as a record of a table and its index entries, must also expire together
-after the restore. Below data format 5, `put_until` is exact only in a region that nobody else uses. With such a format,
-a batch with expiry times keeps other batches of its region from beginning, and is written again if its commit was late.
+after the restore. Below data format 5, `put_until` stores the exact expiry time only in a region that nobody else uses.
+With such a format, a batch with expiry times keeps other batches of its region from beginning, and is written again if
+its commit was late.
 
-The oracle is moved above the backup before the first write, because a later jump would expire the restored values.
+The timestamp oracle is advanced beyond the backup's timestamp before the first write, because a later jump would expire
+the restored values.
 """
 
 import asyncio
@@ -53,8 +55,8 @@ BATCH_KEYS: Final = 500
 BATCH_BYTES: Final = 512 << 10
 """Size of a batch, which is one log entry: large enough to share a sync, small enough not to delay other writes."""
 EXACT_ATTEMPTS: Final = 20
-"""Maximum number of times that a batch is written to get exact expiry times. All attempts are late only if other
-programs use the batch's region."""
+"""Maximum number of times that a batch is written to get exact expiry times. The limit is reached only if other
+programs use the batch's region meanwhile."""
 
 
 def verify(path: Directory) -> Chain:
@@ -199,7 +201,8 @@ class _BatchWriter:
                 self._report("restore", self.keys, self.value_bytes)
 
     async def _write_in_turn(self, batch: Sequence[Pair]) -> tuple[int, int]:
-        """Like `_write_batch`, but no batch of a region begins while one with inexact expiry times is being written."""
+        """Like `_write_batch`, but a batch whose expiry times could become inexact keeps other batches of its region
+        from beginning until it is written."""
         db = self._db
         lock = self._region_locks[bisect_right(self._borders, batch[0][0])]
         may_be_late = db.limits.data_format < EXPIRY_FORMAT and any(expire_ms for _key, _value, expire_ms in batch)
@@ -317,8 +320,9 @@ def in_turn(sources: Iterable[Iterator[list[Pair]]]) -> Iterator[list[Pair]]:
 
 
 def batches(pairs: Iterator[Pair], borders: Sequence[bytes], limits: Limits) -> Iterator[list[Pair]]:
-    """Divide pairs in key order into batches. A batch ends at a region border or at a size limit. The fences that its
-    commit deletes (restore_order.py) count towards the limits."""
+    """Divide pairs in key order into batches. A batch ends at a region border or at a size limit. The commit of a batch
+    also deletes the fence keys of its Redis collections (see restore_order.py), and these deletions count towards the
+    limits."""
     batch: list[Pair] = []
     batch_keys = 0
     batch_bytes = 0

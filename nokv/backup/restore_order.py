@@ -1,16 +1,17 @@
 """The keys that a restore must write early, so that work in the background does not delete what it has restored.
 
-Two kinds of background work delete keys. A *sweep* of a Redis gateway deletes the elements to which the metadata and
-the groups of their collection no longer refer. The drop of a table deletes keys as long as the table's definition says
-so. The records that control these deletions (metadata, groups and definitions) are called *heads*.
+Two kinds of background work delete keys. A *sweep* of a Redis gateway deletes the unused elements of a collection. An
+element is unused if the collection's metadata and group records no longer refer to it. The drop of a table deletes keys
+as long as the table's definition marks them as being dropped. The records that control these deletions (metadata,
+groups and definitions) are called *heads*.
 
-- A key is written with its heads or after them. So background work never uses an old head to decide whether to delete a
-  restored key.
+- A key is written in the same commit as its heads, or in a later commit. So background work never uses an old head to
+  decide whether to delete a restored key.
 - A commit that writes a head conflicts with all deletions that rely on the former head, so these deletions fail. A drop
   conflicts because it has read the definition. A sweep conflicts because it uses the collection's *fence*, a key that
   the commit deletes.
-- So a key that already has the backup's value is safe only after its heads are written. To skip such a key, read it in
-  the transaction of its batch, never earlier.
+- So a key that already has the backup's value is safe from deletion only after its heads are written. To skip such a
+  key, read it in the transaction of its batch, never earlier.
 """
 
 from collections.abc import Iterable, Sequence

@@ -286,8 +286,8 @@ def _keys_in(db: "nokv.AsyncClient", keys: KeyRange, *, keys_only: bool = True) 
 
 
 def _check_default_moment(source: Source) -> None:
-    """Refuse to restore the newest moment into the backup's own cluster if the operator has to choose a moment.
-    `_continuous` in source.py decides this by setting `Source.choices`."""
+    """Refuse a restore into the backup's own cluster if the operator has chosen no moment, and the newest moment is not
+    a safe default. `_continuous` in source.py decides this by setting `Source.choices`."""
     if source.choices:
         raise BackupRefusedError(
             "the newest moment of the backup is from this cluster, and may have the mistake or loss that you want "

@@ -14,7 +14,8 @@ from nokv.proto.stats import WorkerStats
 
 
 class NeededSpace:
-    """The bytes that a restore adds to one replica of the cluster's data, and to each role of its user."""
+    """The bytes that a restore adds to one replica of the cluster's data, and to the quota usage of each role of the
+    restoring user."""
 
     def __init__(self, access: AccessReply) -> None:
         self._access: Final = access
@@ -57,8 +58,8 @@ class NeededSpace:
 
 
 def check_disks(needed: int, nodes: Iterable[Sequence[WorkerStats]], replicas: int) -> None:
-    """Raises UnavailableError unless a quorum of replicas fits. A node whose free space is unknown is assumed to have
-    enough."""
+    """Raises UnavailableError unless the disks have space for the data on a quorum of replicas. A node whose free space
+    is unknown is assumed to have enough."""
     quorum = replicas // 2 + 1
     fitting = 0
     for workers in nodes:

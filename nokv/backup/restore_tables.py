@@ -18,7 +18,8 @@ def _records_fit(now: Definition, then: Definition, dropped: Container[str]) -> 
     renamed the fields of the key, and the fields of each index that is not in `dropped`.
     """
     is_migrated = now.version > then.version
-    # If the table was not created again, only a migration can have changed the names of its fields.
+    # Equal creation timestamps mean that the table was not dropped and created again since the backup. In that case,
+    # only a migration can have changed the names of its fields.
     is_same = now.created_ts == then.created_ts
     for name, wanted in then.indexes.items():
         if wanted.state == "dropping":
@@ -56,8 +57,9 @@ class TableMerge:
     def merged_history(self, key: bytes, present: bytes, restored: bytes) -> dict[bytes, bytes]:
         """The table's history record to write instead of the backup's record, if any.
 
-        It combines `searched` of both histories, because the records that stay in the cluster also keep their index
-        entries, which lookups must continue to distrust.
+        The field `searched` lists the indexes that lookups must not use, because a migration may have outdated their
+        entries. Records that stay in the cluster keep such entries. So the result lists the indexes of both the
+        cluster's history and the backup's history.
         """
         if key == self._layout.history:
             with suppress(nokv.TableError):

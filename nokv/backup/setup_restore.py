@@ -1,8 +1,9 @@
 """Gives a cluster the settings, users and roles of a backup. It only adds: what the cluster has stays.
 
-Before any key is restored, the settings and the administrators are added and access rights are enabled. So the limits
-fit the data, and the keys are never open to all clients. Other roles and users come last, so that no program works with
-half of the keys, and no limit of a role stops the restore. Each step can be repeated.
+Before any key is restored, the settings and the administrators are added and access rights are enabled. So the
+cluster's size limits already allow the restored data, and the keys are never open to all clients. Other roles and users
+come last, so that no program works with half of the keys, and no limit of a role stops the restore. Each step can be
+repeated.
 """
 
 import asyncio
@@ -22,8 +23,8 @@ from nokv.proto.access import AccessChange, AccessPolicy, AddRole, AddUser, Swit
 
 LIMITS_ATTEMPTS: Final = 50
 LIMITS_PAUSE_S: Final = 0.2
-"""The wait for the new limits is bounded. They may never arrive, because a node's own setting can override the setting
-of the cluster."""
+"""After the settings have changed, the restore waits only a limited time for the client to receive the new limits. The
+new limits may never arrive, because a node's own setting can override the setting of the cluster."""
 
 
 class SetupPlan(NamedTuple):

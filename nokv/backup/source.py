@@ -36,9 +36,9 @@ class Source(NamedTuple):
     """How far the times of the backup are ahead of the nodes' clocks."""
     choices: str = ""
     """A text that lists all restorable times. It is set only if the newest moment is not a safe default for a restore
-    into the same cluster. `_check_default_moment` in restore_plan.py then refuses such a restore. There are two causes:
-    a running follower has also recorded the mistake that is to be undone, or the operator may want the state before a
-    gap."""
+    into the same cluster. `_check_default_moment` in restore_plan.py then refuses such a restore. The newest moment is
+    unsafe in two cases. If a follower runs, it has also recorded the mistake that the operator wants to undo. If the
+    backup has a gap, the operator may want the state before the gap."""
     gap: str = ""
     """The reason for the gap before the newest moment. It is set only if no moment was chosen, and the backup still has
     moments before the gap."""

@@ -1,8 +1,8 @@
 """Creates a backup from the data directories of stopped nodes, without changing them.
 
 It makes the plan of a recovery (nokv.recovery) in memory: the logs are replayed on top of the checkpoints, each range
-is taken from its most advanced replica, and the locks are decided. So the backup has the keys that a recovery of these
-nodes would have. The index has no part for a range that none of the nodes has.
+is taken from its most advanced replica, and each transaction lock is committed or ignored. So the backup has the keys
+that a recovery of these nodes would have. The index has no part for a range that none of the nodes has.
 """
 
 from bisect import bisect_right
@@ -98,8 +98,8 @@ def back_up_stopped(
 
 
 def _check_target(directory: Directory, data_dirs: Sequence[Path], warn: Warn) -> None:
-    """Accept an empty directory, or one with an interrupted backup of stopped nodes. The index does not distinguish
-    such a backup from an interrupted backup of some prefixes."""
+    """Accept an empty directory, or one with an interrupted backup of stopped nodes. An interrupted backup of selected
+    prefixes is accepted too, because its index looks the same."""
     path = directory.path
     index = directory.read_index()
     for data_dir in data_dirs:

@@ -23,8 +23,10 @@ most SEGMENT_BYTES_MAX. Pruning removes only whole segments. With these sizes it
 behind, and a large log still has few files."""
 SEALED_BYTES: Final = 64 << 10
 SEALED_BLOCKS: Final = 10
-"""A segment of this size, or with this many blocks, is *sealed*: it is not replaced again. So no byte is uploaded more
-than ten times. Followers that run at the same time must use the same limits; log.py describes the exception."""
+"""A segment of this size, or with this many blocks, is *sealed*: it is not replaced again. Each append uploads the
+whole last segment again, so the limit ensures that no byte is uploaded more than ten times. Followers that run at the
+same time must use the same limits. Version 0.4 is an exception, and log.py describes how readers handle its
+segments."""
 
 
 class Appender(Protocol):
@@ -35,11 +37,12 @@ class Appender(Protocol):
     """
 
     needs_whole_commits: bool
-    """If False, a commit may be appended in parts, because everything after the recorded end is ignored."""
+    """Whether each call of `append` must contain only whole commits. If False, a commit may be appended in parts,
+    because readers ignore everything after the end that span.json records."""
 
     def recover(self, end: LogEnd) -> tuple[LogEnd, KeyChange | None]:
         """Prepare for appends after the recorded `end`. Returns the end to continue at, and the last change in the log.
-        The change is None unless the returned end lies beyond `end`."""
+        The change is returned only if the log has commits beyond `end`, and is None otherwise."""
 
     def append(self, end: LogEnd, position: int, changes: Sequence[KeyChange]) -> LogEnd:
         """Write the commits above `position` durably. `position` is 0 if the changes continue a commit that is partly

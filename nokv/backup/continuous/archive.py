@@ -10,7 +10,8 @@ An object store has neither locks nor renames, so a second follower or pruner ma
 - span.json is written conditionally. A follower stops if another follower has changed this file.
 - A base is written in place, and readers ignore the base until its index is complete.
 - A pruner first writes a *mark*, a file whose name tells readers to ignore everything older than a verified base. The
-  pruner removes only files that a mark hides. The highest mark applies. A reader begins again if there is a new mark.
+  pruner removes only files that a mark hides. Of several marks, the mark with the highest timestamp applies. If a new
+  mark appears during a read, the reader begins again.
 """
 
 import json
@@ -40,8 +41,8 @@ STATE_NAME: Final = "span.json"
 _MARK: Final = "pruned-"
 WATCH_S: Final = 5.0
 WATCH_PAUSE_S: Final = 0.2
-"""Without locks, a follower counts as running if the position advances within WATCH_S. A wrong guess cannot damage the
-backup, because all writes are conditional."""
+"""An object store has no lock that shows whether a follower runs. There, a follower counts as running if the position
+in span.json advances within WATCH_S. A wrong guess cannot damage the backup, because all writes are conditional."""
 
 T = TypeVar("T")
 
@@ -92,7 +93,7 @@ class SpanState(Struct, frozen=True, forbid_unknown_fields=True):
         return SpanState(origin, gap, hold, begin.ts, begin.lead_ms, end)
 
     def time_at(self, ts: Ts) -> ClusterTime:
-        """A timestamp of the span with the time of the nodes' clocks."""
+        """Pair a timestamp of the span with the time that the nodes' clocks showed at this timestamp."""
         return ClusterTime(ts, physical_ms(ts) - self.lead_ms)
 
 
@@ -121,7 +122,8 @@ class Span:
             content, version = path.read()
             if content != _encoded(self.state):
                 raise
-            # The content is unchanged, so the new version comes from a pruner's upload (`_renew` in prune.py).
+            # The file has a new version but the same content. So no other follower has written it: a pruner has only
+            # uploaded it again (`_renew` in prune.py). Repeat the write with the new version.
             self._version = _write_state(path, state, version)
         self.state = state
 
@@ -165,7 +167,8 @@ class Span:
             raise BackupDamagedError(f"{self.base_path(mark)} is missing")
 
     def check_newest(self) -> bool:
-        """Whether the span has a base. Raises BackupDamagedError if the newest moment lacks a file. Reads no data."""
+        """Whether the span has a base. Raises BackupDamagedError if a file is missing that a restore of the newest
+        moment needs. Reads no data."""
         while bases := self.bases():
             try:
                 with suppress(PermissionError):  # a base that this user may not read does not count as damaged
@@ -323,7 +326,7 @@ class Archive:
                     raise
 
     def mark_pruned(self, span: Span, before: Ts) -> None:
-        """Hide the bases of a span below a timestamp in one step. LATEST hides the span."""
+        """Hide the bases of a span below a timestamp in one step. If `before` is LATEST, the whole span is hidden."""
         prefix = _mark_prefix(span.number)
         (self.path / f"{prefix}{before:020d}").write(b"\n", ABSENT)
         for older in _marks(self.path, span.number)[:-1]:

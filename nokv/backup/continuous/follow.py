@@ -8,7 +8,8 @@ base does not delay the reads, and the leaders can answer the reads from the rec
 - The follower's hold on the safe point outlives the process, so that the next follower can still read the missed
   commits. The hold is renewed only while the backup advances, so neither a dead follower nor a full disk stops garbage
   collection for long.
-- A new span begins if the commits after the position cannot be read any more, or if the newest moment lacks a file.
+- A new span begins if the commits after the position cannot be read any more, or if a file is missing that a restore of
+  the newest moment needs.
 """
 
 import asyncio
@@ -63,11 +64,12 @@ at most `gc.hold_ttl_ms_max`."""
 RENEW_S: Final = 30.0
 """Longest time between two renewals of the hold, and between two readings of the cluster's clock and setup."""
 LEAD_S: Final = 1.0
-"""Both a threshold and an interval. If the oracle is more than LEAD_S ahead of the nodes' clocks, its lead is measured
-every LEAD_S instead of every RENEW_S. An oracle that is ahead runs at half speed, so its lead changes quickly."""
+"""This value serves both as a threshold and as an interval. If the oracle is more than LEAD_S ahead of the nodes'
+clocks, its lead is measured every LEAD_S instead of every RENEW_S. An oracle that is ahead runs at half speed, so its
+lead changes quickly."""
 BASE_LOG_BYTES_MIN: Final = 256 << 20
-"""A new base is written when the log after the last base is larger than this size and than the base. So a restore reads
-at most about twice the data."""
+"""A new base is written when the log after the last base is larger than both this size and that base. So a restore
+reads at most about twice the data."""
 BASE_CHECK_S: Final = 30.0
 CHECKED_SEGMENTS: Final = 2_000
 """Each check of the files lists the segments after the last base. Above this number of segments, checks become rarer,
@@ -211,7 +213,8 @@ class _Follower:
         if span is not None:
             behind_ms = clocks.wall_ms() - span.state.time_at(span.state.position).wall_ms
             self.metrics.complete_at = time.monotonic() - max(0, behind_ms) / 1000
-        index = await in_thread(_usable_index, archive)  # `follow` has checked the index, but without the lock
+        # Check the index again, because `follow` has checked it before taking the follower's lock.
+        index = await in_thread(_usable_index, archive)
         cluster_id = await self.persist("reaching the cluster", self.db.cluster.id)
         _check_cluster(archive, index, cluster_id)
         if span is not None:
@@ -237,7 +240,8 @@ class _Follower:
             raise _SpanEndedError(f"the backup was damaged: {error}") from error
         if intact is not None:
             end, position = intact
-            position = max(position, span.first or position)  # the first base needs no log, and must stay restorable
+            # Never move the position below the first base, because that base can be restored without any log.
+            position = max(position, span.first or position)
             self.tell(f"the log is damaged after {time_of(position)}: reading the later changes again")
             await self.write(
                 partial(span.write, replace(span.state, end=end, position=position, next_base=Ts(0), witness=None))
@@ -303,7 +307,8 @@ class _SpanFollower:
         self._segments = 0
         self._appender: Final = appender_of(span.log)
         self._partial_end: LogEnd | None = None
-        """The end of the log while it has only a part of its last commit. span.json never names such an end."""
+        """The end of the log while it has only a part of its last commit. Such an end is never recorded in span.json,
+        so readers never see half of a commit."""
         self._state_turn: Final = asyncio.Lock()
         """Serialises the writes of span.json. A failed write may have taken effect, so it must be repeated before any
         other write."""
@@ -368,7 +373,7 @@ class _SpanFollower:
 
     async def _check_witness(self) -> None:
         """End the span if the cluster lacks the last change that was read. This detects a cluster that was started from
-        older disks, which keeps its origin but lacks the latest commits."""
+        older disks, which keeps its origin (the first timestamp of its history) but lacks the latest commits."""
         witness = self._witness
         ts = self._read_ts
         if witness is not None and not witness.agrees(await self._tail.value(witness.key, ts), ts):
@@ -426,7 +431,7 @@ class _SpanFollower:
         backoff = Backoff(RETRY_S, BASE_RETRY_S_MAX)
         await self._check_files()
         # Wait for the first successful read of changes, which proves that the cluster still has the history of this
-        # span. A base must not come from another history.
+        # span. A base of a cluster that was replaced or rolled back would not match the span's log.
         await self._wait_for(lambda: self._complete_at > 0)
         while True:
             if not span.state.next_base:
@@ -483,8 +488,8 @@ class _SpanFollower:
             if index is not None and index.ts != ts:
                 raise BackupDamagedError(f"{fresh.path} was begun at another timestamp")
             if index is None or not index.complete:
-                # Create the directory before `back_up` can make it private, so that only the permissions of the
-                # archive's directory decide who may read.
+                # Create the base's directory here, because `back_up` might create it with access for its owner only.
+                # The permissions of the backup's top directory alone must decide who may read.
                 await in_thread(fresh.path.make)
                 await back_up(
                     follower.db,
@@ -511,7 +516,8 @@ class _SpanFollower:
     async def _measure_lead(self) -> NoReturn:
         while True:
             # Wait for the next successful read of changes, which proves that the cluster still has the history of this
-            # span. Another history could have another lead.
+            # span. If the cluster was replaced or rolled back, its oracle may be ahead of the clocks by a different
+            # amount, which must not be stored in this span.
             await self._wait_for(partial(self._has_read_above, self._read_ts))
             with suppress(nokv.NokvError):  # `_read` reports failures of the cluster
                 self._lead_ms = (await cluster_time(self._follower.db)).lead_ms
@@ -528,7 +534,8 @@ class _SpanFollower:
             except nokv.NokvError:  # `_read` reports failures of the cluster
                 await asyncio.sleep(RETRY_S)
                 continue
-            # A later successful read proves that the setup belongs to the history of this span.
+            # Store the setup only after a later read of changes has succeeded. That read proves that the setup does not
+            # come from a cluster that was replaced or rolled back since this span began.
             await self._wait_for(partial(self._has_read_above, now))
             await follower.write(partial(setup.write, self._span.path))
             await asyncio.sleep(RENEW_S)

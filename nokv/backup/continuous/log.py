@@ -7,8 +7,8 @@ Grammar (integers little-endian)::
     body    := zlib(msgpack [[key, commit_ts, value | null, expire_ms, null]...])
 
 A segment has the commits above its timestamp, and up to the timestamp of the next segment. A block's checksum is the
-CRC32C of its body, continued from the previous block's checksum; the first value is random. So missing, reordered and
-foreign blocks or segments are noticed.
+CRC32C of its body, continued from the previous block's checksum. This chain of checksums starts from a random value. So
+missing, reordered and foreign blocks or segments are noticed.
 
 Segments that are encrypted or in an object store also have a serial number in their names, so that a listing shows a
 missing segment. The last segment needs no file until it has a block. appenders.py writes the log.

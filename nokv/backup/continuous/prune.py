@@ -30,8 +30,8 @@ from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.runtime.files import sync_directory
 
 WORK_NAME: Final = "pruning"
-"""The directory for an unfinished base. A base is also renamed to this name before its files are removed. Moving the
-base into a new directory instead would fail on a full disk."""
+"""The directory for an unfinished base. An obsolete base is also renamed to this name before its files are removed.
+Moving the base into a new directory instead would fail on a full disk."""
 FUTURE_MS_MAX: Final = 1_000
 """A requested moment may be up to this far in the future, because it may come from another machine's clock."""
 _RIVAL: Final = "another `backup --prune` runs"
@@ -175,7 +175,8 @@ def _carry_out(archive: Archive, plan: PrunePlan, work: Location) -> None:
     for path in archive.hidden_spans():
         _remove(path, work)
     for span, first, base_ts in plan.cuts:
-        # Free space first, because a full disk has no space for the new base.
+        # First remove the files that are older than the existing base, because the disk may otherwise be too full for
+        # the new base.
         _remove_before(archive, span, base_ts, work)
         if base_ts < first:
             _write_base(archive, span, first, work)
@@ -245,8 +246,9 @@ def _write_base(archive: Archive, span: Span, ts: Ts, work: Location) -> None:
 
 
 def _removing(archive: Archive, span: Span, before: Ts) -> AbstractContextManager[None]:
-    """Keep readers away from the files that only the moments before a timestamp need."""
-    # A local directory has marks if it was copied from a bucket, and they must stay up to date.
+    """Keep readers from using the files that are about to be removed, which serve only moments before `before`."""
+    # Usually only object stores use marks (files that hide pruned bases). But a local directory that was copied from a
+    # bucket has marks too, and readers obey them, so they must stay up to date.
     if archive.locks is None or span.mark():
         archive.mark_pruned(span, before)
     return nullcontext() if archive.locks is None else archive.locks.removing()

@@ -1,8 +1,9 @@
 """A file or directory of a backup, on a disk or in an object store. A location offers what both kinds of storage can
 do: read a file, replace it atomically, list and remove. With a key, the content of every file is encrypted.
 
-Programs that share a directory exclude each other with locks. An object store has no locks, so its writes name the
-version that they replace. So a delayed request, whose sender has given up, cannot overwrite newer data either.
+Programs that share a directory exclude each other with locks. An object store has no locks, so each write names the
+version that it replaces, and fails if the file has another version. This condition also keeps a delayed request, whose
+sender has given up, from overwriting newer data.
 """
 
 import os
@@ -159,7 +160,8 @@ class Location(ABC):
             present, found = self.read()
             if present == content:  # an earlier attempt has succeeded, and only its reply was lost
                 return found
-            # Callers retry after a conflict. If the version has not changed, they would retry for ever.
+            # If the file still has the expected version, the server has refused a valid write. Report a storage
+            # failure, because callers retry after a conflict and would do so for ever.
             if found == version:
                 raise StorageUnavailableError(f"{self}: the server refuses a write whose condition holds") from None
             raise

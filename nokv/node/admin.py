@@ -92,7 +92,7 @@ class StalledHandshakeError(AdminError):
     """The connection was accepted, but its handshake has not ended.
 
     A node that has not loaded the users yet stalls the handshake of an unknown key in this way. Sometimes such a node
-    closes the connection instead, so an earlier attempt may have set `fault`.
+    closes the connection instead. If an earlier attempt has ended in that way, `fault` may be set too.
     """
 
 
@@ -173,7 +173,8 @@ class _Connection:
             self._fault = ConnectionFault.ONE_SIDED_CURVE
         elif event == zmq.EVENT_DISCONNECTED and before != zmq.EVENT_HANDSHAKE_SUCCEEDED:
             self._fault = ConnectionFault.NO_HANDSHAKE
-        # A failed lookup of the host name has no event of its own. It shows as a retry without any earlier event.
+        # ZeroMQ has no monitor event for a failed lookup of the host name. The failure shows only as a retry that no
+        # other event precedes.
         elif event == zmq.EVENT_CONNECT_RETRIED and not before:
             self._fault = ConnectionFault.NO_NAME
         elif event in (zmq.EVENT_CLOSED, zmq.EVENT_HANDSHAKE_SUCCEEDED):

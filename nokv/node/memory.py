@@ -27,7 +27,8 @@ CONNECTION_BYTES: Final = 8 * MIB
 """The memory for the large requests or replies that one connection can have under way."""
 BUFFER_BYTES_MIN: Final = 16 * MIB
 BUFFERS_SHARE: Final = 0.5
-"""Buffers grow only within this part of the limit. Connections and the page cache get the rest."""
+"""The default buffers are made smaller until the processes and their buffers fit into this share of the memory limit.
+Connections and the page cache get the rest."""
 
 PAGE_BYTES: Final = os.sysconf("SC_PAGESIZE")
 _UNLIMITED: Final = 1 << 53  # cgroup v1 reports a huge number if there is no limit

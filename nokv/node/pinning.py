@@ -5,8 +5,8 @@ worker must wait even while other CPUs are idle. So with `node.pin = auto`, work
 operator has chosen for the node. All of these conditions must hold:
 
 - The affinity mask leaves out CPUs of the machine, as with systemd's AllowedCPUs, taskset, or the static CPU manager of
-  Kubernetes. Only the CPU manager also keeps other processes away. A CPU quota does not count, because it limits the
-  time and not the choice of CPUs.
+  Kubernetes. Of these three, only the CPU manager also keeps other processes off the chosen CPUs. A CPU quota does not
+  count, because it limits the time and not the choice of CPUs.
 - There is a worker for each CPU of the mask. Otherwise several nodes with the same mask would take the same first CPUs.
 - No other node has pinned its workers to one of these CPUs.
 
@@ -124,7 +124,8 @@ class PinnedCpus:
         self._names: list[socket.socket] = []
 
     def settle(self, pin: str, made: PinPlan) -> PinPlan:
-        """Reserve the CPUs of a plan. If another node has one of them, `auto` does not pin."""
+        """Reserve the CPUs of a plan. If `pin` is `auto` and another node has reserved one of these CPUs, no worker is
+        pinned."""
         cpus = sorted({cpu for cpu in made.cpu_of if cpu is not None})
         taken = [cpu for cpu in cpus if not self._take(cpu)]
         if pin != "auto" or not taken:

@@ -4,8 +4,8 @@ The sources, from lowest to highest priority: defaults, topology file (addresses
 configuration file, environment, flags. A source never hides the others; it only overrides the settings that it
 contains.
 
-- Some defaults follow other settings (nokv.settings.dependent_defaults). If a file lists such a setting with its
-  unchanged default, as the output of `config default` does, the setting still follows the others.
+- Some defaults are computed from other settings (nokv.settings.dependent_defaults). If a file lists such a setting with
+  its unchanged default, as the output of `config default` does, the setting's value is still computed in this way.
 - An unknown setting is an error in every source. The error names the most similar known setting.
 - Spaces and carriage returns around a text are dropped. Quotes around the value of an environment variable are dropped,
   too, because `docker run --env-file` keeps them.
@@ -133,7 +133,8 @@ def load(
         sources.insert(1, "topology")
     config = _with_existing_data_dir(config, layers, cwd)
     check(config)
-    if not _has_data(config, cwd):  # these checks must not stop a store that already has data
+    # Only a new store is refused for the following mistakes. A store that already has data must still start.
+    if not _has_data(config, cwd):
         if env.misnamed:
             raise ConfigError("", env.misnamed[0])
         if config.node.join:
@@ -391,7 +392,9 @@ def merge(layers: Sequence[Layer]) -> tuple[NodeConfig, dict[str, str]]:
             if path not in paths:
                 raise ConfigError(path, f"unknown setting ({origin}){hint(path)}")
             if layer.is_file and path.startswith("labels.") and raw == "":
-                continue  # the output of `config default` must not remove the labels of the topology file
+                # Ignore an empty label in a file. `config default` prints all labels as empty, and such a file must not
+                # remove the labels that the topology file gives.
+                continue
             values[path] = convert(path, raw, paths[path], origin)
             origins[path] = origin
             is_chosen[path] = not layer.is_file or values[path] != defaults[path]
@@ -406,14 +409,14 @@ def merge(layers: Sequence[Layer]) -> tuple[NodeConfig, dict[str, str]]:
             values[path] = value
             origins[path] = DEPENDENT_ORIGIN
     if is_chosen["schedule.split_bytes"] and not is_chosen[path := "schedule.structure_bytes"]:
-        # `schedule.structure_bytes` follows a chosen `schedule.split_bytes`, even if the chosen value equals its
-        # default.
+        # If the user has set `schedule.split_bytes`, even to its default value, an unset `schedule.structure_bytes`
+        # gets the same value.
         values[path], origins[path] = values["schedule.split_bytes"], DEPENDENT_ORIGIN
     return config_from(values), origins
 
 
 def unchosen_settings(config: NodeConfig, origins: Mapping[str, str]) -> set[str]:
-    """The settings that have their default because no source names them, or because a file repeats it."""
+    """The settings that have their default because no source names them, or because a file only repeats the default."""
     values = flatten(config)
     given = {path for path, origin in origins.items() if origin in ("flag", "--set") or origin.startswith("env ")}
     return {path for path, default in flatten(NodeConfig()).items() if values[path] == default and path not in given}
@@ -429,7 +432,8 @@ def with_changes(config: NodeConfig, changes: Mapping[str, object]) -> NodeConfi
     follows = following(values) & CHANGEABLE
     kept = {path: value for path, value in values.items() if path not in follows}
     merged = merge([flag_layer({**kept, **changes}, ())])[0]
-    # `merge` treats the kept values as the user's choices, which they are not. So apply the rules again.
+    # `merge` takes every value in `kept` for an explicit choice of the user, although some are only defaults. So
+    # compute the dependent defaults again, except those that `changes` sets.
     return config_from(with_rules(flatten(merged), follows - changes.keys()))
 
 

@@ -95,7 +95,9 @@ class GatewayService:
             ProcessRefused: the URL is invalid, the cluster cannot be used, or an address cannot be bound.
         """
         try:
-            db, bulk_db = (  # no call window, because the gateway queues its commands itself
+            # `call_window=0` switches off the client's queueing of calls, because the gateway queues its commands
+            # itself.
+            db, bulk_db = (
                 nokv.AsyncClient(url, timeout=OPERATION_S, topology=topology or None, call_window=0) for _ in range(2)
             )
         except nokv.UsageError as error:
@@ -103,7 +105,8 @@ class GatewayService:
         raise_descriptor_limit()  # each client connection needs a file descriptor
         # This logger would report every attempt to reach a node that is down.
         logging.getLogger("nokv.net").setLevel(logging.WARNING)
-        # Otherwise each full garbage collection would visit the objects of all modules, and delay all connections.
+        # Exclude the existing objects from Python's garbage collector. Otherwise each full collection would visit the
+        # objects of all modules, and delay all connections.
         gc.freeze()
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.run(self._serve_until_signal(db, bulk_db, on_listening))

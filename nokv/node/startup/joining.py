@@ -10,9 +10,9 @@ The cluster assigns the store's id. Steps:
 
 - No process starts before the record is complete.
 - A data directory that already belongs to a store does not join another cluster.
-- A store that has lost its data must not be founded again from the topology: it would vote a second time. So the other
-  stores are asked first whether they know the store. Without a topology, passing `--join` at every start gives the same
-  protection: a directory without data then joins and does not found a cluster.
+- A store that has lost its data must not be founded again from the topology: it has forgotten its Raft votes, and could
+  vote twice in one term. So the other stores are asked first whether they know the store. Without a topology, passing
+  `--join` at every start gives the same protection: a directory without data then joins and does not found a cluster.
 """
 
 import secrets
@@ -108,8 +108,8 @@ def _is_another_cluster(join: str, own: ClusterId, admin: AdminClient) -> bool:
 def refuse_lost_store(config: NodeConfig, data: DataDir, admin: AdminClient, stores: Iterable[StoreInfo]) -> None:
     """Refuse to found a store of the topology if another store knows that it had data before.
 
-    Stores that do not answer are starting or down. If one of them knows the lost store, it later refuses the lost
-    store's connections and tells that store to stop (nokv.router.client_hello).
+    Stores that do not answer are starting or down. If such a store knows that this store had data, it later refuses
+    this store's connections and tells this store to stop (nokv.router.client_hello).
 
     Raises:
         ProcessRefused: the store has lost its data (exit code 6).

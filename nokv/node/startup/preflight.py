@@ -152,7 +152,8 @@ def check_ports(config: NodeConfig) -> None:
 
 @contextmanager
 def claimed_ports(config: NodeConfig, *, log: Callable[[str], None]) -> Iterator[None]:
-    """Keep the ports that several routers share for this node during the block; see nokv.runtime.ports.
+    """Reserve the ports that this node's routers share, so that no other node can use them during the block; see
+    nokv.runtime.ports.
 
     Raises:
         ProcessRefused: see `check_ports`.

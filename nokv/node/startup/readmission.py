@@ -41,8 +41,8 @@ def wait(
 ) -> int | None:
     """Wait until the store may take part again.
 
-    Returns a number that the store's next run number (its count of starts, see `begin_start`) must exceed, or None if
-    the node was told to stop.
+    Each start of a store has a run number (see `begin_start`). Returns the number that the next run number must exceed,
+    or None if the node was told to stop.
 
     Args:
         token: identifies the run that has ended.

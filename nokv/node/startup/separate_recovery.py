@@ -1,13 +1,13 @@
 """Keeps surviving stores that `nokv-node recover` has recovered with separate plans from running at the same time.
 
-Each plan of a recovery gives up the stores that it does not name. So survivors of separate plans send each other
-nothing, and would serve as two clusters with the same id. A recovered node therefore asks the stores that it has given
-up whether they have given up this node too. It asks before its processes start, and again when they run, so that of two
-nodes that start together at least one finds the other.
+A recovery plan *gives up* all stores that are not among its survivors: it treats them as lost for good. So survivors of
+separate plans send each other nothing, and would serve as two clusters with the same id. A recovered node therefore
+asks the stores that it has given up whether they have given up this node too. The node asks before its processes start,
+and again when they run. So if two such nodes start together, at least one finds the other.
 
-With CURVE, a store that has given up this store does not answer, but refuses its key. A new member that has taken over
-the address and the key of a lost store may also refuse the key while it starts. So a refusal counts only in the second
-check, when this node knows the members of its cluster.
+With CURVE, a store that has given up this store sends no status. It refuses this store's key instead. A new member that
+has taken over the address and the key of a lost store may also refuse the key while it starts. So a refusal counts only
+in the second check, when this node knows the members of its cluster.
 """
 
 from pathlib import Path
@@ -101,7 +101,8 @@ def _stores_request(address: Address) -> AdminRequest:
 
 
 def _refuses_key(answer: StatusReply | AdminError) -> bool:
-    """Whether a node has proved that it has the expected key, and does not take this node for a member."""
+    """Whether the other node has the expected server key but refuses this node, which shows that it does not regard
+    this node as a member."""
     return isinstance(answer, AdminError) and (answer.fault is ConnectionFault.KEY_REFUSED or is_denial(answer.detail))
 
 

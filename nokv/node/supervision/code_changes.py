@@ -38,7 +38,8 @@ class _Trial(NamedTuple):
 
 
 class CodeChanges:
-    """Compares the installed code with the running code, and tries the installed code. It never waits for a trial."""
+    """Compares the installed code with the running code, and tests the installed code in a trial (a run with
+    `--check`). The trial runs in the background, so the supervisor never waits for it."""
 
     def __init__(
         self, trial: Sequence[str], log: Callable[[str, str], None], digest: Callable[[], str] = installation.digest
@@ -63,7 +64,8 @@ class CodeChanges:
         (run_dir / CODE_NAME).write_bytes(msgspec.json.encode(record))
 
     def allows_start(self, now_ms: int) -> bool:
-        """Whether a child would run the code of the node. If not, begin a trial when one is due."""
+        """Whether a child that starts now would run the same code as the rest of the node. If not, begin a trial of the
+        installed code when a trial is due."""
         if self._trial is not None:
             return False
         installed = self._digest()
@@ -123,16 +125,16 @@ def node_trial(data_dir: str, arguments: Sequence[str]) -> tuple[str, ...]:
 
 
 def run_or_replace(run: Callable[[], int], arguments: Sequence[str]) -> int:
-    """Run a node and return its exit code. If the node ends because of other code, this process becomes nokv-node of
-    that code, with these arguments.
+    """Run a node and return its exit code. If the node ends because other code was installed, this process replaces
+    itself (exec) by the newly installed nokv-node, with these arguments.
 
     Raises:
         ProcessRefused: the new program cannot be run, or `run` has raised it.
     """
     try:
         code = run()
-    # The process that moves regions (startup/rehoming.py) may find other code too. It runs before the supervisor's
-    # loop, so its exit code arrives as an exception.
+    # The process that moves regions (startup/rehoming.py) may also find that other code was installed. It runs before
+    # the supervisor's loop, so its exit code arrives as an exception.
     except ProcessRefused as refused:
         if refused.exit_code != CHILD_OTHER_CODE:
             raise

@@ -3,8 +3,8 @@
 The kernel gives a hanging router its share of the new connections for as long as the process exists. The other routers
 keep the node's leaderships alive, so no other node takes over.
 
-The age of a status cannot tell a hang from a pause of the machine. So each check adds at most one interval to the time
-for which a router has been silent, and a new status resets that time.
+An old status file does not prove that a router hangs, because the whole machine may have been paused. So each check
+adds at most one interval to the time for which a router has been silent, and a new status resets that time.
 
 - A check counts only if another router has written a status since the previous check. A single router, and the
   routers of a paused node, never count as hanging.

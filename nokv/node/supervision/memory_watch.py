@@ -47,8 +47,9 @@ class MemoryWatch:
         if now_ms >= self._next_read_ms:
             self._next_read_ms = now_ms + LIMIT_EVERY_MS
             self._limit_bytes = self._configured_bytes or memory.read_limit(self._process)
-            # If no child's exit has accounted for a kill within a whole period, the kill has hit another program in the
-            # same cgroup. Count that kill as explained, so that it is not attributed to a child later.
+            # If the kernel has counted a kill, but no child has died of it within LIMIT_EVERY_MS, the kill has hit
+            # another program in the same cgroup. Count that kill as explained, so that it is not attributed to a child
+            # later.
             self._explained_kills = max(self._explained_kills, self._kills_at_last_read)
             self._kills_at_last_read = memory.read_kills(self._process)
         used_bytes = memory.read_unmapped_bytes(pids)

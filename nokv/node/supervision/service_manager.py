@@ -5,8 +5,9 @@ of its processes hangs although the supervisor works.
 
 Messages are datagrams with lines NAME=value to the socket $NOTIFY_SOCKET ("@" in front: an abstract socket). With
 $WATCHDOG_USEC, the service manager expects WATCHDOG=1 within this time. The supervisor sends it unless a child hangs. A
-child that has ended does not count as hanging, because the supervisor restarts it. Nor does a child without a status,
-which is still opening its data. In both cases, a restart of the whole node would needlessly end the healthy processes.
+child that has ended does not count as hanging, because the supervisor restarts it. A child that has written no status
+yet does not count either, because it is still opening its data. In both cases, a restart of the whole node would
+needlessly end the healthy processes.
 
 - Without $NOTIFY_SOCKET nothing is sent. A service manager that does not listen is no error.
 """
@@ -56,7 +57,8 @@ class ServiceManager:
             self._send(f"READY=1\nSTATUS=serving\nMAINPID={os.getpid()}")
         elif name in ("draining", "leaving"):
             self._send(f"STOPPING=1\nSTATUS={name}")
-        # Do not send STOPPING=1: the service manager would wait for this process to end, but a restart keeps it.
+        # Do not send STOPPING=1: the service manager would wait for this process to end, but the node restarts within
+        # the same process.
         elif name == "restarting":
             self._send(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}\nSTATUS={name}")
         else:

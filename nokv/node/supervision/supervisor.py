@@ -52,9 +52,8 @@ MISSING_DATA_LOG_MS: Final = 60_000
 STOP_MS: Final = 3000
 """Time that the children have to end after SIGTERM."""
 GATEWAY_SHARE: Final = 0.3
-"""Share of the time limit of a stop that the gateway gets, before the other children are told to end.
-
-The manifest needs up to 0.6 of the same limit.
+"""When the node stops, the gateway gets this share of the stop's timeout before the other children are told to end. The
+share must leave enough time for the manifest, which needs up to 0.6 of the same timeout.
 """
 
 _CRASHES: Final = (signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV)
@@ -227,7 +226,8 @@ class Supervisor:
             return
         self._log("warning", "other code was installed since the node started: restarting the whole node")
         lacks_router = any(slot.spec.kind == "router" and slot.child is None for slot in self._children.slots)
-        if self.phase is Phase.SERVING and not lacks_router:  # the messages of a drain pass through the routers
+        # Drain only if all routers run, because the messages that transfer the leaderships pass through them.
+        if self.phase is Phase.SERVING and not lacks_router:
             self._drain(CHILD_OTHER_CODE, now_ms + self._drain_timeout_ms)
         else:
             self._stop_children(CHILD_OTHER_CODE, now_ms + STOP_MS)
@@ -261,8 +261,8 @@ class Supervisor:
     def _wait_for_data(self, slot: ChildSlot, missing_data: str, now_ms: int) -> None:
         """Do not start a child whose data are missing, and try again later.
 
-        The node does not end either. A service manager would start the node again, and a start without data could be
-        mistaken for the first start of a new store.
+        The rest of the node keeps running. If the node ended, a service manager would start the node again, and a start
+        without data could be mistaken for the first start of a new store.
         """
         slot.start_failed(now_ms)
         self._waiting.add(slot.spec.name)
@@ -345,7 +345,9 @@ class Supervisor:
 
     def _on_stop(self, number: signal.Signals) -> None:
         if self.phase is Phase.STARTING:
-            self._check_ready(clocks.monotonic_ms())  # the node may be ready by now, and must then drain
+            # The node may have become ready since the last check. If so, it must transfer its leaderships before it
+            # stops.
+            self._check_ready(clocks.monotonic_ms())
         deadline_ms = clocks.monotonic_ms() + self._drain_timeout_ms
         if self.phase is Phase.SERVING:
             self._log("info", f"{number.name}: draining, at most {self._drain_timeout_ms / 1000:g} s")

@@ -24,7 +24,8 @@ from nokv.storage.memory_engine import MemoryEngine
 
 MARGIN_MS: Final = 4 * TSO_WINDOW_MS
 """How far the lost oracle may have been ahead of the estimate: each crash of its leader moves the oracle forward by up
-to TSO_WINDOW_MS, and clocks differ. Values expire this much early, so the margin must stay small."""
+to TSO_WINDOW_MS, and clocks differ. The new oracle skips this margin, which makes values with a TTL expire early by the
+same amount. So the margin must stay small."""
 ID_GAP: Final = 1_000_000_000
 """New ids skip this many values, which is more than the lost stores can have allocated."""
 COUNTER_GAP: Final = 1_000_000
@@ -43,8 +44,8 @@ def load_state(records: Iterable[tuple[bytes, bytes]]) -> ControlState:
 
 
 def oracle_time_ms(surveys: Iterable[Survey]) -> int:
-    """The latest time that the lost oracle can show now, estimated from the newest timestamps in the data and the time
-    since they were written. `first_timestamp` also considers the wall clocks."""
+    """The latest time that the lost timestamp oracle could show if it still ran, estimated from the newest timestamps
+    in the data and the time since they were written. `first_timestamp` also considers the wall clocks."""
     known = [0]
     for survey in surveys:
         known += [physical_ms(replica.newest_ts) for replica in survey.replicas]
@@ -92,7 +93,7 @@ def new_records(
         keys.CONTROL_TSO_ORIGIN_KEY: origin,
         keys.CONTROL_NEXT_ID_KEY: next_id,
         keys.CONTROL_FORMAT_KEY: max(state.data_format, data_format),
-        # Nothing is collected until the regions have reported again that no old lock is left.
+        # Garbage collection stays off until the regions have reported again that no old lock is left.
         keys.CONTROL_SAFE_POINT_KEY: SafePoint(origin),
     }
     for store in state.stores():

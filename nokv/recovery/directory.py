@@ -138,8 +138,8 @@ def survey_node(node: StoppedNode) -> Survey:
 def _lock(stack: ExitStack, path: Path, holds: DirectoryKind) -> None:
     if datadir.inspect(path, holds) is None:
         raise MissingDataError(path, f"has no data of a {holds.value}")
-    # The processes of a killed node end a moment after their supervisor, so wait for the locks of their directories. A
-    # locked node directory means that the supervisor still runs.
+    # The processes of a killed node end a moment after their supervisor, so wait for the locks of their directories. Do
+    # not wait for the lock of the node's own directory: if that lock is held, the supervisor still runs.
     give_up_s = time.monotonic() + (0 if holds is DirectoryKind.NODE else datadir.ENDING_S)
     while True:
         with ExitStack() as attempt:

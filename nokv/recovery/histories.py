@@ -66,15 +66,15 @@ def _history_of(survey: Survey) -> _History:
 def _is_shared(one: _History, other: _History) -> bool:
     older, newer = sorted((one, other), key=lambda history: history.recoveries)
     # A store that has joined after a recovery has `recoveries` 0 until it receives the state of group 0. Such a store
-    # knows only its own nonce, and the other store lists the same nonce for it.
+    # can be recognised, because it knows only its own nonce, and the other store lists the same nonce for it.
     has_joined = older.nonces == {older.store_id: newer.nonces.get(older.store_id)}
     is_same_age = older.recoveries == newer.recoveries or has_joined
     known = newer.nonces if is_same_age else newer.former_nonces
     matches = [known[id_] == nonce for id_, nonce in older.nonces.items() if nonce and known.get(id_)]
     if matches:
         return all(matches)
-    # There is no nonce to compare, so compare the origins. The first version had no nonces, and version 0.3 recorded
-    # them only some seconds after the first start.
+    # There is no nonce to compare, so compare the origins (the first timestamps of the histories). The first version of
+    # NoKV had no nonces, and version 0.3 recorded them only some seconds after the first start.
     return is_same_age and (one.origin == other.origin or None in (one.origin, other.origin))
 
 

@@ -148,13 +148,13 @@ def make_plan(surveys: Sequence[Survey], *, above: Ts, secret: bytes, needs_loss
         regions=[planned.region for planned in ranges],
         origin=origin,
         next_id=next(ids),
-        # The survivors' replicas of group 0 may have missed a raise of the format. Their data directories cannot have
-        # missed it, because all directories are raised first.
+        # The survivors' replicas of group 0 may have missed a raise of the data format. So take the format from the
+        # data directories, which are all raised before group 0 records the new format.
         data_format=min(survey.facts.data_format for survey in surveys),
     )
     term, index = control.last
-    # If there is only one range, its replica has every write that precedes a commit, so its committed transactions are
-    # complete.
+    # With only one range, no committed transaction can be incomplete. All its writes precede its commit in the same
+    # log, so a replica that has the commit also has the writes.
     partial = [one for one in ranges if one.loss is not Loss.NONE] if len(ranges) > 1 else []
     complete_until = min((one.complete_until for one in partial), default=LATEST)
     listed_after = counted_after(choices, surveys)

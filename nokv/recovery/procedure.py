@@ -98,7 +98,8 @@ def carry_out(plan: Plan, data_dirs: Sequence[Path], copies: Mapping[Path, Path]
                 keep_copy(node.path, copies[node.path])
         report = msgspec.json.format(msgspec.json.encode({"schema": SCHEMA, **report_of(plan)}), indent=1)
         for node, progress in zip(nodes, checked, strict=True):
-            # Keep older versions from starting on this directory: they cannot tell a lost node that returns to stop.
+            # Raise the format, so that older versions of NoKV do not start on this directory. If a lost node comes
+            # back, the survivors must tell it to stop, and older versions cannot do that.
             raise_format(node.path, FORMAT)
             replace_file(node.path / PLAN_FILE, msgspec.json.encode(plan))
             begin_rewrite(node.store, progress)

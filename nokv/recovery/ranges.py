@@ -1,8 +1,9 @@
 """Chooses the replica from which each key is recovered. Survivors may have seen different numbers of splits and merges,
-so the choice is made for each range between two borders of any replica.
+so their regions can overlap. The key space is therefore cut at the borders of all replicas, and a replica is chosen for
+each resulting range.
 
-1. The replica with the highest version names the region that had the keys last. Each change of a range raises the
-   version, and a region accepts no writes to keys that it has given up.
+1. The replica with the highest region version belongs to the region that owned the keys most recently. Each change of a
+   range raises the version, and a region accepts no writes to keys that it has given up.
 2. Among the replicas of this region, the log with the highest last term and index wins, as in an election. This log has
    every entry that another replica knows to be committed.
 3. Among replicas with equal data, those with a damaged value are used only if there is no other.

@@ -4,9 +4,10 @@ follower learns late that an entry is committed. So acknowledged writes can be a
 The replay has two passes over all replicas of the store:
 
 1. Entries that are known to be committed, including splits and merges. An entry is also known to be committed if a
-   later entry was proposed at a higher version of the region, because the leader had applied the change by then.
-2. The remaining *unconfirmed* entries, up to the first change of a range. Entries after such a change were proposed
-   before the change was applied, and would have no effect.
+   later entry was proposed at a higher version of the region, because the leader must have applied the split or merge
+   that raised the version, and all entries before it.
+2. The remaining *unconfirmed* entries, up to the first change of a range. Entries after such a change were proposed for
+   the old version of the region, so they would have no effect once the change is applied.
 
 - So every change of a range that a replay applies was committed, and ranges.py can compare the replicas of different
   stores by their region versions.

@@ -148,7 +148,8 @@ def fingerprint_of(store: StoppedStore, identity: StoreIdentity, start: StoreSta
 
 
 def survey_store(store: StoppedStore, identity: StoreIdentity, facts: NodeFacts, former_nonce: bytes = b"") -> Survey:
-    """Replay the logs and describe the result. The caller passes overlays, so that the files do not change.
+    """Replay the logs and describe the result. The databases in `store` must be overlays, which keep all writes in
+    memory, so that the replay changes no file.
 
     `former_nonce` is the nonce that the store had before its last recovery.
 
@@ -251,8 +252,8 @@ def _logged_sizes(part: Part) -> Iterator[tuple[Ts, int]]:
                     match None if decoder is None else decoder.decode(frame.body):
                         case PrewriteRequest() as request if request.txn_size:
                             yield request.start_ts, request.txn_size
-                        # A request with min_commit_ts does not tell the size, because other regions may have prewritten
-                        # further keys.
+                        # A request with min_commit_ts does not tell how many keys its transaction has, because other
+                        # regions may have prewritten further keys.
                         case OnePhaseRequest() as request if not request.min_commit_ts:
                             yield request.start_ts, len(request.mutations)
                         case AtomicRequest() | DeleteRangeRequest() as request:

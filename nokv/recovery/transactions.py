@@ -1,5 +1,6 @@
-"""Decides the locks in the recovered data, and finds the transactions of which only a part has survived. Ranges are
-recovered at different moments, so a transaction over several regions can be in one range and missing in another.
+"""Decides whether to commit or roll back each lock in the recovered data, and finds the transactions of which only a
+part has survived. The surviving replicas of different ranges end at different moments, so a transaction over several
+regions can be in one range and missing in another.
 
 - Clients choose start timestamps, so two transactions can share one. A transaction is therefore identified by its start
   timestamp and its primary. If the primary has a commit record, the locks are committed.
@@ -7,8 +8,8 @@ recovered at different moments, so a transaction over several regions can be in 
   commit the locks.
 - Other locks are rolled back, if the surveys list all commits since the transaction began. Otherwise the lock stays,
   and the running cluster resolves it by reading its primary within seconds.
-- The requests in the logs tell how many keys a transaction has. If no log has its requests, a committed transaction is
-  reported if it committed after the time up to which all ranges are complete.
+- The requests in the logs tell how many keys a transaction has. If no log has these requests, that number is unknown. A
+  committed transaction is then reported as possibly incomplete, unless it is so old that no range can lack its writes.
 """
 
 from bisect import bisect_right

@@ -10,8 +10,8 @@ The entry point is the pure function `assess_health`.
 - A node without a status is DOWN only if nothing shows that it runs (answers.py). Otherwise its state is unknown.
 - A remedy suggests removing nodes as lost only if the directory of regions is known, no node has an unknown state, and
   at least one node is alive.
-- A node acknowledges writes if all its processes are up, its disk has space, and no node reports a problem of
-  PREVENTS_WRITES about it. Only such nodes count for `ready` and for the failures that the cluster survives.
+- A node acknowledges writes if all its processes are up, its disk has space, and no node reports a problem about it
+  whose kind is in PREVENTS_WRITES. Only such nodes count for `ready` and for the failures that the cluster survives.
 - HEALTHY: all nodes answer, all their workers are up, the control plane and every region have a leader, and no node
   reports a problem.
 - UNAVAILABLE: no node answers.
@@ -371,8 +371,9 @@ def _is_consequence(problem: Problem, by: int, up_ms: Mapping[int, int]) -> bool
         return up_ms.get(problem.store_id, 0) < SETTLED_MS
     if problem.kind != UNHEARD:
         return False
-    # Hearing nothing from stores that are down is only a consequence. But if no other node answers, the reporting node
-    # itself may be isolated, so its report stays.
+    # The reporting node receives nothing from the stores in `problem.others`. If all these stores are down, the report
+    # adds no information. But if no other node answers at all, the reporting node itself may be isolated, so its report
+    # is kept.
     return len(up_ms) > 1 and not any(store_id in up_ms for store_id in problem.others if store_id != by)
 
 

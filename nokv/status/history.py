@@ -7,7 +7,7 @@ Each column of the heat map is one second, and each row is a region, in key orde
 that was valid in its second, so a split shows as a new row.
 
 - With more than ROWS_MAX regions, neighbouring regions share a row, and their traffic is added up.
-- In a second without requests, percentiles are 0, so that all charts have the same points.
+- A second without requests gets percentiles of 0 instead of a gap, so that every chart has a point for every second.
 """
 
 from collections import deque

@@ -49,7 +49,8 @@ SETTLE_MS: Final = {UNREACHABLE: 5_000, REFUSES: 5_000, UNHEARD: 5_000, LAGGING:
 them already takes a while. Missing replicas have a long delay, because the cluster adds them by itself, starting 30 s
 after the last change of a region."""
 BLOCKED_SETTLE_MS: Final = 15_000
-"""Replaces the settling time of missing replicas if the cluster cannot add them without an administrator."""
+"""Missing replicas are reported after this time, instead of their time in SETTLE_MS, if the cluster cannot add them
+without an administrator."""
 REASONS_MAX: Final = 4
 """Maximum number of reasons for missing replicas that a problem names. The text must stay short, because each store
 heartbeat contains the problems."""

@@ -5,8 +5,8 @@ share, so readers can compute the age of a status.
 
 - Commands of other versions read these records, so fields keep their positions. Fields also keep their names:
   `nokv-node stats` prints them, and scripts use them.
-- A new metric needs no field here: see registry.py. If a field here has the name of a metric, registry.py has its
-  description.
+- A new metric needs no field here: see registry.py. Fields that are named like a metric of registry.py are documented
+  there.
 - What is sent to other nodes is defined in proto.stats.
 """
 

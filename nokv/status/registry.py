@@ -13,12 +13,12 @@ Count it with `host.meter.late_ticks += 1`. The value then appears in the status
 - Keyword arguments are labels. Several fields can share a Prometheus name; the first field has the description.
 - Prometheus gets base units: a field that ends in `_ms` or `_us` is converted to seconds. Counters get `_total`.
 - Prometheus gets the value of each worker, and with `manifest=True` also the value of the manifest process.
-- Scripts use the names of the fields. Choose a name that WorkerStats and the records of process_status.py do not have:
-  their fields hold the released metrics. `nokv-node stats` shows metrics without such a field only for nodes on its own
-  machine.
+- Scripts use the names of the fields. A new metric must not be named like a field of WorkerStats or of a record in
+  process_status.py, because those fields hold the metrics of released versions. `nokv-node stats` shows a metric that
+  has no such field only for nodes on the machine where the command runs.
 
-A metric of the router, the supervisor, the oracle or the cluster is one `yield` in metrics.py instead. Counts by kind
-of request and by outcome of transaction are tables in nokv/workers/base/meter.py.
+To add a metric of the router, the supervisor, the oracle or the cluster, add a `yield` to metrics.py instead. Counts by
+kind of request and by outcome of transaction are tables in nokv/workers/base/meter.py.
 """
 
 # ruff: noqa: RUF009 (the calls in defaults return dataclass fields)

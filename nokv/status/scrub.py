@@ -67,9 +67,9 @@ def difference_problems(nodes: Sequence[NodeStatus]) -> Iterator[tuple[StoreId, 
 
 
 def control_log_problem(store_id: StoreId) -> Problem:
-    """The problem of a store whose committed log of group 0 differs from the leader's log. It may be the only sign of
-    lost writes, because the regions may report nothing: a replica silently overwrites its last entries if it had not
-    stored that they were committed."""
+    """The problem of a store whose committed log of group 0 differs from the leader's log. This problem may be the only
+    sign that writes were lost. The data regions may report nothing, because a replica lets its leader overwrite its
+    last entries unless it has recorded them as committed."""
     cause = (
         f"the committed log of the control plane on node {store_id} differs from that of the leader; another node has "
         "probably returned with an older copy of its data, and acknowledged writes may be lost"

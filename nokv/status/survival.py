@@ -4,8 +4,8 @@ The cluster survives a failure if the control plane and every region keep a majo
 
 - Learners do not count. A region in a joint configuration needs a majority of both its sets of voters.
 - Only nodes that can acknowledge a write now count as running (health.py).
-- A node that lacks the label of a level, such as its zone, may be in any failure domain of that level. So the node
-  counts as lost whenever any such domain is lost (nokv.region.spread).
+- A node that lacks a label may be in any failure domain of that level: for example, a node without a zone label may be
+  in any zone. So the node counts as lost whenever any such domain is lost (nokv.region.spread).
 """
 
 from collections import Counter
@@ -57,7 +57,8 @@ class Survival(Struct, frozen=True):
     has_majorities: bool = True
     """Whether the running nodes are a majority of the control plane and of every region."""
     doubtful_nodes: tuple[StoreId, ...] = ()
-    """The nodes after whose loss one of their Raft groups has a majority only with a node that loses packets."""
+    """The nodes that are risky to lose. Without such a node, the majority of some Raft group would depend on a node
+    whose network drops packets."""
 
     def lines(self) -> list[str]:
         """The result as lines of text."""
@@ -85,7 +86,7 @@ def assess_survival(
     """The failures that a cluster of `stores` survives while only the stores in `running` work.
 
     The stores in `lossy` lose packets. A majority that needs such a store may or may not commit in time. So these
-    stores do not count for the promised `losses`, but they cause no weak point either.
+    stores count as down when `Survival.losses` is computed, but as running when `Survival.weak_points` is computed.
     """
     labels = tuple((store_id, layout.labels.get(store_id, Labels())) for store_id in stores)
     assess = partial(_assess, layout.group_zero.quorums(), placements, labels, layout.leader_zone)

@@ -2,9 +2,9 @@
 
 - All replies come from memory, so they take a bounded time.
 - /livez says whether the process should keep running. It depends neither on a quorum nor on disks.
-- /readyz says whether the node should receive requests. A node with a slow disk still serves reads. So it counts as not
-  ready only while the other nodes can serve its requests. With `?cluster`, /readyz also says whether a rolling restart
-  may continue.
+- /readyz says whether the node should receive requests. A node with a slow disk still serves reads. So a slow disk
+  makes the node unready only if the other nodes can take over its requests. With `?cluster`, /readyz also says whether
+  a rolling restart may continue.
 """
 
 from collections.abc import Callable, Mapping

@@ -151,9 +151,12 @@ class HttpServer:
         finally:
             self._streams.pop(writer, None)
             if not self._streams:
-                self._hello = b""  # without streams nothing is published, so the last event would become outdated
+                # Forget the event that new streams get first. It would become outdated, because nothing is published
+                # while no stream is open.
+                self._hello = b""
             await close_connection(writer, WRITE_S)
-            # This comes last, because the connection counts towards CONNECTIONS_MAX while it has a file descriptor.
+            # Remove the connection from the table last, because the connection counts towards CONNECTIONS_MAX while it
+            # has a file descriptor.
             del self._connections[writer]
 
     async def _serve_requests(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -309,8 +309,8 @@ def count_rows(file: BinaryIO, source: Source) -> int | None:
     """The number of rows of a file, for progress messages. Returns None if the file is a pipe or cannot be read to its
     end.
 
-    The position of the file is kept. Opening the path a second time would not protect the position, because on macOS,
-    /dev/stdin and /dev/fd/N share the position with the open file.
+    The function restores the read position of `file` afterwards. It cannot count in a second file object instead,
+    because on macOS, opening /dev/stdin or /dev/fd/N again gives a file that shares this position.
     """
     try:
         # `seekable` is not used, because on Windows pipes claim to be seekable.

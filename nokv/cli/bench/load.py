@@ -8,8 +8,8 @@ Closed loop: each client sends its next request after the answer to the previous
 time. Open loop: requests are due at fixed intervals, and the latency counts from the time when a request was due. So a
 stall adds to the latency of every request that it delayed.
 
-ops/bench runs this program with other versions of NoKV, too. So it uses only the public names of `nokv`, and modules
-that need nothing else of NoKV.
+ops/bench runs this program with other versions of NoKV, too. So it uses only the public names of `nokv`, and helper
+modules that depend on no other part of NoKV.
 """
 
 import asyncio

@@ -93,8 +93,8 @@ def _moment(text: str) -> Ts:
 class _PruneTime(NamedTuple):
     """The value of --prune.
 
-    An age such as 6m means minutes, but the operator may have meant months. `months` is the number in such an age if it
-    is a usual number of months, and 0 otherwise.
+    An age such as 6m means minutes, but the operator may have meant months. If the number is plausible as a count of
+    months, `months` holds it (6 in the example). Otherwise `months` is 0.
     """
 
     ts: Ts
@@ -497,8 +497,9 @@ def _print_restored(done: Restored, took_s: float) -> None:
 
 @contextmanager
 def _unless_finished(*steps: Callable[[], None]) -> Iterator[None]:
-    """Call each of `steps` if the block fails, or a signal ends the process. SIGTERM does not become an exception,
-    because asyncio would then wait for threads that read the whole backup."""
+    """Call each of `steps` if the block fails, or a signal ends the process. The signal handler calls the steps itself.
+    If it raised an exception instead, asyncio would first wait for its threads, which may be reading the whole
+    backup."""
 
     def clean_up() -> None:
         for step in steps:

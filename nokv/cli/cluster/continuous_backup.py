@@ -25,8 +25,9 @@ from nokv.status.server.http import HttpServer
 
 MIB: Final = 1 << 20
 DOUBTFUL_LOSS_MS: Final = 3_600_000
-"""An unattended `--prune 6m` needs --yes if it would remove more history than this, because months may be meant. A
-script that really keeps only some minutes runs often, and so removes less at a time."""
+"""An unattended `--prune 6m` needs --yes if it would remove more history than this, because 6m means six minutes, and
+the operator may have meant six months. A script that really keeps only some minutes runs often, and so removes less at
+a time."""
 
 
 async def run_follower(

@@ -7,7 +7,8 @@ settings `schedule.*`. Switching a scheduler off cancels the operations that it 
 Only nodes that were started with --chaos can be cut off, which is called a *block*. The node's router drops all
 messages from and to the blocked nodes. Clients still reach the node. The node forgets the block when it restarts.
 
-Exit code 3: refused, a node prevents the raise, or a hold does not exist or stays. Exit code 4: no answer.
+Exit code 3: the request was refused, a node prevents the raise of the format, or a hold does not exist or was not
+released. Exit code 4: no answer.
 """
 
 import click

@@ -189,7 +189,8 @@ def _running_cluster(ctx: click.Context, refusal: str) -> tuple[Mapping[str, Any
 
 
 def need_keys_inside(listed: Sequence[Region], region_id: int, keys: Iterable[bytes]) -> None:
-    """Check that no fixed border separates the keys from a region. `listed` must contain all regions of the cluster.
+    """Check that the keys lie in the region, or are separated from it only by borders of automatic splits. `listed`
+    must contain all regions of the cluster.
 
     Automatic borders do not count, because a scheduler may have split the region since the operator has listed it.
 
@@ -318,8 +319,8 @@ def remove_peer(ctx: click.Context, region_id: int, store: int, wait: float) -> 
     plan = [f"remove the replica on store {store}, after it has transferred its leadership if it leads"]
 
     def act(db: "Client", tell: Callable[[str], None]) -> Region:
-        # Check that the store exists only if the region has no replica on it. So a replica on an unknown store can be
-        # removed, and a removal from a known store can be repeated.
+        # If the region has a replica on the store, remove the replica even if the cluster does not know the store.
+        # Otherwise only require that the store exists, so that a wrong id fails but a repeated removal succeeds.
         if not any(
             peer.store_id == store
             for route in db.cluster.regions()

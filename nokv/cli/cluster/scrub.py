@@ -115,8 +115,8 @@ class ReplicaValue(Struct, frozen=True):
 
 
 class DifferingKey(Struct, frozen=True):
-    """A key in which the replicas differ. `only_on` lists the stores that have a record of the key that the other
-    stores lack."""
+    """A key in which the replicas differ. If a record of the key exists on only some stores, `only_on` lists these
+    stores."""
 
     key: str
     only_on: tuple[int, ...]
@@ -210,7 +210,7 @@ def replace(ctx: click.Context, region_id: int, store: int, source: int | None, 
 
 
 def _check_source(reach: Reach, region: Region, store: int, source: int | None) -> None:
-    """Refuse a replacement that would copy other data than the operator means."""
+    """Refuse a replacement if the new replica would be copied from data that the operator does not mean to keep."""
     stopped = _with_log_conflict(reach, region)
     if stopped and (store not in stopped or source in stopped):
         fault = f"the log of node {stopped[0]} differs, so its replica cannot be copied"

@@ -39,7 +39,8 @@ def arranged(root: click.Command, given: Sequence[str]) -> list[str]:
 
 
 def doubts(root: click.Command, given: Sequence[str]) -> list[str]:
-    """A warning for each option that is repeated with different values, or whose value seems to be lost.
+    """A warning for each option that is repeated with different values, or whose value seems to be missing because a
+    shell variable is not set.
 
     Raises:
         click.UsageError: an option takes --dry-run as its value, so the command would make real changes.

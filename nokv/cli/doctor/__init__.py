@@ -3,8 +3,8 @@ help.
 
 Collecting and checking are separate. The modules `host_facts`, `cluster_facts` and `data_facts` read the machine, ask
 the nodes and read the disk. The checks, in the modules whose names end in `_checks`, are pure functions from facts
-to findings. So checks can be tested with facts that no test machine has, and the collecting modules with real, injected
-faults.
+to findings. So the checks can be tested with invented facts that no test machine has. The collecting modules are tested
+by injecting real faults.
 
 A finding is one line with one of these levels, the name of the check, and commands:
 

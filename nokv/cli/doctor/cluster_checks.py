@@ -41,7 +41,8 @@ the other replicas grow."""
 WATCH_LAG_SHARE: Final = 0.5
 """Share of gc.lifetime_ms from which the lag of a watch is reported."""
 DISTANT_US: Final = 5_000
-"""Zones count as distant from this round-trip time on, which is longer than a whole write between near nodes."""
+"""Zones count as distant if the round trip between them takes at least this long. A whole write between nearby nodes
+takes less time."""
 
 
 START_IT: Final = "nokv-node start   # on its machine, with the flags that it had; if it runs, its log says more"
@@ -71,7 +72,8 @@ def _answering(facts: ClusterFacts) -> list[Finding]:
     replies = zip(facts.stores, liveness_of(facts.stores, facts.answers).replies, strict=True)
     silent |= {store.client_addr: why for store, why in replies if store.client_addr in silent and isinstance(why, str)}
     members = {store.client_addr for store in facts.stores} or set(silent)
-    # While a member is silent, do not advise removing an unknown address: it may be another name of that member.
+    # A silent address that belongs to no member is usually obsolete. But if a member is silent too, the address may be
+    # another name of that member, so advise starting the node instead of removing the address.
     fix = START_IT if members & set(silent) else NO_MEMBER
     if silent:
         return [

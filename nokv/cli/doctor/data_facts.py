@@ -190,8 +190,9 @@ def open_log(path: Path) -> tuple[Wal, tuple[str, ...]]:
     """
     disk = OverlayDisk(path)
     numbers = sorted(number for number in map(segment_number, disk.names()) if number is not None)
-    # The log consists of consecutive numbers up to the newest file. Files below a gap are not part of it. Obsolete
-    # files at its old end are part of the log: the worker removes them when it opens the log.
+    # The log consists of the consecutively numbered files that end with the newest file. Files below a gap in the
+    # numbers are not part of the log. The oldest of the consecutive files count as part of the log even if they are
+    # obsolete: the worker removes them when it opens the log.
     start = next((after for before, after in reversed(list(pairwise(numbers))) if after != before + 1), None)
     stray = [name for name in disk.names() if segment_number(name) is None]
     stray += [segment_name(number) for number in numbers if start is not None and number < start]

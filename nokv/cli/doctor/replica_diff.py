@@ -40,8 +40,8 @@ class ReplicaDiff:
         """The stores whose replicas have not caught up with the other replicas before the timeout."""
 
     def differing_keys(self, stopped: Collection[int]) -> dict[bytes, tuple[int, ...]]:
-        """Each key that differs, with the smallest group of stores that agree on one of its differing records. Keys
-        with the smallest groups come first.
+        """Map each differing key to the stores that are in the minority. These stores are the smallest group that has
+        identical copies of one of the key's differing records. Keys with the smallest groups come first.
 
         `stopped` lists the stores whose replicas apply no more entries, so the comparison does not wait for them.
         """

@@ -195,8 +195,8 @@ def _at_one_timestamp(nodes: _Nodes, route: RegionRoute) -> list[ReplicaFacts]:
 
 
 def _make_final(nodes: _Nodes, leader: StoreId, region: Region, ts: Ts) -> StoreId:
-    """Read at `ts` on the leader, and return its store. From then on, only locks that already exist can still commit at
-    or below `ts`. `leader` may be outdated: comparing the earlier regions can take minutes.
+    """Read at `ts` on the leader, and return the leader's store id. From then on, only locks that already exist can
+    still commit at or below `ts`. `leader` may be outdated: comparing the earlier regions can take minutes.
 
     Raises:
         AdminError: the leader did not answer in time.

@@ -187,8 +187,8 @@ class Run:
 
         self._began = 0.0
         self._awaited: dict[int, float] = {}
-        """Maps the id of each region that the killed node led to the time at which the region first acknowledged a
-        write that began after the kill. The time is 0 until then."""
+        """Has an entry for each region that the killed node led, by region id. The value is the time at which the
+        region first acknowledged a write that began after the kill, or 0 until then."""
         self._killed_at = 0.0
         self._routes: list[Region] = []
 

@@ -25,7 +25,7 @@ SKEW_SHARE: Final = 0.6
 """If one of several workers has more than this share of all requests and is busy, the load is called uneven."""
 SKEW_LOOP_SHARE: Final = 0.5
 BUSY_CPU_SHARE: Final = ScheduleSection().worker_busy_min
-"""From this share of a CPU on, the schedulers spread the load of a worker if they can."""
+"""If a worker uses at least this share of a CPU, the schedulers try to move some of its load to other workers."""
 MANY_REGIONS: Final = 8
 FEW_WRITES_PER_ENTRY: Final = 4
 """With fewer writes per log entry than this, the fixed cost of an entry exceeds the cost of its writes."""
@@ -53,8 +53,8 @@ def cause_of(row: WorkerRow, workers: Sequence[WorkerRow], regions: Sequence[Reg
 
 
 def _many_regions(row: WorkerRow, regions: Sequence[RegionRow]) -> str:
-    """A sentence if the writes of a busy worker are spread over so many regions that they hardly share log entries,
-    otherwise ""."""
+    """Detect a busy worker whose writes are spread over so many regions that few writes are batched into each log
+    entry. Returns a sentence that explains this cause, or ""."""
     if row.loop_share < SKEW_LOOP_SHARE or row.reads_per_s >= READS_PER_ENTRY * row.proposals_per_s:
         return ""
     own = [r for r in regions if r.leader_store == row.store_id and r.worker_id == row.worker_id and r.entries_per_s]
@@ -159,8 +159,8 @@ RULES: Final[tuple[Callable[[WorkerRow], str], ...]] = (
 
 
 def _indivisible(row: WorkerRow, workers: Sequence[WorkerRow], regions: Sequence[RegionRow]) -> str:
-    """A sentence if a busy worker cannot pass load to less busy workers because no split can divide the requests of its
-    busiest region, otherwise ""."""
+    """Detect a busy worker that cannot pass load to other workers, because no split can divide the requests of its
+    busiest region. Returns a sentence that explains this cause, or ""."""
     if row.cpu_share < BUSY_CPU_SHARE or all(other.cpu_share > row.cpu_share / 2 for other in workers):
         return ""
     own = [r for r in regions if r.leader_store == row.store_id and r.worker_id == row.worker_id]

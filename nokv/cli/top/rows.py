@@ -170,8 +170,8 @@ RATES: Final = tuple(
 )
 """The metrics that need two reports of a worker. All other metrics come from the last report alone."""
 SHORTEST_REPORT_S: Final = 0.2
-"""Workers report once a second. An interval below this value between two reports is a measurement error, because the
-time of a slow sample is inexact."""
+"""Workers report once a second. If two reports seem to be closer together than this value, the interval is a
+measurement error: when nodes answer slowly, the time of the sample is inexact."""
 
 
 class TxnRow(Struct, frozen=True):

@@ -57,5 +57,6 @@ def __getattr__(name: str) -> object:
 
 
 def __dir__() -> list[str]:
-    """The names that programs create, imported or not. A `Harness` comes only from the fixture `nokv_cluster`."""
+    """List the public names, including those that are not imported yet. `Harness` is left out, because tests get it
+    only from the fixture `nokv_cluster`."""
     return sorted(_HOME_OF.keys() - {"Harness"})

@@ -69,9 +69,9 @@ class _Floor:
     """The least value that the counter may have now.
 
     Each finished read gives a sum: the value that the read returned, plus all acknowledged additions that
-    began after the read had ended. The least value is the maximum of these sums. An addition raises the sums of all
-    reads that had ended when the addition began, which are the oldest reads. So the sum of a later read never grows
-    more than the sum of an earlier read, and the later read matters only while its sum is larger. `_gaps` has the
+    began after the read had ended. The least value is the maximum of these sums. An addition raises only the sums of
+    the oldest reads: the reads that had ended before the addition began. So the sum of a later read never grows more
+    than the sum of an earlier read, and the later read matters only while its sum is larger. `_gaps` has the
     differences between the sums of the reads that matter.
     """
 

@@ -11,9 +11,9 @@ If no configuration remains, then no order explains the history.
 Four rules keep the set of configurations small without changing the result:
 
 - A read takes effect as soon as its result fits, because it changes nothing for other operations.
-- An operation of unknown outcome may take effect at any later time or never. So of two configurations with the
-  same state, the first *covers* the second if it has used a subset of the second's unknown operations: it can still
-  explain everything that the second can. A covered configuration is dropped.
+- An operation of unknown outcome may take effect at any later time or never. So leaving it unused keeps more options
+  open. Configuration A *covers* configuration B if they differ only in that A has used a subset of B's unknown
+  operations. A can then explain everything that B can. A covered configuration is dropped.
 - Of several equal unknown operations, the oldest is used first.
 - An unknown write is ignored if no operation depends on the value that it writes.
 
@@ -74,8 +74,8 @@ def values_seen(calls: Iterable[Call]) -> set[State] | None:
             case _:
                 pass
     while missed := {cas.expect for cas in untold if cas.new in seen and cas.expect not in seen}:
-        # A swap whose result is unknown may explain a value that was seen. The swap needs its expected value for that,
-        # so the expected value counts as seen too.
+        # A compare-and-set with an unknown result may have written a value in `seen`. It can have done so only if the
+        # register held its expected value, so add the expected value to `seen` too.
         seen |= missed
     return seen
 

@@ -73,8 +73,8 @@ class ListLog:
         return self.transactions[number].describe()
 
     def unseen_writers(self, key: str) -> list[int]:
-        """Committed transactions whose appends to a key were never read. Elements that were never read follow the
-        longest version."""
+        """Committed transactions whose appends to a key were never read. In the list, their elements must come after
+        the longest version that was read."""
         seen = set(self.versions.get(key, ()))
         return [
             number

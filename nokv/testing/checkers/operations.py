@@ -283,8 +283,8 @@ class DeleteRow(Struct, frozen=True, tag="delete-row", omit_defaults=True):
 
 class FindRows(Struct, frozen=True, tag="find-rows", omit_defaults=True):
     """The records whose `field` begins with `prefix`, ordered by this field and then by the primary key. The lookup
-    stops after `limit` records, unless that is 0. With `partitions`, it selects only the records whose `id` is part of
-    one of these texts, and orders them by this text first."""
+    stops after `limit` records, unless that is 0. If `partitions` is given, the lookup selects only the records whose
+    `id` occurs in one of the strings in `partitions`, and orders the records by that string first."""
 
     field: Literal["id", "email", "city", "team"]
     prefix: str = ""

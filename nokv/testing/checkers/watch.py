@@ -10,7 +10,8 @@ other changes of its transaction; and each value that expires is reported at its
   the key was written again first.
 - A get that follows the start of a watch must see every change up to the position at which the watch has started.
 
-A watcher that has lost its position, for example to garbage collection, continues as another watcher.
+A watcher that has lost its position, for example to garbage collection, continues under a new id, and is checked as a
+separate watcher.
 """
 
 from collections.abc import Iterable, Sequence
@@ -115,7 +116,8 @@ def _transactions(seen: Sequence[SeenCommit], writes: Writes) -> Problems:
 
 
 def _missing_deletes(seen: Sequence[SeenCommit], writes: Writes) -> Problems:
-    """After a commit, no key that one of its transactions deletes has a value."""
+    """Check that the watcher has seen all deletes of each commit: afterwards, a deleted key must have no value in the
+    watcher's view."""
     with_value: set[str] = set()
     for commit in seen:
         deleted: set[str] = set()

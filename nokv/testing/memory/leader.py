@@ -63,10 +63,12 @@ class Leader:
         if isinstance(request, SequenceRequest) and request.claim is not None:
             request = replace(request, names=free_names(self._engine, request, b"", ts, region.end))
         assigned = type(request) in NEEDS_COMMIT_TS
-        # A write commits at `read_ts_max + 1`. If the oracle could issue that number, move to a new timestamp first.
+        # A write commits at `read_ts_max + 1`. That number must not be a multiple of TS_STEP, because the oracle issues
+        # those timestamps. If it would be, first raise `read_ts_max` to a new timestamp of the oracle.
         if self.read_ts_max % TS_STEP == TS_STEP - 1:
             self.read_ts_max = max(self.read_ts_max, self._new_ts())
-        # As on a node, a leader only knows the timestamps that have reached its own region.
+        # Derive the limit from this region's `read_ts_max`, not from the oracle. A real leader, too, knows only the
+        # timestamps that have reached its own region.
         ts_limit = Ts(self.read_ts_max - self.read_ts_max % TS_STEP + TS_STEP - 1)
         self.written_ts = max(self.written_ts, ts_limit, footprint.commit_ts)
         return evaluate(

@@ -21,8 +21,8 @@ from nokv.testing.workloads.site import Actor, Site, until_answered
 MARK: Final = b"scanned"
 PAGES: Final = (1, 2, 7, 50, 1000)
 ADJACENT: Final = 24
-"""The number of adjacent keys of each client. It exceeds the number of keys that a scan reads one by one before it
-tries to skip keys without a value."""
+"""The number of adjacent keys of each client. A scan steps over some deleted keys one by one, and then tries to skip
+ahead. This number is large enough to make scans skip."""
 
 
 class Scans:

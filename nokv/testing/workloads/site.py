@@ -27,7 +27,7 @@ PAUSE_S: Final = (0.002, 0.05)
 in a busy loop."""
 ASK_AT_ONCE: Final = 0.5
 """Probability that a client asks for the outcome of unknown transactions before its next operation. In the other cases
-other clients may resolve the transactions first."""
+other clients get a chance to resolve the locks of these transactions first."""
 SETTLE_TRIES: Final = 5
 """How often a client asks for the outcomes of unknown transactions when it ends. Each attempt takes at most the
 client's timeout."""

@@ -102,8 +102,9 @@ async def write_together(site: Site, asked: WriteTogether) -> WriteTogether:
 async def _race(site: Site, writer: Actor, reader: Actor, write: WriteTogether) -> None:
     """Commit a transaction while a watch of its first key starts."""
     get = GetAfterStart(write.puts[0], site.random.choice(_SOURCES))
-    # The first get after `now` sends a fence (nokv.client.routing.fences). Make that get before the race, where its
-    # fence cannot hide a fault of the watch.
+    # After a call of `now`, the client's first get in a region also sends a fence: a read that forces later commits
+    # above that timestamp (nokv.client.routing.fences). During the race, such a fence could hide a bug of the watch. So
+    # trigger the fence now, with an extra get.
     with suppress(nokv.NokvError):
         await site.db.get(key_of(get.key))
     await asyncio.gather(

@@ -76,8 +76,8 @@ def find_cycles(
 
 
 class _Parts:
-    """The nodes of the graph. Each transaction has a node, which begins at the call of its commit if that moment was
-    recorded. Further nodes stand for the recorded snapshots."""
+    """The nodes of the graph. Each transaction has a node. For the real-time order, this node begins when the
+    transaction calls its commit, if that moment was recorded. Further nodes stand for the recorded snapshots."""
 
     def __init__(self, calls: Sequence[Call], in_words: Callable[[int], str]) -> None:
         self._whole = calls

@@ -2,9 +2,10 @@
 exactly once.
 
 A repeated append shows as a duplicate element. A lost append shows as a cycle: the final read began after the append,
-but did not see it. A number does not show which additions it contains, so each addition to a counter also appends an
-element to a list. The counter must then be the sum of the list's amounts in every read, and the list shows every value
-that the counter has ever had. In the same way, the list shows the operands of `min` and `max`.
+but did not see it. The value of a counter does not show which additions it contains, so each addition to a counter also
+appends an element to a list. In every read, the counter must then equal the sum of the amounts that belong to the
+list's elements. The order of the elements also reveals every earlier value of the counter. In the same way, the list
+shows the operands of `min` and `max`.
 
 A `get` outside a transaction does not wait for a commit that is under way, so it may miss an append that precedes it in
 the serial order. The `get` must find each append to its key that was acknowledged or read before the `get` began. As

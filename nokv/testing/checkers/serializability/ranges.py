@@ -15,7 +15,8 @@ has three versions: not inserted yet, present, and removed. Its *removers* are
 | does not find the key | before the insert, or after one of the removers |
 
 A transaction of unknown outcome has no end and no known reads. So the checker can place it last in the serial order,
-where no scan sees its writes. This also covers the case that the transaction has failed.
+where no scan sees its writes. A failed transaction looks the same to all scans, so the checker needs no separate case
+for a failure.
 """
 
 from bisect import bisect_left, bisect_right

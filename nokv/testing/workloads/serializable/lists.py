@@ -3,7 +3,8 @@ have a counter, to which each append adds an amount within bounds, and two keys 
 element with `min` and `max`.
 
 The lists of a group have adjacent keys. So a transaction within one group usually commits in one log entry, and a
-transaction over several groups refreshes its reads and locks its updates in two phases.
+transaction over several groups uses a two-phase commit, which checks its reads again and locks the keys that it
+updates.
 """
 
 from collections.abc import Sequence
@@ -38,8 +39,8 @@ from nokv.testing.workloads.site import Actor, Declined, Site, until_answered
 NEAR: Final = key_of("group0") + b"/other/"
 """The prefix of the keys that the module `outdated` uses."""
 LENGTHS: Final = (1, 40, 20)
-"""Length at which each list of a group is replaced by a new one. The first list is often absent, and the second one
-outgrows the values that fit into a commit record."""
+"""Length at which each list of a group is replaced by a new one. With these lengths, reads often find no value for the
+first list, and the second list becomes too large to be stored inside a commit record."""
 COUNTED: Final = 2
 """The index, within each group, of the list that has a counter."""
 TOTAL_MAX: Final = 5

@@ -5,7 +5,7 @@ The module also adds padding to transactions: extra reads that exceed the limits
 again for changes) in one log entry.
 
 The padding keys have the prefix `near`, which each workload chooses inside one of its regions. So a padded transaction
-can stay within one region, and tries the commit in one log entry to which these limits apply.
+can stay within one region. It then tries to commit in one log entry, where these limits apply.
 """
 
 import asyncio
@@ -24,9 +24,11 @@ from nokv.testing.workloads.site import Actor, Declined, Site, until_done
 OUTDATING: Final = 0.06
 """Share of the operations that have an outdated read."""
 WITH_DELETED_KEYS: Final = 0.3
-"""Probability that a run has more deleted keys than one log entry refreshes."""
+"""Probability that a test run begins by deleting so many keys that a one-phase commit cannot check their range for
+changes."""
 PADDING: Final = 0.01
-"""Probability that a transaction of the workload reads more than one log entry refreshes."""
+"""Probability that a transaction of the workload gets padding: more reads than a one-phase commit can check for
+changes."""
 PADDING_IF_OUTDATED: Final = 0.1
 TTL_S: Final = 0.08
 """Lifetime of the value that expires: several round trips of a slow cluster."""
@@ -35,7 +37,8 @@ POLLS_MAX: Final = 20
 
 
 async def prepare_padding(site: Site, near: bytes) -> None:
-    """In some runs, leave so many deleted keys that a region refuses to refresh their range in a one-phase commit."""
+    """In some runs, leave so many deleted keys that a region refuses to check their range for changes in a one-phase
+    commit."""
     if site.random.random() < WITH_DELETED_KEYS:
         keys = [near + b"deleted/%d" % at for at in range(REFRESH_VISITED_MAX + 1)]
         await until_done(site, partial(site.db.delete_many, keys))
@@ -78,8 +81,8 @@ async def _run(site: Site, near: bytes, read_key: bytes, counter: bytes, planned
                 await _await_expiry(db, tx, read_key)
             else:
                 await db.put_many({read_key: b"2", counter: b"2"})
-            # Wait here for any lock on the counter. A commit that had to pause would take a new timestamp in any case,
-            # which would hide a wrong timestamp.
+            # Wait here for any lock on the counter. If the commit had to wait for the lock instead, it would take a new
+            # timestamp afterwards. That would hide a bug that makes the first commit timestamp too old.
             await tx.get(counter, isolation="snapshot")
             if random.random() < 0.3:
                 await tx.put(read_key, b"1")

@@ -45,8 +45,8 @@ async def use_once(site: Site) -> None:
     runs test what happens if the first such commit comes during faults."""
 
     async def use() -> None:
-        # A node that is lost before the cluster has recorded its data format keeps the format too low for this commit.
-        # The test run then continues without the commit.
+        # This commit needs a recent data format. If a node fails before the cluster has recorded that format, the
+        # commit is refused. The test run then continues without the commit.
         with suppress(nokv.UpgradeRequiredError):
             async with site.db.begin(isolation="serializable") as tx:
                 await tx.max(key_of("first use"), 1)
@@ -111,7 +111,8 @@ async def transact(site: Site, isolation: Isolation, steps: Callable[["nokv.Asyn
     """Run the steps in a transaction, either with `begin` (one attempt) or with `run` (retries). These two calls wait
     for locks in different ways.
 
-    `run` may take its snapshot as late as the first read. So `steps` must note the snapshot after each read.
+    `run` may take its snapshot as late as the first read. So `steps` must call `site.note(Phase.SNAPSHOT)` after each
+    read.
     """
 
     async def attempt(tx: "nokv.AsyncTxn") -> Done:

@@ -25,6 +25,9 @@ LARGE_REQUEST_S: Final = 290.0
 With the default settings, garbage collection keeps a snapshot readable for this long, so the request need not protect
 its snapshot.
 """
+LONG_PARSE_S: Final = 1.0
+"""A request counts as large once its parsing has taken this long. A shorter request must not get the signs of life of a
+large request, because they would suspend its client's timeout in an outage."""
 
 _COLLECTION_AND_CHANNEL_COMMANDS: Final = frozenset(
     name
@@ -69,6 +72,11 @@ class RequestTimer:
         """Record that a large request has made progress."""
         due_s = max(self.prolonged_s, self._now() + self.limit_s + extra_s)
         self.prolonged_s = min(due_s, self._active_s + LARGE_REQUEST_S)
+
+    def parsed_part(self, began_s: float) -> None:
+        """Record that the parsing which began at `began_s` has advanced. A request that is too late stays so."""
+        if self._now() - began_s >= LONG_PARSE_S and self.left_s():
+            self.prolong(0)
 
     @property
     def may_wait(self) -> bool:

@@ -561,6 +561,7 @@ class Connection(asyncio.Protocol):
         """
         batch_bytes = 0
         fault = ""
+        began_s = self._loop.time()
         before_login = self._session.login.is_missing
         # Before the login, take one request at a time, so that the request after AUTH is parsed with the usual limits.
         count_max = 1 if before_login else PIPELINE_MAX
@@ -571,6 +572,7 @@ class Connection(asyncio.Protocol):
                 request = self._requests.next(before_login=before_login, steps_max=STEPS)
                 if request is None:
                     if self._requests.is_interrupted:
+                        self._timer.parsed_part(began_s)
                         continue
                     break
                 if request[0].upper() in HTTP:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from nokv.gateway.request_timer import LARGE_REQUEST_S, REQUEST_S, RequestTimer
+from nokv.gateway.request_timer import LARGE_REQUEST_S, LONG_PARSE_S, REQUEST_S, RequestTimer
 from nokv.gateway.resp import OK, ClusterError, ErrorReply
 from nokv.testing import ManualClock
 
@@ -43,3 +43,19 @@ def test_progress_prolongs_one_request_up_to_a_limit(clock: ManualClock) -> None
     assert timer.left_s() == LARGE_REQUEST_S - 100
     timer.answered([OK])
     assert timer.left_s() == REQUEST_S
+
+
+@pytest.mark.parametrize(
+    ("parse_s", "left_s"),
+    [(LONG_PARSE_S / 2, REQUEST_S - LONG_PARSE_S / 2), (LONG_PARSE_S, REQUEST_S), (REQUEST_S, 0)],
+    ids=["short", "long", "stalled"],
+)
+def test_only_long_parsing_without_a_stall_counts_as_progress(clock: ManualClock, parse_s: float, left_s: float) -> None:
+    timer = RequestTimer(clock)
+    began_s = clock()
+
+    clock.advance(parse_s)
+    timer.parsed_part(began_s)
+
+    assert timer.left_s() == pytest.approx(left_s)
+    assert timer.quiet_s() == pytest.approx(parse_s)

@@ -3,6 +3,7 @@
 import asyncio
 import socket
 import struct
+import time
 from contextlib import asynccontextmanager
 from functools import reduce
 
@@ -20,7 +21,8 @@ from nokv.gateway.commands.table import COMMANDS
 from nokv.gateway.data.keyspace import PROGRESS_STEPS, Keyspace
 from nokv.gateway.data.listing import PAGE_KEYS
 from nokv.gateway.fairness.turns import TimeSlice
-from nokv.gateway.resp import OK
+from nokv.gateway.request_timer import REQUEST_S
+from nokv.gateway.resp import OK, Requests
 from tests.gateway.memory_gateway import MemoryGateway, serving
 
 TIMEOUT_S = 0.5
@@ -325,3 +327,20 @@ async def test_a_listing_ends_with_its_client_among_the_elements_of_deleted_coll
 
         with pytest.raises(ConnectionError):
             await gateway(command)
+
+
+@pytest.mark.soak
+async def test_a_command_whose_parsing_outlasts_the_time_limit_is_executed(monkeypatch):
+    parts = 32
+    parse = Requests.next
+
+    def parse_slowly(requests, **options):
+        time.sleep((REQUEST_S + 1) / parts)
+        return parse(requests, **options)
+
+    monkeypatch.setattr(Requests, "next", parse_slowly)
+    values = ["x"] * parts * server_module.STEPS
+    async with serving() as (port, metrics):
+        with redis.Redis(port=port, socket_timeout=REQUEST_S) as db:
+            assert await asyncio.to_thread(db.rpush, "q", *values) == len(values)
+        assert metrics.accepted == 1

@@ -57,6 +57,40 @@ Where to begin
     When is a request sent again?                 routing/retry.py
     Who wins when two transactions want a key?    transactions/precedence.py
 
+Which object holds which state
+------------------------------
+`AsyncClient` itself holds only its settings, its parts, and whether it is closed. The main state is in these objects::
+
+    As long as the client: what it has learned about the cluster
+        RegionCache          the addresses of the stores, the regions and their leaders
+        Session              the cluster's id, limits and data format
+        OlderNodes           the kinds of requests that the cluster cannot serve at present
+        LockResolver         the outcomes of recent transactions
+        Lookups              leases on values that seldom change, such as the definition of a table
+        HotKeys              the keys for which recent calls had to wait
+        WriteIds             start timestamps that were fetched in advance
+        Fences               the last timestamp given to the program, and the regions that were read at it
+
+    As long as the client: work in progress
+        AsyncNet             the connections; each `Link` has its requests in flight
+        AsyncAdmission       the calls that wait to begin (only with asyncio)
+        AsyncCoalescer       the calls that wait to share a request (only with asyncio)
+        AsyncOracle          the calls that wait for a timestamp (only with asyncio)
+        BackgroundCommits    the commits that need heartbeats or cleanup
+        Reservations         the reservations of keys that must be renewed or released
+        ProtectedTimestamps  the snapshots that garbage collection must keep
+
+    As long as one operation
+        CallContext          one call: its deadline, its failures, and whether it may have written
+        RetryState           all attempts of a transaction: their count, the backoff and the reserved keys
+        AsyncTxn             one attempt of a transaction: its snapshot (`TxnView`), `ReadSet` and `WriteBuffer`
+        Write.progress       one write: its timestamps and its outcome
+        CommitMachine        one commit with locks: its phase and its locked keys
+        Feed                 the watches of one range: the changes that they have not all taken yet
+
+Context variables hold what applies to a block of code, such as `nokv.deadline` and the priority. The clients of a
+process share the ZeroMQ context, the thread that discovers nodes, and the list of objects to reset after a fork.
+
 Terms
 -----
 call        One method call of the program. It has one deadline, which includes all retries: `timeout`, or less inside

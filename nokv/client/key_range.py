@@ -80,7 +80,8 @@ class Cursor:
             border = requested.start if self.reverse else requested.end
         if self.reverse:
             self.end = border
-            # There are no keys below "", and an end of b"" would mean "no bound".
+            # A border of b"" always ends a reverse scan, because no key lies below it. The scan must not continue with
+            # `end` set to b"", which would mean "no bound".
             self.done = border <= self.start
         else:
             self.start = border

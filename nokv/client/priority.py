@@ -18,7 +18,7 @@ _trace_bits: ContextVar[int] = ContextVar("nokv_priority", default=0)
 
 
 class Flagged:
-    """A block whose calls have further flags."""
+    """A `with` block that adds flags, such as low priority, to all calls inside it."""
 
     def __init__(self, flags: int) -> None:
         self._flags: Final = flags
@@ -46,7 +46,7 @@ def low_priority() -> Iterator[None]:
 
 @contextmanager
 def draining() -> Iterator[None]:
-    """Let the writes that commit in this block use the reserve of a full quota or disk.
+    """Let the writes that commit in this block use the spare space that remains when a quota or disk counts as full.
 
     This is for work that leads to less data, such as a transaction that finishes a job and stores its result.
     """

@@ -198,8 +198,8 @@ class AsyncClient:
     # ---- connection -------------------------------------------------------------------------------------------------
 
     async def connect(self) -> None:
-        """Connect to a node and load the routes now, instead of with the first call. A client that is connected
-        also learns limits that were changed since.
+        """Connect to a node and load the routes now, instead of with the first call. If the client is already
+        connected, the call also fetches the cluster's current limits.
 
         Raises:
             ConnectError: no node answered within connect_timeout.
@@ -220,7 +220,8 @@ class AsyncClient:
 
     @property
     def limits(self) -> Limits:
-        """The limits of the cluster, such as `value_bytes_max`. Before the first call, the defaults."""
+        """The limits of the cluster, such as `value_bytes_max`. Until the client has connected, these are the default
+        limits."""
         return self._session.limits
 
     async def close(self, timeout: float = 2.0) -> None:
@@ -872,7 +873,8 @@ class AsyncClient:
         """Wait at the leader for at most `seconds` until it is the caller's turn to `claim`. `ts` must be a recent
         timestamp.
 
-        Hooks do not see the request. If the leader cannot decide, the reply has only `changed`. Raises as `claim`.
+        Hooks do not see the request. If the leader cannot tell whose turn it is, the reply sets only `changed`, and the
+        caller must read the keys itself. Raises as `claim`.
         """
         sender = self._sender
         due = self._net.check() + seconds

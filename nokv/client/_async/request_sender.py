@@ -373,7 +373,8 @@ class RequestSender:
         try:
             decision = classify(ctx, self.cache, kind=kind, route=route, store_id=store_id, answer=answer)
         except (LimitError, SnapshotTooOldError):
-            await self.refresh_limits(ctx)  # so that the next call knows a lowered limit or `gc.lifetime_ms`
+            # An operator may have lowered a limit or `gc.lifetime_ms`. Fetch the new values for the next call.
+            await self.refresh_limits(ctx)
             raise
         if decision.next_step is NextStep.REFRESH:
             await self.routes.refresh(ctx)

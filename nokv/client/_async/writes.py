@@ -195,10 +195,13 @@ class Writes:
                 )
             except ConflictError as conflict:
                 if not conflict.other_ts:
-                    raise  # this start_ts was rolled back on the key, which no client does
-                # Another transaction locked the key meanwhile without changing it. Its commit timestamp is above all
-                # timestamps that the region's leader has seen. A new start_ts would also delete later writes, so keep
-                # the old start_ts, and advance the leader's timestamp with a read instead.
+                    # Our start_ts was rolled back on the key, so a retry cannot succeed. No client normally causes
+                    # this.
+                    raise
+                # Another transaction has locked the key and committed without changing it. The delete must commit above
+                # that transaction, but the leader has not seen such a high timestamp yet. So read the key at a new
+                # timestamp, and try again. Keep the old start_ts, because a new one would also delete keys that were
+                # written after this call began.
                 await self._sender.back_off(ctx, conflict)
                 await self._parts.reads.raise_commit_floor(ctx, conflict.key)
             else:

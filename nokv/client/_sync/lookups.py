@@ -7,9 +7,10 @@ The first request goes to the region of the query's range or first key. The work
 leads, and takes a timestamp if the read needs one. In the second step, the client reads the remaining keys with one
 request to each other worker.
 
-If the first request was read at LATEST, the remaining keys are read at LATEST too. The replies form one snapshot if the
-oracle had passed the commit timestamp of each value before the other reads took place (`are_one_snapshot`). Otherwise
-the lookup restarts with a new timestamp.
+If the first request was read at LATEST, the remaining keys are read at LATEST too. These reads happen at different
+moments, so a transaction could commit between them. The replies still form one snapshot if the oracle had passed the
+commit timestamp of each value before the other reads took place (`are_one_snapshot`). Otherwise the lookup restarts
+with a new timestamp.
 
 In a table with several regions, concurrent lookups of short pages share both steps and one timestamp. Otherwise the
 worker that has the index would get one request per lookup, and would thereby limit the throughput of the whole table
@@ -73,19 +74,23 @@ class Lookups:
         self._cache = sender.cache
         self._reads = reads
         self._check_refusal = partial(sender.older_nodes.check, _LOOKUP)
-        self._groups: dict[RegionId, int] = {}  # the last LookupReply.group of each region
+        # The last `LookupReply.group` of each region. If regions of one node have the same number, one request can
+        # probably read from all of them.
+        self._groups: dict[RegionId, int] = {}
         self._leases: dict[bytes, tuple[tuple[bytes | None, int], Ts]] = {}
         """Maps each stable key to ((leased value, `Session.new_nodes` when the lease arrived), end of the lease).
 
         `leased_until` ignores the lease once `new_nodes` has changed, because a new node may belong to a cluster that
         was founded again.
         """
-        self._missed_s: dict[bytes, float] = {}  # when a commit has last lacked the lease of a stable key
+        # For each stable key, the last time at which a commit needed its lease and had none.
+        self._missed_s: dict[bytes, float] = {}
         # Maps each stable key that needs a lease to another key. The worker of that other key is asked for the lease.
         self._wanted_leases: dict[bytes, bytes] = {}
         self._leases_task = BlockingBackgroundTask(sender.net, self._ask_for_leases)
         self._limits_task = BlockingBackgroundTask(sender.net, sender.refresh_limits)
-        self._is_spread: dict[bytes, bool] = {}  # by stable key: whether its table last spanned several regions
+        # For each stable key, whether its table spanned several regions in the last lookup.
+        self._is_spread: dict[bytes, bool] = {}
         self._coalescer: BlockingCoalescer[SharedLookup, Found | None] = BlockingCoalescer(
             sender.net, sender.cache, self._read_together, self._read_alone, writes=False
         )
@@ -107,7 +112,8 @@ class Lookups:
             last_s = self._missed_s.get(key, -math.inf)
             self._missed_s[key] = now
             if now - last_s < OFTEN_S:
-                # Read the key after the primary, because a read of the primary would meet the lock of this commit.
+                # To reach the primary's worker, the task must read a key there. It reads the primary's successor,
+                # because the primary itself is locked by this commit.
                 self._wanted_leases[key] = primary + b"\0"
                 self._leases_task.wake()
 
@@ -209,7 +215,7 @@ class Lookups:
         return Found(self._reads.new_timestamp(ctx) if is_new else ts, [], {}, {}), False
 
     def _may_combine(self, keys: int) -> bool:
-        """Whether one request may name this number of keys in any regions."""
+        """Whether one request may read this many keys even if they lie in different regions."""
         limits = self._sender.session.limits
         is_known = limits.data_format >= WIDE_LOOKUP_FORMAT and self._sender.older_nodes.allows(_LOOKUP)
         return is_known and keys <= min(WIDE_KEYS_MAX, limits.batch_keys_max)

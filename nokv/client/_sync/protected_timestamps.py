@@ -138,12 +138,14 @@ class ProtectedTimestamps(Forkable):
     def _has_fresh_hold(self) -> bool:
         """Whether a hold exists and needs no renewal yet.
 
-        `_held` alone does not tell: short snapshots cause no renewal, so the hold may expire during a series of them.
+        `_held` may still be set after the hold has expired. Short snapshots do not renew the hold, so it can expire
+        while the program opens one short snapshot after another.
         """
         return bool(self._held) and self._now() < self._renew_at
 
     def _needs_lifetime(self, readers: list[Reader], now: float) -> bool:
-        """Whether the oldest reader has been open for long, and relies on `gc.lifetime_ms` alone."""
+        """Whether the client must ask for `gc.lifetime_ms` again. This is the case if the oldest reader has been open
+        for LIFETIME_CHECK_S but is still within `grace_s`, so that a lowered setting could endanger it."""
         age_s = now - min(reader.since for reader in readers)
         return LIFETIME_CHECK_S <= age_s < self.grace_s
 

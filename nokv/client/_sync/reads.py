@@ -7,8 +7,8 @@
 - Single keys are read at LATEST, which needs no timestamp unless the value has a TTL, the key is locked, or the rules
   of routing/fences.py require a timestamp.
 - Whether a value has expired is decided by a timestamp that is issued after the call began, never by a clock.
-- A cluster that was founded again is empty at the timestamps of its predecessor. A read at such a timestamp raises an
-  error instead of returning no data (`check_history`).
+- If a new cluster has replaced the old one, it has no data at the old cluster's timestamps. A read at such a timestamp
+  raises an error instead of returning no data (`check_history`).
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -286,7 +286,8 @@ class Reads:
             return encode_body(ScanRequest(region.epoch, region.start, region.end, 0, ts))
 
         own = ctx.child(ctx.name, self._net.now())
-        # A timestamp that is too old needs no fence, because a region begins no write below its safe point.
+        # Ignore a timestamp below the safe point of garbage collection. A region begins no write below that point
+        # anyway, so no fence is needed.
         with suppress(SnapshotTooOldError):
             self.sender.call(own, Kind.KV_SCAN, self._cache.lookup, key, build, _decode_scan, end_if_not_issued)
         fenced.add((asked[-1].id, asked[-1].epoch))

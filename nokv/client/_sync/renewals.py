@@ -18,8 +18,8 @@ S = TypeVar("S")
 class Renewals(BlockingBackgroundTask, Generic[K, S]):
     """A background task whose step renews all objects that are due.
 
-    The task must never sleep longer than a new object can wait for its first renewal. So `add` need not wake a sleeping
-    task, and a short-lived object causes no work.
+    Each sleep of the task must be short enough that an object added during the sleep still gets its first renewal in
+    time. So `add` need not wake a sleeping task, and an object that is removed again soon causes no work.
     """
 
     def begin_anew(self) -> None:

@@ -55,7 +55,9 @@ _restarts: Final[dict[int, Guard]] = {}
 
 def restart_after_fork(owner: Forkable) -> None:
     """Call `owner.begin_anew()` in the child of each fork."""
-    notice_fork()  # handle an unnoticed fork first, or its reset would also hit this new object of the child
+    # Handle an unnoticed fork before adding `owner`. Otherwise `owner` would be reset later, although the child has
+    # created it.
+    notice_fork()
     _watched.add(owner)
 
 

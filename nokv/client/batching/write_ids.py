@@ -2,9 +2,9 @@
 leader gets the time of the commit from the oracle. So the write needs one message instead of two.
 
 - Each timestamp is given out once, whatever threads, signal handlers and forks do.
-- A block is not used when it is old, because regions recognise a repeated write only above the safe point. A block is
-  also not used after the client has made a new connection, because the connection may lead to a cluster that was
-  founded again.
+- A block is not used when it is old, because a region recognises a repeated write only if its start timestamp is above
+  the safe point of garbage collection. A block is also not used after the client has made a new connection, because the
+  connection may lead to a cluster that was founded again.
 - A write that reconnects in the middle of its call keeps its timestamp, because an earlier attempt may have been
   applied. So if one process image is started several times, the copies may use the same timestamp, until their clocks
   show that the block is too old (docs/reference/client.md).
@@ -23,8 +23,9 @@ from nokv.proto.control import TsoReply
 from nokv.proto.ids import Ts
 
 BLOCK_SIZE: Final = 128
-"""Timestamps in a block. A larger block saves little, and more of its writes would find a commit above their start_ts,
-which costs them an additional record (nokv.mvcc)."""
+"""Timestamps in a block. A larger block would save few requests, and its timestamps would be older when they are used.
+More writes would then find that their key has a commit above their start_ts, and each such write stores an additional
+record (nokv.mvcc)."""
 AGE_S_MAX: Final = 10.0
 """How long a block is used."""
 LIFETIME_SHARE: Final = 0.1

@@ -38,7 +38,8 @@ WINDOW_LIFE_S: Final = 1.0
 """How long an adapted window applies after the queue has emptied. The window then returns to its initial size, because
 later calls may be cheaper or more expensive."""
 EARLY_REFUSALS_MAX: Final = 8
-"""The most late calls that one tick fails before their deadlines. Each error takes CPU time from the running calls."""
+"""A waiting call is late if it has too little time left to finish. One tick fails at most this many late calls before
+their deadlines, because each error takes CPU time from the running calls."""
 EXPIRY_TICKS: Final = 64
 """If very many deadlines pass in a blocked loop, the errors are spread over this many ticks, so that answers are read
 in between. The number per tick grows with the queue, so errors keep pace with any rate of new calls."""
@@ -50,7 +51,8 @@ _enclosing: Final[ContextVar["ref[Enclosing] | None"]] = ContextVar("nokv_transa
 
 
 class _Waiter(NamedTuple):
-    """A call in the queue, which is ordered by `rank`. Waiters compare by their deadlines."""
+    """A waiting call. The queue admits calls in the order of `rank`. `deadline` is the first field, so that the heap
+    `_deadlines` orders the same tuples by deadline."""
 
     deadline: float
     number: int
@@ -139,7 +141,8 @@ class AsyncAdmission(Forkable):
         if error.code == "overloaded":
             return
         if self in self._net.calls:
-            # Do not count these places as freed, because a failure says nothing about the duration of calls.
+            # The window estimates the duration of calls from the rate at which they end. A failed call would distort
+            # this estimate, so remove it from the count.
             self._begun_places -= call.weight
             if error.code in ("timeout", "unavailable", "max_inflight"):
                 error.args = (f"{error}; the client is overloaded with further calls", *error.args[1:])
@@ -177,8 +180,9 @@ class AsyncAdmission(Forkable):
         is_blocked = 2 * in_flight < begun
         if is_blocked:
             self._failure = next(filter(None, (call.last for call in calls)), None)
-        # Some durations say nothing about the current window. After a restart, these are the durations of the many
-        # calls that the old, larger window has admitted. Otherwise they are the durations of calls in an outage.
+        # Discard durations that do not reflect the current window size. After a restart with a small window, they
+        # mislead while many calls from the larger window still run. Without a restart, they mislead while most calls
+        # are blocked, as in an outage.
         is_misleading = in_flight > 2 * window.size if window.is_restarted else is_blocked
         if is_misleading:
             window.begin_round(now)
@@ -191,8 +195,8 @@ class AsyncAdmission(Forkable):
         self._net.loop.call_later(TICK_S, self._tick if self._waiting or self._deadlines else self._leave)
 
     def _held_places(self, calls: list[CallContext], now: float) -> int:
-        """The places held by calls that put load on the cluster. A call that has long had no answer counts only under
-        overload."""
+        """The places held by calls that put load on the cluster. A call that has waited long for its answer is probably
+        stuck, so it counts only while the cluster is overloaded."""
         if self._window.is_restarted and self._congestion.is_slow:
             return sum([call.weight for call in calls if not _has_met_lock(call)])
         stuck_s = now - max(ATTEMPT_S, self._last_timeout_s / 4)

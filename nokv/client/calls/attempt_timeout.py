@@ -2,10 +2,10 @@
 
 - The first attempt of a call gets ATTEMPT_S, and each timeout doubles the time of the next attempt.
 - An attempt gets at most half of the remaining time, so that another replica can still answer.
-- While the cluster answers slowly, all attempts get more time. The repetition of a request that only waits in a
-  worker's queue adds to that queue, until the worker does nothing else. So after a timeout the client measures its
-  answers, and waits three times as long as the slowest recent one took (`python -m ops.bench.scaling.workers
-  --automatic`). A silent node gives no answers, so it does not extend the time limits.
+- While the cluster answers slowly, all attempts get more time. Some requests time out merely because they wait in a
+  worker's queue. Repeating them makes that queue longer, until the worker serves nothing but repetitions. So after a
+  timeout the client measures its answers, and waits three times as long as the slowest recent one took (`python -m
+  ops.bench.scaling.workers --automatic`). A silent node gives no answers, so it does not extend the time limits.
 """
 
 from typing import Final

@@ -239,7 +239,8 @@ class CallContext:
         self.name = name
         self.started = self.admitted_s = now
         self._operation = name
-        """The method that the program has called. In the context of an inner call, `name` is another method."""
+        """The method that the program has called. An inner call (see `child`) keeps this value, but has its own
+        `name`."""
         self._began = now
         self.deadline = deadline
         self._random = random

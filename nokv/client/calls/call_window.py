@@ -6,15 +6,15 @@ The rule is that of a gradient limiter. After each *round*, in which a whole win
 
 The target duration is a small part of the timeout, but at least twice the shortest round. This minimum is for a distant
 cluster, whose calls are slow however small the window is. The floor is `call_window`. If even this floor overloads the
-cluster, the window restarts from a small floor, as in TCP's slow start. Its target is then the shortest round plus a
-small part of the timeout.
+cluster, the window restarts from a small floor, as in TCP's slow start. After such a restart, the target duration is
+the shortest round plus a small part of the timeout.
 """
 
 import math
 from typing import Final
 
 RESTART_SIZE: Final = 64
-"""The floor after a restart, in places."""
+"""The initial and smallest size of a window that has restarted because of overload. A plain call counts as 1."""
 TARGET_PART: Final = 1 / 24
 """The fraction of its timeout that an admitted call should take."""
 SLOW_PART: Final = 2 * TARGET_PART
@@ -64,8 +64,8 @@ class CallWindow:
         """The time that a call must have left to be admitted. `has_backlog` means that more calls wait than can finish
         in time.
 
-        With a backlog, every call waits until only this time is left. So the time then includes a larger reserve,
-        because a timeout after a delay would leave the outcome of a write unknown.
+        With a backlog, each call is admitted at the last moment, with only this time left. A small delay would make it
+        time out, and a write would have an unknown outcome. So the result includes a larger reserve in that case.
         """
         if self._call_s is None:
             return timeout_s / 4

@@ -23,7 +23,8 @@ from nokv.proto.waiting.reservations import HOLD_MS_MAX, RESERVED_KEYS_MAX, RESE
 HOLD_MS_MIN: Final = 250
 """Shortest reservation. An attempt takes a few milliseconds, but a busy machine can delay its process."""
 WAIT_MS_MIN: Final = 500
-"""How long a request waits at a leader unless the queue is long. A leader that hangs is noticed this much later."""
+"""How long a request waits at a leader unless the queue is long. The client cannot tell a waiting leader from a hanging
+one, so it notices a hang this much later."""
 FUNCTIONS_MAX: Final = 256
 """Functions whose hot keys a client remembers."""
 MANY_KEYS: Final = "put_many"
@@ -104,7 +105,7 @@ class Reservation:
 
     @property
     def parts(self) -> int:
-        """The number of requests for all keys."""
+        """The number of parts in which the keys are sent. Each part has at most RESERVED_KEYS_MAX keys."""
         return max(1, math.ceil(len(self.keys) / RESERVED_KEYS_MAX))
 
     @property
@@ -143,13 +144,15 @@ class Reservation:
 
     @property
     def needs_renewal(self) -> bool:
-        """Whether the next attempt may outlast a plain reservation, which ends soon or with the first write."""
+        """Whether the reservation must be renewed to last for the whole next attempt. Without renewals, it ends after
+        `hold_ms` or with the call's first write."""
         is_large = len(self.keys) > BATCH_KEYS_MAX or 1000 * self.needed_s > HOLD_MS_MAX
         return is_large or self.strictness in (Strictness.NEXT, Strictness.STRICT)
 
     def begin_attempt(self, left_s: float) -> None:
-        """Decide whether the next attempt's reservation is strict and renewed. The reservation is strict at once if
-        there may be no time for a further attempt."""
+        """Decide whether the next attempt's reservation is strict and renewed. It usually becomes strict only after an
+        attempt with the reservation has failed. It is strict at once if `left_s` may not suffice for another attempt
+        after the next one."""
         is_last = self.strictness is Strictness.NOT_YET and self.priority and left_s < 3 * self.attempt_s
         if is_last or self.strictness is Strictness.NEXT:
             self.strictness = Strictness.STRICT
@@ -174,7 +177,8 @@ _in_use: Final[ContextVar[Reservation | None]] = ContextVar("nokv_reservation", 
 def note_refusal() -> None:
     """Record that a write was refused because of a reservation, which may belong to an enclosing transaction.
 
-    The reservation of that transaction is never strict from now on, so that it cannot block its own nested calls.
+    From now on, that transaction's reservation is never strict, so leaders admit a repeated write. Otherwise the
+    transaction could block the calls that its own function makes.
     """
     outer = _in_use.get()
     if outer is not None and outer.is_in_use:

@@ -67,7 +67,7 @@ class AsyncNet(Forkable):
         restart_after_fork(self)
 
     def begin_anew(self) -> None:
-        """See Forkable. A client that the parent has closed stays closed."""
+        """See Forkable. If the parent has closed the client, it stays closed in the child."""
         self._settings.random.seed()  # otherwise the child would draw the same numbers as its parent
         self._binding = threading.Lock()
         self._reset()

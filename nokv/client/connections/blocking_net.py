@@ -103,7 +103,8 @@ comes last."""
 
 
 def _pass_on(free: list[tuple[ThreadLoop, Links]], reference: "weakref.ref[_Pool]") -> None:
-    """Keep the connections of a thread that has ended: one set for each thread that still runs, and at least one."""
+    """Move the connections of an ended thread to the pool, for reuse. The pool keeps at most one set of connections per
+    running thread, or one set if no thread runs."""
     if (pool := reference()) is not None:
         with suppress(IndexError):
             pool.spare.append(free.pop())
@@ -168,7 +169,7 @@ class BlockingNet(Forkable):
         restart_after_fork(self)
 
     def begin_anew(self) -> None:
-        """See Forkable. A client that the parent has closed stays closed."""
+        """See Forkable. If the parent has closed the client, it stays closed in the child."""
         self._settings.random.seed()  # otherwise the child would draw the same numbers as its parent
         self._reset()
 

@@ -110,8 +110,9 @@ class Session:
         """The number of handshakes with a node whose data directory was new to the client."""
         self._directories: dict[int, bytes] = {}
         self.lost_nodes: dict[int, bytes] = {}
-        """The stores that a recovery has given up, with the digests of their directories. If several of them run again,
-        they may form the old cluster, so the client refuses these nodes."""
+        """The stores that were declared lost when the cluster was recovered, each with the digest of its data
+        directory. The client refuses these nodes, because several of them could start again and form a second, outdated
+        cluster."""
         self._foreign_addresses: set[str] = set()
 
     def hello(self) -> Hello:

@@ -34,8 +34,8 @@ class Fences:
 
     def give_out(self, ts: Ts, origin: Ts) -> Ts:
         """Record that the program gets this timestamp of the history that began at `origin`, and return it."""
-        # A timestamp of another history may be in the future, where a fence would hide later commits. So the old
-        # timestamp is dropped when the origin changes.
+        # A new origin means that the cluster was replaced, so drop the old cluster's timestamp. It may lie in the new
+        # cluster's future, and a fence there would hide later commits until that time.
         highest = max(self.ts, ts) if origin in (0, self._origin) else ts
         self.ts = highest
         self._origin = origin or self._origin

@@ -15,7 +15,8 @@ from nokv.proto.region import PeerRole
 AVOID_S: Final = 10.0
 """Time for which a store that has not answered gets no follower reads."""
 RELOAD_S: Final = 60.0
-"""Least time between two loads of the labels for regions that have no known replica in the zone."""
+"""If a region has no known replica in the client's zone, the client reloads the labels of the nodes at most this
+often."""
 
 
 class LocalReads:
@@ -28,7 +29,8 @@ class LocalReads:
         self._next_load = 0.0
 
     def wants_labels(self, route: RegionRoute, now: float) -> bool:
-        """Whether the routes should be loaded first, because nodes may have got labels that the cache lacks."""
+        """Whether to load the routes before the read. If the cache knows no replica in the client's zone, its zone
+        labels may be outdated, and the routes include the current labels."""
         if not self._zone or now < self._next_load or self._cache.in_zone(route, self._zone):
             return False
         self._next_load = now + RELOAD_S

@@ -4,9 +4,9 @@ With it a request usually goes directly to the leader. The entries are hints: an
 each refusal corrects it.
 
 - Group 0 (the control plane) has a route like a region. Its members are all stores of the newest list.
-- A store that falls silent is suspected, and is asked last. If it has labels, all stores in its widest failure domain
-  are suspected too. Otherwise a client would wait for a timeout in each region that these stores have led. A wrong
-  suspicion costs each region one redirect.
+- A store that falls silent is suspected, and is asked last. If its labels name failure domains, such as a zone, all
+  stores in the widest of these domains are suspected too. Otherwise a client would wait for a timeout in each region
+  that these stores have led. A wrong suspicion costs each region one redirect.
 - Addresses are never removed, because a list of stores may be older than what the cache knows.
 - While the route table changes, an empty table takes its place. So a half-changed table is never visible to a signal
   handler, or to the child if another thread forks. The handler or the child sees the empty table and loads the routes
@@ -98,7 +98,7 @@ class RegionCache(Forkable):
                     route = None
                 if table.changes == changes:
                     return route
-                # A signal handler has changed the table meanwhile.
+                # A signal handler has changed the table during the search, so search again.
 
     @property
     def knows_stores(self) -> bool:
@@ -115,8 +115,8 @@ class RegionCache(Forkable):
             return self._control if route.region.id == GROUP_ZERO else self._table.get(route.region.id)
 
     def endpoints(self) -> tuple[Endpoint, ...]:
-        """The nodes that can be asked for routes: stores that have joined since the routes were loaded, stores as in
-        `stores`, then other addresses of seeds and stores."""
+        """The nodes that can be asked for routes. Stores that have joined since the routes were loaded come first. The
+        known stores follow in the order of `stores`, and then any other addresses of seeds and stores."""
         newest = {one.id: Endpoint(one.client_addr, one.server_key) for one in self.newest_stores if one.client_addr}
         joined = [endpoint for store_id, endpoint in newest.items() if store_id not in self._stores]
         found: dict[str, Endpoint] = {}
@@ -247,8 +247,8 @@ class RegionCache(Forkable):
             self._suspected |= domain
             known = self.current(route)
             if known is None or known.leader_store != store_id:
-                # The leader is already forgotten or replaced. So if many requests time out together, only the first
-                # request loops over all routes.
+                # The cache no longer names this store as the leader, so skip the loop over all routes below. If many
+                # requests time out together, only the first one runs that loop.
                 return
             if self._control is not None and self._control.leader_store in domain:
                 self._set_control_leader(NO_STORE)

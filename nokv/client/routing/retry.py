@@ -53,8 +53,8 @@ stuck, and the regions of such a worker get new leaders soon."""
 ELECTION_PAUSE_S: Final = 0.25
 """Longest pause while replicas answer but none leads. An election takes a few round trips or an election timeout."""
 RESERVED_PAUSE_S: Final = 0.02
-"""Longest pause of a write that has met a reserved key and does not queue. The leader admits its first retry unless the
-reservation is strict."""
+"""Longest pause of a write that has met a reserved key and does not queue. The pause is short, because the leader
+admits the write's first retry unless the reservation is strict (see `contention.Strictness`)."""
 READ_ONLY_KINDS: Final = READ_KINDS | {Kind.TSO, Kind.STORE_LIST, Kind.OPERATIONS, Kind.ACCESS}
 """Requests that change nothing. SCHEDULERS is missing because it can switch schedulers, too."""
 

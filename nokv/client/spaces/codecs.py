@@ -321,7 +321,8 @@ class _Typed(Generic[T]):
             return lambda value, read, _data: (
                 not (has_floats or has_texts) or read == value or not (has_floats or has_bytes(value))
             )
-        # JSON has null for both None and NaN, and text for both str and bytes, so equal data do not show these losses.
+        # JSON encodes both None and NaN as null, and both str and bytes as text. Equal encodings can therefore hide a
+        # loss, so a value that may contain NaN or bytes fails the quick test.
         return lambda value, read, data: (
             encode(read) == data
             and not (has_floats and b"null" in data)
@@ -429,7 +430,8 @@ class Msgpack(_Typed[T]):
 def round_trip_of(codec: Codec[T]) -> Callable[[T], tuple[bytes, T]]:
     """A function that returns the bytes of a value, and the value that they are decoded to."""
     kind: type = type(codec)
-    if kind in (Json, Msgpack):  # a subclass may have its own methods
+    # Compare the exact type, because a subclass may override `encode` or `decode`.
+    if kind in (Json, Msgpack):
         return cast("_Typed[T]", codec)._round_trip
     return lambda value: (data := codec.encode(value), codec.decode(data))
 

@@ -182,7 +182,7 @@ def _is_same(given: Any, read: Any, convert: Convert | None, path: Path) -> bool
     if type(given) is not type(read):
         return False
     if isinstance(given, float | Decimal):
-        return str(given) == str(read)  # NaN
+        return str(given) == str(read)  # compare the texts, because NaN is not equal to itself
     if is_equal is None or given.__class__.__eq__ is object.__eq__:
         with suppress(TypeError):  # the object does not show its state
             return difference(given.__reduce_ex__(4)[1:3], read.__reduce_ex__(4)[1:3]) is None

@@ -146,7 +146,7 @@ class CommitMachine:
         window_max = WINDOW_BATCHES * self._chunk_max[0], WINDOW_BATCHES * self._chunk_max[1]
         self._windows: Final = iter([write.mutations]) if last_region else chunks_of(write.mutations, *window_max)
         self._mutations = {mutation.key: mutation for mutation in next(self._windows)}
-        """The current window."""
+        """The mutations that the commit processes now, by key. A large write is divided into several such *windows*."""
         self.locked_windows: Final[deque[list[kv.Mutation]]] = deque()
         """The other windows that have locks."""
         self._last_region: Final = last_region
@@ -158,7 +158,8 @@ class CommitMachine:
 
         self.phase = Phase.PREWRITE if last_region is None else Phase.PREWRITE_OTHERS
         self.commit_ts = write.min_commit_ts
-        """The lowest possible commit timestamp. After the decision: the commit timestamp, or 0."""
+        """Before the decision, this is the lowest possible commit timestamp. Afterwards it is the actual commit
+        timestamp, or 0 if the write has not committed."""
         self.failure: ErrorDetail | None = None
         self._life_limit: errors.LimitExceeded | None = None
         self.locked: Final[set[bytes]] = set()
@@ -242,8 +243,9 @@ class CommitMachine:
         kind = Kind.KV_PREWRITE_UPDATES if chunk[0].op is kv.MutationOp.UPDATE else Kind.KV_PREWRITE
         start_ts = self.write.snapshot_ts
         assigns = self.phase is Phase.PREWRITE_OTHERS
-        # A reader that meets the lock can push min_commit_ts above its read timestamp instead of waiting. Each push
-        # makes a commit refresh its reads again, so a commit with reads allows pushes only if it can close its primary.
+        # A reader that meets the lock can push min_commit_ts above its read timestamp instead of waiting. After each
+        # push, the commit must check its reads again, so repeated pushes could starve it. A commit with reads therefore
+        # allows pushes only if it can stop them later (`must_close`).
         min_commit_ts = 0 if self.write.reads.spans and not self._can_close else start_ts + 1
         lock = self.primary, start_ts, ttl_ms, min_commit_ts, len(self.write.mutations)
         return RegionRequest(kind, route, kv.REQUEST_OF[kind](route.region.epoch, tuple(chunk), *lock, assigns))
@@ -369,8 +371,8 @@ class CommitMachine:
 
     def _commit_refused(self, detail: ErrorDetail) -> None:
         if isinstance(detail, errors.CommitTsTooLow):
-            # min_commit_ts never falls, so duplicates with this timestamp are refused as well. It is therefore safe to
-            # continue with a new timestamp.
+            # The lock's min_commit_ts never falls, so a delayed duplicate of the refused commit is refused as well. It
+            # is therefore safe to commit with a new timestamp.
             self.commit_ts = detail.min_commit_ts
             self._was_pushed = True
             self._move(Event.OUTDATED)
@@ -388,7 +390,8 @@ class CommitMachine:
         for key in keys:
             self._prewrites.pop(key, None)
         if isinstance(result, kv.CommitReply | errors.AlreadyCommitted) and self.phase not in _SECONDARIES:
-            # A rollback can get this answer too, if a duplicate of a refused request has committed meanwhile.
+            # Even a rollback can find the primary committed, if a duplicate of a refused request has committed
+            # meanwhile.
             self.committed(result.commit_ts)
         elif self.phase is Phase.ROLLBACK_PRIMARY or not (self._prewrites or self._next_window()):
             self._move(Event.FINISHED)

@@ -40,7 +40,8 @@ DEADLOCK_S: Final = 2.0
 
 
 class Precedence:
-    """Rules 2 and 3 for the commit of one write with a snapshot."""
+    """Decides whether the commit of one write with a snapshot waits or gives up when it meets a lock or a reservation
+    (rules 2 and 3 in the module docstring)."""
 
     def __init__(self, write: Write, locked: Set[bytes]) -> None:
         """`locked` has the keys that the commit has locked so far. The caller adds to this set as the commit
@@ -73,8 +74,9 @@ class Precedence:
         key = reserved_key(answer) if isinstance(answer, ServerIsBusy) else b""
         is_strict = self._was_reserved
         self._was_reserved = bool(key)
-        # An update causes no conflict, so the commit usually keeps trying. If the reservation's holder meets a live
-        # lock, it stops being strict (`Reservations._wait`), and the leader admits this commit.
+        # An atomic update causes no conflict, so the commit usually keeps trying. This causes no deadlock: if the
+        # reservation's holder meets a live lock of this commit, the reservation stops being strict
+        # (`Reservations._wait`), and the leader admits this commit.
         if key in self._updates:
             return is_strict and self.write.yields and not self.write.has_only_updates and bool(self._locked)
         return bool(key) and (self.write.yields or (is_strict and not self._updates.isdisjoint(self._locked)))

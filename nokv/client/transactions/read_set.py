@@ -2,7 +2,8 @@
 reads: it checks that they are unchanged. Every transaction also uses them to find the atomic updates whose keys it has
 read.
 
-- A key counts whether it had a value or not. A scan counts as far as it has returned pairs.
+- A key counts as read even if it had no value. The range of an unfinished scan counts as read up to the last pair that
+  the scan has returned.
 - Beyond READS_MAX reads, the set is dropped. A transaction that writes nothing does not need the set, so only a commit
   that needs it raises LimitError. A set with `further_keys` keeps that many more keys, because keys that are also
   written do not count towards READS_MAX.

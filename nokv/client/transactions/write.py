@@ -38,8 +38,8 @@ _SPAN: Final = attrgetter("key", "end")
 
 
 class ConditionError(NokvError):
-    """A condition of a write does not hold, and nothing was written. A range also fails its condition if it has too
-    many deleted keys to check."""
+    """A condition of a write does not hold, and nothing was written. The condition that a range is empty also fails if
+    the range has too many deleted keys to check."""
 
     def __init__(self, key: bytes) -> None:
         super().__init__(f"{printable(key)} does not have the expected value", code="condition")
@@ -243,7 +243,8 @@ class Write(Struct, frozen=True):
             return replace(self.operation, epoch=epoch, start_ts=self.progress.start_ts)
         common = epoch, tuple(self.mutations), self.progress.start_ts, not self.snapshot_ts, min_commit_ts
         if kind in (Kind.KV_CONDITIONAL_WRITE, Kind.KV_LEASED_WRITE):
-            # A blind write has no snapshot since which its reads could have changed, so it sends no reads.
+            # The region checks that the reads are unchanged since the snapshot. A blind write has no snapshot, so it
+            # sends no reads.
             reads = self.reads.spans if self.snapshot_ts else ()
             conditions = (*self.conditions, *self.stable, *self.leased)
             return kv.ConditionalWriteRequest(*common, reads, conditions, self.commit_before, self.secondaries)

@@ -28,12 +28,12 @@ T. These are the ways in which a change could commit at or below T, and the rule
 6. A merge. The source region is frozen and refuses reads before the target gets its keys. The target's leader then
    waits for a new timestamp as in rule 4 (nokv.workers.region_changes.merges).
 
-The first position needs a *fence*. A timestamp alone does not bind a region: a write that began earlier can commit
-below the timestamp until the region is read at that timestamp. So a watch begins with an empty read of all its regions
-at a new timestamp, to which the rules above apply. If `since` is older, the watch also returns the commits above
-`since`; the program must have read the state up to `since` itself (routing/fences.py). The fence waits only for locks
-on primaries. A lock on another key may still commit below the first position, and the watch does not return that
-change. But this lock blocks every get and scan of its key, so each later read sees the change.
+The first position needs a *fence*. A region does not learn that the oracle has issued a timestamp: a write that began
+earlier can commit below the timestamp until the region is read at that timestamp. So a watch begins with an empty read
+of all its regions at a new timestamp, to which the rules above apply. If `since` is older, the watch also returns the
+commits above `since`; the program must have read the state up to `since` itself (routing/fences.py). The fence waits
+only for locks on primaries. A lock on another key may still commit below the first position, and the watch does not
+return that change. But this lock blocks every get and scan of its key, so each later read sees the change.
 
 A watch raises an error instead of skipping changes if garbage collection has passed its position, or if the cluster was
 founded again (nokv.client.timestamps).

@@ -75,7 +75,8 @@ class AsyncCluster(RegionChanges):
         return [store for store in self._sender.cache.stores() if store.id in members]
 
     async def exchange_note(self, node: StoreInfo, request: NoteRequest, timeout: float) -> NoteReply | None:
-        """For Redis gateways: send a request once. Returns None if the node does not serve it."""
+        """Send the `NoteRequest` of a Redis gateway to one node, without retries. Returns None if the node does not
+        serve it."""
         ctx = self._sender.context("note", timeout)
         [(_, (code, body))] = await self._sender.ask_stores(ctx, [node], Kind.NOTE, request, ctx.deadline)
         return msgspec.msgpack.decode(body, type=NoteReply) if code == Kind.OK else None

@@ -46,7 +46,8 @@ async def raise_format(
 
 
 async def request_format(sender: RequestSender, ctx: CallContext, kind: int) -> None:
-    """Raise the format for a refused request of a commit, and give the region's leader a moment to learn it.
+    """Raise the cluster's data format, because a leader has refused a request of this `kind` as too new. Then give that
+    leader a moment to learn the new format.
 
     Raises:
         UpgradeRequiredError: a node prevents the format.
@@ -89,7 +90,7 @@ async def call_with_format(
 async def _formats_of(
     sender: RequestSender, ctx: CallContext, store_ids: Container[StoreId]
 ) -> dict[StoreId, NodeFormats]:
-    """The formats in the status of these stores, as far as they answer within STATUS_S."""
+    """Ask these stores for their data formats. A store that does not answer within STATUS_S is left out."""
     due = min(ctx.deadline, sender.net.now() + STATUS_S)
     unanswered = [store for store in sender.cache.stores() if store.id in store_ids]
     formats = {}

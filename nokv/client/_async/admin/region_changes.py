@@ -75,7 +75,7 @@ _decode_transfer: Final = msgspec.msgpack.Decoder(TransferLeaderReply).decode
 
 
 class _DifferentWorkersError(Exception):
-    """A store serves the two regions by different workers."""
+    """The regions cannot merge yet, because one store has their replicas on different workers."""
 
 
 class _AlreadyMergedError(Exception):

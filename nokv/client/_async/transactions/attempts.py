@@ -117,7 +117,8 @@ class AsyncAttempts(RetryState, AsyncIterator["AsyncAttempt"]):
         raise AssertionError("the last attempt neither committed nor raised")
 
     async def run_expecting(self, function: Callable[[AsyncTxn], Awaitable[R]]) -> R:
-        """Like `run`, for a function whose first attempt calls `expect`. It runs again if a condition fails."""
+        """Like `run`, for a function whose first attempt guesses stored values with `tx.expect`. If a guess is wrong,
+        the function runs again."""
         try:
             return await self.run(function)
         except ConditionError as error:
@@ -181,8 +182,8 @@ class AsyncAttempts(RetryState, AsyncIterator["AsyncAttempt"]):
 
     def committed(self, written: Collection[bytes], attempt_s: float) -> None:
         """Record that the current attempt has committed these keys in `attempt_s` seconds."""
-        # With `goes_first`, record no hot keys. Other calls of the function would reserve these keys in advance with an
-        # ordinary priority, and so would not go first.
+        # A call with `goes_first` must overtake all reservations. So do not record its keys as hot: later calls of the
+        # function would reserve hot keys in advance with an ordinary priority, and would wait in the queue.
         if not self.goes_first:
             self._parts.reservations.hot_keys.record(self._function, self._reservation, written, attempt_s)
 
@@ -273,7 +274,8 @@ class AsyncAttempt(AsyncTxn):
         if at_commit and not isinstance(error, TransientError):
             return False
         if at_commit and attempts.reserves and isinstance(error, ConflictError | LockedError):
-            write = self._write or Write(list(self._buffer.mutations()))  # `before_commit` may raise a conflict
+            # `_write` is still None if a `before_commit` step has raised the conflict.
+            write = self._write or Write(list(self._buffer.mutations()))
             written = write.conflicting_keys
             spans = write.reads.spans
             attempts.add_conflict(error.key, written, spans, self._view.ts, self._net.now() - self._view.begun_s)

@@ -89,8 +89,9 @@ EXPECTED_DELAY_MS_MAX: Final = 1000
 commit."""
 
 RECENT_S: Final = 0.25
-"""The highest age of a prefetched timestamp that serves as a snapshot. Other clients compute the age of a lock from its
-timestamp, and a transaction that looks old would overtake their reservations."""
+"""A prefetched timestamp may serve as a snapshot only up to this age. Other clients compute the age of a lock from its
+start timestamp. And older transactions have precedence, so a write with an old timestamp would overtake the
+reservations of these clients."""
 FENCE_S: Final = 1.5
 """The time limit of a fenced commit in one request. It is below the usual timeouts of programs that wait for the
 caller, such as the Redis clients of a gateway."""
@@ -119,7 +120,8 @@ class Commits:
             parts.sender.net, parts.sender.cache, self._try_together, self._try_alone, writes=True
         )
         self.expected_delay_ms = 0
-        """How late the values of the last `_commit_with_ttls` expire. It serves as an estimate for the next commit."""
+        """How much later than requested the values of the last `_commit_with_ttls` expire. The next commit is expected
+        to have the same delay."""
 
     async def commit(self, ctx: CallContext, write: Write) -> Ts:
         """Commit a write, and return its commit timestamp. `write.progress` has the outcome, also if this raises.
@@ -292,8 +294,9 @@ class Commits:
                 machine.give_up()  # roll back, so that a delayed duplicate of the refused request cannot commit
                 self._background.clean_up(machine, ctx.trace)
         if was_split and write.stable and not write.snapshot_ts:
-            # A split may have moved only the stable keys to another region, so try one request with leases. Two phases
-            # would add to the load that has caused the split.
+            # The region was split during the request. If only the stable keys have moved to another region, leases on
+            # them still allow a commit in one request. Prefer that to two phases, which would put more load on a region
+            # that is already busy.
             write = await self._with_leases(ctx, write)
             if not write.stable:
                 await self._send(ctx, write)
@@ -335,14 +338,15 @@ class Commits:
                 ctx.reservation = None
 
     async def _try_without_reads(self, ctx: CallContext, write: Write) -> None:
-        """Try steps b to d without the reads of step a, which suits an insert. After a refusal, step a of the next
-        attempt finds the cause."""
+        """Try the general protocol without reading the conditions first, which suits an insert. If a region refuses,
+        the next attempt reads the conditions and so finds the cause."""
         if not self._sender.older_nodes.allows(Kind.KV_CONDITIONAL_WRITE):
             return
         if not self._coalescer.batches:
             await self._try_alone(ctx, write)
             return
-        # A shared transaction stays small enough for the leaders to commit its secondaries.
+        # The coalescer joins concurrent writes into one transaction. `weight` is this write's share of the largest
+        # transaction whose secondaries the leaders can still commit without the client.
         weight = max(len(write.mutations) / SECONDARIES_MAX, write.size_bytes / BATCH_BYTES_MAX)
         try:
             await self._coalescer.submit(ctx, write.mutations[0].key, write, weight)
@@ -365,8 +369,8 @@ class Commits:
     ) -> Mapping[bytes, None]:
         """Try to commit concurrent writes as one transaction.
 
-        The request of step c commits the first key of each write. So each caller can still use its own first key as the
-        primary when it asks for the outcome.
+        The deciding request, which goes to the primary's region, commits the first key of each write. So each caller
+        can still use its own first key as the primary when it asks for the outcome.
         """
         keys = [write.mutations[0].key for write in pending()]
         region = (await self._sender.route_of(ctx, keys[0])).region
@@ -405,7 +409,8 @@ class Commits:
             raise ctx.expired() from conflict
 
     async def _at_snapshot(self, ctx: CallContext, write: Write) -> Write:
-        """Step a: the same write with a snapshot and without conditions."""
+        """Check the write's conditions at its snapshot, and return a copy without conditions. A blind write gets its
+        snapshot here (step a in the module docstring)."""
         if not write.snapshot_ts:
             begun_s = self._now()
             conditions = (*write.conditions, *write.stable, *write.leased)
@@ -425,7 +430,8 @@ class Commits:
     async def _run_machine(
         self, ctx: CallContext, write: Write, last_region: Region | None, *, is_read: bool = True
     ) -> None:
-        """Run steps b to d. If `is_read` is False, step a was skipped, so the commit cannot change to two phases."""
+        """Lock the keys, commit, and start the cleanup (steps b to d in the module docstring). `is_read` says whether
+        the conditions were checked by reads. If they were not, the commit cannot change to two phases."""
         write.progress.start_ts = write.snapshot_ts
         write.progress.outcome = Outcome.NOT_APPLIED
         limits = self._sender.session.limits
@@ -468,8 +474,9 @@ class Commits:
 
     async def _decide(self, ctx: CallContext, machine: CommitMachine, *, is_read: bool) -> None:
         """Drive the machine until the outcome is decided."""
-        # A slow commit changes to two phases. A commit that has skipped step a would have to start again for that
-        # change, which adds load. So such a commit keeps waiting.
+        # A commit that is still waiting at `until_s` changes to two phases. Two phases require that the conditions were
+        # read (`is_read`). A commit without these reads would have to start again, which adds load, so it keeps waiting
+        # instead.
         until_s = self._now() + HEARTBEAT_MS / 1000 if is_read else math.inf
         precedence = Precedence(machine.write, machine.locked)
         while machine.is_open:
@@ -484,8 +491,8 @@ class Commits:
                 else:
                     machine.committed(result.commit_ts, last.secondaries if request.was_stamped else ())
             elif machine.phase is Phase.TIMESTAMP:
-                # The answer to the closing request is ignored. If the lock stays open, the only risk is that a reader
-                # pushes it again, and the commit needs another timestamp.
+                # Close the primary's lock, so that readers can no longer raise its `min_commit_ts`. The answer is
+                # ignored: if closing fails, the only risk is that a reader forces the commit to take another timestamp.
                 if machine.must_close:
                     route = await self._sender.route_of(ctx, machine.primary)
                     await self._sender.send_all(ctx, [machine.heartbeat(route, self._now(), closes=True)])
@@ -500,7 +507,8 @@ class Commits:
                     if not is_read:
                         raise ConflictError("two phases need the conditions to be read", key=machine.primary)
                     self._background.keep_alive(machine)
-                elif machine.phase is Phase.COMMIT:  # set UNKNOWN first, in case of an interrupt after sending
+                elif machine.phase is Phase.COMMIT:
+                    # Mark the outcome as unknown before the commit is sent, because an interrupt may follow at once.
                     machine.write.progress.outcome = Outcome.UNKNOWN
                 await self._run_round(ctx, machine, precedence)
 

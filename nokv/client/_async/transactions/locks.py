@@ -148,8 +148,9 @@ class LockResolver:
         """Find the final outcome of a write that its client has given up. Returns the commit timestamp, or 0 if the
         write was not applied and never will be.
 
-        For a batch of calls, `primaries` has one key of each call. A single key is no proof, because another user may
-        have committed that key with the same start_ts.
+        For a batch of calls, `primaries` has one key of each call. The batch counts as committed only if all these keys
+        have the same commit timestamp. Checking one key is not enough, because another user may have committed that key
+        with the same start_ts.
 
         Raises:
             NokvError: as `resolve`.
@@ -358,7 +359,7 @@ class AsyncLocks:
             return await self.wait_for_outcome(ctx, key, ts)
 
     async def wait_for_outcome(self, ctx: CallContext, primary: bytes, start_ts: Ts) -> int | None:
-        """`outcome` as a part of another call."""
+        """Like `outcome`, but within the existing call `ctx` and its deadline."""
         while (status := await self._status(ctx, primary, start_ts)).state == "alive":
             delay_s = ctx.backoff(at_most_s=pause_for_lock(status.ttl_left or BACKOFF_S_MAX))
             ctx.retrying(NokvError("the transaction is alive", code="alive"), delay_s)

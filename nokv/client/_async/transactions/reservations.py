@@ -1,7 +1,8 @@
 """Reserves contended keys at the leaders of their regions, so that the oldest call proceeds and the others wait without
 polling. nokv.workers.waiting.wait_queues has the rules of the leaders.
 
-- A transaction waits between two attempts, so it holds no locks while it waits. Only updates wait during the commit.
+- A transaction waits between two attempts, so it holds no locks while it waits. Only atomic updates, such as `tx.add`,
+  wait for a reservation during the commit.
 - A reservation only avoids conflicts. If a leader does not answer or belongs to an older version, the call continues
   with its next attempt. Only a long or large attempt keeps waiting for a silent leader, because a conflict would waste
   much work.
@@ -91,8 +92,8 @@ class Reservations(Forkable):
     # ---- transactions -----------------------------------------------------------------------------------------------
 
     def can_queue(self, allowed_s: float) -> bool:
-        """Whether a call that may take `allowed_s` seconds can wait for a reservation. Only then should its commit give
-        way to other transactions."""
+        """Whether a call that may take `allowed_s` seconds can wait for a reservation. A call that cannot wait gets no
+        turn in the queue, so its commit should not give way to other transactions."""
         return allowed_s > 2 * TICK_S and self._sender.older_nodes.allows(Kind.KV_RESERVE) and not is_nested()
 
     async def acquire(self, ctx: CallContext, reservation: Reservation) -> bool:
@@ -156,8 +157,8 @@ class Reservations(Forkable):
         if ctx.reservation is not None and not set(keys).isdisjoint(ctx.reservation.keys):
             return False  # the new reservation would wait behind the reservation of the same call
         reservation = Reservation(keys)
-        # A repeated attempt keeps the age of its call. The priority also identifies a reservation, so add 1 to
-        # distinguish this reservation from the call's own reservation.
+        # Queue with the call's first timestamp, so that a repeated attempt keeps its rank. The priority also identifies
+        # a reservation, so add 1 to distinguish this reservation from the call's own reservation.
         reservation.priority = Ts((start_ts if ctx.reservation is None else ctx.reservation.priority or start_ts) + 1)
         until = min(self._net.now() + UPDATE_WAIT_S, ctx.deadline)
         return await self._wait(ctx, reservation, HOLD_MS_MIN, until) is WaitOutcome.GRANTED
@@ -311,7 +312,8 @@ class Reservations(Forkable):
     # ---- renewals and releases --------------------------------------------------------------------------------------
 
     async def _prepare_renewals(self, ctx: CallContext, reservation: Reservation) -> None:
-        """Add a key in each region of the reservation's ranges, so that all these regions get requests.
+        """Add one key to the reservation for each region that its ranges cover. Requests go only to the regions of
+        reserved keys, so a range would otherwise miss some of its regions.
 
         If a reservation with several parts is still queued, release it first, because its old parts would delay the new
         parts.
@@ -361,8 +363,8 @@ class Reservations(Forkable):
         return lost
 
     async def _reserve_again(self, reservation: Reservation, renewal: Renewal, until: float) -> None:
-        """Put missing parts into the queues of the present leaders, without waiting for their turn. Stop at `until`,
-        because the other parts need their next renewal."""
+        """Send a lost reservation to the current leaders again, one part of its keys at a time, without waiting for a
+        grant. Stop at `until`, because the parts that the leaders already have must then be renewed."""
         ctx = self._sender.context("reserve", 2 * RENEW_S)
         strict = reservation.strictness is Strictness.STRICT
         while renewal.parts_sent is not None and renewal.parts_sent < self._parts_of(reservation):

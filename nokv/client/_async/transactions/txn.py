@@ -114,8 +114,8 @@ class AsyncTxn:
         self._is_committing = False
         self._write_calls = 0
         self._failure: BaseException | None = None
-        """The error that has interrupted a repair in `confirm`. The buffered writes are then incomplete, so the commit
-        raises this error."""
+        """The error that has interrupted `confirm` while it corrected the writes of a wrong `Assumption`. The buffered
+        writes are then incomplete, so the commit raises this error."""
         self._observers = parts.hooks
         """The hooks that observe this attempt as a transaction. Empty if they observe all attempts as one
         transaction."""
@@ -698,7 +698,8 @@ class AsyncTxn:
         """Take the snapshot before a write, so that later commits of the keys cause a conflict. A transaction that has
         called `expect` relies on its conditions instead.
 
-        If a write replaces an update with bounds, read the key to check these bounds.
+        If a write replaces an earlier `add` that has bounds, the store never sees that `add`. So read the key here to
+        check its bounds.
         """
         if not self._view.ts and not self._conditions:
             await self._view.start()
@@ -800,7 +801,8 @@ class AsyncTxn:
             raise LimitError("lock_ttl_ms_max", limit_ms, ttl_ms)
 
     def _read_updates(self) -> list[Mutation]:
-        """The updates of keys that were read or locked. They must become puts before the commit."""
+        """The atomic updates of keys that the transaction has also read or locked. The transaction depends on the
+        values of these keys, so the client must turn the updates into puts before the commit."""
         updates = {update.key: update for update in self._buffer.updates()}
         read = {*self._reads.covered(updates), *self._serializable_reads.covered(updates), *self._locked}
         return [update for key, update in updates.items() if key in read]

@@ -48,7 +48,8 @@ class ChangeSource:
         self.position = 0
         """The watch has taken all changes up to this timestamp. It is 0 until the watch has begun."""
         self._origin = Ts(0)
-        """The origin of the history to which `position` belongs."""
+        """The first timestamp of the cluster that has issued `position`. A cluster that replaces it has another
+        origin."""
         self._feed: Feed | None = None
         self._told_at = 0.0
         """When the last change was returned, on the clock of the loop."""
@@ -130,7 +131,8 @@ class ChangeSource:
         except builtins.TimeoutError:
             pass
         except SnapshotTooOldError as error:
-            # If the watch is ahead of the feed and not below the safe point, `take` continues in another feed.
+            # Garbage collection has passed the feed. A watch that is ahead of the feed and not below the safe point has
+            # lost nothing, so it gets no error, and `take` continues in another feed.
             if not self.closed and self.position < max(error.safepoint, feed.end + 1):
                 raise _compacted(error, self.position) from None
         except NokvError as error:

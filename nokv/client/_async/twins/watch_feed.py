@@ -83,7 +83,7 @@ _new_change: Final[Callable[[type[Change[Any, Any]], tuple[object, ...]], Change
 
 
 class Reader(Protocol):
-    """A watch, as far as its feed knows it."""
+    """The part of a watch that its feed uses."""
 
     position: int
     """The watch has taken all changes up to this timestamp."""
@@ -319,7 +319,8 @@ class Feed:
             while at < len(expired) and expired[at].commit_ts <= ts and expired[at].key not in keys:
                 keys[expired[at].key] = expired[at]
                 at += 1
-            if not keys:  # committed in the last moment before it expired
+            # The value was committed after `ts`, the last timestamp before its expiry. No read sees it, so skip it.
+            if not keys:
                 at += 1
                 continue
             values = await self._persist(lambda keys=keys, ts=ts: self._reader.values(list(keys), ts))  # type: ignore[misc]

@@ -72,7 +72,8 @@ class Subject(NamedTuple):
     keys: KeyRange
     previous: bool
     origin: Ts
-    """The history in which the watch has begun. See `nokv.client.timestamps`."""
+    """The first timestamp of the cluster in which the watch has begun. It shows whether the cluster was replaced since.
+    See `nokv.client.timestamps`."""
 
 
 class _Part(NamedTuple):
@@ -218,7 +219,7 @@ class RangeReader:
         await _together([self._read_parts(lane, window, {}) for lane in self._lanes])
 
     async def now(self, position: Ts) -> Ts:
-        """A new timestamp of the history to which `position` belongs.
+        """Fetch a new timestamp, and check that the cluster is still the one that has issued `position`.
 
         Raises:
             HistoryChangedError: the store has another history. NokvError: the oracle does not answer.

@@ -49,7 +49,8 @@ def raise_format(
 
 
 def request_format(sender: RequestSender, ctx: CallContext, kind: int) -> None:
-    """Raise the format for a refused request of a commit, and give the region's leader a moment to learn it.
+    """Raise the cluster's data format, because a leader has refused a request of this `kind` as too new. Then give that
+    leader a moment to learn the new format.
 
     Raises:
         UpgradeRequiredError: a node prevents the format.
@@ -92,7 +93,7 @@ def call_with_format(
 def _formats_of(
     sender: RequestSender, ctx: CallContext, store_ids: Container[StoreId]
 ) -> dict[StoreId, NodeFormats]:
-    """The formats in the status of these stores, as far as they answer within STATUS_S."""
+    """Ask these stores for their data formats. A store that does not answer within STATUS_S is left out."""
     due = min(ctx.deadline, sender.net.now() + STATUS_S)
     unanswered = [store for store in sender.cache.stores() if store.id in store_ids]
     formats = {}

@@ -85,7 +85,8 @@ class BackgroundCommits(Forkable):
             taken = [self._queue.popleft() for _ in range(min(ROUND_MAX, len(self._queue)))]
             windows = {machine: len(machine.locked_windows) for _, machine in taken}
             if due := [(ctx, machine) for ctx, machine in taken if self._now() < ctx.deadline]:
-                ctx = due[0][0]  # the context of the first commit remembers which stores have failed
+                # The whole round uses the context of its first commit, which records the stores that have failed.
+                ctx = due[0][0]
                 for other, _ in due:  # keep a flag, such as low priority, only if all commits of the round have it
                     ctx.trace &= other.trace | TRACE_MASK
                 try:

@@ -77,7 +77,8 @@ class OnePhaseCommit:
 
     @property
     def was_stamped(self) -> bool:
-        """Whether the last request was stamped. Only such a request names the secondaries of the write."""
+        """Whether the last request was stamped, which means that the leader has fetched its timestamp. Only such a
+        request names the secondaries of the write."""
         return self._kind == self._stamped_kind
 
     def run(self, until_s: float | None = None) -> Reply | Declined:
@@ -100,7 +101,9 @@ class OnePhaseCommit:
                 progress.decide(result.commit_ts)
             elif ctx.maybe_applied or (self._refused_outcome is Outcome.BLOCKED and result is not Declined.TOO_LARGE):
                 result = self._settle() or result
-                if not progress.commit_ts and self._write.snapshot_ts:  # only a blind write can begin again
+                # Without a commit, the start timestamp is now rolled back. A blind write can take a new timestamp, but
+                # a write with a snapshot must fail.
+                if not progress.commit_ts and self._write.snapshot_ts:
                     raise error_of(RolledBack(self._write.mutations[0].key, progress.start_ts))
             else:
                 progress.outcome = Outcome.NOT_APPLIED
@@ -110,8 +113,8 @@ class OnePhaseCommit:
             ctx.maybe_applied |= isinstance(error, ProtocolError) and progress.outcome is Outcome.UNKNOWN
             progress.outcome = Outcome.UNKNOWN if ctx.maybe_applied else self._refused_outcome
             if isinstance(error, UnreachableError):
-                # Make the next call ask the oracle first. If the oracle is down, that call fails before it sends its
-                # write, and so has a known outcome.
+                # Drop the prefetched timestamps, so that the next call asks the oracle first. If the oracle is down,
+                # that call fails before it sends its write, and so has a known outcome.
                 self._parts.oracle.write_ids.drop()
             # The error may come from an inner request, so reset its outcome. `ctx.failed` sets the write's outcome.
             error.outcome = "not_applied"
@@ -249,8 +252,8 @@ class OnePhaseCommit:
     # ---- timestamps -------------------------------------------------------------------------------------------------
 
     def _start_anew(self, *, refill: bool = False) -> None:
-        """Give a blind write a new start timestamp. This timestamp is issued during the call, so a plain request
-        suffices."""
+        """Give a blind write a new start timestamp. The oracle issues it during the call, so the leader need not fetch
+        another timestamp, and the write can use the plain kind of request."""
         self._progress.start_ts = self._parts.oracle.get_timestamp(self._ctx, refill=refill)
         self._kind = self._plain_kind or self._stamped_kind
 

@@ -69,7 +69,8 @@ class Watch(Iterator[T]):
         if self._source is None or not self._source.changes.position:
             raise UsageError("the watch has not begun: enter its with block, or read a change first")
         source = self._begun()
-        # `source.position` waits for the background thread, so skip it if undelivered changes decide the position.
+        # While changes are undelivered, the position lies just before them. In that case skip `source.position`, which
+        # would wait for the background thread.
         return self._delivery.position(source.position() if self._delivery.is_empty else 0)
 
     def __enter__(self) -> Self:

@@ -42,7 +42,8 @@ SCHEDULED: Final = b"ff"
 KIND: Final = slice(TS_DIGITS, TS_DIGITS + 2)
 """The part of an ID that may be KEYED or SCHEDULED. A job with such an ID may still have no label."""
 HASH_DIGITS: Final = 7
-"""Keys with the same hash only cost a longer scan, because each label has the whole key."""
+"""The length of the hash of a job's key. A collision only makes a scan longer, because each label also stores the whole
+key."""
 SCHEDULE_DIGITS: Final = 16
 """The part of a suffix that all jobs of a schedule share."""
 SUFFIX_DIGITS: Final = 24

@@ -178,7 +178,8 @@ class AsyncLock:
         lease = AsyncLease(db, taken[0].terms, taken[1], keeper := Keeper())
         if self._auto_renew:
             keeper.start(db, lease.terms.ttl, taken[1])
-        if not lease.is_held:  # the commit took most of the ttl
+        # If taking the lock has used up most of its TTL, renew the lease before the program relies on it.
+        if not lease.is_held:
             try:
                 with suppress(NokvError):
                     await lease.renew()
@@ -241,7 +242,8 @@ class AsyncLock:
         lease = self._taken().lease
         keys = self._keys
         lease.is_guard = True
-        # Renewals change the key, so a serializable read would conflict with them. `check` protects the read instead.
+        # Renewals write the lock's key, so a serializable read would conflict with them. Read with snapshot isolation
+        # instead. `check` below makes sure at the commit that the lock is still ours.
         if await tx.get(keys.lock, isolation="snapshot") != lease.terms.value:
             raise lease.lost()
 
@@ -283,7 +285,8 @@ class AsyncLock:
         return self._turns.setdefault(os.getpid(), LocalLine())
 
     def _replace(self, holding: Holding, turns: LocalLine) -> None:
-        """End a holding whose lease was lost. Its caller must not mistake the next holding for its own."""
+        """End a holding whose lease was lost. The holding is kept in `_replaced`, so that the thread or task that has
+        lost it does not use or release the next holder's lock."""
         with turns.lock:
             if self._holding is holding and not holding.lease.is_inherited:
                 holding.lease.stop()

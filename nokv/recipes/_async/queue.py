@@ -332,7 +332,8 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         except DeclinedError:
             raise no_job_error() from None
         except PermissionDeniedError:
-            self._hints.may_write_tickets = True  # the worker continues, and this right may return with the others
+            # `work` waits until its access returns. The right to write tickets may return too, so try tickets again.
+            self._hints.may_write_tickets = True
             raise
 
     async def _get(
@@ -357,8 +358,8 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
             result = await Waiter(db, keys.tickets, wanted, retries).take()
         except UnreachableError as outage:
             if was_idle and wanted.tried is not None and wanted.tried.joins:
-                # The request would have joined the line, and `Waiter` undoes it in the background. So report the same
-                # outcome as for a worker that was already waiting in the line.
+                # The unanswered request was meant to join the line of idle workers, and `Waiter` undoes its effects in
+                # the background. So report "not_applied", as for a worker that was already waiting in the line.
                 outage.outcome = "not_applied"
             raise
         self._hints.met_repeated = wanted.met_repeated

@@ -171,8 +171,8 @@ class Job(Generic[V]):
         elif finishing is None or (self._is_postponed and finishing.outcome == "rolled_back"):
             self._finish_block()
         elif finishing.outcome != "open":
-            # The finishing transaction has ended. If it were still open, it could yet finish the job, and the claim
-            # would be left to expire.
+            # The transaction that was to finish the job has ended, so the claim can be removed. A transaction that is
+            # still open could yet finish the job, so in that case nothing is done, and the claim expires.
             self._end_unfinished("the transaction that finishes the job has not committed", None)
 
     def _finish_block(self) -> None:
@@ -194,7 +194,7 @@ class Job(Generic[V]):
             log.warning("%s, so the job may be done twice", self._lease.lost())
 
     def _abandon(self) -> bool:
-        """Stop the renewals of a job that the program has not begun. Returns whether it was such a job."""
+        """If the program has not begun this job, stop renewing its claim and return True."""
         if self._entered_pid or self._is_finished or self._lease.ends_with is not None:
             return False
         self._lease.stop()
@@ -213,7 +213,8 @@ class Job(Generic[V]):
                 self._move(tx, reason)
 
         within_s = self._lease.terms.ttl
-        # After an error that is no Exception, the program may be about to exit. `clean_up` waits only briefly.
+        # After a KeyboardInterrupt, a cancellation or the like, the program may be about to exit. So end the job with
+        # `clean_up`, which works in the background and waits only briefly.
         if error is not None and not isinstance(error, Exception):
             clean_up(partial(transact, self._db, end), after=error, within_s=within_s)
             return
@@ -238,8 +239,9 @@ class Job(Generic[V]):
         return {self._keys.attempts(self._id): self._attempts, **claim}
 
     def _is_ours(self, tx: Txn, *, needs_claim: bool) -> bool:
-        # A serializable read would conflict with renewals. The read needs no protection, because all callers write the
-        # count of attempts, and so conflict with a worker that takes the job.
+        # Read with snapshot isolation, because a serializable read would conflict with the claim's renewals. This is
+        # safe: every caller writes the job's count of attempts, and so does any worker that takes the job. So the two
+        # transactions conflict anyway.
         values = self._ownership(needs_claim=needs_claim)
         return tx.get_many(values, isolation="snapshot") == values
 
@@ -263,8 +265,9 @@ class Jobs(list[Job[V]]):
     """The list of jobs from `get_many`. The end of a `with` block frees the jobs that the program has not begun, and
     their attempt does not count.
 
-    An error before the first job counts as a failed attempt of all jobs, because the same batch would otherwise return
-    for ever. This rule does not apply with `max_attempts=1`, because the good jobs of the batch would become dead too.
+    If the block raises before it has begun any job, each job loses one attempt. Otherwise workers could get the same
+    batch and fail on it for ever. This rule does not apply with `max_attempts=1`, because the good jobs of the batch
+    would become dead too.
     """
 
     _error_fails_all = True

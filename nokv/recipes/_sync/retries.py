@@ -74,7 +74,8 @@ def add_to(tx: Txn, mutations: Iterable[Mutation]) -> None:
     """Make puts, deletes and locks a part of a transaction."""
     for op, key, value, ttl_ms in map(astuple, mutations):
         if op is MutationOp.PUT:
-            tx.put(key, value, ttl=(ttl_ms - 0.5) / 1000 if ttl_ms else None)  # put rounds up
+            # `put` rounds up to whole milliseconds. Subtract 0.5, so that a float error cannot add a millisecond.
+            tx.put(key, value, ttl=(ttl_ms - 0.5) / 1000 if ttl_ms else None)
         else:
             (tx.lock if op is MutationOp.LOCK else tx.delete)(key)
 
@@ -180,7 +181,8 @@ def clean_up(work: Callable[[], R], *, after: BaseException, within_s: float) ->
     """
     if isinstance(after, GeneratorExit):  # a coroutine is being destroyed, maybe without its loop
         return
-    # A gate declines often, so clean up in the caller: each new thread would need new connections.
+    # DeclinedError is frequent, so run this cleanup directly instead of in the background. With a blocking client, each
+    # background thread would need new connections.
     if isinstance(after, DeclinedError):
         try:
             work()

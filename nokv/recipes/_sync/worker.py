@@ -87,7 +87,8 @@ def work(
 
 
 def _checked_queues(queues: Queue[V] | Iterable[Queue[V]]) -> list[Queue[V]]:
-    # A queue for threads is iterable too, and iterating would claim its jobs.
+    # Recognise a single queue by its method `get_many`. A blocking queue is iterable like a list of queues, but
+    # iterating over it would claim its jobs.
     is_single = hasattr(queues, "get_many") or not isinstance(queues, Iterable) or isinstance(queues, str | bytes)
     given = cast("Iterable[Queue[V]]", [queues] if is_single else queues)
     served = [checked_kind("each queue", queue, Queue, hint=WORK_HINT) for queue in given]
@@ -263,8 +264,8 @@ class Worker(Generic[V]):
             self._has_stopped = True  # stop now, so that no other runner takes the job when it is given back
             raise
         except SystemExit as stop:
-            # Turn the exit into a failed attempt. Otherwise the job would be free at once, and stop one worker after
-            # another.
+            # Count the handler's SystemExit as a failed attempt. Otherwise the job would be free again at once, and
+            # would make each worker that takes it exit.
             self._has_stopped = True
             self._error = self._error or stop
             raise RuntimeError(f"the handler has raised {stop!r}") from stop

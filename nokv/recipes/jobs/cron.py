@@ -24,7 +24,8 @@ def next_time_ms(cron: str, zone: str, after_ms: int) -> int:
     except CronSimError as error:
         hint = 'give minute, hour, day, month and weekday, such as "0 7 * * MON-FRI"'
         raise UsageError(f"cron={cron!r:.80} is invalid ({str(error).lower()}): {hint}") from None
-    # cronsim applies its rules for daylight saving time only to expressions without seconds.
+    # cronsim applies its rules for daylight saving time only to expressions without seconds. So let it compute the
+    # minutes from the last five fields, and add the seconds here.
     for minute in CronSim(" ".join(cron.split()[-5:]), start):
         minute_s = int(minute.timestamp())
         for second in seconds:

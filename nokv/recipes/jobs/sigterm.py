@@ -33,7 +33,9 @@ class Sigterm:
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         self.has_arrived = True
-        if self._restore():  # for example in the child of a fork, which must not ignore the signal
+        # If the block is not open in this process, as in the child of a fork, nothing reads `has_arrived`. So restore
+        # the former handler, and raise the signal again.
+        if self._restore():
             signal.raise_signal(number)
         elif callable(self._former):
             self._former(number, frame)

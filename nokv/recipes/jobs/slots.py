@@ -45,8 +45,9 @@ class Source:
     """The value of `Slots.ended_jobs` when the queue was last found empty, for `until_idle`. A job that has ended since
     then may have added jobs, so the queue must be asked again."""
     has_started: bool = False
-    """Whether the queue has returned a job or accepted a ticket, or another queue has done so and then failed. Until
-    then, a denied access ends the worker, because its credentials have never worked."""
+    """Whether the worker's credentials are taken to be valid for this queue. While this is False, a denied access ends
+    the worker. It becomes True when the queue returns a job or accepts a ticket, or when another queue that has worked
+    fails (see `Runner.before_wait`)."""
     is_denied: bool = False
     """Whether access was denied since the last job or ticket."""
 
@@ -136,8 +137,9 @@ class Runner:
                 self.source.has_started = True
                 self.source.is_denied = False
             elif not self.ticket and self.source.has_started:
-                # A wait without a ticket follows an error. The queues behind a backlog are now asked for the first
-                # time, and may meet the same outage.
+                # A runner waits without a ticket only after an error, so a queue that has worked now fails. Other
+                # queues may never have been asked, because this queue always had jobs. Mark them as started, so that
+                # the same outage does not look like wrong credentials and end the worker.
                 for source in self._slots.sources:
                     source.has_started = True
             if self._slots.is_stopping() or (self.may_take and self.source.has_waiter):

@@ -20,8 +20,8 @@ from nokv.recipes.leases.lease_terms import Terms, new_token
 
 SUFFIX: Final = b"\0nokv:"
 PLAIN_KEY_BYTES_MAX: Final = KEY_BYTES_MAX - 32
-"""A longer lock key is shortened and followed by its hash in the further keys, so that these keys stay within the
-limit."""
+"""The keys of the fence, the markers and the waiters begin with the lock's key. If that key is longer than this, they
+use its beginning and its hash instead, to stay within the limit for keys."""
 
 
 class LockKeys:

@@ -1,6 +1,7 @@
 """Adds, replaces and cancels jobs by their key. Each such job has a label, see `queue_layout`.
 
-- A key may have any number of jobs. So a job that returns to the queue never collides with another one.
+- A key may have any number of jobs. So a failed job can return to the queue even if a new job with the same key was
+  added meanwhile.
 - Every claim writes the job's count of attempts. A transaction that keeps or removes a job conflicts on that count, so
   a worker gets the job either before the transaction's snapshot or after its commit.
 - Transactions that add or remove jobs of a key lock the prefix of its labels. So two of them cannot both add a job.
@@ -47,7 +48,8 @@ async def put_keyed(tx: AsyncTxn, keys: QueueKeys, key: str, value: bytes, due: 
         kept = max(untaken)
         # Check these keys instead of locking them, so that transactions that keep the same job do not conflict.
         await tx.expect_unchanged((keys.attempts(kept), keys.label(kept)))
-        await tx.lock(keys.new_receipt())  # a transaction without writes would skip the check
+        # Lock an unused key, because a transaction without writes sends no commit and would skip the check.
+        await tx.lock(keys.new_receipt())
         return kept[TS_DIGITS:]
     suffix = new_keyed_suffix(key)
     await add_job(tx, keys, suffix, value, due, Label(key))
@@ -98,5 +100,5 @@ async def _find_labels(tx: AsyncTxn, keys: QueueKeys, key: str) -> list[Label]:
 
 
 async def _lock_key(tx: AsyncTxn, keys: QueueKeys, key: str) -> None:
-    """Conflict with other transactions that change this key."""
+    """Make `tx` conflict with other transactions that add or remove jobs with this key."""
     await tx.lock(keys.labels + key_prefix(key))

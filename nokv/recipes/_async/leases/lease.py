@@ -189,7 +189,9 @@ class AsyncLease:
         helper = leases[0]._keeper.helper
         until = helper.now() + leases[0].terms.ttl / RENEWALS / 2
         for lease in leases:
-            lease._written_ts = math.inf  # from here on, `lock_in` adds no transaction to wait for
+            # Make `lock_in` refuse further transactions, so that the loop below waits only for those that are already
+            # committing.
+            lease._written_ts = math.inf
         while any(tx.outcome == "open" for one in leases for tx in one._committing.copy()) and helper.now() < until:
             if await helper.wait_for(lambda: helper.is_ending, COMMIT_POLL_S):
                 break
@@ -287,8 +289,9 @@ class AsyncLease:
                 self._db, Write(terms.removal(), [Condition(terms.key, terms.value)])
             ):
                 return True
-            # Two cases need a transaction. If the lease was lost, its marker may still exist, or a renewal may still
-            # be in flight. And registrations may share a value, so the value does not identify the owner.
+            # The conditional write above does not suffice in two cases, which need a transaction. First, a lost lease
+            # may still have a marker or a renewal in flight. Second, several registrations may store the same value, so
+            # a condition on the value does not identify the owner.
             return await transact(self._db, self._remove)
         except BaseException as error:
             await clean_up(partial(transact, self._db, self._remove), after=error, within_s=self.terms.ttl)
@@ -298,7 +301,8 @@ class AsyncLease:
 
     async def _remove(self, tx: AsyncTxn) -> bool:
         if self._renewer is not None and self._renewer.is_foreign(await tx.written_at(self.terms.key)):
-            await tx.lock(self.terms.key)  # keep the entry, but make our renewals in flight fail
+            # Another registration has taken over the entry, so keep it. The lock makes our renewals in flight fail.
+            await tx.lock(self.terms.key)
             return False
         return await remove_lease(tx, self.terms)
 
@@ -352,7 +356,8 @@ class Keeper:
         while self.leases and not await helper.wait_for(lambda: helper.is_ending, due - helper.now()):
             keys = list(self.leases)
             due = math.inf
-            # Begin with the last leases. A program usually ends the first ones meanwhile, which causes conflicts.
+            # Renew the last leases first. A program usually ends its leases in order, so a renewal of the first leases
+            # is the most likely to conflict with their removal.
             for end in range(len(keys), 0, -RENEWED_TOGETHER_MAX):
                 pause_s = await self._maintain(keys[max(0, end - RENEWED_TOGETHER_MAX) : end])
                 due = min(due, helper.now() + pause_s)

@@ -98,7 +98,8 @@ class NextJobs(Generic[V]):
     """Whether the call has found no free job at some time."""
     met_repeated: bool = False
     """Whether the last batch was cut short by a job that is being retried. The next call then uses a transaction,
-    because the leader would again claim more jobs than the worker can keep."""
+    because a retried job forms a batch of its own, and the leader would again claim further jobs that the worker must
+    give back."""
     skips_leader: bool = False
     """Whether only a transaction can choose the next jobs."""
     tried: Taken[V] | None = None
@@ -182,7 +183,8 @@ class NextJobs(Generic[V]):
         return None
 
     def _check(self) -> int:
-        """Sweep while the worker is idle, and return the timestamp of that read.
+        """Repair leftover labels while the worker is idle (sweeping.py), and return the timestamp at which the sweep
+        has read.
 
         A user who may not sweep reads one key of the queue instead.
         """
@@ -249,7 +251,8 @@ class NextJobs(Generic[V]):
         return (taken, written) if taken.jobs else None
 
     def _claim_listed(self) -> SequenceReply | None:
-        self.tried = None  # an earlier request has claimed nothing
+        # No earlier request has claimed a job, so there is nothing to give back.
+        self.tried = None
         return Listing(self.db, self.keys, self.hints, self.limit).claim(self._claim_among)
 
     def _claim_among(self, ids: list[bytes], listed_ts: int) -> SequenceReply | None:
@@ -331,7 +334,9 @@ class NextJobs(Generic[V]):
             else:  # retry the job, because a worker of a newer release may be able to decode it
                 fail_job(tx, keys, policy, job_id, raw, attempts + 1, reason)
             return [Undecodable(job_id, error, policy.max_attempts is None or policy.is_exhausted(attempts + 1))]
-        if attempts:  # jobs that keep killing their workers must not stay at the front
+        # A job that was taken before may have killed its worker. Move it to the end of the queue, so that it cannot
+        # block the other jobs.
+        if attempts:
             tx.delete(keys.claims + job_id)
             job_id = move_job(tx, keys, job_id, raw, attempts)
         claim = self._terms(taken, job_id)

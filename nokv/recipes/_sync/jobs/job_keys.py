@@ -3,7 +3,8 @@
 # ruff: noqa
 """Adds, replaces and cancels jobs by their key. Each such job has a label, see `queue_layout`.
 
-- A key may have any number of jobs. So a job that returns to the queue never collides with another one.
+- A key may have any number of jobs. So a failed job can return to the queue even if a new job with the same key was
+  added meanwhile.
 - Every claim writes the job's count of attempts. A transaction that keeps or removes a job conflicts on that count, so
   a worker gets the job either before the transaction's snapshot or after its commit.
 - Transactions that add or remove jobs of a key lock the prefix of its labels. So two of them cannot both add a job.
@@ -50,7 +51,8 @@ def put_keyed(tx: Txn, keys: QueueKeys, key: str, value: bytes, due: Due, *, rep
         kept = max(untaken)
         # Check these keys instead of locking them, so that transactions that keep the same job do not conflict.
         tx.expect_unchanged((keys.attempts(kept), keys.label(kept)))
-        tx.lock(keys.new_receipt())  # a transaction without writes would skip the check
+        # Lock an unused key, because a transaction without writes sends no commit and would skip the check.
+        tx.lock(keys.new_receipt())
         return kept[TS_DIGITS:]
     suffix = new_keyed_suffix(key)
     add_job(tx, keys, suffix, value, due, Label(key))
@@ -101,5 +103,5 @@ def _find_labels(tx: Txn, keys: QueueKeys, key: str) -> list[Label]:
 
 
 def _lock_key(tx: Txn, keys: QueueKeys, key: str) -> None:
-    """Conflict with other transactions that change this key."""
+    """Make `tx` conflict with other transactions that add or remove jobs with this key."""
     tx.lock(keys.labels + key_prefix(key))

@@ -4,8 +4,9 @@
 """Finds labels that were left behind, by workers of older versions or by a worker that died just after its claim. A
 sweep removes the labels of finished jobs, and continues schedules.
 
-Jobs are taken in order, so such labels come before the label of the first waiting job. A sweep therefore ends at that
-job. The periods decide only how soon a label is found. No job is lost or repeated if a sweep comes late.
+Labels are listed in the order of their jobs, and workers take jobs in that order. So leftover labels come before the
+label of the first waiting job. A sweep therefore ends at that job. The periods decide only how soon a label is found.
+No job is lost or repeated if a sweep comes late.
 """
 
 import math

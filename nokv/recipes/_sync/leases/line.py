@@ -10,10 +10,10 @@ one watches the ticket before its own. Of the waiters that share a client, only 
 - For the jobs of a queue, the region's leader can watch on behalf of the waiter (`turns`).
 - The line decides only the order. The transaction that takes the resource ensures that only one waiter gets it. So a
   program that ignores the line, as a call with `timeout=0` does, is safe.
-- Tickets are not leases, because renewing them would cost more than the turns. Instead, waiters check now and then
-  whether the resource stays free while the line does not move. If so, the first waiter is probably dead, and the waiter
-  that has noticed it removes all tickets before its own. Living waiters write their tickets again, under the same keys,
-  and so keep their order.
+- The ticket of a dead waiter does not expire quickly, because frequent renewals of all tickets would cost more than
+  serving the waiters. Instead, waiters check now and then whether the resource stays free while the line does not move.
+  If so, the first waiter is probably dead, and the waiter that has noticed it removes all tickets before its own.
+  Living waiters write their tickets again, under the same keys, and so keep their order.
 - Every watch begins at the timestamp at which its keys were read, so it misses no change.
 """
 
@@ -43,7 +43,8 @@ is probably alive and checks sooner."""
 GRACE_S: Final = 1.0
 """How long a resource may stay free before the first waiter counts as dead."""
 RETURN_S: Final = 0.25
-"""The time that living waiters get to write their tickets again."""
+"""After a waiter has removed the tickets before its own, their owners get this time to write them again if they are
+alive."""
 TICKET_TTL_S: Final = 600.0
 """Tickets expire after this time, so that dead waiters leave nothing behind in a line that nobody uses any more."""
 REWRITE_S: Final = TICKET_TTL_S / 3

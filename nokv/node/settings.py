@@ -409,8 +409,8 @@ def merge(layers: Sequence[Layer]) -> tuple[NodeConfig, dict[str, str]]:
             values[path] = value
             origins[path] = DEPENDENT_ORIGIN
     if is_chosen["schedule.split_bytes"] and not is_chosen[path := "schedule.structure_bytes"]:
-        # If the user has set `schedule.split_bytes`, even to its default value, an unset `schedule.structure_bytes`
-        # gets the same value.
+        # If the user has chosen `schedule.split_bytes`, an unchosen `schedule.structure_bytes` gets the same value. A
+        # flag or variable counts as a choice even with the default value, but a file that repeats the default does not.
         values[path], origins[path] = values["schedule.split_bytes"], DEPENDENT_ORIGIN
     return config_from(values), origins
 

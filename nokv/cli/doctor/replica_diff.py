@@ -40,8 +40,9 @@ class ReplicaDiff:
         """The stores whose replicas have not caught up with the other replicas before the timeout."""
 
     def differing_keys(self, stopped: Collection[int]) -> dict[bytes, tuple[int, ...]]:
-        """Map each differing key to the stores that are in the minority. These stores are the smallest group that has
-        identical copies of one of the key's differing records. Keys with the smallest groups come first.
+        """Map each differing key to the smallest group of stores that have identical copies of one of the key's
+        differing records. Stores that lack the record form no group, so the result can be a majority. Keys with the
+        smallest groups come first.
 
         `stopped` lists the stores whose replicas apply no more entries, so the comparison does not wait for them.
         """

@@ -254,8 +254,8 @@ def take_back(node: LocalNodeProcess, path: str, *, timeout_s: float) -> None:
     try:
         _reload(node, path, lambda: load_origins(str(run_dir)).get(path) != RUN_TIME_ORIGIN, timeout_s)
     except CommandError:
-        # Undo the change. If the node has refused the new value and the value stayed in the file, all later reloads
-        # would fail too.
+        # Put the setting back. If the node has refused the file without this setting, it would refuse all later
+        # reloads too.
         runtime_settings.write(run_dir, {path: before})
         raise
 

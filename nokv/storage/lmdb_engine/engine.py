@@ -232,8 +232,8 @@ class LmdbEngine(LmdbReads):
         self._reserve_bytes = map_reserve_bytes
         self._preallocate_bytes = preallocate_bytes
         self._readers_max = readers_max
-        self._data_fd = -1
         # State that exists only in memory.
+        self._data_fd = -1
         self._synced = False
         """Whether the last commit is durable."""
         self._running: Future[None] | None = None

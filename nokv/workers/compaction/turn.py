@@ -68,6 +68,7 @@ class Turn:
         return True
 
     def _write(self) -> None:
-        # A failed write is harmless: the other workers then count less free space, and refuse writes earlier.
+        # If the write fails, the other workers keep using the previous number, or 0 if there is none. While the copy
+        # grows, they then count too little free space, and refuse writes earlier.
         with suppress(OSError):
             os.pwrite(self._fd, b"%0*d" % (_DIGITS, self._borrowed_bytes), 0)

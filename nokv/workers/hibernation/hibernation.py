@@ -175,8 +175,8 @@ class LedGroup:
         self.ticked_at = NO_INDEX
         """The applied index at the leader's last tick.
 
-        The leader needs another tick after it has applied further entries, because it proposes truncations of the log
-        only in ticks.
+        The leader needs another tick after it has applied further entries, because a tick checks whether the log has
+        grown enough to be truncated.
         """
         self.last_index = NO_INDEX
         """The end of the log at the worker's last tick."""

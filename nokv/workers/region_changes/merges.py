@@ -280,8 +280,9 @@ class Merges(Job):
             if known is None or not never_commits(merging, known):
                 return
             applied_all = target is not None or known.peer_on(self._store_id) is not None
-            # Roll back only if the target has certainly not committed the merge. Either its replica here has missed no
-            # entries, or its epoch still has the old version, which a merge would have raised.
+            # Roll back only if the target has certainly not committed the merge. Either its replica was not removed
+            # from this store (the module docstring has the proof), or its epoch still has the old version, which a
+            # merge would have raised.
             if applied_all or known.epoch.version == merging.target.epoch.version:
                 done = propose(self._host, source, RollbackMerge(merging.target.id))
             else:

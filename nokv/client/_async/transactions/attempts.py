@@ -182,8 +182,8 @@ class AsyncAttempts(RetryState, AsyncIterator["AsyncAttempt"]):
 
     def committed(self, written: Collection[bytes], attempt_s: float) -> None:
         """Record that the current attempt has committed these keys in `attempt_s` seconds."""
-        # A call with `goes_first` must overtake all reservations. So do not record its keys as hot: later calls of the
-        # function would reserve hot keys in advance with an ordinary priority, and would wait in the queue.
+        # A call with `goes_first` neither uses nor records hot keys. If it recorded them, calls of the same function
+        # without `goes_first` would reserve these keys in advance, and would wait in the queue.
         if not self.goes_first:
             self._parts.reservations.hot_keys.record(self._function, self._reservation, written, attempt_s)
 

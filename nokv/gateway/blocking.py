@@ -26,7 +26,7 @@ from nokv.runtime.backoff import Backoff
 
 BLOCKING: Final = frozenset(name for name, entry in COMMAND_INFO.items() if "blocking" in entry.flags)
 KEY_BYTES: Final = 1024
-"""About the memory for waiting on one key."""
+"""The approximate memory for waiting on one key."""
 RETRY_S_MIN: Final = 0.05
 RETRY_S_MAX: Final = 2.0
 """The pause after a failure of the cluster begins at RETRY_S_MIN, and doubles up to RETRY_S_MAX."""

@@ -115,7 +115,7 @@ class SessionState:
 
     @property
     def state_bytes(self) -> int:
-        """About the memory that the connection keeps between its requests."""
+        """The approximate memory that the connection keeps between its requests."""
         names_bytes = len(self.name) + len(self.library_name) + len(self.library_version) + self.subscriber.size_bytes
         queued_bytes = self.multi.size_bytes if self.multi is not None and self.multi.requests else 0
         return names_bytes + queued_bytes + (self._watched_bytes if self.watched else 0)
@@ -128,7 +128,8 @@ class SessionState:
 
     @property
     def ignores_pushes(self) -> bool:
-        """Whether the client skips unknown push messages. Other libraries may take them for replies."""
+        """Whether the client skips unknown push messages. A client that does not skip them may mistake them for
+        replies."""
         return self.library.skips_pushes and self.protocol == 3 and not self.has_subscribed
 
     def end_transaction(self) -> None:
@@ -223,7 +224,8 @@ class Call(NamedTuple):
     now_ms: int
     """The current time, for commands that take or return a time since 1970."""
     may_block: bool = False
-    """Whether a blocking command may wait for an element. It may not between MULTI and EXEC, or in a script."""
+    """Whether a blocking command may wait for an element. Waiting is not allowed between MULTI and EXEC, or in a
+    script."""
 
     @property
     def store(self) -> Keyspace:

@@ -246,8 +246,8 @@ class Commands:
 def _needs(
     session: SessionState, requests: Sequence[Request], watched: Iterable[bytes] | None = None
 ) -> tuple[list[bytes], Access]:
-    """The distinct keys of requests, and what the requests do with them. It also adjusts the connection's timer.
-    `watched` is None outside a MULTI block."""
+    """The distinct keys of requests, and what the requests do with them. The function also adjusts the connection's
+    timer, and sets `session.job_keys`. `watched` is None outside a MULTI block."""
     keys = list(watched or ())
     names = set()
     for request in requests:

@@ -1,5 +1,6 @@
 """Exchanges notes (nokv.proto.notes) with other gateways. Each request goes to several nodes and waits for a majority,
-so a failed node neither loses a note nor delays a command. Without a majority, notes are missing, but no call fails."""
+so a failed node neither loses a note nor delays a command. If no majority answers, a read may miss notes, but no call
+fails."""
 
 import asyncio
 import os

@@ -60,8 +60,8 @@ class Peers:
     async def follow(self) -> None:
         """Exchange notes until the task is cancelled.
 
-        The last note says that this gateway has stopped, so that other gateways do not announce it as silent. Its
-        clients need no such event.
+        The last note says that this gateway has stopped, so that other gateways do not announce it as silent. The
+        clients of a stopped gateway need no such event, because their connections are closed.
         """
         try:
             while True:

@@ -1,5 +1,8 @@
-"""Tells whether the cluster makes progress while commands wait, so that `--fail-fast` ends the signs of life in an
-outage."""
+"""Tells whether the cluster makes progress while commands wait.
+
+The gateway sends *signs of life* to keep waiting clients from timing out (clients/signs.py). With `--fail-fast`, it
+stops sending them when the cluster makes no progress.
+"""
 
 import asyncio
 from collections.abc import Iterable
@@ -10,7 +13,8 @@ import nokv
 from nokv.proto.region import KEY_BYTES_MAX
 
 PROBED_KEYS_MAX: Final = 64
-"""Keys in one probe. All waiting commands share it, so that probes add little load to a slow cluster."""
+"""A probe takes no further keys once it has this many. All waiting commands share one probe, so that probes add little
+load to a slow cluster."""
 KEYS_PER_COMMAND: Final = 8
 
 

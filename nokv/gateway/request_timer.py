@@ -26,8 +26,8 @@ With the default settings, garbage collection keeps a snapshot readable for this
 its snapshot.
 """
 LONG_PARSE_S: Final = 1.0
-"""A request counts as large once its parsing has taken this long. A shorter request must not get the signs of life of a
-large request, because they would suspend its client's timeout in an outage."""
+"""A request counts as large once its parsing has taken this long. A shorter request must not count as large: its client
+would get signs of life (clients/signs.py), and so would not time out in an outage."""
 
 _COLLECTION_AND_CHANNEL_COMMANDS: Final = frozenset(
     name
@@ -74,7 +74,8 @@ class RequestTimer:
         self.prolonged_s = min(due_s, self._active_s + LARGE_REQUEST_S)
 
     def parsed_part(self, began_s: float) -> None:
-        """Record that the parsing which began at `began_s` has advanced. A request that is too late stays so."""
+        """Record that the parsing which began at `began_s` has advanced. After LONG_PARSE_S, this extends the deadline,
+        unless the deadline has already passed."""
         if self._now() - began_s >= LONG_PARSE_S and self.left_s():
             self.prolong(0)
 

@@ -67,7 +67,7 @@ class Requests:
 
     @property
     def held_bytes(self) -> int:
-        """About the memory for requests that `next` has not returned yet."""
+        """The approximate memory for requests that `next` has not returned yet."""
         return len(self._buffer) + self._arguments_bytes + OBJECT_BYTES * len(self._arguments)
 
     def feed(self, data: bytes) -> None:
@@ -330,7 +330,7 @@ def encode_parts(replies: Iterable[Reply], protocol: int) -> Iterator[bytes]:
 
 
 def size_of(reply: Reply) -> int:
-    """About the memory that a reply takes, in bytes."""
+    """The approximate memory that a reply takes, in bytes."""
     if isinstance(reply, bytes):
         return len(reply) + OBJECT_BYTES
     if isinstance(reply, dict):

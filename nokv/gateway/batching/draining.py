@@ -2,8 +2,8 @@
 
 Three kinds of commands may use it: commands that Redis accepts when its memory is full, commands that move elements,
 and writes of the records that the workers of job queues keep about their jobs. Such a worker loses its job or exits if
-a record is refused. It writes the records on other connections than its pops, and also before its first pop, so the
-gateway can recognise these records only by their key names (`redis.worker_keys`).
+a record is refused. The worker writes the records on other connections than its pops, and also before its first pop, so
+the gateway can recognise these records only by their key names (`redis.worker_keys`).
 """
 
 import re

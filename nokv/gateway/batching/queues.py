@@ -7,7 +7,8 @@ transactions (data/keyspace.py).
 - A large write keeps its keys until it ends, because any other write of these keys would cause a conflict and restart
   the large write. The deadlines of the jobs that wait for it are extended meanwhile.
 - A batch is cancelled when all its clients have given up. This rolls back a commit that is not decided yet.
-- A job that a full disk has refused waits outside the queues, so that it delays no pop.
+- A job that a full disk has refused waits outside the queues, so that it does not delay pops, which may still run on a
+  full disk (draining.py).
 """
 
 import asyncio
@@ -36,7 +37,8 @@ PATIENCE_S: Final = 2.0
 The batch may hang on a key that the waiting jobs do not need, and its deadline may be later than theirs.
 """
 REQUEST_ITERATIONS: Final = 5
-"""Iterations of the event loop from a result until the next request of a fast client has become a job."""
+"""Number of iterations of the event loop between a job's result and the next job of a fast client.
+`_await_next_requests` stops waiting after this many iterations without a new job."""
 
 
 class _Batch:
@@ -190,8 +192,8 @@ class Queues:
 
 
 async def _await_next_requests(batch: _Batch) -> None:
-    """Keep the keys while the clients that have just got their replies send further requests. Otherwise the clients of
-    a busy key would form two groups, with a commit for each (ops/bench/compare_redis.py)."""
+    """Delay the next batch for these keys, so that the clients that have just got their replies can join it. Otherwise
+    the clients of a busy key would form two groups, with a commit for each (ops/bench/compare_redis.py)."""
     expected = min(BATCH_JOBS_MAX, len(batch.jobs) + len(batch.waiting))
     idle = 0
     while (count := len(batch.waiting)) < expected and idle < REQUEST_ITERATIONS:

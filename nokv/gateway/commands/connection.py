@@ -81,7 +81,8 @@ async def select(call: Call, request: Request) -> Reply:
 
 
 async def unwatch(_call: Call, _request: Request) -> Reply:
-    """UNWATCH between MULTI and EXEC, where it has no effect. Otherwise the session executes it."""
+    """UNWATCH between MULTI and EXEC, where it has no effect. Outside a MULTI block, `Session._unwatch` executes the
+    command."""
     return OK
 
 

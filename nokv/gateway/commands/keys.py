@@ -30,11 +30,12 @@ SCAN_KEYS_MIN: Final = 1000
 """Minimum number of keys that one SCAN with MATCH examines, because most of them may not match."""
 SCAN_KEYS_MAX: Final = 10_000
 SCAN_EXTRA_KEYS_MAX: Final = 1000
-"""Keys beyond COUNT that SCAN takes to keep long names with the same beginning in one page."""
+"""Maximum number of keys that SCAN adds to a full page, so that long names with the same beginning stay in one page."""
 FLUSHED_KEYS: Final = 1000
 """Number of keys that FLUSHDB deletes together."""
 CHECKED_KEYS: Final = 64
-"""Number of keys that an abandoned flush deletes together. Each key needs a read of its own."""
+"""Number of keys that `_finish_abandoned_flush` deletes together. It is small because each key needs a read of its
+own."""
 SAMPLE_KEYS: Final = 1000
 """Number of keys from which RANDOMKEY chooses."""
 MEMORY_SAMPLES: Final = 5
@@ -304,7 +305,11 @@ async def _delete_page(call: Call, page: list[Listed]) -> None:
 
 
 async def _finish_abandoned_flush(call: Call, databases: Iterable[Database], began_ts: int) -> None:
-    """Finish a flush whose client has left in a stall, and may have written new values through another gateway."""
+    """Finish a flush whose client has left while the gateway was paused or cut off from the cluster.
+
+    The client may since have written new values through another gateway. So names that were written after `began_ts`
+    are kept.
+    """
     names_in = partial(stored_names, call.services.db, now_ms=call.now_ms)
     async for page in _pages(databases, names_in, CHECKED_KEYS):
         await _delete_unchanged(call, page, began_ts)
@@ -323,7 +328,8 @@ async def _delete_unchanged(call: Call, page: list[Listed], since_ts: int) -> No
             store = Keyspace(tx, db.limits, call.now_ms, call.session.share, None, call.session.timer.prolong)
             await store.load(found.name for found in unchanged)
             for found in unchanged:
-                # A name may have both stored keys. Only the key of its visible value is written with each change.
+                # A name may have both a string key and a metadata key. Only the key of the visible value is written
+                # with each change, so only that key's timestamp shows that the name is unchanged.
                 string_key, metadata_key = layout.stored_keys(found.name)
                 visible_key = string_key if isinstance(store.value(found.name), bytes) else metadata_key
                 if found.key == visible_key:

@@ -1,4 +1,5 @@
-"""Predicts the commands of a script that walks through a collection or counts, so that their reads share round trips.
+"""Predicts the commands of a script that loops over the elements of a collection or over numbers, so that their reads
+share round trips.
 
 A word of a command often contains an element of an earlier reply, or a number, as `job:17:logs` does. If the script has
 run the same command with another element in that place, and had to read from the cluster, it will probably run the
@@ -19,7 +20,7 @@ WORDS_MAX: Final = 32
 WORD_BYTES_MAX: Final = 256
 """Longer commands and words are not searched for elements."""
 PATTERNS_MAX: Final = 4096
-"""The most patterns that `ReadAhead` remembers.
+"""Maximum number of patterns that `ReadAhead` remembers.
 
 Beyond this number it forgets all patterns, because most of them are accidental matches.
 """
@@ -39,14 +40,16 @@ class ReadAhead:
         self._lengths: Final[set[int]] = set()
         self._pops: Final[Counter[bytes]] = Counter()
         self._patterns: Final[dict[tuple[bytes, bytes, bytes, bool], tuple[int, int]]] = {}
-        """Maps a pattern to the position of its last element, and to the step that led there.
+        """For each pattern, the position of the element that it has last contained, and the distance from the position
+        before.
 
         A pattern consists of the command, the text before the element, the text after it, and whether the element is a
         number.
         """
 
     async def learn(self, call: Call, request: Request, reply: Reply) -> None:
-        """Keep the elements of a reply. After repeated pops, read and keep those that the next pops will return."""
+        """Remember the elements of a reply. After repeated pops, also read and remember the elements that the next pops
+        will return."""
         self._add(reply)
         if request[0] in _POPS or request[0] in _SORTED_POPS:
             self._pops[key := request[1]] += 1

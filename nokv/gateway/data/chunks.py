@@ -5,7 +5,7 @@
 
 - The generation is random and no command shows it, so a client cannot write an element that looks like a pointer.
 - Chunks have the order of their elements. So a range of elements has one range of chunks, which a sweep can remove.
-- A change of an element that was read writes only the chunks that differ.
+- If a transaction changes an element that it has read, it writes only the chunks that differ.
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -23,7 +23,7 @@ CHUNKS: Final = b"\xfe"
 POINTER: Final = MARK + b"chunks"
 CHUNK_BYTES: Final = 64 << 10
 PAGE_CHUNKS: Final = 16
-"""Chunks in one read. Other connections wait while the gateway handles them."""
+"""Maximum number of chunks in one read. It is small because other connections wait while the gateway handles them."""
 ORDERED_BYTES: Final = 48
 """Only this many bytes of an element's subkey decide the order of its chunks.
 

@@ -13,11 +13,12 @@ from nokv.client.results import KV
 from nokv.gateway.data.layout import END, MARK, SUBKEY_BYTES_MAX, Metadata
 
 PAGE_PAIRS_MAX: Final = 256
-"""Elements in one read. Other connections wait while the gateway handles a page."""
+"""Maximum number of elements in one read. It is small because other connections wait while the gateway handles a
+page."""
 READ_AHEAD_FACTOR: Final = 4
 """A read of a page asks for this many times the pairs that the earlier pages had together, up to PAGE_PAIRS_MAX.
 
-So many short scans take few round trips.
+Because the pages grow, a series of short scans takes few round trips.
 """
 
 

@@ -38,7 +38,7 @@ MANY_KEYS: Final = 2000
 """A read of at least this many keys uses larger pages, because all round trips must fit into one deadline."""
 ASSUMED_KEYS_MAX: Final = 256
 GUESSED_KEYS_MAX: Final = 64
-"""The most keys whose values a transaction assumes or guesses.
+"""Maximum number of keys whose values a transaction assumes or guesses.
 
 A larger transaction reads its keys, because a wrong assumption would repeat much work.
 """
@@ -138,11 +138,12 @@ class Keyspace:
         """Functions that are called if this attempt succeeds."""
         self._slots: Final[dict[bytes, _Slot]] = {}
         self._unused: Final[set[bytes]] = set()
-        """Names that were only loaded ahead. The commit does not depend on them."""
+        """Names that `load_ahead` has read, but that no command has used. The commit does not depend on them."""
         self._guesses = guesses
         self.first_reads: Final = Found(Ts(0), [], {}, {})
         self._assumed: Final[dict[bytes, bytes | WithExpiry | None]] = {}
-        """Stored keys with the values that nothing has checked yet."""
+        """The guessed value of each stored key whose guess is not verified yet. The next read from the cluster verifies
+        these guesses, or else the commit does."""
         self._records: Final[dict[bytes, tuple[bytes | None, float | None]]] = {}
         self._written_bytes = self._written_keys = self._small_drops = 0
         self._chunks: chunks.Chunks | None = None
@@ -280,7 +281,8 @@ class Keyspace:
     # ---- values of all types ----------------------------------------------------------------------------------------
 
     def value(self, name: bytes) -> bytes | Collection | None:
-        """The value of a name, of whatever type. A boxed string is a collection until it is changed."""
+        """The value of a name, of whatever type. A boxed string (see `_box`) is returned as a Collection, until a
+        command of this transaction sets a new value."""
         return self._slots[name].live
 
     def kind(self, name: bytes) -> Kind | None:
@@ -419,7 +421,8 @@ class Keyspace:
     def create(self, name: bytes, kind: Kind) -> Collection:
         """Replace a value of any type and size by an empty collection. The former collection can still be read."""
         if not self.delete(name) and self._slots[name].value is not None:
-            # Force a new generation, because a sweep may still be due in the generation of an emptied collection.
+            # Drop the emptied collection, so that `open` creates a new generation (layout.py). A pending sweep may
+            # still refer to the old generation.
             self._set(name, None, 0, _Expiry.TTL)
         return self.open(name, kind)
 
@@ -517,8 +520,9 @@ class Keyspace:
 
         If the string was boxed before, the box keeps its generation, so unchanged chunks need not be written again.
         """
-        # Repeat the transaction with reads. The expiry of a box needs the oracle's time, and a wrong assumption would
-        # waste a large commit.
+        # If the transaction has read nothing, ConditionError makes the caller repeat it with reads. The expiry of a box
+        # needs the oracle's time, which comes with a read. Also, a wrong assumption about the old value would waste a
+        # large commit.
         if self._is_blind:
             raise ConditionError(name)
         metadata = self._new_metadata(name, Kind.STRING)
@@ -529,7 +533,8 @@ class Keyspace:
         box.length, box.state, box.expire_ms = 1, len(value).to_bytes(4), slot.expire_ms
         self.count_write(0, -len(value))
         box.put(BOXED, value)
-        # The name may hold a plain string, which `load_to_overwrite` has not read.
+        # Delete any plain string of this name, because it would hide the box. `slot.had_string` cannot tell whether
+        # such a string exists, because `load_to_overwrite` reads only the metadata.
         await self.tx.delete(stored_keys(name)[0])
         return box
 

@@ -43,7 +43,8 @@ SUBKEY_BYTES_MAX: Final = 129
 HEAD_BYTES: Final = NAME_BYTES_MAX + 1 - len(STEM) - STEM_DIGEST_BYTES
 """All stored keys of a name begin with this many of its bytes."""
 LONG_NAME_BYTES_MAX: Final = (8 << 10) + 8
-"""The longest name, which is 8 KiB plus the prefix of a database. Each change of a collection writes the name again."""
+"""The longest name, which is 8 KiB plus the prefix of a database. The length is limited because each change of a
+collection writes the name again."""
 LARGE_VALUE_BYTES_MAX: Final = 17 << 20
 """The largest value, which has space for the longest argument and the names of its fields.
 
@@ -83,7 +84,8 @@ class Metadata(Struct, array_like=True, frozen=True):
     expire_ms: int = 0
     """When the collection expires. The stored record has no TTL, because a TTL would start again with each write."""
     sweep_ms: int = 0
-    """The time of the collection's Sweep. It is never after `expire_ms`."""
+    """When the Sweep for the collection's expiry is due. If the collection expires, this time is never after
+    `expire_ms`."""
     rest: bytes = b""
     """The bytes of a long name after HEAD_BYTES."""
     has_chunks: bool = False

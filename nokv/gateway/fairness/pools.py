@@ -6,7 +6,8 @@ from typing import Final
 
 SHARE_MAX: Final = 0.8
 EVERYBODY: Final = ""
-"""The owner of connections that need no login and have none. It may hold a whole pool."""
+"""The owner of all connections that have not logged in and do not have to. Unlike a user, this owner may hold a whole
+pool."""
 
 
 class Pool:
@@ -17,7 +18,7 @@ class Pool:
         self.held: Final[dict[str, int]] = {}
 
     def limit_of(self, owner: str) -> int:
-        """The most that an owner may hold now."""
+        """The largest amount that an owner may hold now."""
         available = self.free + self.held.get(owner, 0)
         return available if owner == EVERYBODY else ceil(available * SHARE_MAX)
 

@@ -26,9 +26,10 @@ OWN_BYTES: Final = 64 << 10
 COUNTED_BYTES_MIN: Final = 1024
 """Buffer sizes are rounded down to a multiple of this size, so small commands need no bookkeeping."""
 REQUESTS_MAX: Final = 1024
-"""Requests in flight for all users. It is the default of the client's `max_inflight`."""
+"""Maximum number of requests to the cluster that all users together have in flight. It is the default of the client's
+`max_inflight`."""
 COMMAND_REQUESTS_MAX: Final = 16
-"""The most requests in flight for which one command counts.
+"""Maximum number of requests in flight for which one command counts.
 
 A command counts once for each key, but only up to this limit, because the keys of one region share a request.
 """
@@ -41,7 +42,8 @@ ACTIVE_S: Final = 1.0
 USER_SMALL_MAX: Final = 32
 """A user's concurrent transactions beyond this number are bulk work while another user is active."""
 EXECUTION_S: Final = 0.25
-"""A command leaves a queue this long before its deadline. A write that starts later risks an unknown outcome."""
+"""A command that still waits in a queue this long before its deadline is refused. A write that started later could time
+out during its commit, with an unknown outcome."""
 TOO_MANY_CONNECTIONS: Final = "ERR max number of clients reached"
 
 T = TypeVar("T")
@@ -93,7 +95,7 @@ class Resources:
         self._request_queues: Final[defaultdict[str, asyncio.Lock]] = defaultdict(asyncio.Lock)
         self._request_ended: Final = asyncio.Event()
         self._user_commands: Final[defaultdict[str, int]] = defaultdict(int)
-        """The commands of each user, except those that wait for a key."""
+        """The number of commands that each user has in progress, without those that wait for a key."""
         self._windows: Final[defaultdict[str, Window]] = defaultdict(Window)
         self._last_user = EVERYBODY
         self._last_keys: Sequence[bytes] = ()

@@ -16,7 +16,7 @@ from typing import Final, TypeVar
 SLICE_S: Final = 0.0003
 """Time after which a loop over commands, keys or replies pauses. It is about the duration of a GET."""
 START_S: Final = 0.0001
-"""About the CPU time of one small command."""
+"""The approximate CPU time of one small command."""
 PAUSE_S: Final = 0.001
 """The longest time for which the next turn waits for small commands to end.
 

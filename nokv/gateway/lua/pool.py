@@ -1,8 +1,9 @@
 """Starts, limits and ends the processes that run scripts. A process runs one script at a time, and serves one user for
 its whole life, so that even a fault in Lua does not show the data of another user.
 
-A message has its length in four bytes. The gateway sends RESP: a task, or the answer to a question. The child sends a
-MessagePack array, whose first element is `result` or the name of a question.
+Each message begins with its length in four bytes. The gateway sends RESP: a task, or the answer to a question. The
+child sends a MessagePack array, whose first element is `result` or the name of a question. A *question* is a request of
+the child to the gateway, for example to execute a `redis.call`.
 """
 
 import asyncio
@@ -28,7 +29,7 @@ from nokv.gateway.lua.cache import Script, sha_of
 from nokv.gateway.resp import ErrorReply, Members, Reply, Status, Text, encode_parts
 
 PROCESSES_MAX: Final = 16
-"""The most Lua processes of a gateway.
+"""Maximum number of Lua processes of a gateway.
 
 A user gets a further process only while more processes are free than the user already has. So one user takes at most
 half of them.
@@ -41,7 +42,8 @@ SCRIPT_MS_MAX: Final = 1500
 It is half the time limit of a request, so that commands which wait behind an endless script can still succeed.
 """
 KEY_S: Final = 0.0005
-"""Further CPU time for each stored key that the transaction reads or changes. Passing a command takes up to 0.1 ms."""
+"""Further CPU time for each stored key that the transaction reads or changes. Passing a command from Lua to the gateway
+takes up to 0.1 ms."""
 CHECK_S: Final = 0.05
 RECEIVE_BYTES: Final = 64 << 10
 
@@ -96,7 +98,8 @@ class _Process:
         self._is_new = True
         self._end_error: Exception = _stopped("the Lua process has crashed: the script had no effect")
         self._sent_s = inf
-        """Since when the gateway waits for the child."""
+        """When the gateway began to wait for the child's next message. It is infinite while the gateway does not
+        wait."""
 
     def kill(self, error: Exception) -> None:
         self._end_error = error

@@ -128,7 +128,7 @@ class Login:
         """Check that the connection may execute a request. See `check_rights` for the arguments.
 
         Raises:
-            PermissionRefusedError: the connection lacks a login or a right. `log` has not been called.
+            PermissionRefusedError: the connection lacks a login or a right. The caller logs the refusal.
         """
         if self.is_missing and needs_login(request):
             raise PermissionRefusedError("NOAUTH Authentication required.")

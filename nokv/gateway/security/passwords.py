@@ -5,7 +5,8 @@ A hash is stored as `scrypt$LOG2_N$R$P$SALT$KEY`, with salt and key in hexadecim
 - One hash is computed at a time, on a thread. So attempts take at most one core and the memory of one hash.
 - Client hosts take turns, so a host that guesses passwords delays a login from another host by one hash.
 - Results are remembered, because programs open many connections with the same password. The attempts of one host for
-  one user are answered in order, so a remembered result does not speed up guessing.
+  one user are answered in order. Otherwise a host could guess quickly, by sending many passwords and seeing which of
+  them is answered at once.
 - An attempt for an unknown user takes as long as one for a known user.
 """
 

@@ -1,10 +1,10 @@
 """The gateway's copy of the cluster's users. It is read from the control plane every second, so that checking a command
 needs no request.
 
-- A user has at most the rights of the gateway's own key. Otherwise a node would refuse a request that also contains
-  the calls of other users.
-- A copy that could not be confirmed for OUTDATED_S allows nothing. So a withdrawn right ends in time even if the
-  gateway reaches the regions but not the control plane.
+- A user has at most the rights of the gateway's own key. Otherwise the gateway would send calls that a node refuses,
+  and the calls of other users in the same request would fail too.
+- If logins are required and the copy could not be refreshed for OUTDATED_S, no command on keys starts. So a withdrawn
+  right ends in time even if the gateway reaches the regions but not the control plane.
 """
 
 import asyncio

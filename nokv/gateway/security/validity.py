@@ -11,7 +11,7 @@ _UTC_TIME_TAG: Final = 0x17
 
 
 class Validity(NamedTuple):
-    """The first and the last moment at which a certificate is valid. `name` is the subject of messages."""
+    """The first and the last moment at which a certificate is valid. `name` identifies the certificate in messages."""
 
     name: str
     begin: datetime

@@ -41,7 +41,7 @@ log = logging.getLogger("nokv.gateway")
 
 PAUSE_S: Final = 2.0
 STEP_KEYS: Final = 1024
-"""Keys in one commit. Connections wait while the gateway handles them."""
+"""Maximum number of keys in one commit. It is limited because connections wait while the gateway handles them."""
 SWEEP_KEYS_MIN: Final = 16
 OTHER_KEYS: Final = 5
 """Each sweep in a shared commit gets at least SWEEP_KEYS_MIN keys.
@@ -49,10 +49,11 @@ OTHER_KEYS: Final = 5
 OTHER_KEYS of them are reserved for the fence, the metadata and the Sweep record.
 """
 LISTED_SWEEPS: Final = 32
-"""Sweeps in one page of the search for due sweeps.
+"""Number of sweeps in one page of the search for due sweeps.
 
-A worker counts a longer page with a low priority as large, even if it is empty. It would then always treat this client
-as a batch job, and pause no large request for it (nokv.workers.fairness.large_requests).
+A worker counts a scan with a low priority and a higher limit as a large request, even if it finds nothing. The worker
+would then always treat the gateway as a bulk client, and would not pause large requests in favour of the gateway's
+small requests (nokv.workers.fairness.large_requests).
 """
 STEP_TIMEOUT_S: Final = 60.0
 """The timeout of one step. It is long, because the step's scan may have to skip many deleted elements."""

@@ -1,5 +1,5 @@
-"""The range of subkeys in which an ordered index has its elements. A scan of the store passes deleted keys until
-garbage collection removes them, so an index that serves as a queue must not be scanned from its beginning."""
+"""The range of subkeys in which an ordered index has its elements. A scan of the store has to step over deleted keys
+until garbage collection removes them, so an index that serves as a queue must not be scanned from its beginning."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -29,9 +29,11 @@ class Bounds(Struct, array_like=True):
     """
     removals: int = 0
     slack: int = 0
-    """Removals since an element at a bound was removed without moving the bound."""
+    """The number of removals since the bounds became too wide, which happens when the first or last element is removed
+    without a pop. At SLACK_KEYS, both bounds are moved to the remaining elements."""
     pops_high: bool = False
-    """Whether the last pop was at the high end. Urgent elements are expected at the end of the last pop."""
+    """Whether the last pop was at the high end. That end, or otherwise the low end, counts as the front of the queue
+    (see `gap`)."""
 
     def include(self, subkey: bytes) -> None:
         """Record a new element."""

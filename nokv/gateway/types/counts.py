@@ -1,4 +1,4 @@
-"""The counts that commands on collections take, and the loops whose length a client chooses with them."""
+"""Parses the count and cursor arguments of commands on collections, and divides long loops into chunks."""
 
 from collections.abc import AsyncIterator, Sequence
 from typing import Final, TypeVar
@@ -10,13 +10,13 @@ from nokv.proto.kv import INTEGER_MAX, INTEGER_MIN, integer_of
 T = TypeVar("T")
 
 CHUNK_ITEMS: Final = 256
-"""Items that a loop handles before it looks at the clock."""
+"""Number of items that a loop handles before it checks whether it must pause for other connections."""
 SMALL_LENGTH_MAX: Final = 512
 """Redis keeps hashes and sets of integers up to this length in one piece, in order, and scans them in one step."""
 SCAN_ELEMENTS_MAX: Final = 10_000
-"""Elements that one step of a scan examines, so that it ends before its deadline."""
+"""The limit for COUNT in HSCAN, SSCAN and ZSCAN, so that the command ends before its deadline."""
 REPEATED_DRAWS_MAX: Final = 1 << 18
-"""The most random elements that a negative count may request.
+"""Maximum number of random elements that a negative count may request.
 
 Such a count allows repeated elements, so the size of the collection does not limit the reply.
 """
@@ -73,7 +73,8 @@ def element_scan_options(arguments: Sequence[bytes]) -> ScanOptions:
 
 
 def draw_arguments(request: Request, option: bytes) -> tuple[int, bool]:
-    """The count of HRANDFIELD or ZRANDMEMBER, and whether the request has its only option. Raises CommandError."""
+    """The count of HRANDFIELD or ZRANDMEMBER, and whether the request has `option` (WITHVALUES or WITHSCORES). Raises
+    CommandError."""
     count = signed_count_in(request[2]) if len(request) > 2 else 1
     has_option = len(request) > 3
     if len(request) > 4 or (has_option and request[3].upper() != option):

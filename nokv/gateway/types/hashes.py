@@ -38,7 +38,7 @@ CURSOR_BYTES: Final = 6
 SAMPLE_FIELDS: Final = 64
 """HRANDFIELD reads this many more consecutive fields than it returns, and chooses among them.
 
-This evens out the unequal gaps between digests.
+Taking just the first field after a random digest would favour the fields that follow large gaps between digests.
 """
 
 

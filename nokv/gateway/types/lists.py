@@ -28,15 +28,17 @@ from nokv.gateway.types.counts import chunks, count_in, multi_pop_arguments
 ENDS: Final = (b"LEFT", b"RIGHT")
 ORIGIN: Final = 1 << 63
 NEAR_ELEMENTS: Final = 16
-"""Elements that a search reads first."""
+"""Number of elements in the first read of LPOS, LINSERT or LREM. Later reads take full pages."""
 MOVES_MAX: Final = 256
-"""The most elements that LREM or LINSERT shifts to avoid splitting a run."""
+"""Maximum number of elements that LREM or LINSERT shifts to avoid splitting a run."""
 DELETES_MAX: Final = 2048
-"""The most elements that a command itself deletes from the ends of a list. A sweep removes a larger number."""
+"""Maximum number of elements that a command itself deletes from the ends of a list. A command that removes more
+elements leaves them to a sweep."""
 RUNS_MAX: Final = 512
-"""The most runs of a list, because each change writes about 25 bytes for each run.
+"""Maximum number of runs in a list. A run is a sequence of elements at consecutive positions.
 
-At this limit, commands shift any number of elements instead of splitting a run.
+The number is limited because each change of the list rewrites its metadata, which has about 25 bytes for each run. At
+this limit, LREM and LINSERT shift any number of elements instead of splitting a run.
 """
 
 # ---- positions ------------------------------------------------------------------------------------------------------

@@ -6,7 +6,8 @@
 
 - The last member moves into the slot of a removed member. So members only move to lower indexes. SSCAN goes from the
   highest index to the lowest, and therefore misses no member. Its cursor is an index, which every gateway understands.
-- SPOP derives its draws from the random generation and the state, so that a batch can read their slots in advance.
+- SPOP chooses a slot by hashing the set's random generation (data/layout.py) and the state. So a batch can compute the
+  slots of its pops, and read them in advance.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

@@ -17,7 +17,7 @@ from nokv import AsyncClient, NokvError
 from nokv.gateway.data.layout import Kind, decode_metadata, stored_keys
 
 WATCHES_MAX: Final = 512
-"""The most watches of a gateway.
+"""Maximum number of watches of a gateway.
 
 This is a small part of the waiting requests that a worker accepts from all clients.
 """
@@ -49,7 +49,8 @@ class Followed:
 
 
 class Changes:
-    """The followed names of one gateway. `on_change` is called with a name whose state is newer than before."""
+    """The followed names of one gateway. `on_change` is called with a name whenever a newer state of that name becomes
+    known."""
 
     def __init__(self, db: AsyncClient, on_change: Callable[[bytes], None]) -> None:
         self._db: Final = db

@@ -68,7 +68,8 @@ BYTES_PER_S: Final = 256 << 10
 """Limits the traffic for large notes. The pause between writes or reads grows by one second per this many bytes."""
 RENEWAL_S: Final = 3.0
 COUNTS_TTL_S: Final = 10.0
-"""For this long, the subscribers of a gateway that has crashed still count."""
+"""The TTL of the note with the subscriber counts. After a gateway has crashed, other gateways count its subscribers
+until the note expires."""
 
 _decode: Final = msgspec.msgpack.Decoder(tuple[bytes, bytes]).decode
 
@@ -81,7 +82,7 @@ class Topic(NamedTuple):
 
     @property
     def size_bytes(self) -> int:
-        """About the memory for a subscription."""
+        """The approximate memory for a subscription."""
         return SUBSCRIPTION_BYTES + len(self.name) * (PATTERN_FACTOR if self.is_pattern else 1)
 
 

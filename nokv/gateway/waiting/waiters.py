@@ -25,12 +25,12 @@ from nokv.gateway.waiting.changes import Changes, Content
 from nokv.gateway.waiting.handovers import Handovers
 
 ATTEMPTS_MAX: Final = 128
-"""The most attempts of one user's blocking commands that run at the same time.
+"""Maximum number of attempts of one user's blocking commands that run at the same time.
 
 Thousands of simultaneous attempts would all miss their deadlines, and be repeated.
 """
 AWAKE_MAX: Final = 64
-"""Commands of one queue that run at the same time. They fit into one batch."""
+"""Maximum number of commands of one queue that are woken at the same time. They fit into one batch."""
 ROUNDS_MAX: Final = 3
 READ_DELAY_S_MAX: Final = 0.5
 """A read waits for woken commands for at most ROUNDS_MAX rounds and READ_DELAY_S_MAX.
@@ -75,10 +75,10 @@ class _Queue:
         self.empty_ts = 0
         """The timestamp of the latest read that found nothing."""
         self.served = 0
-        """The commands that have got a result since `empty_ts`.
+        """The number of commands that have got a result since `empty_ts`.
 
-        If the number of available elements is unknown, `served` + 1 commands are woken, so their number doubles with
-        each round.
+        If the number of available elements is unknown, `served` + 1 commands are woken, so the number of woken commands
+        doubles with each round.
         """
 
 

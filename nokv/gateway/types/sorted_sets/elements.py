@@ -38,7 +38,7 @@ CURSOR_BYTES: Final = 6
 SAMPLE_MEMBERS: Final = 64
 """ZRANDMEMBER reads this many more members than it returns, beginning at a random digest, and chooses among them.
 
-This evens out the unequal gaps between digests.
+Taking just the first member would favour the members that follow large gaps between digests.
 """
 
 

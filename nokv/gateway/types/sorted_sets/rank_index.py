@@ -30,12 +30,12 @@ from nokv.proto.gateway_keys import COUNTS, NODE_NUMBER_BYTES
 
 CHILDREN: Final = b"$"
 BUCKET_POSITIONS_MAX: Final = 256
-"""The most positions in a bucket, which is one page of a scan.
+"""Maximum number of positions in a bucket, which is one page of a scan.
 
 A set gets a tree above this length, and loses the tree at half of it.
 """
 NODE_CHILDREN_MAX: Final = 256
-"""The most children of a node.
+"""Maximum number of children of a node.
 
 Two levels then hold at least four million positions, and the counts of a node fit into GATEWAY_RECORD_BYTES_MAX.
 """

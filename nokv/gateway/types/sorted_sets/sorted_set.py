@@ -3,11 +3,11 @@
     "m" digest(member)          the position of the member, which is its subkey in the other index
     "s" score head [tail]       the member without its head
 
-The head is the first HEAD_BYTES of the member. The tail abbreviates the rest of the member. It has the offset at which
-the rest first differs from `State.reference`, and whether the rest is lower or higher. The next TAIL_BYTES follow, and
-then a digest if the member is even longer. So even members with a long common beginning, such as the messages of a job
-queue, are stored in their order. Positions that differ only in the digest are a tie, which a scan reads completely and
-sorts.
+The head is the first HEAD_BYTES of the member. The tail abbreviates the rest of the member. The tail begins with the
+offset at which the rest first differs from `State.reference`, and whether the rest is lower or higher. The next
+TAIL_BYTES follow, and then a digest if the member is even longer. So even members with a long common beginning, such as
+the messages of a job queue, are stored in their order. Positions that differ only in the digest are a tie, which a scan
+reads completely and sorts.
 """
 
 from bisect import bisect_left
@@ -162,7 +162,8 @@ class SortedSet:
         return (await self.first(low, SCORES_END, stop - rank))[start - rank :]
 
     async def _outside_ties(self, separator: bytes, rank: int, *, upward: bool) -> tuple[bytes, int]:
-        """Move an end of a bucket, which has `rank` positions below it, so that it splits no tie."""
+        """Move `separator`, which is an end of a bucket, so that it does not lie inside a tie (see `tie_of`). `rank` is
+        the number of positions below the separator. Returns the new separator and its rank."""
         if len(separator) <= _DIGEST_AT:
             return separator, rank
         separator = tie_of(separator)[upward]

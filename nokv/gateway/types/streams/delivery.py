@@ -148,8 +148,8 @@ async def _deliver_again(call: Call, group: Group, read: _Read, after: int) -> l
 class _RepeatedName(bytes):
     """The name of a stream that occurs again in a reply.
 
-    It is unequal to all other keys, because replacing the earlier value in the map would drop entries that count as
-    delivered.
+    In RESP3, the reply is a dict by name. This name compares unequal to all other keys of the dict, because replacing
+    the earlier value would drop entries that count as delivered.
     """
 
     def __eq__(self, other: object) -> bool:
@@ -360,7 +360,7 @@ def _named_records(collection: Collection, requests: Sequence[Request]) -> Itera
 
 
 def _keys_max(call: Call) -> int:
-    """The most stored keys that one delivery may change.
+    """Maximum number of stored keys that one delivery may change.
 
     A `txn_keys_max` below its default does not lower this number.
     """

@@ -4,8 +4,9 @@
     "m" digest(name) epoch "c" shortened(name)  a Consumer, in MessagePack
     "m" digest(name) epoch "p" id               a Delivery, in MessagePack
 
-The epoch is the number of groups that were destroyed before this group was created. So a sweep never removes the
-records of a new group, and a prefetch can usually tell the subkeys without reading the group.
+The epoch is the number of groups with consumers that were destroyed before this group was created. So the sweep of a
+destroyed group never removes the records of a new group with the same name. The stream's current number is usually
+still the group's epoch, so a prefetch can guess the subkeys without reading the group.
 """
 
 from collections import Counter

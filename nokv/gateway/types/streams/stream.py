@@ -21,7 +21,7 @@ BLOCK_ENTRIES: Final = 100
 """An approximate trim removes only whole *blocks* of this many entries, like Redis with its default
 `stream-node-max-entries`."""
 DELETED_ENTRIES_MAX: Final = 2 * BLOCK_ENTRIES
-"""The most entries that a trim deletes itself. A larger trim leaves its entries to a sweep."""
+"""Maximum number of entries that a trim deletes itself. A larger trim leaves its entries to a sweep."""
 UNKNOWN: Final = -1
 """Marks that the number of entries which a group has read is not known."""
 

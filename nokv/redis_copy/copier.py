@@ -1,5 +1,9 @@
 """Makes the databases of a gateway equal to those of a Redis. A run writes the keys that differ and then compares all
-keys, so it keeps no state, and a further run repairs whatever an interruption has left."""
+keys, so it keeps no state, and a further run repairs whatever an interruption has left.
+
+The `async` methods do not run under asyncio. Each key has a coroutine, and `servers.together` advances many of these
+coroutines in rounds. So the code handles one key at a time, but the commands for many keys share a round trip.
+"""
 
 import re
 import time
@@ -96,6 +100,8 @@ class Copier:
         return f'db {self._number} "{escaped(key)}"'
 
     def _scan(self, server: Server, visit: Callable[[list[bytes]], None], counter: str) -> None:
+        """Call `visit` with each page of a server's keys, in all databases of the copy. The number of keys is added to
+        `counts[counter]`."""
         for number, other in self._databases.items():
             self._number = number
             self._target.call(b"SELECT", b"%d" % other)
@@ -113,6 +119,12 @@ class Copier:
                 self._progress()
 
     def _visit(self, keys: list[bytes], *, writes: bool) -> None:
+        """Compare one page of the source's keys with the target. With `writes`, copy the keys that differ, and
+        otherwise report them.
+
+        The keys are handled in groups, which limits the data in memory: a group ends when the estimated sizes of its
+        keys reach PAGE_BYTES. If the target has none of the keys, they are copied without a comparison.
+        """
         sizes = self._source.send([(b"MEMORY", b"USAGE", key) for key in keys])
         are_new = writes and self._target.send([(b"EXISTS", *keys)]) == [0]
         jobs = []
@@ -142,6 +154,11 @@ class Copier:
             self._problem(self._named(key), f"not copied: {error}")
 
     async def _parts(self, key: bytes, size_bytes: int) -> AsyncIterator[Part]:
+        """Read a key from the source, and yield the parts of its value, followed by a part for its expiry time.
+
+        Yields nothing if the key no longer exists. `size_bytes` is the estimated size of the value, which decides how
+        many elements of a collection are read together.
+        """
         expiry = b"PEXPIRETIME", key
         kind, at_ms, *now = await self._source.ask(
             (b"TYPE", key), *([expiry] if self._is_exact else [(b"PTTL", key), (b"TIME",)])
@@ -162,6 +179,8 @@ class Copier:
         yield Part("expiry time", writes, expiry, True, lambda found_ms: abs(found_ms - at_ms) <= error_ms)
 
     async def _difference(self, key: bytes, size_bytes: int) -> str:
+        """Describe the first difference between the source's and the target's value of a key, or the refusal that
+        prevented the comparison. Returns "" if the values are equal, or if the source no longer has the key."""
         try:
             async for part in self._parts(key, size_bytes):
                 (reply,) = await self._target.ask(_checked(part.probe))

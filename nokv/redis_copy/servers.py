@@ -104,7 +104,12 @@ class Server:
 
 
 def together(jobs: Iterable[Coroutine[Any, Any, None]]) -> None:
-    """Run coroutines that await only `Server.ask`, with one pipeline for each server and round."""
+    """Run coroutines that await only `Server.ask`, until all of them have ended.
+
+    This is a small scheduler without an event loop, which works in rounds. In each round, every coroutine runs until
+    its next `ask`, which yields a server and commands. The scheduler sends all commands for the same server in one
+    pipeline, and waits for the replies. The next round resumes each coroutine with the replies to its own commands.
+    """
     ready: dict[Coroutine[Any, Any, None], Any] = dict.fromkeys(jobs)
     while ready:
         asked: dict[Server, dict[Any, Sequence[Command]]] = {}

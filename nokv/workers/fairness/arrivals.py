@@ -3,8 +3,8 @@
 A put needs three passes. Without a limit, if another client sends thousands of requests at once, the put would wait for
 these requests in each of the three passes.
 
-Requests are handled as they arrive until the pass has its limit. The others wait in a FairQueue for the next passes,
-which follow at once. So this stage changes the order of requests, but never leaves the worker idle.
+Requests are handled as they arrive until their costs reach PASS_COST_MAX. Further requests wait in a FairQueue for the
+next passes, which follow at once. So this stage changes the order of requests, but never leaves the worker idle.
 """
 
 from collections.abc import Callable
@@ -14,7 +14,11 @@ from nokv.proto.frame import Frame
 from nokv.workers.fairness.fair_queue import FairQueue, Queued, Refuse, UserOf
 
 PASS_COST_MAX: Final = 320
-"""Work of one pass (costs.py): 64 requests for single keys. They take about 20 times as long as an empty pass."""
+"""The cost (costs.py) after which a pass begins no further request.
+
+A small request for one key costs REQUEST_KEYS + 1 = 5, so the limit allows 64 such requests. They take about 20 times
+as long as an empty pass.
+"""
 
 Handle = Callable[[bytes, Frame, int, int], int]
 """Handles a request, and returns the cost of the work that it has begun.

@@ -28,8 +28,8 @@ def known_cost(footprint: Footprint, size_bytes: int) -> int:
 
 
 def page_cost(kind: int, reply_frame: bytes, limit: int) -> int:
-    """The cost of a successful range request. A page that ends before its range counts as full, because it may have
-    passed many deleted keys."""
+    """The cost of a successful range request. If more pages follow, the page costs at least `limit` even if it has
+    fewer keys, because the request may have skipped many deleted keys."""
     try:
         reply = REPLY_DECODERS[kind].decode(memoryview(reply_frame)[HEADER_BYTES:])
     except DECODE_ERRORS:

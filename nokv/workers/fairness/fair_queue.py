@@ -7,8 +7,9 @@ requests, and the connection with the lowest time is served next. So a connectio
 - The requests of a connection keep the order in which their calls first arrived.
 - A user's request is queued only while the user occupies less of the queue than is still free. So there is always space
   for another user.
-- A request that has waited for half of its time is refused as busy. Its client then knows that nothing was written and
-  that the leader is alive. The repeated request gets its former position, up to POSITION_COST_MAX.
+- A request that has waited for half of its timeout is refused as busy. Its client then knows that nothing was written
+  and that the leader is alive. The repeated request gets its former position among the requests of its connection (see
+  POSITION_COST_MAX).
 """
 
 from bisect import insort
@@ -28,13 +29,14 @@ QUEUE_BYTES_MAX: Final = 128 * MIB
 A worker needs more than a second to serve this much, so further requests would expire anyway.
 """
 REQUEST_BYTES_MIN: Final = 4096
-"""A request counts as at least this many bytes, which limits their number to 32,768."""
+"""A request counts as at least this many bytes, which limits the number of waiting requests to 32,768."""
 REFUSED_CALLS_MAX: Final = 256
 """Maximum number of refused calls of one connection whose position in the queue is remembered."""
 POSITION_COST_MAX: Final = 1000
 """A refused call loses its position when this much of its work has been served since the refusal.
 
-A large commit is one call of many rounds. With a lasting position, it would starve the later calls of its connection.
+A large commit is one call that sends many requests. If the commit kept its early position for all these requests, it
+would starve the later calls of its connection.
 """
 FORGET_MS: Final = 2000
 """An idle connection keeps its virtual time for this long: twice the longest pause of a client between attempts."""
@@ -61,7 +63,7 @@ class Queued:
         self.size_bytes: Final = max(frame.end - frame.start, REQUEST_BYTES_MIN)
 
     def is_late(self, now_ms: int) -> bool:
-        """Whether more than half of the request's time has passed."""
+        """Whether more than half of the request's timeout has passed."""
         return 2 * (now_ms - self.arrived_ms) > self.frame.deadline_ms
 
 

@@ -32,7 +32,11 @@ SHARE: Final = 0.45
 The share is below one half, so that the median small request does not wait for a large request.
 """
 PAUSE_MS_MAX: Final = 1000
-"""Longest pause. A pass that the machine has held up must not stop large requests for even longer."""
+"""The longest pause after a large request.
+
+A pause is proportional to the duration of the pass. Without a limit, a pass during which the machine has stalled would
+stop large requests for even longer than the stall.
+"""
 
 LOW_PRIORITY_SMALL_COST_MAX: Final = 32
 LOW_PRIORITY_SHARE: Final = SHARE_MAX
@@ -43,8 +47,11 @@ other large requests."""
 
 YIELD_MS: Final = 100
 YIELD_MS_MAX: Final = 1000
-"""Each small request makes large ones yield for YIELD_MS longer, up to YIELD_MS_MAX from now. So ten requests a second
-have the full effect, and a health check costs a bulk load little."""
+"""Large requests *yield* for some time after a small request: they pause, and their scans get shorter pages.
+
+Each small request extends this time by YIELD_MS, up to YIELD_MS_MAX from now. So ten small requests a second make large
+requests yield all the time, but an occasional health check hardly slows a bulk load.
+"""
 
 IN_FLIGHT_COST_MAX: Final = 8192
 YIELDING_IN_FLIGHT_COST_MAX: Final = 1000
@@ -190,8 +197,9 @@ class LargeRequests:
         for answered in [request for request in self._in_flight if request not in effects.pending]:
             self._pass_share = min(self._pass_share, self._in_flight.pop(answered).share)
         if self._pass_share < 1:
-            # Earlier pauses add up only while small requests arrive. But this pass always earns a pause, because a
-            # small request may have arrived during it.
+            # While large requests yield, the pause for this pass is added to the rest of earlier pauses. Otherwise the
+            # earlier pauses are dropped. The pause for this pass is recorded in both cases, because a small request may
+            # have arrived during the pass.
             since_ms = max(self._pause_until_ms, began_ms) if began_ms < self._yield_until_ms else began_ms
             self._pause_until_ms = min(since_ms + round((now_ms - began_ms) / self._pass_share), now_ms + PAUSE_MS_MAX)
             self._pass_share = 1.0

@@ -30,7 +30,8 @@ class WriteBudget:
         """Client address -> request id -> unanswered large write."""
 
     def admits(self, address: bytes, frame: Frame, now_ms: int) -> bool:
-        """Whether a large request may continue. A write then counts until its reply."""
+        """Whether a large request may continue. An accepted write occupies the budget until its reply or its
+        deadline."""
         if frame.kind not in VALUE_KINDS or frame.request_id in self.writes.get(address, ()):
             return True
         write = _Write(self._user_of(address), frame.end - frame.start, now_ms + frame.deadline_ms)

@@ -53,7 +53,9 @@ The leader learns that ExtendTsoWindow is committed by applying it. Let A and B 
 1. B begins to issue only after it has applied an entry of its own term. By then B has applied all earlier entries too.
    By Raft's leader completeness, B's log includes every entry that A could know to be committed.
 2. So every window from which A has issued ends at or below the `tso_ahead` of B.
-3. B issues only at or above this `tso_ahead`. No clock is part of the argument.
+3. B issues only at or above this `tso_ahead`, unless the newest window was released. In that case B begins at the
+   release's `unused_from`, which is also above every issued timestamp (see "Why an orderly change of the leader does
+   not move time"). No clock is part of the argument.
 
 If A becomes the leader again before it has noticed B, it applies B's ExtendTsoWindow before it serves anything in its
 new term. The entry names its proposer, so A sees that the window is not its own. A's oracle stops, and A must restart

@@ -43,8 +43,10 @@ Invariants
 4. A committed LOCK stores the commit_ts of the newest version below it. So a read never walks over versions: it needs
    one lock lookup, one seek, at most one jump from a LOCK to that version, and at most one fetch of a long value,
    however long the history of the key is.
-5. A refused request changes nothing: everything is checked before anything is written. There is one exception: a blind
-   write or atomic operation that is refused for good leaves a rollback record, so that a late duplicate is refused too.
+5. A refused request changes nothing: everything is checked before anything is written. There is one exception: if a
+   late duplicate could succeed, a final refusal leaves a record, so that the duplicate is refused too. Blind writes,
+   failed conditions and failed updates leave a rollback record (one_phase.py). An atomic operation leaves a rollback
+   record, or a record of the version that it has read (atomic.py).
 6. Each write takes effect exactly once: it is identified by (key, start_ts), and a repeated request finds the outcome
    of the first one.
 
@@ -121,8 +123,10 @@ of another transaction, the client switches to two phases.
 
 A conflict of a request that is not blind is final even without a rollback record. The conflict is caused by a commit
 above start_ts, and every duplicate of the request meets that commit too. Garbage collection can remove the commit only
-after the safe point has passed start_ts, and duplicates then fail with SnapshotTooOld. Only KeyIsLocked is not final:
-the same request may succeed later. A caller that gives up after KeyIsLocked rolls its keys back first.
+after the safe point has passed start_ts, and duplicates then fail with SnapshotTooOld. Three refusals are not final.
+After KeyIsLocked, the same request may succeed later, so a caller that gives up rolls its keys back first. After
+CommitTsTooLow, the request needs a new timestamp. After LimitExceeded for REFRESH_LIMIT, the client commits in two
+phases.
 
 A client that does not know the outcome of a one-phase write cannot always repeat it: after a split, one request no
 longer covers the keys. Instead, the client sends CheckTxnStatus for any of the keys, with rollback_if_not_exist.

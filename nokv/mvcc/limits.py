@@ -53,7 +53,11 @@ class Limits(Struct, frozen=True):
     versions does not block other requests."""
 
     def check(self) -> None:
-        """Assert the relations between the limits."""
+        """Assert the relations between the default limits.
+
+        A node does not call this method for its configured limits, which nokv.config validates. In particular, a
+        configured `value_bytes_max` may exceed `append_bytes_max`.
+        """
         assert 0 < self.key_bytes_max <= KEY_BYTES_MAX
         assert self.value_bytes_max > SHORT_VALUE_BYTES_MAX
         assert self.value_bytes_max <= APPLY_LIMITS.append_bytes_max

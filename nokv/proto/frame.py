@@ -310,7 +310,11 @@ class Frame:
         return self.message[self.start : self.end]
 
     def with_kind(self, kind: int, body: bytes | None = None) -> "Frame":
-        """A copy of the frame that has another kind, and possibly another body."""
+        """A copy of the frame that has another kind, and possibly another body.
+
+        The copy loses LOW_PRIORITY, so call this method only after the worker has scheduled the request
+        (nokv.workers.fairness). The copy keeps DRAINS in its attribute `drains`, but not in its encoded header.
+        """
         body = self.body if body is None else body
         size = HEADER_BYTES + len(body)
         header = HEADER.pack(

@@ -95,7 +95,8 @@ class HeatMap:
         return [self._rows[number] for number in sorted(self._rows)]
 
     def newest_rows(self) -> Rows | None:
-        """The rows of the newest column."""
+        """The rows (groups of regions) of the heat map's newest column, which shows the latest second. Returns None if
+        no column was added yet."""
         return self._rows.get(self._number)
 
 

@@ -300,7 +300,14 @@ class Compactor(Job):
         self._turn.borrow(run.copy_bytes - self._engine.hole_bytes())
 
     def _punch(self, run: _Run) -> bool:
-        """Make room for the copy, or begin it. Returns whether the step had to wait. Raises StorageError."""
+        """Take one step towards enough free disk space for the compacted copy of the data file.
+
+        While space is short, each step returns some free pages of the old file to the file system (it *punches holes*).
+        When there is enough space, or no further page can be returned, the step begins the copy.
+
+        Returns whether the step had to wait for a checkpoint. Raises StorageError, for example if the copy does not
+        fit.
+        """
         engine = self._engine
         policy = self._policy
         keep_bytes = self._keep_free_bytes()

@@ -1,7 +1,9 @@
-"""The frame around every command: it finds the subcommand and turns every result or error into an exit code.
+"""The frame around every command: it finds the subcommand and turns results and errors into an exit code.
 
-Scripts rely on exit codes (nokv.runtime.exit_codes), so no command ends with a traceback. Errors go to stderr as
-"error: ...". Without arguments the usage is printed, and the exit code is 1.
+Scripts rely on exit codes (nokv.runtime.exit_codes), so an expected error gets an exit code, and is printed to stderr
+as "error: ...". Expected errors are those of click (including CommandError), of the operating system and of ZeroMQ, and
+arguments that are not UTF-8. Any other exception is a bug, and ends with a traceback. Without arguments the usage is
+printed, and the exit code is 1.
 
 The standard streams may be in any state:
 

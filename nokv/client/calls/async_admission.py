@@ -41,8 +41,12 @@ EARLY_REFUSALS_MAX: Final = 8
 """A waiting call is late if it has too little time left to finish. One tick fails at most this many late calls before
 their deadlines, because each error takes CPU time from the running calls."""
 EXPIRY_TICKS: Final = 64
-"""If very many deadlines pass in a blocked loop, the errors are spread over this many ticks, so that answers are read
-in between. The number per tick grows with the queue, so errors keep pace with any rate of new calls."""
+"""One tick fails at most 1/EXPIRY_TICKS of the queued calls, or CALL_WINDOW_DEFAULT calls if that is more.
+
+After the event loop was blocked, the deadlines of very many calls may have passed. Failing them all in one tick would
+keep the loop from reading the replies of running calls. The limit is a fraction of the queue and not a fixed number, so
+that expired calls cannot pile up without bound, however fast new calls arrive.
+"""
 
 _LOADS: Final = (type(None), BusyError)
 """A call puts load on the cluster if it has had no failure, or if its last failure was a BusyError. After other

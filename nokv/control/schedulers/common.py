@@ -46,8 +46,8 @@ def settled_regions(view: ClusterView) -> Work[list[RegionView]]:
 
 
 def is_settled(region: RegionView, view: ClusterView) -> bool:
-    """Whether a region may be merged or change its replicas: `can_change` holds, and no replacement is in
-    progress."""
+    """Whether a region may be merged or change its replicas: its replicas are not known to have different data
+    (`differs`), `can_change` holds, and no replacement is in progress."""
     if region.differs or not can_change(region, view):
         return False
     if len(region.voters) == len(region.description.peers):

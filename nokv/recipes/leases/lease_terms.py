@@ -81,7 +81,12 @@ class Renewer:
         """The last renewal. It may not have committed."""
 
     def is_foreign(self, ts: int | None) -> bool:
-        """Whether the entry exists and another registration has written it last. `ts` is its `written_at`."""
+        """Whether the entry exists and another registration has written it last.
+
+        `ts` is the commit timestamp of the entry's current value (`tx.written_at`), or None if the entry does not
+        exist. While the outcome of this registration's last renewal is open or unknown, any write after the start of
+        that renewal counts as this registration's own.
+        """
         if not ts or ts == self._own_ts:
             return False
         last = self.last

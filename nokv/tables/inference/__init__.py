@@ -154,6 +154,8 @@ class Inference:
         self._own = {to: MigrationIdentity(code, logic=logic[to]) for to, code in _codes(versions).items()}
         self._former = {to: one for to, one in history.migrations.items() if one.code != self._own.get(to, one).code}
         self._highest_key = dict.fromkeys(self._own, "g")
+        """For each migration, the highest digest that a record may have to join the sample of results. Digests are
+        hexadecimal, so the initial "g" sorts above all of them and admits every record."""
         self._body: bytes | None = None
         """A stored record in the table's version, which serves as the template for made-up records."""
         self._edited: Final[set[int]] = set()

@@ -68,11 +68,16 @@ def _check(key: str, adds: Sequence[Call], reads: Sequence[Call]) -> list[Anomal
 class _Floor:
     """The least value that the counter may have now.
 
-    Each finished read gives a sum: the value that the read returned, plus all acknowledged additions that
-    began after the read had ended. The least value is the maximum of these sums. An addition raises only the sums of
-    the oldest reads: the reads that had ended before the addition began. So the sum of a later read never grows more
-    than the sum of an earlier read, and the later read matters only while its sum is larger. `_gaps` has the
-    differences between the sums of the reads that matter.
+    Each finished read gives a lower bound: the value that the read returned, plus all acknowledged additions that began
+    after the read had ended. `value` is the highest of these bounds.
+
+    An addition that raises the bound of a read also raises the bounds of all earlier reads. So once an earlier read's
+    bound has caught up with a later read's bound, the later read can be forgotten. For each remaining read, `_ends` has
+    the position at which it ended, and `_gaps` has the amount by which its bound exceeds the previous bound.
+
+    Example: read A returns 5, and later read B returns 7, so B's gap is 2. Then an addition of 3 is acknowledged, which
+    began between the ends of A and B. B may already have seen this addition, so only A's bound rises, to 8. B is
+    forgotten, and `value` becomes 8.
     """
 
     def __init__(self) -> None:

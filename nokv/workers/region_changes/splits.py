@@ -140,13 +140,18 @@ class Splits(Job):
         return bool(self._grants or self._without_ids)
 
     def propose(self, effects: Effects, now_ms: int) -> None:
-        """Propose the splits that have their ids. Called in the first half of a pass."""
+        """Propose the log entries for the split requests that are ready. Called in the first half of a pass.
+
+        A request is ready when group 0 has granted the ids for its new regions and their peers, or if it needs no ids.
+        """
         grants = self._grants
         self._grants = []
         for replica, grant in grants:
             self._use_grant(replica, grant, effects)
         without_ids = self._without_ids
         self._without_ids = []
+        # These requests create no region: they only turn the region's automatic start into a fixed border. Their entry
+        # is a CancelMerge, because it raises the region's version even on replicas that run an older program.
         for replica, pending in without_ids:
             self._propose(replica, pending, CancelMerge(RegionId(0), fix_start=True), effects)
 

@@ -73,7 +73,8 @@ class UndecidedTxns:
     def may_be_pushed(self, primary: bytes, start_ts: Ts) -> bool:
         """Whether this worker has the primary lock of a transaction, and readers may raise its min_commit_ts.
 
-        Returns False while the engine cannot be read.
+        Readers can pass the locks of such a transaction, so `UserLocks.refusal` lets these locks live longer. While a
+        checkpoint blocks the engine, the lock cannot be read, and the result is False.
         """
         lock = None if self._is_blocked() else read_key_state(self._reader, primary, start_ts).lock
         return lock is not None and (lock.start_ts, lock.primary) == (start_ts, primary) and lock.may_be_pushed

@@ -14,10 +14,7 @@ from redis.backoff import NoBackoff
 
 import nokv
 from nokv.gateway import databases, server
-from nokv.gateway.batching import transactions
-from nokv.gateway.data.keyspace import PROGRESS_STEPS
 from nokv.gateway.databases import Cursors
-from nokv.gateway.execution import Commands
 from nokv.gateway.fairness import share, turns, window
 from nokv.gateway.fairness.pools import Holding, Pool
 from nokv.gateway.fairness.share import Demand, Resources
@@ -25,11 +22,9 @@ from nokv.gateway.fairness.turns import SLICE_S, Turns
 from nokv.gateway.notes import Notes
 from nokv.gateway.resp import Requests
 from nokv.gateway.security.users import Users
-from nokv.gateway.sweeping.sweeper import LISTED_SWEEPS
 from nokv.proto.access import Role
 from nokv.testing import AsyncMemoryClient
-from nokv.workers.fairness.large_requests import LOW_PRIORITY_SMALL_COST_MAX
-from tests.gateway.memory_gateway import MemoryGateway, answers, serving
+from tests.gateway.memory_gateway import MemoryGateway, serving
 from tests.gateway.security.policies import apply
 
 ROLES = Role("batch", write=(b"",)), Role("web", write=(b"",))
@@ -218,33 +213,3 @@ async def test_reads_of_several_pages_keep_values_and_expiries() -> None:
             [None, *(b"%d" % at for at in numbers)]
         ]
         assert await gateway(*(f"TTL k{at}" for at in numbers)) == list(numbers)
-
-
-@pytest.mark.parametrize(("full_speed_s", "is_diverted"), [(0, True), (3600, False)])
-async def test_reads_but_not_writes_use_the_second_client_once_a_large_command_has_had_its_time_at_full_speed(
-    monkeypatch: pytest.MonkeyPatch, full_speed_s: float, is_diverted: bool
-) -> None:
-    monkeypatch.setattr(transactions, "FULL_SPEED_S", full_speed_s)
-    gateway = MemoryGateway()
-    async with gateway.db, AsyncMemoryClient() as second:  # a store of its own shows which client a command has used
-        await gateway.db.put(b"client", b"first")
-        await second.put(b"client", b"second")
-        commands = Commands(gateway.db, gateway.metrics, lambda: 0, bulk_db=second)
-        gateway.session = gateway.connect(commands)
-        push = [b"RPUSH", b"list", *[b"x"] * 2 * PROGRESS_STEPS]
-
-        large = asyncio.create_task(answers(gateway.connect(commands), [push]))
-        seen = []
-        while not large.done():
-            seen += await gateway("GET client")
-            await gateway("INCR writes")
-
-        assert await large == [2 * PROGRESS_STEPS]
-        assert (b"second" in seen) == is_diverted
-        assert await second.get(b"writes") is None
-        while await gateway("GET client") != [b"first"]:  # the cleanup of the commit may follow its reply
-            await asyncio.sleep(0)
-
-
-def test_an_idle_sweeper_does_not_make_the_second_client_count_as_a_batch_job() -> None:
-    assert LISTED_SWEEPS <= LOW_PRIORITY_SMALL_COST_MAX

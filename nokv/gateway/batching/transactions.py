@@ -47,9 +47,6 @@ DISK_WAIT_S: Final = 4.0
 5 s for a reply."""
 FULL_DISK_S: Final = 30.0
 """For this long after a job has failed because of a full disk, other jobs do not wait for another node."""
-FULL_SPEED_S: Final = 5.0
-"""A large command on one collection yields to reads only after this time. Most clients wait 5 s for a reply, and pauses
-should not make a command miss that timeout."""
 
 _Results = list[tuple[Job, list[Reply]]]
 
@@ -72,8 +69,6 @@ class _Shared(NamedTuple):
     prefetch: Callable[[Keyspace, Iterable[Request]], Awaitable[None]]
     committed: Callable[[Keyspace], None]
     guesses: Guesses
-    large: "set[_KeepAlive]"
-    """The running transactions that have become large."""
 
 
 class Transactions:
@@ -98,7 +93,7 @@ class Transactions:
         self._worker_keys: Final = worker_keys
         self._db: Final = db
         self._bulk_db: Final = bulk_db
-        self._shared: Final = _Shared(now_ms, prefetch, committed, Guesses(), set())
+        self._shared: Final = _Shared(now_ms, prefetch, committed, Guesses())
         self._refused_s = -inf
 
     async def execute(self, jobs: list[Job], *, drains: bool = False) -> list[Job]:
@@ -182,8 +177,7 @@ class Transactions:
 
     async def _transact(self, jobs: list[Job], keys: list[bytes], *, are_unrelated: bool, drains: bool) -> _Results:
         """Get the replies of the jobs: from a single read if all are GETs of strings, otherwise from a transaction."""
-        is_diverted = self._shared.large and jobs[0].only_reads and self._diverts_reads()
-        db = self._bulk_db if is_diverted or len(keys) > 2 * BATCH_KEYS_MAX else self._db
+        db = self._bulk_db if len(keys) > 2 * BATCH_KEYS_MAX else self._db
         access = jobs[0].access if [job.access for job in jobs].count(jobs[0].access) == len(jobs) else Access.UPDATE
         if access is Access.GET and len(keys) <= BATCH_KEYS_MAX:
             results = await _get_strings(db, jobs, keys, are_unrelated=are_unrelated)
@@ -192,17 +186,6 @@ class Transactions:
         return await _Transaction(
             self._shared, db, jobs, keys, access, are_unrelated=are_unrelated, drains=drains
         ).run()
-
-    def _diverts_reads(self) -> bool:
-        """Whether reads use the second client, so that the large transactions of the first client yield to them.
-
-        A command on one collection becomes large after it has begun on the first client, and nodes pause large requests
-        only for other clients. The pauses delay all large transactions, so each must have had its FULL_SPEED_S.
-        Writes stay on the first client, to keep their order.
-        """
-        large = self._shared.large
-        now_s = monotonic()
-        return any(one.db is self._db for one in large) and all(one.yields_from_s <= now_s for one in large)
 
 
 async def _get_strings(db: AsyncClient, jobs: list[Job], keys: list[bytes], *, are_unrelated: bool) -> _Results | None:
@@ -278,7 +261,7 @@ class _Transaction:
         """Make attempts until one commits. Returns False if the transaction must begin again with `_locks_reads`."""
         attempts = self._db.attempts(timeout=LARGE_REQUEST_S, lazy=True)
         attempts.reserves = _may_reserve(self._jobs, self._keys)
-        self._keep_alive = _KeepAlive(self._shared, self._db, self._jobs, attempts, are_unrelated=self._are_unrelated)
+        self._keep_alive = _KeepAlive(self._jobs, attempts, are_unrelated=self._are_unrelated)
         try:
             await attempts.run_expecting(self._attempt)
         except nokv.CommitUnknownError as error:
@@ -362,12 +345,7 @@ class _KeepAlive:
     The `Keyspace` keeps `prolong` as a callback. A method of `_Transaction` in its place would form a reference cycle.
     """
 
-    def __init__(
-        self, shared: _Shared, db: AsyncClient, jobs: list[Job], attempts: AsyncAttempts, *, are_unrelated: bool
-    ) -> None:
-        self._large: Final = shared.large
-        self.db: Final = db
-        self.yields_from_s = inf
+    def __init__(self, jobs: list[Job], attempts: AsyncAttempts, *, are_unrelated: bool) -> None:
         self._jobs: Final = jobs
         self._attempts: Final = attempts
         self._are_unrelated: Final = are_unrelated
@@ -377,9 +355,6 @@ class _KeepAlive:
         """Record that the transaction has advanced, and that its next step needs `extra_s` more than the usual time."""
         if self._are_unrelated:
             raise _SeparateError
-        if self not in self._large:
-            self._large.add(self)
-            self.yields_from_s = monotonic() + FULL_SPEED_S
         for job in self._jobs:
             job.is_large = True
             job.session.timer.prolong(extra_s)
@@ -389,7 +364,6 @@ class _KeepAlive:
             self._renewal = asyncio.create_task(self._attempts.keep_reserved())
 
     def stop(self) -> None:
-        self._large.discard(self)
         if self._renewal is not None:
             self._renewal.cancel()
 

@@ -48,13 +48,6 @@ OTHER_KEYS: Final = 5
 
 OTHER_KEYS of them are reserved for the fence, the metadata and the Sweep record.
 """
-LISTED_SWEEPS: Final = 32
-"""Number of sweeps in one page of the search for due sweeps.
-
-A worker counts a scan with a low priority and a higher limit as a large request, even if it finds nothing. The worker
-would then always treat the gateway as a bulk client, and would not pause large requests in favour of the gateway's
-small requests (nokv.workers.fairness.large_requests).
-"""
 STEP_TIMEOUT_S: Final = 60.0
 """The timeout of one step. It is long, because the step's scan may have to skip many deleted elements."""
 
@@ -85,7 +78,7 @@ async def sweep(db: AsyncClient) -> None:
     count = max(1, step_keys // SWEEP_KEYS_MIN)
     end = sweeps_at(now_ms + 1)
     with nokv.low_priority():
-        while due := [pair.key async for pair in db.scan(start, end, limit=count, page=LISTED_SWEEPS, keys_only=True)]:
+        while due := [pair.key async for pair in db.scan(start, end, limit=count, keys_only=True)]:
             await _carry_out(db, due, now_ms, step_keys)
             start = due[-1] + b"\0"
 

@@ -31,9 +31,10 @@ Update = Callable[[R], R | Unchanged | None]
 class NestedCalls:
     """What the function of a table's `update` has done with the record of that update, through further table calls."""
 
-    __slots__ = ("key", "last_put", "was_read_again")
+    __slots__ = ("key", "last_put", "tx", "was_read_again")
 
-    def __init__(self, key: bytes) -> None:
+    def __init__(self, tx: AnyTxn, key: bytes) -> None:
+        self.tx: Final[AnyTxn] = tx
         self.key: Final = key
         """The stored key of the record."""
         self.last_put: object = UNSET
@@ -41,9 +42,9 @@ class NestedCalls:
         self.was_read_again = False
         """Whether the function has fetched a second copy of the record before its first put."""
 
-    def note_read(self, keys: Container[bytes]) -> None:
-        """Record that the function reads these stored keys."""
-        if self.key in keys and self.last_put is UNSET:
+    def note_read(self, source: object, found: Container[bytes]) -> None:
+        """Record that the function has found these stored keys in a transaction, snapshot or client."""
+        if source is self.tx and self.key in found and self.last_put is UNSET:
             self.was_read_again = True
 
     def note_puts(self, prefix: bytes, puts: Mapping[bytes, NewRecord[Any]]) -> None:
@@ -172,7 +173,7 @@ def changed_in(
     transaction.
     """
     key = schema.layout.records + primary
-    nested = NestedCalls(key)
+    nested = NestedCalls(tx, key)
     token = running_updates.set((*running_updates.get(), nested))
     try:
         record = schema.records.decoded(primary, raw).typed

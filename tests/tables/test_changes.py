@@ -215,10 +215,16 @@ def test_the_update_of_one_record_does_not_undo_a_write_of_its_function(db, user
 
 
 @pytest.mark.parametrize(
-    "write", [lambda table, user: table.put(replace(user, age=0)), lambda table, user: table.delete(user.id)]
+    "write",
+    [
+        lambda table, user: table.put(replace(user, age=0)),
+        lambda table, user: table.delete(user.id),
+        lambda table, user: (table.delete(1), table.get(1), table.insert(replace(user, age=0))),
+    ],
 )
 def test_the_function_of_an_update_may_put_or_delete_its_record_temporarily(db, users, caplog, write):
     def travel(user):
+        assert users.get(1) == user
         write(users.on(tx), user)
         assert users.on(tx).get(1) != user
         return replace(user, city="Rome")

@@ -566,9 +566,9 @@ class AsyncTable(AsyncView, Generic[K, R]):
                 raise UsageError("for_update or isolation needs a transaction: use table.on(tx)")
             if for_update:
                 await target.lock(*keys)
-        for nested in running_updates.get():
-            nested.note_read(keys)
         found = await definitions.read_records(target, self._schema, keys, isolation)
+        for nested in running_updates.get():
+            nested.note_read(target, found)
         if len(found) < len(keys):
             await self._check_keys(key for stored, key in keys.items() if stored not in found)
         return found

@@ -62,8 +62,13 @@ class Requests:
 
     @property
     def pending_bytes(self) -> int:
-        """Number of received bytes that `next` has not returned yet."""
+        """Number of received bytes that are not parsed yet. It can be 0 between two arguments of a request."""
         return len(self._buffer) - self._at
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no part of a further request has arrived."""
+        return not self._left and len(self._buffer) == self._at
 
     @property
     def held_bytes(self) -> int:

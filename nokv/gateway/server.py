@@ -449,7 +449,7 @@ class Connection(asyncio.Protocol):
             if not (has_more or self._has_received or session.is_closing):
                 if self._presence.state not in CONNECTED:
                     return
-                if not requests.pending_bytes and session.multi is None:
+                if requests.is_empty and session.multi is None:
                     session.pipeline.drained(is_watching=bool(session.watched))
                 await self._next_change(patience_s)
 

@@ -1,12 +1,14 @@
 """A pipeline whose repetition would do harm either commits, or is invited to repeat."""
 
+import asyncio
+
 import pytest
 
 from nokv.gateway.clients.pipeline import PART_BYTES_MIN
 from nokv.gateway.request_timer import REQUEST_S, RequestTimer
 from nokv.gateway.resp import Requests
 from nokv.gateway.session import TOO_LATE, Session
-from tests.gateway.memory_gateway import MemoryGateway, words_of
+from tests.gateway.memory_gateway import MemoryGateway, serving, words_of
 
 PART = ["INCR n"] * (PART_BYTES_MIN // len("INCR n"))
 
@@ -74,6 +76,7 @@ async def test_a_command_with_further_bytes_behind_it_counts_as_the_next_part(cl
     pipeline.drained(is_watching=False)
     pipeline.unparsed = Requests()
     pipeline.unparsed.feed(b"*2\r\n")
+    assert pipeline.unparsed.next() is None
     assert (await client.send("INCR n", waits_s=REQUEST_S + 1)).startswith("ERR ")
 
 
@@ -81,3 +84,17 @@ async def test_a_pipeline_after_one_that_no_library_divides_may_be_repeated(clie
     await client.send(*PART[1:])
     client.session.pipeline.drained(is_watching=False)
     assert await client.send("INCR n", "INCR n", waits_s=REQUEST_S + 1) == TOO_LATE
+
+
+async def test_a_pipeline_that_the_network_divides_anywhere_within_a_command_is_never_invited(monkeypatch):
+    command = b"*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n"
+    async with serving() as (port, _metrics):
+        for cut in range(1, len(command)):
+            reader, writer = await asyncio.open_connection("127.0.0.1", port)
+            writer.write(command + command[:cut])
+            assert await reader.readline() == b":%d\r\n" % cut
+            with monkeypatch.context() as outage:
+                outage.setattr(RequestTimer, "left_s", lambda _: 0.0)
+                writer.write(command[cut:])
+                assert b"do not repeat" in await reader.readline()
+            writer.close()

@@ -50,7 +50,9 @@ def test_progress_prolongs_one_request_up_to_a_limit(clock: ManualClock) -> None
     [(LONG_PARSE_S / 2, REQUEST_S - LONG_PARSE_S / 2), (LONG_PARSE_S, REQUEST_S), (REQUEST_S, 0)],
     ids=["short", "long", "stalled"],
 )
-def test_only_long_parsing_without_a_stall_counts_as_progress(clock: ManualClock, parse_s: float, left_s: float) -> None:
+def test_only_long_parsing_without_a_stall_counts_as_progress(
+    clock: ManualClock, parse_s: float, left_s: float
+) -> None:
     timer = RequestTimer(clock)
     began_s = clock()
 

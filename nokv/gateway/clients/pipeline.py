@@ -110,7 +110,7 @@ class Pipeline:
         self._commands = 0
 
     def _has_several_commands(self) -> bool:
-        return self._commands > 1 or (self.unparsed is not None and self.unparsed.pending_bytes > 0)
+        return self._commands > 1 or (self.unparsed is not None and not self.unparsed.is_empty)
 
 
 def invites_repetition(reply: Reply) -> bool:

@@ -23,7 +23,10 @@ CLOCK_SKEW_MS: Final = 1000
 """A datetime up to this far in the store's future means now, because the program may have read another clock."""
 
 _UNIX_TIMES_END: Final = ts_of(365 * 86_400_000)
-"""Lower timestamps lie in 1970. Unix times in seconds, milliseconds and microseconds are below this number."""
+"""A lower number is probably a Unix time that was passed by mistake: as a timestamp, it would lie in 1970.
+
+Unix times in seconds, milliseconds and microseconds are all below this limit.
+"""
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _REMEDY: Final = "pass a datetime, or a timestamp of the store such as snapshot.ts or the position of a watch"
 

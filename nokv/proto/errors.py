@@ -1,5 +1,6 @@
 """The typed errors with which nodes refuse requests, each with its remedy. The type of the error tells the caller what
-to do next. Texts are for humans only.
+to do next. Most texts are only for humans. But clients compare some values of `reason` with constants of this package,
+so the texts of these constants must not change.
 
 Every error has a remedy. A new type is added only if some caller must react differently. Tags must not change. The
 exceptions of the client library (nokv.client.errors) are created from these errors.
@@ -150,7 +151,7 @@ class UnknownKind(Struct, array_like=True, frozen=True, tag=19):
 
 
 class LimitExceeded(Struct, array_like=True, frozen=True, tag=20):
-    """A documented limit is exceeded. `what` is the name of the limit in nokv.config."""
+    """A documented limit is exceeded. `what` is its name, which is that of its setting if it has one."""
 
     what: str
     limit: int
@@ -348,7 +349,7 @@ REMEDY: Final[dict[type, Remedy]] = {
     EpochNotMatch: Remedy.REROUTE,
     StaleCommand: Remedy.REROUTE,
     ServerIsBusy: Remedy.BACK_OFF,
-    DeadlineExceeded: Remedy.FAIL,
+    DeadlineExceeded: Remedy.FAIL,  # a client whose call has time left still sends it again, with a new deadline
     DiskFull: Remedy.BACK_OFF,
     ShuttingDown: Remedy.REROUTE,
     ChangeRefused: Remedy.FAIL,

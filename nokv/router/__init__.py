@@ -31,6 +31,6 @@ lists the addresses. With CURVE, the manifest also gets the public key of a send
 (TO_OWN_STORE or MISDIRECTED).
 
 Raft messages and other one-way frames may be dropped, since their senders repeat them. Replies to clients that do not
-read may be dropped too. A client's request is never lost: it either reaches its worker, or the client gets a typed
-error.
+read may be dropped too. The router never drops a client's request silently: it forwards the request, or answers with a
+typed error. The request can still be lost if a process dies or a connection breaks.
 """

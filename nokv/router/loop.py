@@ -1,5 +1,5 @@
 """The router's loop: poll, read a bounded number of messages from each socket, dispatch them, and send. This module has
-all code that uses a socket or a clock, and dispatch.py makes all decisions.
+all code that uses a socket or a clock, and dispatch.py decides where each message goes.
 
 - No send and no receive blocks.
 - A pass reads at most `messages_per_turn_max` messages from clients, and as many from other stores, and starts no

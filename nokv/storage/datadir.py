@@ -309,7 +309,7 @@ class DataDir:
         Returns None if no stamp names a store yet.
 
         Raises:
-            DataDirRefusedError: a part belongs to something else, or the database of the manifest is damaged.
+            DataDirRefusedError: `inspect` refuses the directory of a part, or the database of the manifest is damaged.
             StorageError: the file system failed.
         """
         parts = [

@@ -54,7 +54,10 @@ class _RefusedError(Exception):
 
 
 class Discovery:
-    """Registers one client with the thread of each process in which the client connects."""
+    """Registers one client with the background thread that asks for new nodes.
+
+    Each process has one such thread, so a client that connects after a fork registers again.
+    """
 
     def __init__(self, cache: RegionCache, session: Session) -> None:
         self._cache = cache

@@ -98,8 +98,8 @@ class Pipeline:
     def drained(self, *, is_watching: bool) -> None:
         """Record that all received requests have their replies.
 
-        If the client watches keys, the next pipeline counts as reading, because a client repeats all steps from its
-        WATCH on.
+        A client that watches keys repeats all steps from its WATCH on, including its reads. So its next pipeline begins
+        with the effect READS, and any write makes that pipeline harmful to repeat.
         """
         may_continue = self._received_bytes >= PART_BYTES_MIN and self._commands > 1
         self.stage = (

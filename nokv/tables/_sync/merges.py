@@ -42,7 +42,7 @@ class MergedReader(Generic[R]):
         self.combine(schema.key_order if index is None else schema.probable_order(index))
 
     def combine(self, order: Order) -> None:
-        """Set `selected` to the keys of all branches. Call it whenever the branches have seen a new definition."""
+        """Set `selected` to the keys of all branches. Call it again after the table's definition has changed."""
         self.selected = combined(order, [branch.selected for branch in self.branches])
 
     def follow(self, view: Target, accepted: Accepted[R]) -> None:

@@ -111,7 +111,7 @@ class Meter(Registry):
         self.cpu_read_ms = 0
         """Time of the boot clock at which `cpu_us_total` was read."""
         self.applied = False
-        """Whether this half of the pass has applied entries. Set by the host."""
+        """Whether the host has applied entries since `half_done`, which the loop calls twice in each pass."""
 
         self.latencies: dict[int, Latency] = {}
         self.outcomes: dict[tuple[int, int], int] = {}

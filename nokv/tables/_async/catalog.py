@@ -98,7 +98,9 @@ async def define_and_build(
                 await _finish_drop(db, schema.layout, index)
             cleared.update(drops)
             continue
-        definition = await record(db, trial, definition)
+        # A build checks the suspects, and may refuse the release. The previous release then keeps writing, so the next
+        # start must search for suspects again.
+        definition = await record(db, trial, definition, may_pass=not trial.suspects)
         try:
             await _build_all(db, schema, definition, annex, on_progress)
         except TableError as error:
@@ -106,7 +108,7 @@ async def define_and_build(
                 raise
             restored = ()  # another program has dropped the index, or has rolled its build back
         else:
-            return definition
+            return await record(db, trial, definition) if trial.suspects else definition
 
 
 async def drop(db: AsyncClient, layout: Layout, index: str | None) -> bool:

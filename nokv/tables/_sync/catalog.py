@@ -101,7 +101,9 @@ def define_and_build(
                 _finish_drop(db, schema.layout, index)
             cleared.update(drops)
             continue
-        definition = record(db, trial, definition)
+        # A build checks the suspects, and may refuse the release. The previous release then keeps writing, so the next
+        # start must search for suspects again.
+        definition = record(db, trial, definition, may_pass=not trial.suspects)
         try:
             _build_all(db, schema, definition, annex, on_progress)
         except TableError as error:
@@ -109,7 +111,7 @@ def define_and_build(
                 raise
             restored = ()  # another program has dropped the index, or has rolled its build back
         else:
-            return definition
+            return record(db, trial, definition) if trial.suspects else definition
 
 
 def drop(db: Client, layout: Layout, index: str | None) -> bool:

@@ -126,8 +126,10 @@ def _find_suspects(view: Readable, release: Release[R], names: set[str]) -> list
     ]
 
 
-def record(db: Client, trial: Trial[R], definition: Definition) -> Definition:
+def record(db: Client, trial: Trial[R], definition: Definition, *, may_pass: bool = True) -> Definition:
     """Add a release that has passed its trial to the history, and return the definition with its new `created_ts`.
+
+    `Trial.recorded` describes `may_pass`.
 
     If the write fails, for example without permission or on a full disk, the error is only logged.
     """
@@ -141,13 +143,15 @@ def record(db: Client, trial: Trial[R], definition: Definition) -> Definition:
             # The indexes or the version have changed since the trial. Store nothing, so that the next `create` repeats
             # the trial.
             return definition
-        history, after = trial.recorded(layout.decoded_history(found.get(layout.history)), before, tx.start_ts)
+        history, after = trial.recorded(
+            layout.decoded_history(found.get(layout.history)), before, tx.start_ts, may_pass=may_pass
+        )
         tx.put(layout.history, history.encode())
         if after != before:
             tx.put(layout.definition, after.encode())
         return structs.replace(definition, created_ts=after.created_ts)
 
-    wanted, _definition = trial.recorded(trial.release.history, definition, 0)
+    wanted, _definition = trial.recorded(trial.release.history, definition, 0, may_pass=may_pass)
     schema.cache.keep_findings(wanted)
     if wanted != trial.release.history:
         try:

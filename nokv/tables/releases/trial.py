@@ -96,11 +96,13 @@ class Trial(Generic[R]):
             obstacles=tuple(self._obstacles()),
         )
 
-    def recorded(self, history: History, definition: Definition, now_ts: int) -> tuple[History, Definition]:
+    def recorded(
+        self, history: History, definition: Definition, now_ts: int, *, may_pass: bool
+    ) -> tuple[History, Definition]:
         """Return the history with this release added, and the definition to store with it.
 
         Running programs cache the history until the definition changes. So if they need the new findings, the
-        definition gets a new `created_ts`.
+        definition gets a new `created_ts`. Without `may_pass`, the next start of the release repeats the trial.
         """
         release = self.release
         changed = list(self.inferred.changed_indexes)
@@ -109,12 +111,15 @@ class Trial(Generic[R]):
         after = history.with_findings_of(findings)
         if (after.pinned, after.searched) != (history.pinned, history.searched):
             definition = structs.replace(definition, created_ts=now_ts)
+        # The end of the conversion clears the suspects only if the indexes have proved right. Otherwise the suspects
+        # must keep the running processes from using a wrong index.
+        suspects = [one for one in after.suspects if self.is_provisional or one.version > definition.oldest]
         after = structs.replace(
             after.with_identities(self.inferred.identities, definition.oldest),
-            suspects=[one for one in after.suspects if one.version > definition.oldest][-SUSPECTS_MAX:],
+            suspects=suspects[-SUSPECTS_MAX:],
             is_complete=history.is_complete or not release.definition.created_ts,
         )
-        if not self.is_provisional:
+        if may_pass and not self.is_provisional:
             after = self._as_passed(after, definition)
         return after.after_start(release.schema.records.stored_type), definition
 

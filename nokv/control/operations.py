@@ -5,6 +5,8 @@ replicas moved at once, the cluster could not serve requests. So the plans of sc
 
 - For each region, at most one operation of a kind is queued or running. A full queue drops further plans.
 - A tick starts at most `burst` operations. Two operations of one kind on one region are `cooldown_ms` apart.
+- An urgent operation begins before the other queued operations, and cancels the displaceable ones of its region.
+  Otherwise splits could multiply the regions that lack a replica faster than these regions are repaired.
 - A step is complete when the cluster has the state that the step describes (steps.py), whatever has caused this
   state. Until the step is complete, its request is repeated every STEP_RETRY_MS. A reply does not complete a step; it
   only supplies the text that shows administrators what the step waits for. Only a permanent refusal ends the operation.
@@ -15,7 +17,7 @@ replicas moved at once, the cluster could not serve requests. So the plans of sc
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Final
 
 import msgspec
@@ -23,6 +25,8 @@ from msgspec import Struct
 
 from nokv.control.cluster_view import ClusterView
 from nokv.control.steps import (
+    MoveToWorker,
+    SplitAt,
     Step,
     StepRequest,
     TransferLeader,
@@ -75,7 +79,7 @@ class OperationPlan(Struct, frozen=True):
     scheduler: str
     why: str
     is_urgent: bool = False
-    """Whether the operation may begin at once after an operation of the same kind on the same region."""
+    """Whether the operation overtakes queued operations, and begins without waiting for the cooldown."""
 
 
 class Operation:
@@ -106,6 +110,12 @@ class Operation:
     def key(self) -> tuple[RegionId, OperationKind]:
         """At most one operation with this key is queued or running."""
         return self.plan.region_id, self.plan.kind
+
+    @property
+    def is_displaceable(self) -> bool:
+        """Whether an urgent plan may cancel the operation: it has not begun, and it changes no region's members."""
+        keeps_members = all(isinstance(step, SplitAt | TransferLeader | MoveToWorker) for step in self.plan.steps)
+        return self.state is OperationState.QUEUED and keeps_members
 
     def status(self, now_ms: int) -> OperationStatus:
         """The description of the operation for administrators."""
@@ -164,10 +174,10 @@ class OperationQueue:
         """A running operation."""
         return self._running.get(operation_id)
 
-    def expected_view(self, view: ClusterView) -> Work[ClusterView]:
+    def expected_view(self, view: ClusterView, *, for_urgent: bool = False) -> Work[ClusterView]:
         """The cluster as it will be when all pending operations are done. The regions of pending operations are marked
-        as busy."""
-        pending = self.pending()
+        as busy. With `for_urgent`, displaceable operations are left out."""
+        pending = [one for one in self.pending() if not (for_urgent and one.is_displaceable)]
         if not pending:
             return view
         for operation in pending:
@@ -207,6 +217,9 @@ class OperationQueue:
         if any(other.key == operation.key for other in self.pending()):
             self._counts.doubled += 1
             return None
+        if plan.is_urgent:
+            displaced = [one.id for one in self._queue if one.plan.region_id == plan.region_id and one.is_displaceable]
+            self.cancel(displaced, "the region must be repaired first", now_ms)
         inline = not self._queue_max
         if inline and (self._cooldown_left_ms(operation, now_ms) > 0 or len(self._running) >= RUNNING_MAX):
             self._counts.dropped += 1
@@ -217,6 +230,9 @@ class OperationQueue:
         self._next_id += 1
         if inline:
             self._begin(operation, now_ms)
+        elif plan.is_urgent and not self._has_failed_before(operation):
+            ahead = list(takewhile(lambda one: one.plan.is_urgent, self._queue))
+            self._queue.insert(len(ahead), operation)
         else:
             self._queue.append(operation)
         return operation
@@ -257,8 +273,14 @@ class OperationQueue:
 
     # ---- one operation ----------------------------------------------------------------------------------------------
 
+    def _has_failed_before(self, operation: Operation) -> bool:
+        """Whether the last operation with the same key has failed. A retry overtakes nothing, because a plan that
+        always fails would otherwise block the queue."""
+        last = next((one for one in reversed(self._history) if one.key == operation.key), None)
+        return last is not None and last.state is not OperationState.DONE
+
     def _begin_queued(self, now_ms: int) -> None:
-        """Start queued operations in the order of their arrival. Operations that are still in their cooldown wait."""
+        """Start queued operations in the order of the queue. Operations that are still in their cooldown wait."""
         begun = 0
         left = deque[Operation]()
         while self._queue:

@@ -23,7 +23,7 @@ from typing import Final
 
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView, StoreView, after_copy, replica_weight
-from nokv.control.operations import OperationPlan
+from nokv.control.operations import OperationPlan, OperationQueue
 from nokv.control.schedulers.common import (
     BATCH,
     COPIES_MAX,
@@ -86,6 +86,18 @@ def repair(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationP
         if plan is not None:
             plans.append(plan)
     return plans
+
+
+def urgent_repairs(view: ClusterView, settings: ScheduleSection, queue: OperationQueue) -> Work[list[OperationPlan]]:
+    """The urgent plans for regions that `repair` would skip only because they have a displaceable operation."""
+    if not any(store.repairs.given_up or store.repairs.wanted for store in view.stores.values()):
+        return []
+    delayed = {one.plan.region_id for one in queue.pending() if one.is_displaceable}
+    if not delayed:
+        return []
+    expected = yield from queue.expected_view(view, for_urgent=True)
+    plans = yield from repair(expected, settings)
+    return [plan for plan in plans if plan.is_urgent and plan.region_id in delayed]
 
 
 def impaired_regions(view: ClusterView, bad: Mapping[StoreId, str]) -> Work[list[RegionView]]:

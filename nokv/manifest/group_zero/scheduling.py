@@ -38,7 +38,7 @@ from nokv.control.schedulers import DESCRIPTIONS, SCHEDULERS, configured_on, nee
 from nokv.control.schedulers.common import has_replica, stores_to_vacate
 from nokv.control.schedulers.merges import unneeded_borders
 from nokv.control.schedulers.missing_replicas import explain_missing_replicas
-from nokv.control.schedulers.repair import impaired_regions
+from nokv.control.schedulers.repair import impaired_regions, urgent_repairs
 from nokv.control.schedulers.replica_count import underreplicated_regions
 from nokv.control.schedulers.zones import STEADY_MS, takes_preferred_leaders, waits_for_zones
 from nokv.control.split_trials import SplitTrials
@@ -227,6 +227,10 @@ class SchedulerDriver:
         view = yield from self._history.annotate((yield from self._view(now_ms)), pending, settings, now_ms)
         view = yield from self._trials.annotate(view, settings, now_ms)
         self._skip_until_ms = now_ms + (yield from self._pause_ms(view, settings))
+        if self._enabled["repair"]:
+            for plan in (yield from urgent_repairs(view, settings, queue)):
+                if queue.offer(plan, now_ms) is not None:
+                    self._plan_counts["repair"] += 1
         expected = yield from queue.expected_view(view)
         for name, scheduler in SCHEDULERS.items():
             yield

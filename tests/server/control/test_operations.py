@@ -18,8 +18,10 @@ from nokv.control.operations import (
 )
 from nokv.control.schedulers.common import LEARNER_COPIES_MS, may_split
 from nokv.control.schedulers.leader_balance import limit_leaders
-from nokv.control.steps import AddLearner, MergeInto, MoveToWorker, Replace, SplitAt, TransferLeader
+from nokv.control.schedulers.repair import urgent_repairs
+from nokv.control.steps import AddLearner, MergeInto, MoveToWorker, RemovePeer, Replace, SplitAt, TransferLeader
 from nokv.proto.ids import RegionId, StoreId, WorkerId
+from nokv.proto.placement.repairs import RepairNeeds
 from nokv.proto.placement.scheduling import OperationKind, OperationState
 from nokv.region.split import with_fixed_start
 from tests.server.control.builders import finish
@@ -311,3 +313,41 @@ def test_a_region_is_not_split_while_its_learner_gets_a_snapshot(copied_bytes: i
     _operations, cluster, _new = copying()
     view = with_copied(cluster.view(), copied_bytes)
     assert may_split(view.regions[RegionId(1)], view) == (not copied_bytes)
+
+
+def urgent_removal(region_id: int) -> OperationPlan:
+    steps = (RemovePeer(StoreId(3)),)
+    return OperationPlan(OperationKind.REMOVE_PEER, RegionId(region_id), steps, "repair", "", is_urgent=True)
+
+
+def test_urgent_operations_begin_first_unless_they_have_failed_before() -> None:
+    operations = queue(burst=1)
+    failed = operations.offer(urgent_removal(2), 0)
+    assert failed is not None
+    operations.cancel([failed.id], "refused", 0)
+    for plan in (transfer(1, 2), urgent_removal(2), urgent_removal(3), urgent_removal(4)):
+        operations.offer(plan, 0)
+
+    begun = [one.plan.region_id for now_ms in range(4) for one, _ in operations.tick(model().view(), now_ms)]
+
+    assert begun == [3, 4, 1, 2]
+
+
+def test_a_repair_displaces_a_queued_split_but_no_running_operation_and_no_merge() -> None:
+    operations = queue()
+    cluster = model(regions=3)
+    damaged = StoreId(3)
+    given_up = {one.id: peer.id for one in cluster.regions.values() if (peer := one.peer_on(damaged))}
+    split = OperationPlan(OperationKind.SPLIT, RegionId(1), (SplitAt((key_at(0.01),)),), "test", "")
+    merge = OperationPlan(OperationKind.MERGE, RegionId(3), (MergeInto(RegionId(2)),), "test", "")
+    operations.offer(transfer(2, 2), 0)
+    operations.tick(cluster.view(), 0)
+    operations.offer(split, 0)
+    operations.offer(merge, 0)
+    cluster.stores[damaged] = msgspec.structs.replace(cluster.stores[damaged], repairs=RepairNeeds(given_up=given_up))
+
+    (removal,) = finish(urgent_repairs(cluster.view(), ScheduleSection(), operations))
+    operations.offer(removal, 0)
+
+    assert (removal.region_id, removal.kind) == (1, OperationKind.REMOVE_PEER)
+    assert [one.plan for one in operations.pending()] == [transfer(2, 2), merge, removal]

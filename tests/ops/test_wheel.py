@@ -21,11 +21,11 @@ pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
 HOT = """
-client/_async/request_sender client/batching/async_coalescer client/call_context client/connections/async_net
+client/_async/request_sender client/batching/async_coalescer client/calls/call_context client/connections/async_net
 mvcc/key_state mvcc/one_phase mvcc/reader mvcc/records/encoding mvcc/scan mvcc/validate
 proto/replication/command proto/frame raft/core raft/log raft/node
 router/dispatch router/loop storage/lmdb_engine/engine storage/lmdb_engine/reads storage/wal/log workers/admission
-workers/loop workers/replica/proposals workers/replica/replica workers/replica/state_machine workers/replica_host
+workers/loop workers/replica/proposals workers/replica/replica workers/state/state_machine workers/replica_host
 """
 """Modules that each request passes through."""
 BASE = ast.parse("from msgspec import Struct\nclass Message(Struct): ...")

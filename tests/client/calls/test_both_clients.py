@@ -335,7 +335,7 @@ def test_a_client_with_a_topology_file_needs_no_directory(
     kind: str, cluster: FakeCluster, nodes: FakeNodes, tmp_path: Path
 ) -> None:
     """Regions, leaders and addresses come from the file, so the client does not load the routes."""
-    stores = tuple(StoreInfo(s.id, s.client_addr, f"127.0.0.1:{40000 + s.id}") for s in cluster.stores.values())
+    stores = tuple(StoreInfo(s.id, s.client_addr, f"peer-{s.id}.invalid:7000") for s in cluster.stores.values())
     leaders = {RegionId(region_id): StoreId(region_id) for region_id in cluster.regions}
     path = tmp_path / "topology.json"
     path.write_bytes(encode(Topology(cluster.cluster_id, stores, tuple(cluster.regions.values()), leaders)))

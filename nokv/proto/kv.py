@@ -110,6 +110,14 @@ class ScanRequest(Struct, array_like=True, frozen=True, gc=False):
     expiring_only: bool = False
 
 
+class CheckedScan(ScanRequest, frozen=True):
+    """A scan that has arrived with low priority, such as the scan of a backup.
+
+    Such a scan is not urgent, so the engine checks the pages that it reads for damage. A worker creates
+    this request for itself; it is never sent.
+    """
+
+
 class ScanReply(Struct, array_like=True, frozen=True):
     """Pairs in scan order. With `keys_only`, all values are None.
 

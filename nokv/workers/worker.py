@@ -39,7 +39,7 @@ from nokv.proto.errors import ErrorDetail, MalformedFrame, ProtocolMismatch, Ser
 from nokv.proto.formats import NEWEST_FORMAT, SCRUB_FORMAT
 from nokv.proto.frame import DECODE_ERRORS, VERSION, Frame, FrameError, Kind, encode, encode_body, split
 from nokv.proto.ids import ClusterId, Incarnation, RegionId, StoreId, WorkerId
-from nokv.proto.kv import PLAIN_KINDS, READ_KINDS, REQUEST_DECODERS, ScanRequest
+from nokv.proto.kv import PLAIN_KINDS, READ_KINDS, REQUEST_DECODERS, CheckedScan, ScanRequest
 from nokv.proto.placement.compaction import decode_request
 from nokv.proto.placement.repairs import Action, decode_damage_order
 from nokv.proto.replication import scrub
@@ -80,7 +80,7 @@ from nokv.workers.replica.startup import make_empty_replica, prepare_assigned
 from nokv.workers.replica.states import Activity
 from nokv.workers.scrub.replica_hash import answer_replica_hash
 from nokv.workers.scrub.scrubber import Scrubber
-from nokv.workers.state.state_machine import CheckedScan, RegionStateMachine
+from nokv.workers.state.state_machine import RegionStateMachine
 from nokv.workers.state.stored_state import stored_region, stored_regions
 from nokv.workers.status_report import ReplicaTotals, WorkerReporter
 from nokv.workers.transactions.secondaries import Secondaries

@@ -26,6 +26,7 @@ mvcc/key_state mvcc/one_phase mvcc/reader mvcc/records/encoding mvcc/scan mvcc/v
 proto/replication/command proto/frame raft/core raft/log raft/node
 router/dispatch router/loop storage/lmdb_engine/engine storage/lmdb_engine/reads storage/wal/log workers/admission
 workers/loop workers/replica/proposals workers/replica/replica workers/state/state_machine workers/replica_host
+storage/wal/groups
 """
 """Modules that each request passes through."""
 BASE = ast.parse("from msgspec import Struct\nclass Message(Struct): ...")
@@ -85,7 +86,6 @@ def test_a_module_that_inherits_the_slots_of_a_python_class_stays_python() -> No
     assert python_only(trees, trees.keys()) == set()
 
 
-@pytest.mark.soak
 def test_the_modules_that_each_request_passes_through_are_compiled() -> None:
     """A Struct belongs in a module without much code. Small counters can be dataclasses."""
     assert [name for name in HOT.split() if f"nokv/{name}.py" not in compiled()] == []

@@ -24,10 +24,9 @@ from collections.abc import Iterator, Sequence
 from struct import Struct
 from typing import Final
 
-import msgspec
-
 from nokv.proto.frame import HEADER, HEADER_BYTES, Frame
-from nokv.proto.ids import Incarnation, LogIndex, Ts
+from nokv.proto.ids import LogIndex, Ts
+from nokv.proto.replication.origin import Origin as Origin
 
 COMMANDS: Final = 0x01
 COMPACT: Final = 0x02
@@ -38,17 +37,6 @@ ORIGIN: Final = Struct(">BQQQQQ")
 COMMIT_TS: Final = Struct(">Q")
 ORIGIN_BYTES: Final = ORIGIN.size
 COMMAND_OVERHEAD_BYTES: Final = COMMIT_TS.size
-
-
-class Origin(msgspec.Struct, frozen=True, gc=False):
-    """The proposer of an entry, and the epoch with which the entry was checked."""
-
-    marker: int
-    incarnation: Incarnation
-    sequence: int
-    version: int
-    conf_ver: int
-    ts_limit: Ts
 
 
 class EntryError(ValueError):

@@ -4,6 +4,7 @@ sync.
 - `log`          appends, flushes, syncs and replays records
 - `records`      the binary format of records
 - `segments`     the files of the log, and how a torn tail is distinguished from damage
+- `place`        the position of a record
 - `groups`       the positions of each group's live records
 - `reclaimer`    removes old segments
 - `entry_cache`  keeps recent entries in memory

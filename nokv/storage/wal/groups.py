@@ -17,25 +17,16 @@ from array import array
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from msgspec import Struct
-
 from nokv.proto.ids import LogIndex, RegionId, Term
 from nokv.proto.raft import ConfState, HardState
 from nokv.storage.engine import CorruptionError
 from nokv.storage.wal.entry_cache import CachedEntries
+from nokv.storage.wal.place import Place
 from nokv.storage.wal.records import decode_hard_state
 from nokv.storage.wal.segments import REMEDY
 
 NO_HARD_STATE: Final = HardState()
 NO_CONF_STATE: Final = ConfState()
-
-
-class Place(Struct, frozen=True, gc=False):
-    """The position of a record."""
-
-    segment: int
-    offset: int
-    length: int
 
 
 class SegmentUse:

@@ -24,7 +24,8 @@ from nokv.storage.disk import Disk
 from nokv.storage.engine import CorruptionError, OtherVersionError, OutOfSpaceError, StorageError
 from nokv.storage.wal.check import check_segments
 from nokv.storage.wal.entry_cache import EntryCache
-from nokv.storage.wal.groups import GroupIndex, GroupReplay, Place, SegmentTable
+from nokv.storage.wal.groups import GroupIndex, GroupReplay, SegmentTable
+from nokv.storage.wal.place import Place
 from nokv.storage.wal.records import (
     RECORD_OVERHEAD_BYTES,
     Head,

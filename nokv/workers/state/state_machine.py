@@ -35,6 +35,7 @@ from nokv.proto.ids import LATEST, Incarnation, RegionId, Ts
 from nokv.proto.kv import (
     WRITE_DECODERS,
     ChangesRequest,
+    CheckedScan,
     GcReply,
     GcRequest,
     GetRequest,
@@ -43,7 +44,6 @@ from nokv.proto.kv import (
     PrewriteRequest,
     ReadRequest,
     ResolveLockRequest,
-    ScanRequest,
     SequenceReply,
     SequenceRequest,
 )
@@ -139,13 +139,6 @@ class StateMachine(Protocol):
     def read(self, request: object) -> msgspec.Struct | None:
         """Evaluate a read. Returns a reply, a refusal, or None if the read cannot be answered yet."""
         ...
-
-
-class CheckedScan(ScanRequest, frozen=True):
-    """A scan that has arrived with low priority, such as the scan of a backup.
-
-    Such a scan is not urgent, so the engine checks the pages that it reads for damage.
-    """
 
 
 class RegionStateMachine:

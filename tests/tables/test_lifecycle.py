@@ -8,6 +8,7 @@ only `Index(version=)` can stop a running program. All other releases run side b
 import sqlite3
 from collections import Counter
 from contextlib import closing, suppress
+from functools import partial
 from random import Random
 from typing import NamedTuple
 
@@ -207,6 +208,30 @@ def test_every_lookup_is_right_or_raises_an_error(seeds):
 @pytest.mark.parametrize("seed", [120, 219], ids=["migrate", "create"])
 def test_a_call_that_has_found_a_wrong_index_leaves_it_unusable(seed):
     assert run([seed])["answers"]
+
+
+@pytest.mark.parametrize("is_local", [False, True])
+def test_migrate_leaves_no_stale_entries_of_an_interrupted_build(is_local):
+    def crash(_progress):
+        raise CrashError
+
+    with MemoryClient() as db:
+        table = partial(nokv.Table, db, "t", nokv.Json(Row), key=("shop", "id"))
+        indexes = {"price": nokv.Index("shop", "price", local=is_local)}
+        table().create()
+        table().put_many([Row("a", number, "", number, 0) for number in range(1, 10)])
+        with pytest.raises(CrashError):
+            table(indexes=indexes).create(on_progress=crash)
+        newer = table(indexes=indexes, migrations={2: nokv.Migration(to_cents, to_euros, changes=["price"])})
+
+        newer.migrate()
+
+        assert [row.price for row in newer.find("price", "a")] == list(range(100, 1000, 100))
+        assert newer.check().ok
+
+
+def test_migrate_repairs_an_index_that_was_begun_with_wrong_changes():
+    assert run([335])["answers"]
 
 
 @pytest.mark.slow

@@ -3,20 +3,27 @@
 Raising the version stops the older programs, so no record of an old version can appear among the keys that the
 conversion has already passed. The records are written with the usual `write`, so their entries and their expiry stay
 right.
+
+A write removes only the entries that it can attribute to the old record. An index on a changed field may have others,
+for example from a build that an older program has begun. So these indexes are cleaned before lookups use them again.
 """
 
-from typing import Any, TypeVar
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
 
 from msgspec import structs
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
+from nokv.client.key_range import KeyRange
 from nokv.tables._async import definitions
-from nokv.tables._async.batches import RecordJob, next_batch, run_step
-from nokv.tables._async.catalog import define_and_build, drop
+from nokv.tables._async.batches import BatchJob, RecordJob, next_batch, run_step
+from nokv.tables._async.catalog import DROP_PAGES, define_and_build, drop
 from nokv.tables._async.trials import confirm, retire, try_release
+from nokv.tables._async.walks import Walk
 from nokv.tables._async.writes import write
-from nokv.tables.definition import BuildPosition
+from nokv.tables.changes import is_stale
+from nokv.tables.definition import BuildPosition, Definition, primary_in
 from nokv.tables.errors import TableError
 from nokv.tables.releases.declaration import raised
 from nokv.tables.results import OnProgress
@@ -36,6 +43,9 @@ async def migrate(db: AsyncClient, schema: Schema[Any, R], on_progress: OnProgre
     for name in schema.replaced(definition):
         await drop(db, schema.layout, name)
     await _Conversion(schema, "", on_progress).finish(db)
+    for name in sorted(trial.migrated_indexes):
+        await _Cleaning(schema, name).run(db, None)
+    await _Completion(schema, "", None).finish(db)
     if trial.is_provisional or not trial.has_compared:
         await confirm(db, schema)
     await run_step(db, retire, schema, of_all=False)
@@ -54,6 +64,11 @@ async def _raise_version(tx: AsyncTxn, schema: Schema[Any, R]) -> None:
 
 
 class _Conversion(RecordJob[R]):
+    """Writes the older records again."""
+
+    async def at_end(self, tx: AsyncTxn, definition: Definition) -> None:
+        """A hook for the last batch, which has no record to convert."""
+
     async def batch(self, tx: AsyncTxn, cursor: int, size: int) -> tuple[int, bool]:
         schema = self.schema
         layout = schema.layout
@@ -67,13 +82,52 @@ class _Conversion(RecordJob[R]):
             return max(cursor, self.total), True
         batch = await next_batch(tx, layout, position, size)
         old = {primary: raw for primary, (_key, raw) in batch.records.items() if schema.versions.of(raw)[0] < newest}
-        # A write of the definition may have to wait until the readers' leases on it have ended. So only a batch without
-        # records to convert marks the migration as complete.
         if batch.is_last and not old:
-            complete = structs.replace(definition, oldest=newest)
-            await tx.write_many({layout.definition: complete.encode(), self.position_key: None})
+            await self.at_end(tx, definition)
             return batch.position.records, True
         converted = {primary: schema.records.converted(primary, raw) for primary, raw in old.items()}
         await write(tx, schema, converted, (), None, "keep_ttl")
         await tx.put(self.position_key, batch.position.encode())
         return batch.position.records, False
+
+
+class _Completion(_Conversion[R]):
+    """Confirms that no older record is left, and marks the migration as complete.
+
+    A write of the definition may have to wait until the readers' leases on it have ended. So the same transaction
+    writes no records.
+    """
+
+    async def at_end(self, tx: AsyncTxn, definition: Definition) -> None:
+        complete = structs.replace(definition, oldest=self.schema.versions.newest)
+        await tx.write_many({self.schema.layout.definition: complete.encode(), self.position_key: None})
+
+
+@dataclass
+class _Cleaning(BatchJob[KeyRange | None], Generic[R]):
+    """Deletes the stale entries of an index on plain fields. The cursor is the unread range, or None at first.
+
+    The job mostly reads, so it stores no position and starts over after a crash.
+    """
+
+    schema: Schema[Any, R]
+    index: str
+
+    async def batch(self, tx: AsyncTxn, cursor: KeyRange | None, size: int) -> tuple[KeyRange | None, bool]:
+        schema = self.schema
+        accepted, _position = await definitions.read_with_position(tx, schema, schema.layout.migration)
+        index = accepted.definition.maintained.get(self.index)
+        # A restore may have lowered the version. `_Completion` reports that.
+        if index is None or index.needs_function or accepted.definition.version < schema.versions.newest:
+            return cursor, True
+        prepared = await definitions.prepare(tx, schema, accepted, written=())
+        indexer = next(one for one in prepared.indexers if one.name == self.index)
+        walk = Walk(tx, indexer.place, cursor, limit=size, pages=DROP_PAGES)
+        primaries = {entry: primary_in(holder) async for entry, holder in walk}
+        prefix = schema.layout.records
+        records = await tx.get_many([prefix + primary for primary in primaries.values()])
+        for entry, primary in primaries.items():
+            if is_stale(schema, indexer, entry, primary, records.get(prefix + primary)):
+                # A writer that gives the record this value writes the entry too, and so conflicts with the delete.
+                await tx.delete(entry)
+        return walk.rest, walk.rest.is_empty

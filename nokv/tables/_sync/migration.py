@@ -6,20 +6,27 @@
 Raising the version stops the older programs, so no record of an old version can appear among the keys that the
 conversion has already passed. The records are written with the usual `write`, so their entries and their expiry stay
 right.
+
+A write removes only the entries that it can attribute to the old record. An index on a changed field may have others,
+for example from a build that an older program has begun. So these indexes are cleaned before lookups use them again.
 """
 
-from typing import Any, TypeVar
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
 
 from msgspec import structs
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
+from nokv.client.key_range import KeyRange
 from nokv.tables._sync import definitions
-from nokv.tables._sync.batches import RecordJob, next_batch, run_step
-from nokv.tables._sync.catalog import define_and_build, drop
+from nokv.tables._sync.batches import BatchJob, RecordJob, next_batch, run_step
+from nokv.tables._sync.catalog import DROP_PAGES, define_and_build, drop
 from nokv.tables._sync.trials import confirm, retire, try_release
+from nokv.tables._sync.walks import Walk
 from nokv.tables._sync.writes import write
-from nokv.tables.definition import BuildPosition
+from nokv.tables.changes import is_stale
+from nokv.tables.definition import BuildPosition, Definition, primary_in
 from nokv.tables.errors import TableError
 from nokv.tables.releases.declaration import raised
 from nokv.tables.results import OnProgress
@@ -39,6 +46,9 @@ def migrate(db: Client, schema: Schema[Any, R], on_progress: OnProgress) -> None
     for name in schema.replaced(definition):
         drop(db, schema.layout, name)
     _Conversion(schema, "", on_progress).finish(db)
+    for name in sorted(trial.migrated_indexes):
+        _Cleaning(schema, name).run(db, None)
+    _Completion(schema, "", None).finish(db)
     if trial.is_provisional or not trial.has_compared:
         confirm(db, schema)
     run_step(db, retire, schema, of_all=False)
@@ -57,6 +67,11 @@ def _raise_version(tx: Txn, schema: Schema[Any, R]) -> None:
 
 
 class _Conversion(RecordJob[R]):
+    """Writes the older records again."""
+
+    def at_end(self, tx: Txn, definition: Definition) -> None:
+        """A hook for the last batch, which has no record to convert."""
+
     def batch(self, tx: Txn, cursor: int, size: int) -> tuple[int, bool]:
         schema = self.schema
         layout = schema.layout
@@ -70,13 +85,52 @@ class _Conversion(RecordJob[R]):
             return max(cursor, self.total), True
         batch = next_batch(tx, layout, position, size)
         old = {primary: raw for primary, (_key, raw) in batch.records.items() if schema.versions.of(raw)[0] < newest}
-        # A write of the definition may have to wait until the readers' leases on it have ended. So only a batch without
-        # records to convert marks the migration as complete.
         if batch.is_last and not old:
-            complete = structs.replace(definition, oldest=newest)
-            tx.write_many({layout.definition: complete.encode(), self.position_key: None})
+            self.at_end(tx, definition)
             return batch.position.records, True
         converted = {primary: schema.records.converted(primary, raw) for primary, raw in old.items()}
         write(tx, schema, converted, (), None, "keep_ttl")
         tx.put(self.position_key, batch.position.encode())
         return batch.position.records, False
+
+
+class _Completion(_Conversion[R]):
+    """Confirms that no older record is left, and marks the migration as complete.
+
+    A write of the definition may have to wait until the readers' leases on it have ended. So the same transaction
+    writes no records.
+    """
+
+    def at_end(self, tx: Txn, definition: Definition) -> None:
+        complete = structs.replace(definition, oldest=self.schema.versions.newest)
+        tx.write_many({self.schema.layout.definition: complete.encode(), self.position_key: None})
+
+
+@dataclass
+class _Cleaning(BatchJob[KeyRange | None], Generic[R]):
+    """Deletes the stale entries of an index on plain fields. The cursor is the unread range, or None at first.
+
+    The job mostly reads, so it stores no position and starts over after a crash.
+    """
+
+    schema: Schema[Any, R]
+    index: str
+
+    def batch(self, tx: Txn, cursor: KeyRange | None, size: int) -> tuple[KeyRange | None, bool]:
+        schema = self.schema
+        accepted, _position = definitions.read_with_position(tx, schema, schema.layout.migration)
+        index = accepted.definition.maintained.get(self.index)
+        # A restore may have lowered the version. `_Completion` reports that.
+        if index is None or index.needs_function or accepted.definition.version < schema.versions.newest:
+            return cursor, True
+        prepared = definitions.prepare(tx, schema, accepted, written=())
+        indexer = next(one for one in prepared.indexers if one.name == self.index)
+        walk = Walk(tx, indexer.place, cursor, limit=size, pages=DROP_PAGES)
+        primaries = {entry: primary_in(holder) for entry, holder in walk}
+        prefix = schema.layout.records
+        records = tx.get_many([prefix + primary for primary in primaries.values()])
+        for entry, primary in primaries.items():
+            if is_stale(schema, indexer, entry, primary, records.get(prefix + primary)):
+                # A writer that gives the record this value writes the entry too, and so conflicts with the delete.
+                tx.delete(entry)
+        return walk.rest, walk.rest.is_empty

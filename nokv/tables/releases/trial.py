@@ -48,6 +48,11 @@ class Trial(Generic[R]):
         is_building = any(indexes[name].state == "building" for name in self.release.changed_indexes)
         return is_building or bool(self.wrong_indexes())
 
+    @property
+    def migrated_indexes(self) -> set[str]:
+        """The stored indexes whose values a pending migration changes."""
+        return self.release.searched.union(self.inferred.changed_indexes)
+
     def admit(self, *, is_strict: bool) -> None:
         """Decide whether `create` may continue.
 

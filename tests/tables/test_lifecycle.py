@@ -211,7 +211,7 @@ def test_a_call_that_has_found_a_wrong_index_leaves_it_unusable(seed):
 
 
 @pytest.mark.parametrize("is_local", [False, True])
-def test_migrate_leaves_no_stale_entries_of_an_interrupted_build(is_local):
+def test_migrate_leaves_no_stale_entries_of_a_build_with_wrong_changes(is_local):
     def crash(_progress):
         raise CrashError
 
@@ -220,18 +220,17 @@ def test_migrate_leaves_no_stale_entries_of_an_interrupted_build(is_local):
         indexes = {"price": nokv.Index("shop", "price", local=is_local)}
         table().create()
         table().put_many([Row("a", number, "", number, 0) for number in range(1, 10)])
+        wrong = nokv.Migration(to_cents, to_euros, changes=["marks"])
         with pytest.raises(CrashError):
-            table(indexes=indexes).create(on_progress=crash)
+            table(indexes=indexes, migrations={2: wrong}).create(on_progress=crash)
+        table().put(Row("a", 1, "", 0, 0))
+        table().delete(("a", 2))
         newer = table(indexes=indexes, migrations={2: nokv.Migration(to_cents, to_euros, changes=["price"])})
 
         newer.migrate()
 
-        assert [row.price for row in newer.find("price", "a")] == list(range(100, 1000, 100))
+        assert [row.price for row in newer.find("price", "a")] == [0, *range(300, 1000, 100)]
         assert newer.check().ok
-
-
-def test_migrate_repairs_an_index_that_was_begun_with_wrong_changes():
-    assert run([335])["answers"]
 
 
 @pytest.mark.slow

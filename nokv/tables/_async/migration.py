@@ -5,7 +5,7 @@ conversion has already passed. The records are written with the usual `write`, s
 right.
 
 A write removes only the entries that it can attribute to the old record. An index on a changed field may have others,
-for example from a build that an older program has begun. So these indexes are cleaned before lookups use them again.
+if an earlier release had a wrong `changes`. So these indexes are cleaned before lookups use them again.
 """
 
 from dataclasses import dataclass

@@ -85,17 +85,19 @@ def python_only(trees: Mapping[str, ast.Module], candidates: Set[str]) -> set[st
         if isinstance(node, ast.ClassDef)
     ]
     changed, inherited, python = set(CHANGED), set[str](), set(trees) - candidates
-    slotted = {name: module for module, name, _bases, node in classes if _has_slots(node)}
+    slotted: set[str] = set()  # the Python classes that declare or inherit slots
     known = -1
-    while known != len(changed) + len(inherited) + len(python):
-        known = len(changed) + len(inherited) + len(python)
+    while known != len(changed) + len(inherited) + len(python) + len(slotted):
+        known = len(changed) + len(inherited) + len(python) + len(slotted)
         for module, name, bases, node in classes:
             if bases & changed or _is_changed(node):
                 changed.add(name)
-            if name in changed | inherited or any(slotted.get(base) in python for base in bases):
+            if name in changed | inherited or bases & slotted:
                 python.add(module)
             if module in python:
                 inherited |= bases
+                if _has_slots(node) or bases & slotted:
+                    slotted.add(name)
     return python
 
 

@@ -77,9 +77,10 @@ def test_a_module_whose_class_is_inherited_in_a_python_module_stays_python() -> 
     assert python_only(trees, {"nokv.engine", "nokv.disk"}) == {"nokv.engine", "nokv.slow_engine", "nokv.slow_disk"}
 
 
-def test_a_module_that_inherits_the_slots_of_a_python_class_stays_python() -> None:
+@pytest.mark.parametrize("engine", ["Engine: __slots__ = ('a',)", "Base: __slots__ = ('a',)\nclass Engine(Base): ..."])
+def test_a_module_that_inherits_the_slots_of_a_python_class_stays_python(engine: str) -> None:
     trees = {
-        "nokv.engine": ast.parse("class Engine:\n    __slots__ = ('pairs',)"),
+        "nokv.engine": ast.parse(f"class {engine}"),
         "nokv.overlay": ast.parse("from nokv.engine import Engine\nclass Overlay(Engine): ..."),
     }
     assert python_only(trees, {"nokv.overlay"}) == {"nokv.engine", "nokv.overlay"}

@@ -240,14 +240,6 @@ def entries_of(schema: Schema[Any, R], indexer: Indexer[R], records: Mapping[byt
     return found
 
 
-def is_stale(schema: Schema[Any, R], indexer: Indexer[R], entry: bytes, primary: bytes, raw: bytes | None) -> bool:
-    """Whether the record of an entry is missing or has other entries. An unreadable record keeps its entries."""
-    try:
-        return raw is None or entry not in indexer.entries(schema.records.decoded(primary, raw))
-    except BAD_RECORD:
-        return False
-
-
 def missing_entries(
     indexer: Indexer[R], entries: list[tuple[bytes, bytes]], batch: Mapping[bytes, KV], stored: dict[bytes, bytes]
 ) -> tuple[Values, dict[bytes, KV]]:

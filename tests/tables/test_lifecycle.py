@@ -233,6 +233,25 @@ def test_migrate_leaves_no_stale_entries_of_a_build_with_wrong_changes(is_local)
         assert newer.check().ok
 
 
+def test_migrate_keeps_the_only_entry_of_a_record_that_it_reads_differently():
+    class Lowercase(Row):
+        def __post_init__(self):
+            self.email = self.email.lower()
+
+    with MemoryClient() as db:
+        table = partial(nokv.Table, db, "t", key=("shop", "id"))
+        indexes = {"email": nokv.Index("email", unique=True)}
+        steps = {2: nokv.Migration(lambda row: row | {"email": row["email"].strip()}, changes=["email"])}
+        table(nokv.Json(Row), indexes=indexes).create()
+        owner = table(nokv.Json(Row), indexes=indexes, migrations=steps)
+        row = Row("a", 1, "Upper", 0, 0)
+        owner.put(row)
+
+        table(nokv.Json(Lowercase), migrations=steps).migrate()
+
+        assert owner.find("email", "Upper").all() == [row]
+
+
 @pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(

@@ -1,6 +1,6 @@
 """Reads the records and the entries of a table for a check, in one snapshot. comparison.py compares them."""
 
-from collections.abc import Container
+from collections.abc import Container, Mapping
 from typing import Any, Final, TypeVar
 
 from nokv.client._async.snapshot import AsyncSnapshot
@@ -15,6 +15,7 @@ R = TypeVar("R")
 
 PAGE: Final = 4000
 """Pairs in one request of a scan."""
+FIRST_CHUNK: Final = 4
 CHUNK_RECORDS: Final = 1000
 CHUNK_BYTES: Final = 4 << 20
 """Limits for the records that one request fetches to verify their entries.
@@ -57,11 +58,17 @@ async def _follow_entries(snapshot: AsyncReadable, findings: Findings[R], name: 
     place = findings.places[name]
     records = findings.layout.records
     rest = place.range
-    size = 4
+    size = FIRST_CHUNK
     while not rest.is_empty:
         walk = Walk(snapshot, place, rest, limit=size)
         pairs = [pair async for pair in walk]
         found = await snapshot.get_many([records + primary_in(value) for _, value in pairs])
         rest = walk.rest
-        size = max(1, min(2 * size, CHUNK_RECORDS, size * CHUNK_BYTES // (1 + sum(map(len, found.values())))))
+        size = next_chunk_size(size, found)
         findings.add_followed(name, pairs, found)
+
+
+def next_chunk_size(size: int, found: Mapping[bytes, bytes]) -> int:
+    """How many records to fetch next, after a request for `size` records has returned `found`."""
+    found_bytes = sum(map(len, found.values()))
+    return max(1, min(2 * size, CHUNK_RECORDS, size * CHUNK_BYTES // (1 + found_bytes)))

@@ -5,11 +5,11 @@ conversion has already passed. The records are written with the usual `write`, s
 right.
 
 A write removes only the entries that it can attribute to the old record. An index on a changed field may have others,
-if an earlier release had a wrong `changes`. So these indexes are cleaned before lookups use them again.
+if programs of both versions have written it during its build. `_Cleaning` deletes them before lookups use the index.
 """
 
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from msgspec import structs
 
@@ -19,12 +19,13 @@ from nokv.client.key_range import KeyRange
 from nokv.tables._async import definitions
 from nokv.tables._async.batches import BatchJob, RecordJob, next_batch, run_step
 from nokv.tables._async.catalog import DROP_PAGES, define_and_build, drop
+from nokv.tables._async.check import FIRST_CHUNK, next_chunk_size
 from nokv.tables._async.trials import confirm, retire, try_release
 from nokv.tables._async.walks import Walk
 from nokv.tables._async.writes import write
-from nokv.tables.changes import is_stale
 from nokv.tables.definition import BuildPosition, Definition, primary_in
 from nokv.tables.errors import TableError
+from nokv.tables.indexes import BAD_RECORD, Indexer
 from nokv.tables.releases.declaration import raised
 from nokv.tables.results import OnProgress
 from nokv.tables.schema import Schema
@@ -44,7 +45,7 @@ async def migrate(db: AsyncClient, schema: Schema[Any, R], on_progress: OnProgre
         await drop(db, schema.layout, name)
     await _Conversion(schema, "", on_progress).finish(db)
     for name in sorted(trial.migrated_indexes):
-        await _Cleaning(schema, name).run(db, None)
+        await _Cleaning(schema, name).run(db, _CleaningCursor())
     await _Completion(schema, "", None).finish(db)
     if trial.is_provisional or not trial.has_compared:
         await confirm(db, schema)
@@ -103,9 +104,15 @@ class _Completion(_Conversion[R]):
         await tx.write_many({self.schema.layout.definition: complete.encode(), self.position_key: None})
 
 
+class _CleaningCursor(NamedTuple):
+    rest: KeyRange | None = None
+    """The unread part of the index. None stands for the whole index."""
+    chunk_size: int = FIRST_CHUNK
+
+
 @dataclass
-class _Cleaning(BatchJob[KeyRange | None], Generic[R]):
-    """Deletes the stale entries of an index on plain fields. The cursor is the unread range, or None at first.
+class _Cleaning(BatchJob[_CleaningCursor], Generic[R]):
+    """Deletes the surplus entries of an index in which each record must have exactly one entry.
 
     The job mostly reads, so it stores no position and starts over after a crash.
     """
@@ -113,21 +120,40 @@ class _Cleaning(BatchJob[KeyRange | None], Generic[R]):
     schema: Schema[Any, R]
     index: str
 
-    async def batch(self, tx: AsyncTxn, cursor: KeyRange | None, size: int) -> tuple[KeyRange | None, bool]:
+    async def batch(self, tx: AsyncTxn, cursor: _CleaningCursor, size: int) -> tuple[_CleaningCursor, bool]:
         schema = self.schema
         accepted, _position = await definitions.read_with_position(tx, schema, schema.layout.migration)
+        if accepted.definition.version < schema.versions.newest:  # after a restore, which `_Completion` reports
+            return cursor, True
         index = accepted.definition.maintained.get(self.index)
-        # A restore may have lowered the version. `_Completion` reports that.
-        if index is None or index.needs_function or accepted.definition.version < schema.versions.newest:
+        if index is None or index.needs_function or not index.has_one_entry:
             return cursor, True
         prepared = await definitions.prepare(tx, schema, accepted, written=())
         indexer = next(one for one in prepared.indexers if one.name == self.index)
-        walk = Walk(tx, indexer.place, cursor, limit=size, pages=DROP_PAGES)
+        size = min(size, cursor.chunk_size)
+        walk = Walk(tx, indexer.place, cursor.rest, limit=size, pages=DROP_PAGES)
         primaries = {entry: primary_in(holder) async for entry, holder in walk}
         prefix = schema.layout.records
         records = await tx.get_many([prefix + primary for primary in primaries.values()])
         for entry, primary in primaries.items():
-            if is_stale(schema, indexer, entry, primary, records.get(prefix + primary)):
+            raw = records.get(prefix + primary)
+            if raw is None or await self._has_other_entry(tx, indexer, entry, primary, raw):
                 # A writer that gives the record this value writes the entry too, and so conflicts with the delete.
                 await tx.delete(entry)
-        return walk.rest, walk.rest.is_empty
+        return _CleaningCursor(walk.rest, next_chunk_size(size, records)), walk.rest.is_empty
+
+    async def _has_other_entry(
+        self, tx: AsyncTxn, indexer: Indexer[R], entry: bytes, primary: bytes, raw: bytes
+    ) -> bool:
+        """Whether this program computes another entry for the record, and the index has that entry too.
+
+        The only entry of a record must stay, because it may come from a program with other validators or defaults.
+        """
+        try:
+            own = indexer.entries(self.schema.records.decoded(primary, raw))
+        except BAD_RECORD:
+            return False
+        if entry in own:
+            return False
+        stored = await tx.get_many(own, isolation="serializable")
+        return primary in map(primary_in, stored.values())

@@ -3,7 +3,7 @@
 # ruff: noqa
 """Reads the records and the entries of a table for a check, in one snapshot. comparison.py compares them."""
 
-from collections.abc import Container
+from collections.abc import Container, Mapping
 from typing import Any, Final, TypeVar
 
 from nokv.client._sync.snapshot import Snapshot
@@ -18,6 +18,7 @@ R = TypeVar("R")
 
 PAGE: Final = 4000
 """Pairs in one request of a scan."""
+FIRST_CHUNK: Final = 4
 CHUNK_RECORDS: Final = 1000
 CHUNK_BYTES: Final = 4 << 20
 """Limits for the records that one request fetches to verify their entries.
@@ -60,11 +61,17 @@ def _follow_entries(snapshot: Readable, findings: Findings[R], name: str) -> Non
     place = findings.places[name]
     records = findings.layout.records
     rest = place.range
-    size = 4
+    size = FIRST_CHUNK
     while not rest.is_empty:
         walk = Walk(snapshot, place, rest, limit=size)
         pairs = [pair for pair in walk]
         found = snapshot.get_many([records + primary_in(value) for _, value in pairs])
         rest = walk.rest
-        size = max(1, min(2 * size, CHUNK_RECORDS, size * CHUNK_BYTES // (1 + sum(map(len, found.values())))))
+        size = next_chunk_size(size, found)
         findings.add_followed(name, pairs, found)
+
+
+def next_chunk_size(size: int, found: Mapping[bytes, bytes]) -> int:
+    """How many records to fetch next, after a request for `size` records has returned `found`."""
+    found_bytes = sum(map(len, found.values()))
+    return max(1, min(2 * size, CHUNK_RECORDS, size * CHUNK_BYTES // (1 + found_bytes)))

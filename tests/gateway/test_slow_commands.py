@@ -276,6 +276,7 @@ async def test_a_client_that_gives_up_leaves_a_shared_transaction_to_the_identic
         assert await other + await gateway("LLEN q") == [1, 1]
 
 
+@pytest.mark.pure_python
 async def test_a_large_command_gets_its_reply_before_its_locks_are_removed(monkeypatch):
     gateway, gate, clean_up_now = MemoryGateway(), Gate(), BackgroundCommits.clean_up_now
 

@@ -146,10 +146,12 @@ def test_every_change_of_the_leader_is_reported(db: MemoryClient, clock: ManualC
     leaders = Election(db, KEY).leaders()
     with nokv.deadline(10):
         assert next(leaders) is None
-        with nokv.deadline(0.02), pytest.raises(nokv.TimeoutError):
+        with nokv.deadline(0.02), pytest.raises((nokv.TimeoutError, nokv.UnavailableError)):  # it may still connect
             next(leaders)
         assert ada.acquire()
         assert next(leaders) == "ada"
+        with nokv.deadline(0.02), pytest.raises(nokv.TimeoutError):
+            next(leaders)
         ada.renew()
         clock.advance(20)
         assert next(leaders) is None

@@ -149,6 +149,7 @@ def test_a_copy_or_a_checking_scan_notices_a_leaf_that_has_lost_keys(stored, pos
                 list(reader.scan(WRITE, b"", b""))
 
 
+@pytest.mark.pure_python
 def test_an_engine_that_fails_after_it_has_begun_its_transaction_does_not_hang(stored, monkeypatch):
     def refuse(*_arguments):
         raise lmdb.CorruptedError("root page")

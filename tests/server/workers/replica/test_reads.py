@@ -111,6 +111,7 @@ def test_a_read_also_waits_for_its_own_index() -> None:
     assert reads.take(TERM, LogIndex(7), 1001) == ([one], [])
 
 
+@pytest.mark.pure_python
 def test_reads_without_an_answer_keep_their_order() -> None:
     """A pass that answers thousands of reads would delay heartbeats, and the lease would expire before the replies are
     sent."""

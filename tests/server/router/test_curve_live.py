@@ -56,6 +56,14 @@ def gets_in(rig: Rig, keys: KeyPair | None, **options: object) -> bool:
     return answered
 
 
+def assert_gets_in(rig: Rig, keys: KeyPair) -> None:
+    """Wait only for the reply. `gets_in` may take the late end of an earlier connection for this client's refusal."""
+    client = rig.client(keys=keys, greet=False)
+    client.send(hello(0))
+    wait_until(lambda: client.poll(0), "the router answers the client")
+    client.close()
+
+
 def replace_clients(folder: Path, text: str) -> None:
     """Replace the list in one step. Otherwise the router, which checks it every 20 ms, could find it empty twice."""
     (folder / "new").write_text(text)
@@ -162,7 +170,7 @@ def test_a_damaged_list_changes_nothing(rig: Rig, folder: Path, caplog: pytest.L
     rig.manifest()
     replace_clients(folder, "garbage\n")
     wait_until(lambda: "not changed" in caplog.text, "the router logs that the file is invalid")
-    assert gets_in(rig, CLIENT)
+    assert_gets_in(rig, CLIENT)
 
 
 def test_an_invalid_line_concerns_only_its_own_key(rig: Rig, folder: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -171,7 +179,7 @@ def test_an_invalid_line_concerns_only_its_own_key(rig: Rig, folder: Path, caplo
     wait_until(lambda: gets_in(rig, STRANGER), "the file is read again")
     replace_clients(folder, f"{CLIENT.public.decode()}\n{STRANGER.public.decode()} UNTIL=2020-12-31\n")
     wait_until(lambda: not gets_in(rig, STRANGER), "the key is withdrawn")
-    assert gets_in(rig, CLIENT)
+    assert_gets_in(rig, CLIENT)
     assert "clients.allow:2: " in caplog.text
 
 

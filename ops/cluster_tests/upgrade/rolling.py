@@ -39,8 +39,8 @@ from ops.cluster_tests.load import POLL_S, SHOWN, WAIT_S, unequal_regions
 from ops.cluster_tests.program import Log, Program, Skipped
 from ops.cluster_tests.upgrade import new_features, redis_collections
 
-LAST_RELEASE: Final = "a40a290408b26ccbe633b14a7203f193a17225e5"
-"""The commit of version 0.6.0. Each release replaces this commit with its own."""
+LAST_RELEASE: Final = "37c2479c521d9bec67320431a814cdc4f7deccc0"
+"""The commit of version 0.7.0. Each release replaces this commit with its own."""
 ROOT: Final = Path(__file__).parents[3]
 CLIENT: Final = Path(__file__).with_name("client.py")
 HOLD_VARIABLE: Final = variable_of(HOLD_SETTING)

@@ -8,6 +8,9 @@ A key, value or bound whose type the field does not have is refused, because it 
 check uses the declared type of the field if there is one (records/field_types.py). Otherwise the check reads stored
 keys, and refuses the argument if all of them have other types. Once a stored key has the argument's type, the program
 remembers the type and skips this read.
+
+In a union, a type that only the selected kinds exclude gets a warning. An error would be wrong if another release gives
+the field to a further kind.
 """
 
 from collections.abc import Iterable, Iterator
@@ -187,13 +190,20 @@ def type_probes(order: Order, rows: Iterable[Row]) -> Iterator[TypeProbe]:
     """
     asked = set()
     for row in rows:
+        if len(row.columns) > len(order.index.fields) and not row.is_bound:
+            order.warn_of_width(row.columns)
         for position, column in enumerate(row.columns):
             if (position, type(column)) in order.declared:
                 continue
             given = values.type_name(column)
-            if given is None or (use := (position, given)) in order.types_found or use in asked:
+            if given is None:
                 continue
             types = order.checked_types(position, column)
+            if any(given not in names for names in types.by_kind.values()):
+                order.warn_of_type(row.columns, position)
+            use = (position, given)
+            if use in order.types_found or use in asked:
+                continue
             # Fields of dicts often mix types, and a program may look up a value that no record has yet. So an exact
             # value for an index field is not checked against the stored keys, unless it is a datetime.
             is_computed = order.index.has_function and position >= len(order.index.fields)

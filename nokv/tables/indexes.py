@@ -19,7 +19,7 @@ from nokv.tables.definition import (
     Layout,
     StoredField,
 )
-from nokv.tables.errors import RecordError, TableError, UniqueError, call_program, subject
+from nokv.tables.errors import Mistakes, RecordError, TableError, UniqueError, call_program, subject
 from nokv.tables.records.codec import NewRecord, Record, RecordCodec, not_kept
 from nokv.tables.records.field_types import UNKNOWN, FieldTypes
 from nokv.tables.records.fields import Fields, MissingFieldError, Rows, elements_of
@@ -155,7 +155,9 @@ class Order:
     If `name` is None, it describes the keys of the records.
     """
 
-    def __init__(self, layout: Layout, name: str | None, index: IndexDefinition, types: Sequence[FieldTypes]) -> None:
+    def __init__(
+        self, layout: Layout, name: str | None, index: IndexDefinition, types: Sequence[FieldTypes], mistakes: Mistakes
+    ) -> None:
         self.layout: Final = layout
         self.name: Final = name
         self.index: Final = index
@@ -166,16 +168,17 @@ class Order:
         self.declared: Final = {
             (position, kind)
             for position, field in enumerate(types)
-            for type_name in field.names
+            for type_name in field.names.intersection(*field.by_kind.values())
             for kind in values.CLASSES.get(type_name, ())
             if field.is_declared
         }
-        """The pairs (position of a column, class) that the record type allows. Such values need no type check."""
+        """The pairs (position of a column, class) that all kinds allow. Such values need no type check."""
         self.types_found: Final[set[tuple[int, str]]] = set()
         """The position and name of each type that a lookup has found in stored keys."""
         self.is_compared = False
         """Whether the stored keys were compared with the declared types."""
         self._types = types
+        self._mistakes = mistakes
 
     def types_of(self, position: int) -> FieldTypes:
         """The types of a column."""
@@ -188,6 +191,24 @@ class Order:
         if given is not None and given not in types.names:
             raise self.wrong_type(position, column, types.names)
         return types
+
+    def warn_of_type(self, columns: Sequence[object], position: int) -> None:
+        """Log a warning if no kind that a lookup selects has the type of the column at `position`."""
+        column = columns[position]
+        given = values.type_name(column)
+        conditions = {**self.index.constants, **dict(zip(self.index.fields, columns, strict=False))}
+        expected = self.types_of(position).expected(conditions)
+        if given not in expected:
+            self._mistakes.warn((self.name, position, given), str(self.wrong_type(position, column, expected)))
+
+    def warn_of_width(self, columns: Sequence[object]) -> None:
+        """Log a warning for an exact lookup with more columns than fields, unless the keys can have more columns."""
+        index = self.index
+        if index.has_function or (self.is_flat and "tuple" in self.types_of(0).expected({})):
+            return
+        text = f"is ordered by ({', '.join(index.fields)}), but {columns!r:.80} stands for {len(columns)} fields"
+        remedy = "for several values of one field, write AnyOf(*values)"
+        self._mistakes.warn((self.name, "width"), f"{subject(self.layout.name, self.name)} {text}: {remedy}")
 
     def wrong_type(self, position: int, column: object, expected: Iterable[str]) -> TypeError:
         """The error for a lookup whose `column` has none of the `expected` types."""
@@ -367,7 +388,7 @@ class SearchedOrder(Order):
     """
 
     def __init__(self, order: Order, indexer: Indexer[Any], key_fields: tuple[str, ...]) -> None:
-        super().__init__(order.layout, order.name, order.index, order._types)
+        super().__init__(order.layout, order.name, order.index, order._types, order._mistakes)
         self.indexer: Final = indexer
         self.key_fields: Final = key_fields
         """The fields of the primary key. A lookup with a value for the first field searches only one partition."""

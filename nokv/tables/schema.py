@@ -21,7 +21,7 @@ from nokv.tables.definition import (
     StoredField,
     checked_name,
 )
-from nokv.tables.errors import IndexNotReadyError, TableError, subject
+from nokv.tables.errors import IndexNotReadyError, Mistakes, TableError, subject
 from nokv.tables.history import History
 from nokv.tables.indexes import (
     UNSEEN,
@@ -78,6 +78,7 @@ class Schema(Generic[K, R]):
         self.cache: Final = DefinitionCache[R](any(index.definition.local for index in indexes.values()))
         self.dropped_here: Final[set[str]] = set()
         """The indexes that this object has dropped, so that its `create` may add them again."""
+        self.mistakes: Final = Mistakes()
         self._orders: dict[str | None, Order] = {}
 
         for fields in (self.key.fields, *(index.definition.used_fields for index in indexes.values())):
@@ -224,7 +225,7 @@ class Schema(Generic[K, R]):
         if checked_name("an index", name) in self.indexes:
             return self.order(name, self.indexes[name].definition)
         if accepted is None or name not in accepted.definition.indexes:
-            return Order(self.layout, name, UNSEEN, ())
+            return Order(self.layout, name, UNSEEN, (), self.mistakes)
         stored = accepted.definition.indexes[name].in_state("ready")
         return self.order(name, self.in_own_names(stored, accepted.definition))
 
@@ -271,7 +272,7 @@ class Schema(Generic[K, R]):
         order = self._orders.get(name)
         if order is None or order.index != index:
             types = [field_types(self.record_type, self.codec_name, field, index.each) for field in index.fields]
-            order = self._orders[name] = Order(self.layout, name, index, types)
+            order = self._orders[name] = Order(self.layout, name, index, types, self.mistakes)
         return order
 
     @cached_property

@@ -1,6 +1,7 @@
 """Tagged unions of Structs as the record type."""
 
 from typing import Any
+from uuid import UUID
 
 import pytest
 from msgspec import Struct
@@ -126,3 +127,61 @@ def test_a_migration_and_a_build_handle_all_kinds(db: MemoryClient) -> None:
 
     assert desk.find("state", "a").all() == [Comment("a", 2), Ticket("a", 1)]
     assert_correct(desk)
+
+
+class Invoice(Item, tag="invoice"):
+    customer: UUID
+    number: str = "1"
+
+
+ADA = UUID(int=1)
+
+
+@pytest.mark.parametrize(
+    ("index", "right", "wrong", "named"),
+    [
+        (nokv.Index("customer"), [ADA], [str(ADA)], str(ADA)),
+        (nokv.Index("customer"), [None], [nokv.AnyOf("ada", "adam")], "'ada"),
+        (nokv.Index("tags", each="tags"), ["x"], [17], "17"),
+        (STATE, ["a", nokv.AnyOf("open", "late")], ["a", nokv.AnyOf(("open", "late"))], "('open', 'late')"),
+        (nokv.Index("state"), [nokv.AnyOf("open", "late")], [nokv.AnyOf(("open", "late"))], "('open', 'late')"),
+        (nokv.Index("number", where={"kind": "ticket"}), [7], ["7"], "'7'"),
+        (nokv.Index("kind", "number"), ["invoice", "1"], ["ticket", "7"], "'7'"),
+    ],
+)
+def test_a_lookup_with_a_type_that_no_selected_kind_has_warns_once(
+    db: MemoryClient, caplog: pytest.LogCaptureFixture, index: Any, right: Any, wrong: Any, named: str
+) -> None:
+    desk = created(db, Ticket | Invoice, one=index, other=index, tags=nokv.Index("tags"))
+    desk.put_many([Ticket("a", 1, number=7, tags=("x", "y")), Invoice("a", 2, ADA)])
+    assert desk.find("one", *right).count() == desk.find("tags", ("x", "y")).count() == 1
+    assert not caplog.messages
+
+    for _ in range(2):
+        assert desk.find("one", *wrong).all() == []
+        assert desk.find("other", *wrong).count() == 0
+
+    assert [named in text for text in caplog.messages] == [True, True]
+
+
+@pytest.mark.parametrize(("field", "value"), [("kind", "Ticket"), ("state", 17), ("customer", str(ADA))])
+def test_a_where_that_no_kind_can_match_warns_once(
+    db: MemoryClient, caplog: pytest.LogCaptureFixture, field: str, value: object
+) -> None:
+    created(db, Ticket | Invoice).put(Ticket("a", 1))
+
+    desk = created(db, Ticket | Invoice, some=nokv.Index("id", where={field: value}))
+    desk.put(Invoice("a", 2, ADA))
+
+    assert desk.find("some").all() == []
+    assert sum(f"where has {value!r}" in text for text in caplog.messages) == 1
+
+
+def test_an_index_for_the_kind_of_another_release_gets_no_warning(
+    db: MemoryClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    created(db, Ticket | Comment, comments=nokv.Index("id", where={"kind": "comment"}))
+
+    created(db, Ticket).put(Ticket("a", 1))
+
+    assert "selects no record" not in caplog.text

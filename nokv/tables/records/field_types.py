@@ -18,7 +18,7 @@ import msgspec
 from msgspec import NODEFAULT, UNSET, Struct, UnsetType
 
 from nokv.tables import values
-from nokv.tables.definition import FORMATS, CodecName, StoredField
+from nokv.tables.definition import FORMATS, CodecName, StoredField, Tag
 from nokv.tables.inference import may_change
 from nokv.tables.records.kinds import has_field, kinds_of, tag_field_of
 from nokv.tables.records.stored_types import EMPTY_FACTORIES
@@ -39,6 +39,19 @@ class FieldTypes(NamedTuple):
     tuple_depth: int = 0
     """How deeply tuples can be nested at the start of a value: 1 for `(a, b)`, and 2 for `((a, b), c)`."""
     is_always_tuple: bool = False
+    by_kind: Mapping[Tag | None, frozenset[str]] = {}
+    """The types in each kind that has the field, by its tag. The key None stands for all records that have the field.
+
+    These may be fewer than `names`, which allows any type if a member of a union lacks the field.
+    """
+    tag_field: str | None = None
+
+    def expected(self, conditions: Mapping[str, object]) -> frozenset[str]:
+        """The types of the field in the records that have these values of fields, which may include the tag."""
+        tag = conditions.get(self.tag_field or "")
+        if isinstance(tag, Tag) and tag in self.by_kind:
+            return self.by_kind[tag]
+        return self.by_kind.get(None, self.names)
 
 
 UNKNOWN: Final = FieldTypes(frozenset(values.TYPE_NAMES.values()), False)
@@ -81,12 +94,29 @@ def steps_of(field: str, each: str | bool = False) -> list[str]:
 
 def field_types(record_type: object, codec: CodecName, field: str, each: str | bool = False) -> FieldTypes:
     """The types of a field."""
-    hints = [leaf.hint for leaf in _leaves(record_type, field, each)]
+    hints = _hints(record_type, field, each)
     parts = [_types(hint, _UNTYPED[codec]) for hint in hints]
     depths = [_tuple_depth(hint) for hint in hints]
     names = frozenset(name for part in parts for name in part.names)
     is_declared = all(part.is_declared for part in parts)
-    return FieldTypes(names, is_declared, max(depths, default=0), min(depths, default=0) > 0)
+
+    kinds = kinds_of(record_type)
+    hints_by_kind = {tag: _hints(kind, field, each) for tag, kind in kinds.items()}
+    by_kind = {}
+    for tag, own in [(None, hints), *hints_by_kind.items()]:
+        present = [hint for hint in own if hint is not _Gap.LACKING]
+        if present:
+            by_kind[tag] = frozenset(name for hint in present for name in _types(hint, _UNTYPED[codec]).names)
+    tag_field = tag_field_of(next(iter(kinds.values()), None))
+    return FieldTypes(names, is_declared, max(depths, default=0), min(depths, default=0) > 0, by_kind, tag_field)
+
+
+def literal_values(record_type: object, field: str) -> list[object]:
+    """All values that a tag or a field with a Literal type can have. The list is empty for other fields."""
+    hints = [hint for hint in _hints(record_type, field, each=False) if hint is not _Gap.LACKING]
+    if any(get_origin(hint) is not Literal for hint in hints):
+        return []
+    return [value.value if isinstance(value, Enum) else value for hint in hints for value in get_args(hint)]
 
 
 def lacks(record_type: object, field: str, each: str | bool = False) -> bool:
@@ -136,6 +166,10 @@ def _leaves(record_type: object, field: str, each: str | bool) -> list[_Leaf]:
     return [_Leaf(_Gap.UNKNOWN, None)]
 
 
+def _hints(record_type: object, field: str, each: str | bool) -> list[Any]:
+    return [leaf.hint for leaf in _leaves(record_type, field, each)]
+
+
 def _follow(hint: Any, steps: list[str], level: int, defaults: Mapping[int, object] | None) -> Iterator[_Leaf]:
     """The members of the type at the end of a path, except None. `hint` is the type before the step `level`."""
     origin = get_origin(hint)
@@ -173,7 +207,8 @@ def _follow_attribute(
     name, known = steps[level], {name for base in kind.__mro__ for name in getattr(base, "__annotations__", ())}
     if issubclass(kind, Struct) and name == tag_field_of(kind) and not hasattr(kind, name):
         config = kind.__struct_config__
-        for leaf in _follow(type(config.tag), steps, level + 1, None if config.array_like else defaults):
+        tag_type = Literal[config.tag] if level + 1 == len(steps) else type(config.tag)
+        for leaf in _follow(tag_type, steps, level + 1, None if config.array_like else defaults):
             yield leaf._replace(path=(name, *leaf.path))
         return
     if name not in known:

@@ -12,7 +12,7 @@ from nokv.tables.definition import Annex, Definition, IndexDefinition, IndexStat
 from nokv.tables.errors import TableError, log, subject
 from nokv.tables.history import History
 from nokv.tables.indexers import Indexers
-from nokv.tables.records.field_types import field_types, lacks, unsupported_type
+from nokv.tables.records.field_types import field_types, lacks, literal_values, unsupported_type
 from nokv.tables.schema import Schema
 
 R = TypeVar("R")
@@ -103,6 +103,7 @@ def missing_indexes(
             _check_declaration(schema, name, declared)
             if not schema.waits_for_migration(declared, definition):
                 missing[name] = declared.renamed(partial(schema.versions.name_in, definition.version))
+        _warn_of_where(schema, name)
     return missing
 
 
@@ -121,6 +122,24 @@ def _check_declaration(schema: Schema[Any, R], name: str | None, index: IndexDef
         names = field_types(record_type, schema.codec_name, field).names
         if value is not None and values.type_name(value) not in names:
             raise UsageError(f"{owner}: where has {value!r} for {field!r}, whose type is {' or '.join(sorted(names))}")
+
+
+def _warn_of_where(schema: Schema[Any, R], name: str) -> None:
+    """Log a warning for each value in the `where` of a declared index that no record of this program can have."""
+    constants = schema.indexes[name].definition.constants
+    for field, value in constants.items():
+        if value is None:
+            continue
+        literals = literal_values(schema.record_type, field)
+        types = field_types(schema.record_type, schema.codec_name, field).expected(constants)
+        if literals and value not in literals:
+            fault = f"is always {' or '.join(dict.fromkeys(map(repr, literals)))}"
+        elif types and values.type_name(value) not in types:
+            fault = f"has the type {' or '.join(sorted(types))}"
+        else:
+            continue
+        text = f"selects no record of this program: where has {value!r:.80}, but the field {field!r} {fault}"
+        schema.mistakes.warn((name, "where", field), f"{subject(schema.layout.name, name)} {text}")
 
 
 def unfinished_drops(schema: Schema[Any, R], definition: Definition) -> list[str | None]:

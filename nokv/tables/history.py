@@ -4,7 +4,7 @@ This is a stored format. Clients of NoKV 0.5 use it too, and they remove the fie
 write the history.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from fnmatch import fnmatchcase
 from hashlib import blake2b
 from typing import Final, Literal, Self
@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Struct, structs
 
 RELEASES_MAX: Final = 16
-"""The most record types, and the most migrations, that a history keeps. `History.passed` may be twice as long."""
+"""The most record types, migrations, and codes of one index that a history keeps. `passed` may be twice as long."""
 
 
 def digest(*parts: object) -> str:
@@ -99,6 +99,14 @@ class Suspect(Struct, frozen=True, array_like=True):
     entry: bytes
 
 
+class StartedCode(Struct, frozen=True, array_like=True):
+    """The hash of the code with which a release has computed the values of an index."""
+
+    code: str
+    agreed_after: tuple[str, ...] = ()
+    """The other hashes that had started when a comparison found that this code agrees with the stored entries."""
+
+
 class MigrationIdentity(Struct, frozen=True):
     """Identifies a migration, so that a later release can notice that it was edited.
 
@@ -140,6 +148,38 @@ class History(Struct, frozen=True, omit_defaults=True):
     index_codes: dict[str, str] = {}
     """For each index, a hash of the code that computes its values in the release that has called `create` last."""
     suspects: list[Suspect] = []
+    started_codes: dict[str, list[StartedCode]] = {}
+    """The hashes of each index without a function that has had several `index_codes`, ordered by their last start.
+
+    A client of 0.7 drops this field, which only causes further comparisons.
+    """
+
+    def codes_of(self, index: str) -> dict[str, tuple[str, ...]]:
+        """Map each hash of an index to its `StartedCode.agreed_after`, in the order of the last starts."""
+        if index in self.started_codes:
+            return {one.code: one.agreed_after for one in self.started_codes[index]}
+        return {self.index_codes[index]: ()} if index in self.index_codes else {}
+
+    def trusts(self, index: str, code: str) -> bool:
+        """Whether this code has started before, and trusts all hashes that have started since.
+
+        Two hashes trust each other once each has agreed with the stored entries after the other's start.
+        """
+        agreed_after = self.codes_of(index)
+        for other in reversed(agreed_after):
+            if other == code:
+                return True
+            if code not in agreed_after[other] or other not in agreed_after.get(code, ()):
+                return False
+        return False
+
+    def with_code(self, index: str, code: str, agreed_after: Iterable[str]) -> Self:
+        """The history after a release has started with this code for an index."""
+        others = [item for item in self.codes_of(index).items() if item[0] != code]
+        kept = dict([*others, (code, tuple(agreed_after))][-RELEASES_MAX:])
+        started = [StartedCode(one, tuple(sorted((kept.keys() - {one}) & set(after)))) for one, after in kept.items()]
+        started_codes = self.started_codes | {index: started} if others else self.started_codes
+        return structs.replace(self, index_codes=self.index_codes | {index: code}, started_codes=started_codes)
 
     def with_findings_of(self, other: "History") -> Self:
         """This history, with the pinned and searched indexes and the suspects of another history too."""

@@ -72,19 +72,21 @@ async def _collect(view: AsyncReadable, release: Release[R], *, with_dry_run: bo
         async for key, raw in Walk(view, schema.layout.record_place, page=PAGE):
             dry_run.add(key[len(schema.layout.records) :], raw)
         names = release.doubtful & release.doubtful_by_type.union(indexer.name for indexer in dry_run.tried)
+
     converts = with_dry_run or release.may_convert
-    mismatches = await _find_mismatches(view, release, names) if names and converts else {}
+    compared = schema.without_conversions() if names and not converts else schema
+    findings = Findings(compared, release.definition, release.annex)
+    if names:
+        await compare(view, findings, names)
+    mismatches = {name: wrong[0][0] for name, wrong in findings.wrong_entries.items()} if converts else {}
     if not with_dry_run:
         mismatches = _without_inherited(release, mismatches)
-    suspects = await _find_suspects(view, release, names) if names and not converts else []
+    suspects = [] if converts else _suspects(schema, findings, names)
+    agreed = names.difference(findings.wrong_entries, findings.report(0).unchecked)
+
     inferred = inference.result(dry_run.paths, release.indexed_fields() if release.is_new or dry_run.older else ())
-    return Trial(release, dry_run, inferred, mismatches, suspects, [], has_compared=converts or not release.unproved)
-
-
-async def _find_mismatches(view: AsyncReadable, release: Release[R], names: set[str]) -> dict[str, Difference]:
-    findings = Findings(release.schema, release.definition, release.annex)
-    await compare(view, findings, names)
-    return {name: wrong[0][0] for name, wrong in findings.wrong_entries.items()}
+    has_compared = converts or not release.unproved
+    return Trial(release, dry_run, inferred, mismatches, suspects, [], has_compared=has_compared, agreed=agreed)
 
 
 def _without_inherited(release: Release[R], mismatches: dict[str, Difference]) -> dict[str, Difference]:
@@ -105,14 +107,11 @@ def _without_inherited(release: Release[R], mismatches: dict[str, Difference]) -
     return refused
 
 
-async def _find_suspects(view: AsyncReadable, release: Release[R], names: set[str]) -> list[Suspect]:
-    """Compare indexes with the stored records, without applying the migrations.
+def _suspects(schema: Schema[Any, R], findings: Findings[R], names: set[str]) -> list[Suspect]:
+    """Evaluate a comparison of the indexes `names` that has not applied the migrations.
 
     An entry that differs is only a suspect, because it may agree with the record after the migrations.
     """
-    schema = release.schema
-    findings = Findings(schema.without_conversions(), release.definition, release.annex)
-    await compare(view, findings, names)
     if not findings.report(0).ok:
         text = "%s has changed indexes (%s) that only its migrations can verify: call plan()"
         log.warning(text, subject(schema.layout.name), ", ".join(sorted(names)))

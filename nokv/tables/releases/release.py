@@ -9,7 +9,7 @@
       has changed beside such a migration       calls a declared migration. The differences become suspects
 
 The history remembers the fingerprints of the releases that have passed. An index is compared again if a release with
-other code for this index has started since then.
+other code for this index has started since then, unless their validators trust each other (`History.trusts`).
 """
 
 from collections.abc import Iterator
@@ -117,9 +117,11 @@ class Release(Generic[R]):
         names = set() if self._has_started else self.changed_defaults.copy()
         for name in self.doubtful & self.schema.index_codes.keys():
             # No hash is stored if the index had plain fields, or if a client of 0.6 has written the history. A missing
-            # hash counts as a change only at the first start of the release.
+            # or trusted hash counts as a change only at the first start of the release.
             stored = self.history.index_codes.get(name)
-            if stored != self.schema.index_codes[name] and (stored is not None or not self._has_started):
+            own = self.schema.index_codes[name]
+            is_trusted = self._has_started and (stored is None or self.history.trusts(name, own))
+            if stored != own and not is_trusted:
                 names.add(name)
         return names & self.doubtful & self.schema.indexes.keys()
 

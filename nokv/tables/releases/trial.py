@@ -3,7 +3,7 @@
 The package documentation has the table of refusals, failures and obstacles.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final, Generic, TypeVar
 
@@ -40,6 +40,8 @@ class Trial(Generic[R]):
     duplicates: list[NokvError]
     has_compared: bool
     """Whether all indexes in `Release.unproved` were compared with the converted records."""
+    agreed: set[str]
+    """The indexes that were compared with the records, and have no wrong or suspect entry."""
 
     @property
     def is_provisional(self) -> bool:
@@ -135,9 +137,30 @@ class Trial(Generic[R]):
         passed.append(release.fingerprint(definition))
         if self.has_compared and (release.doubtful or release.schema.index_codes):
             passed.append(release.code_fingerprint(definition))
-        known = history.index_codes | release.schema.index_codes
-        codes = {name: code for name, code in known.items() if name in definition.maintained}
-        return structs.replace(history, passed=list(dict.fromkeys(passed))[-2 * RELEASES_MAX :], index_codes=codes)
+        history = structs.replace(history, passed=list(dict.fromkeys(passed))[-2 * RELEASES_MAX :])
+        return self._with_codes(history, definition)
+
+    def _with_codes(self, history: History, definition: Definition) -> History:
+        """Add the hashes of this release's indexes to the history, and remove those of dropped indexes."""
+        release = self.release
+        for name, code in release.schema.index_codes.items():
+            agreed_after: Iterable[str]
+            if name in self.agreed:
+                # Use the history of the trial's snapshot, because another release may have started since.
+                agreed_after = release.history.codes_of(name)
+            elif name in release.to_compare:
+                agreed_after = ()
+            else:
+                agreed_after = history.codes_of(name).get(code, ())
+            history = history.with_code(name, code, agreed_after)
+
+        codes = {name: code for name, code in history.index_codes.items() if name in definition.maintained}
+        # Only hashes of validators gain trust, because they also cover code for other fields. Two index functions may
+        # agree only until the next write. Earlier comparisons say nothing about an index that is built again.
+        indexes = release.definition.indexes
+        kept = {name for name, index in indexes.items() if index.state == "ready" and not index.needs_function}
+        started = {name: one for name, one in history.started_codes.items() if name in codes and name in kept}
+        return structs.replace(history, index_codes=codes, started_codes=started)
 
     @property
     def _table(self) -> str:

@@ -11,6 +11,7 @@ one job may have different ranges, because programs often compute a range from t
 - A `delete` with a wider range than the job begins again at the first key. A wider `update` cannot begin again: the
   job's own change may have moved a record into the added range, and the record would be changed twice. So the `update`
   continues at the position, with a warning.
+- A job that has reached the last key begins again only for a wider `delete` without `once=True`.
 """
 
 from hashlib import blake2b
@@ -35,9 +36,11 @@ KEY_OVERHEAD_BYTES: Final = 56
 
 
 class JobCall:
-    """The arguments of one call of a job. `label` names the job in messages."""
+    """The arguments of one call of a job. `label` names the job in messages. `Selection.delete` explains `once`."""
 
-    def __init__(self, label: str, index: str | None, bounds: Bounds, *, deletes: bool, has_filter: bool) -> None:
+    def __init__(
+        self, label: str, index: str | None, bounds: Bounds, *, deletes: bool, has_filter: bool, once: bool | None
+    ) -> None:
         self.label: Final = label
         conditions = [("AnyOf", *value.values) if isinstance(value, AnyOf) else value for value in bounds.equal]
         if has_filter:
@@ -46,6 +49,7 @@ class JobCall:
         self.selection: Final = JobSelection(call, _encoded(bounds.start), _encoded(bounds.end))
         self._bounds = bounds
         self._deletes = deletes
+        self._once = once
 
     def position(self, raw: bytes | None) -> BuildPosition:
         """The position at which this call continues, given the job's stored position `raw`.
@@ -62,11 +66,14 @@ class JobCall:
         if not job or job.call != own.call or KeyRange(own.start, own.end).within(job.start, job.end).is_empty:
             text = "was begun with another method or selection: use a new name, or call forget_job()"
             raise UsageError(f"{self.label} {text}")
+        if stored.last == END and (self._once or not self._deletes):
+            return stored
+
         end = max(job.end, own.end) if job.end and own.end else b""
         widened = structs.replace(stored, selection=JobSelection(own.call, min(job.start, own.start), end))
         if self._deletes and widened != stored:
             return structs.replace(widened, last=b"")
-        return stored if stored.last == END else widened
+        return widened
 
     def covers(self, position: BuildPosition) -> bool:
         """Whether this call selects the whole range of the job."""
@@ -84,14 +91,20 @@ class JobCall:
     def warning(self, raw: bytes, *, has_skipped: bool) -> str | None:
         """The warning to log for a call that finds this stored position, or None."""
         position = self.position(raw)
-        job = BuildPosition.decode(raw).selection
+        stored = BuildPosition.decode(raw)
+        job = stored.selection
         assert job
         own = KeyRange(self.selection.start, self.selection.end)
+        if stored.last == END and position.last != END and self._once is None:
+            return (
+                "was complete, and begins again because its range has grown: "
+                "pass once=True to keep it complete, or once=False to repeat it without this warning"
+            )
         if position.last == END and not has_skipped:
-            return "was already complete: for new work, use a new name or call forget_job()"
+            return None if self._once else "was already complete: for new work, use a new name or call forget_job()"
         if position.last == END and not self.covers(position):
             return "was already complete for an earlier call, and has records left in a wider range"
-        if not self._deletes and own.within(job.start, job.end) != own:
+        if position.last and own.within(job.start, job.end) != own:
             return "may skip records outside the range with which it has begun"
         return None
 

@@ -352,3 +352,41 @@ async def test_asyncio_awaits_the_function() -> None:
         assert await even.update(lambda user, tx: count(user, tx), with_tx=True) == 2
         assert await even.page(5) == ([User(0, age=230), User(2, age=230)], None)
         assert await db.get(b"calls") == b"4"
+
+
+# ---- delete ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("once", "left", "warnings"), [(None, [], 1), (False, [], 0), (True, [0, 2], 0)])
+def test_once_decides_whether_a_complete_delete_begins_again(
+    users: Users, caplog: pytest.LogCaptureFixture, once: bool | None, left: list[int], warnings: int
+) -> None:
+    users.put(User(1))
+    users.scan(end=2).delete(job="j")
+    users.put_many([User(0), User(2)])
+
+    assert users.scan(end=3).delete(job="j", once=once) == 3 - len(left)
+
+    assert ids(users.scan()) == left
+    assert ["once=True" in text for text in caplog.messages] == [True] * warnings
+    assert users.jobs()["j"].is_complete
+
+
+@pytest.mark.parametrize("once", [None, False, True])
+def test_an_interrupted_delete_handles_all_of_a_wider_range_without_a_warning(
+    users: Users, caplog: pytest.LogCaptureFixture, once: bool | None
+) -> None:
+    users.put_many(map(User, range(300)))
+    with pytest.raises(ZeroDivisionError):
+        users.scan(start=5).delete(job="j", once=once, on_progress=lambda _progress: 1 / 0)
+
+    assert users.scan().delete(job="j", once=once) == 300
+    assert not caplog.messages
+
+
+def test_once_without_a_job_deletes_nothing(users: Users) -> None:
+    users.put(User(1))
+
+    with pytest.raises(nokv.UsageError, match="without a job"):
+        users.scan().delete(once=True)
+    assert users.count() == 1

@@ -238,14 +238,24 @@ class AsyncSelection(Generic[R]):
         change = Change(self._entries, self._filter, function, with_tx=with_tx)
         return await change_selection(self._target, change, job, on_progress)
 
-    async def delete(self, *, job: str | None = None, on_progress: OnProgress = None) -> int:
+    async def delete(self, *, job: str | None = None, once: bool | None = None, on_progress: OnProgress = None) -> int:
         """Remove the records, and return their number.
 
         See `update`. A `job` starts over from the first record if it is called with a wider range than before.
+
+        Args:
+            once: whether a complete `job` stays complete if the range has grown, as with `end=datetime.now()`. By
+                default, the job begins again and logs a warning. With False, it begins again without the warning.
+
+        Raises:
+            UsageError: `once` is true without a `job`, or as in `update`.
         """
+        if once and job is None:
+            raise UsageError("once=True was given without a job: pass job=NAME, under which the table stores the state")
+        change = Change(self._entries, self._filter, None)
         # Mark the requests as freeing space; otherwise a full disk would refuse to store the job's position.
         with draining():
-            return await change_selection(self._target, Change(self._entries, self._filter, None), job, on_progress)
+            return await change_selection(self._target, change, job, on_progress, once=once)
 
     async def _read(self, cursor: EntryCursor | MergedCursor, limit: int) -> list[Hit]:
         """Read one chunk of an iteration. This is a separate method so that `observed` reports each chunk."""

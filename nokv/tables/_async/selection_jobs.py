@@ -36,7 +36,9 @@ A slow function gets smaller batches, because other writers of these records mus
 """
 
 
-async def change_selection(target: Target, change: "Change[R]", name: str | None, on_progress: OnProgress) -> int:
+async def change_selection(
+    target: Target, change: "Change[R]", name: str | None, on_progress: OnProgress, *, once: bool | None = None
+) -> int:
     """Apply a change to the selected records, and return their number. `name` is the name of the job."""
     report = _checked_callback(on_progress)
     if isinstance(target, AsyncTxn) and name is None:
@@ -47,7 +49,7 @@ async def change_selection(target: Target, change: "Change[R]", name: str | None
         raise UsageError("a snapshot is read-only, and a transaction has no job: use the table of a client")
     # With `with_tx`, the user's function may read other keys, and expects the client's isolation level.
     isolation = target.config.isolation if change.with_tx else "snapshot"
-    job = _SelectionJob(change, uuid4().hex if name is None else name, report, isolation)
+    job = _SelectionJob(change, uuid4().hex if name is None else name, report, isolation, once=once)
     try:
         return (await job.run(target, _Cursor())).records
     except BaseException as error:
@@ -263,7 +265,13 @@ class _SelectionJob(BatchJob[_Cursor], Generic[R]):
     timeouts_max = FAILED_READS_MAX
 
     def __init__(
-        self, change: Change[R], name: str, report: Callable[[BuildProgress], object], isolation: Isolation
+        self,
+        change: Change[R],
+        name: str,
+        report: Callable[[BuildProgress], object],
+        isolation: Isolation,
+        *,
+        once: bool | None,
     ) -> None:
         entries = change.entries
         layout = entries.schema.layout
@@ -276,7 +284,12 @@ class _SelectionJob(BatchJob[_Cursor], Generic[R]):
         self._change = change
         self._entries: Reader[R] = entries
         self._call = JobCall(
-            label, entries.index, entries.bounds, deletes=change.function is None, has_filter=change.matches is not None
+            label,
+            entries.index,
+            entries.bounds,
+            deletes=change.function is None,
+            has_filter=change.matches is not None,
+            once=once,
         )
         self._report = report
 

@@ -39,7 +39,9 @@ A slow function gets smaller batches, because other writers of these records mus
 """
 
 
-def change_selection(target: Target, change: "Change[R]", name: str | None, on_progress: OnProgress) -> int:
+def change_selection(
+    target: Target, change: "Change[R]", name: str | None, on_progress: OnProgress, *, once: bool | None = None
+) -> int:
     """Apply a change to the selected records, and return their number. `name` is the name of the job."""
     report = _checked_callback(on_progress)
     if isinstance(target, Txn) and name is None:
@@ -50,7 +52,7 @@ def change_selection(target: Target, change: "Change[R]", name: str | None, on_p
         raise UsageError("a snapshot is read-only, and a transaction has no job: use the table of a client")
     # With `with_tx`, the user's function may read other keys, and expects the client's isolation level.
     isolation = target.config.isolation if change.with_tx else "snapshot"
-    job = _SelectionJob(change, uuid4().hex if name is None else name, report, isolation)
+    job = _SelectionJob(change, uuid4().hex if name is None else name, report, isolation, once=once)
     try:
         return (job.run(target, _Cursor())).records
     except BaseException as error:
@@ -266,7 +268,13 @@ class _SelectionJob(BatchJob[_Cursor], Generic[R]):
     timeouts_max = FAILED_READS_MAX
 
     def __init__(
-        self, change: Change[R], name: str, report: Callable[[BuildProgress], object], isolation: Isolation
+        self,
+        change: Change[R],
+        name: str,
+        report: Callable[[BuildProgress], object],
+        isolation: Isolation,
+        *,
+        once: bool | None,
     ) -> None:
         entries = change.entries
         layout = entries.schema.layout
@@ -279,7 +287,12 @@ class _SelectionJob(BatchJob[_Cursor], Generic[R]):
         self._change = change
         self._entries: Reader[R] = entries
         self._call = JobCall(
-            label, entries.index, entries.bounds, deletes=change.function is None, has_filter=change.matches is not None
+            label,
+            entries.index,
+            entries.bounds,
+            deletes=change.function is None,
+            has_filter=change.matches is not None,
+            once=once,
         )
         self._report = report
 

@@ -103,6 +103,8 @@ class SessionState:
         self.library = Library()
         self.library_name = b""
         self.library_version = b""
+        self.wants_notices = False
+        """Whether the client has asked for maintenance notices."""
         self.has_subscribed = self.has_sent_info = False
         self.is_closing = False
         """Whether the client has sent QUIT. Requests after QUIT are ignored."""
@@ -131,6 +133,11 @@ class SessionState:
         """Whether the client skips unknown push messages. A client that does not skip them may mistake them for
         replies."""
         return self.library.skips_pushes and self.protocol == 3 and not self.has_subscribed
+
+    @property
+    def takes_notices(self) -> bool:
+        """Whether maintenance notices keep the client from timing out (clients/signs.py)."""
+        return self.wants_notices and self.library.takes_notices and self.ignores_pushes
 
     def end_transaction(self) -> None:
         """Forget the MULTI block and the watched keys."""

@@ -69,7 +69,7 @@ class RequestTimer:
         self._active_s = self._now()
 
     def prolong(self, extra_s: float) -> None:
-        """Record that a large request has made progress."""
+        """Record that a large request has made progress, or that the gateway repeats a request for its client."""
         due_s = max(self.prolonged_s, self._now() + self.limit_s + extra_s)
         self.prolonged_s = min(due_s, self._active_s + LARGE_REQUEST_S)
 

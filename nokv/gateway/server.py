@@ -19,7 +19,7 @@ import fcntl
 import resource
 import termios
 import time
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -27,7 +27,7 @@ from typing import Final, NoReturn, cast
 
 from nokv import LimitError
 from nokv.gateway import tcp
-from nokv.gateway.clients.pipeline import WRITES, effects_of
+from nokv.gateway.clients.pipeline import WRITES, Stage, effects_of
 from nokv.gateway.clients.presence import CLOSED_S, CONNECTED, DISCONNECTED, Presence, State
 from nokv.gateway.clients.signs import HELD_REPLIES_MAX, SIGN_S, Signs
 from nokv.gateway.clients.stalls import TICK_S, Stalls
@@ -190,7 +190,13 @@ class Server:
         return share if share.assign(f"host {host}" if self._logins.users.login_required else EVERYBODY) else None
 
     def session(
-        self, timer: RequestTimer, presence: Presence, share: Share, addresses: tuple[str, str], outlet: Outlet
+        self,
+        timer: RequestTimer,
+        presence: Presence,
+        share: Share,
+        addresses: tuple[str, str],
+        outlet: Outlet,
+        sends_signs: Callable[[], bool],
     ) -> Session:
         """The session of a new connection."""
         session_id = next(self._ids)
@@ -205,6 +211,7 @@ class Server:
             addresses=addresses,
             sessions=self.sessions,
             outlet=outlet,
+            sends_signs=sends_signs,
         )
         self.sessions[session_id] = session
         return session
@@ -268,7 +275,7 @@ class Connection(asyncio.Protocol):
         metrics.active += 1
         addresses = _address(transport.get_extra_info("peername")), _address(transport.get_extra_info("sockname"))
         self._session = self._server.session(
-            self._timer, self._presence, self._share, addresses, Outlet(self._push, self.abort)
+            self._timer, self._presence, self._share, addresses, Outlet(self._push, self.abort), self._sends_signs
         )
         self._session.pipeline.unparsed = self._requests
         self._server.connections[self._session.id] = self
@@ -362,9 +369,15 @@ class Connection(asyncio.Protocol):
             return
         is_needed = session.pipeline.needs_signs or self._timer.prolonged_s
         if is_needed and self._signs.quiet_ticks and not self._is_replying and self._cluster_progresses():
-            self._transport.write(self._signs.next_sign(session.protocol, may_push=session.ignores_pushes))
+            as_notice = session.pipeline.stage is Stage.WAITING
+            sign = self._signs.next_sign(session.protocol, may_push=session.ignores_pushes, as_notice=as_notice)
+            self._transport.write(sign)
         self._signs.quiet_ticks += 1
         self._sign_timer = self._loop.call_later(SIGN_S, self._send_sign)
+
+    def _sends_signs(self) -> bool:
+        """Whether signs of life would reach the client in an outage. A client that cannot finish sending reads none."""
+        return self._server.progress is None and self._is_reading and self._presence.state is State.OPEN
 
     def _cluster_progresses(self) -> bool:
         """With `fails_fast`, each sign of life after the first sign needs an answer of the cluster."""
@@ -419,7 +432,14 @@ class Connection(asyncio.Protocol):
             await self._close()
 
     def _report_dropped(self) -> None:
-        """Send an error for a command that was dropped after a stall, because its client may still read."""
+        """Send an error for a command that was dropped after a stall, because its client may still read.
+
+        A library may close its sending side to reconnect, and then repeats the commands without a reply. If that is
+        safe, it gets no error. Even TRYAGAIN would make ioredis abort the rest of a pipeline or a MULTI block.
+        """
+        may_repeat = self._session.pipeline.is_invited or not self._session.library.repeats_pipelines
+        if may_repeat and not self._presence.may_be_applied:
+            return
         if self._left_in_stall() and not self._is_replying and not self._transport.is_closing():
             for reply in self._signs.release(0):
                 self._transmit(encode(reply, self._session.protocol))

@@ -21,6 +21,7 @@ from nokv.client._async.interface import tenant
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError
 from nokv.gateway.blocking import BLOCKING, execute_blocking
 from nokv.gateway.call import MultiBlock, Request, Scope, SessionState
+from nokv.gateway.clients.pipeline import Stage
 from nokv.gateway.clients.presence import Presence
 from nokv.gateway.command_info import COMMAND_INFO
 from nokv.gateway.commands.connection import REDIS_VERSION, checked_name
@@ -63,7 +64,11 @@ _WAITING: Final = BLOCKING | SUBSCRIBING
 
 
 class Session(SessionState):
-    """The requests of one connection. See SessionState for the arguments. Without `login`, there are no users."""
+    """The requests of one connection. See SessionState for the arguments. Without `login`, there are no users.
+
+    Args:
+        sends_signs: whether signs of life would reach the client now, even in an outage.
+    """
 
     def __init__(
         self,
@@ -78,6 +83,7 @@ class Session(SessionState):
         addresses: tuple[str, str] = ("", ""),
         sessions: Mapping[int, SessionState] | None = None,
         outlet: Outlet = NO_OUTLET,
+        sends_signs: Callable[[], bool] = lambda: False,
     ) -> None:
         login = login or Login(Logins(Users(time.monotonic), metrics), addresses[0])
         share = share or Share(Resources(1))
@@ -86,6 +92,7 @@ class Session(SessionState):
             metrics, timer, presence, login, share, session_id, addresses, sessions, commands.now_ms(), outlet
         )
         self.commands: Final = commands
+        self._sends_signs: Final = sends_signs
         self._time_slice = share.time_slice()
 
     # ---- requests ---------------------------------------------------------------------------------------------------
@@ -120,11 +127,15 @@ class Session(SessionState):
                 if replies is None:
                     alone_until = end
                     continue
+                if await self._wait_to_repeat(replies[0]):
+                    continue
                 yield self._answered(requests[at:end], replies)
             at = end
 
     def is_plain(self, request: Request) -> bool:
         """Whether a request is a command on keys that needs no login, no prefix, no MULTI and no subscription."""
+        if self.pipeline.stage is not Stage.UNAPPLIED and self.takes_notices:  # it may need `_wait_to_repeat`
+            return False
         has_state = self.multi is not None or self.subscriber.topics or self.database.prefix
         return not (has_state or self.login.users.login_required or may_name_database(request)) and _can_join(request)
 
@@ -143,9 +154,18 @@ class Session(SessionState):
             requests, list(map(self.login.shown, replies)) if self.login.users.login_required else replies
         )
 
+    async def _wait_to_repeat(self, reply: Reply) -> bool:
+        """Pause and return True if the gateway repeats a failed request for its client (clients/pipeline.py)."""
+        if not (self.takes_notices and self._sends_signs() and self.pipeline.waits_after(reply)):
+            return False
+        self.timer.prolong(RETRY_S)
+        await asyncio.sleep(RETRY_S)
+        return self.timer.left_s() > 0 and self._sends_signs()
+
     def _answered(self, requests: Sequence[Request], replies: Sequence[Reply]) -> Sequence[Reply]:
         """Record the replies of requests that have run together, and return the replies to send."""
         self.timer.answered(replies)
+        self.presence.answered()
         return self.pipeline.answered(requests, replies) if self.library.repeats_pipelines else replies
 
     def _is_restricted(self, name: bytes) -> bool:
@@ -336,13 +356,19 @@ class Session(SessionState):
             raise CommandError("EXECABORT Transaction discarded because of previous errors.")
         requests = [request for request, _database in multi.requests]
         check = partial(self._check_start, requests, [database for _request, database in multi.requests], watched)
-        reply: Reply = await self._wait_for_rate(requests)
-        if reply is None:
+
+        async def attempt() -> Reply:
+            if (refusal := await self._wait_for_rate(requests)) is not None:
+                return refusal
             database = self.database
             reply = await self.commands.transaction(self, multi.requests, watched, check)
             if not isinstance(reply, list):  # a SELECT in a failed transaction has no effect
                 self.database = database
-            reply = list(map(self.login.shown, reply)) if isinstance(reply, list) else self.login.shown(reply)
+            return list(map(self.login.shown, reply)) if isinstance(reply, list) else self.login.shown(reply)
+
+        reply = await attempt()
+        while await self._wait_to_repeat(reply):
+            reply = await attempt()
         return self._answered(requests, [reply])[0]
 
     async def _discard(self, _request: Request) -> Reply:

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from nokv.gateway.clients.pipeline import PART_BYTES_MIN
+from nokv.gateway.clients.pipeline import PART_BYTES_MIN, PART_GAP_S_MAX
 from nokv.gateway.request_timer import REQUEST_S, RequestTimer
 from nokv.gateway.resp import Requests
 from nokv.gateway.session import TOO_LATE, Session
@@ -18,11 +18,10 @@ class Client:
         self.gateway = gateway
         self.session = Session(gateway.commands, gateway.metrics, RequestTimer(gateway.clock))
 
-    async def send(self, *lines, waits_s=0):
+    async def send(self, *lines, waits_s=0, quiet_s=0):
         """The last reply to requests that have waited for the cluster."""
         self.session.timer.resumed()
-        for line in lines:
-            self.session.pipeline.received(len(line), 0)
+        self.session.pipeline.received(sum(map(len, lines)), quiet_s)
         self.session.pipeline.parsed([words_of(line) for line in lines])
         self.gateway.clock.advance(waits_s)
         return (await self.gateway(*lines, session=self.session))[-1]
@@ -68,6 +67,14 @@ async def test_the_next_part_of_a_long_pipeline_is_never_invited(client):
     assert await client.send(*PART) == 2 * len(PART)
     client.session.pipeline.drained(is_watching=False)
     assert (await client.send("GET n", "GET n", waits_s=REQUEST_S + 1)).startswith("ERR ")
+
+
+@pytest.mark.parametrize(("waits_s", "code"), [(0, "ERR "), (REQUEST_S + 1, "TRYAGAIN ")], ids=["committed", "refused"])
+async def test_a_part_renews_the_time_for_the_next_part_unless_it_is_refused(client, waits_s, code):
+    for part_waits_s in 0, waits_s:
+        await client.send(*PART, waits_s=part_waits_s, quiet_s=0.6 * PART_GAP_S_MAX)
+        client.session.pipeline.drained(is_watching=False)
+    assert (await client.send(*PART, waits_s=REQUEST_S + 1, quiet_s=0.6 * PART_GAP_S_MAX)).startswith(code)
 
 
 async def test_a_command_with_further_bytes_behind_it_counts_as_the_next_part(client):

@@ -374,6 +374,9 @@ def _fence(results: _Results, *, is_late: bool) -> None:
         for job in abandoned:
             job.fail(ConnectionError("the client has given up"))
         raise _SeparateError
+    for job, _replies in results:
+        if not job.only_reads:
+            job.session.presence.passed_fence()
 
 
 def _may_reserve(jobs: Sequence[Job], keys: Sequence[bytes]) -> bool:

@@ -14,6 +14,8 @@ class Library(NamedTuple):
     """Whether the library may close only its sending side. If it never does, a close means that it has given up."""
     skips_pushes: bool = False
     """Whether the library ignores unknown push messages, so that the gateway can send them as signs of life."""
+    takes_notices: bool = False
+    """Whether the library takes any number of maintenance notices (signs.py), if it has asked for them."""
     repeats_pipelines: bool = True
     """Whether an error of one command may make the library repeat all commands that it has sent together."""
     checks_role: bool = False
@@ -23,6 +25,7 @@ class Library(NamedTuple):
 
 
 LIBRARIES: Final = {
+    rb"redis-py\S* (8\.[2-9]|8\.\d\d|9|\d\d)": Library(may_half_close=False, skips_pushes=True, takes_notices=True),
     rb"redis-py\S* ([89]|\d\d)": Library(may_half_close=False, skips_pushes=True),
     rb"redis-py": Library(may_half_close=False),
     rb"ioredis": Library(repeats_pipelines=False, checks_role=True),

@@ -7,6 +7,9 @@ The protocol does not mark the end of a pipeline. The gateway considers a pipeli
 replies. But a library sends a long pipeline in parts, and the gateway may answer one part before the next part arrives.
 So several commands that follow a long pipeline together count as its next part. A single command or a MULTI block
 counts as a new call of the program, which must be able to repeat it.
+
+Such a presumed part is usually a new pipeline. Its client must not repeat it, so the gateway repeats its failed
+requests instead, if signs of life can keep the client waiting.
 """
 
 from collections.abc import Sequence
@@ -14,7 +17,7 @@ from enum import Enum
 from typing import Final
 
 from nokv.gateway.command_info import COMMAND_INFO
-from nokv.gateway.resp import ClusterError, Reply, Requests
+from nokv.gateway.resp import MAY_BE_APPLIED, ClusterError, Reply, Requests
 
 Request = Sequence[bytes]
 
@@ -25,7 +28,10 @@ HARMFUL: Final = READS | WRITES
 AWAITED: Final = 4
 """Marks a request that is harmless to repeat, but whose client still gets signs of life (signs.py)."""
 PART_GAP_S_MAX: Final = 30.0
-"""After a silence of more than this time, requests begin a new pipeline instead of continuing the previous pipeline."""
+"""After a silence of more than this time, requests begin a new pipeline instead of continuing the previous pipeline.
+
+Refused parts do not end the silence. A library reports the first error of a pipeline, so it ignores a later invitation.
+"""
 PART_BYTES_MIN: Final = 6000
 """redis-py and valkey-py collect this many bytes of a pipeline before they send a part."""
 _REPEATABLE: Final = frozenset({b"SETEX", b"PSETEX", b"MSET", b"FLUSHDB", b"FLUSHALL"})
@@ -45,6 +51,12 @@ class Stage(Enum):
     INVITED = "a reply has invited a repetition, so no harmful write may start"
     APPLIED = "it would apply a write twice, so no reply may invite it"
     CONTINUED = "a long pipeline was applied and answered, and its next part may follow"
+    PRESUMED = "these requests may be that next part, so no reply may invite a repetition"
+    WAITING = "a request of the presumed part has failed, and the gateway repeats it"
+    REFUSED = "a reply has told the client not to repeat the pipeline"
+
+
+_UNREPEATABLE: Final = (Stage.APPLIED, Stage.PRESUMED, Stage.WAITING, Stage.REFUSED)
 
 
 class Pipeline:
@@ -59,16 +71,26 @@ class Pipeline:
         self._received_bytes = 0
         self._commands = 0
         """The answered commands. A MULTI block counts as one."""
+        self._previous = Stage.UNAPPLIED
+        """The stage in which the previous pipeline or part has ended."""
+        self._gap_s = 0.0
+        """The silence that PART_GAP_S_MAX limits."""
 
     @property
     def needs_signs(self) -> bool:
         """Whether the client should be kept from timing out."""
         return self.effects == HARMFUL or bool(self.effects & AWAITED)
 
+    @property
+    def is_invited(self) -> bool:
+        """Whether this pipeline or the previous one was invited to repeat, and a repetition still does no harm."""
+        return self.stage is Stage.INVITED or (self.stage is Stage.UNAPPLIED and self._previous is Stage.INVITED)
+
     def received(self, size_bytes: int, quiet_s: float) -> None:
         """Record that `size_bytes` have arrived after a silence of `quiet_s` seconds."""
         self._received_bytes += size_bytes
-        if quiet_s > PART_GAP_S_MAX and self.stage is Stage.CONTINUED:
+        self._gap_s = self._gap_s + quiet_s if self._previous is Stage.REFUSED else quiet_s
+        if self._gap_s > PART_GAP_S_MAX and self.stage is Stage.CONTINUED:
             self.stage = Stage.UNAPPLIED
 
     def parsed(self, requests: Sequence[Request]) -> None:
@@ -77,22 +99,32 @@ class Pipeline:
             self.effects |= effects_of(request)
         if self.stage is Stage.CONTINUED and len(requests) > 1:
             begins_with_block = not self._commands and requests[0][0].upper() == b"MULTI"
-            self.stage = Stage.UNAPPLIED if begins_with_block else Stage.APPLIED
+            self.stage = Stage.UNAPPLIED if begins_with_block else Stage.PRESUMED
 
     def refuses(self, requests: Sequence[Request]) -> bool:
         """Whether requests must not start, because the client will repeat them."""
         return self.effects & HARMFUL == HARMFUL and self.stage is Stage.INVITED and _has_write(requests)
 
+    def waits_after(self, reply: Reply) -> bool:
+        """Decide whether the gateway repeats a request instead of sending this reply."""
+        if not invites_repetition(reply) or str(reply).endswith(MAY_BE_APPLIED) or not self._is_presumed_part():
+            return False
+        self.stage = Stage.WAITING
+        return True
+
     def answered(self, requests: Sequence[Request], replies: Sequence[Reply]) -> Sequence[Reply]:
         """Record the replies of requests that have run together, and return the replies to send."""
-        self._commands += len(replies)
         # Requests that run together fail together, so the first reply stands for all replies.
         if isinstance(replies[0], ClusterError) and invites_repetition(replies[0]):
-            if self.stage is Stage.APPLIED or (self.stage is Stage.CONTINUED and self._has_several_commands()):
-                return list(map(_without_invitation, replies))
-            self.stage = Stage.INVITED
+            if self.stage in _UNREPEATABLE or self._is_presumed_part():
+                self.stage = Stage.REFUSED
+                replies = list(map(_without_invitation, replies))
+            else:
+                self.stage = Stage.INVITED
         elif self.effects & HARMFUL == HARMFUL and _has_write(requests):
             self.stage = Stage.APPLIED
+            self._gap_s = 0.0
+        self._commands += len(replies)
         return replies
 
     def drained(self, *, is_watching: bool) -> None:
@@ -102,15 +134,19 @@ class Pipeline:
         with the effect READS, and any write makes that pipeline harmful to repeat.
         """
         may_continue = self._received_bytes >= PART_BYTES_MIN and self._commands > 1
-        self.stage = (
-            Stage.CONTINUED if may_continue and self.stage in (Stage.APPLIED, Stage.CONTINUED) else Stage.UNAPPLIED
-        )
+        self._previous = self.stage
+        if may_continue and self.stage not in (Stage.UNAPPLIED, Stage.INVITED):
+            self.stage = Stage.CONTINUED
+        else:
+            self.stage = Stage.UNAPPLIED
         self.effects = READS if is_watching else 0
         self._received_bytes = 0
         self._commands = 0
 
-    def _has_several_commands(self) -> bool:
-        return self._commands > 1 or (self.unparsed is not None and not self.unparsed.is_empty)
+    def _is_presumed_part(self) -> bool:
+        if self.stage is Stage.CONTINUED:  # the request has arrived alone, so look for others before and behind it
+            return self._commands > 0 or (self.unparsed is not None and not self.unparsed.is_empty)
+        return self.stage in (Stage.PRESUMED, Stage.WAITING)
 
 
 def invites_repetition(reply: Reply) -> bool:

@@ -102,6 +102,7 @@ class Presence:
         self.on_change: Final[list[Callable[[], None]]] = []
         """Called when the client has closed the connection, or the gateway stops."""
         self.state = State.OPEN
+        self._has_passed_fence = False
         self._has_closed_at_once = False
         self._work = Work.PLAIN
 
@@ -125,6 +126,14 @@ class Presence:
         if is_lost:
             self._move(Event.DISCONNECT)
         self._notify()
+
+    def passed_fence(self) -> None:
+        """Record that the current command is sent for commit."""
+        self._has_passed_fence = True
+
+    def answered(self) -> None:
+        """Record that the current command has its reply."""
+        self._has_passed_fence = False
 
     def stop(self) -> None:
         """Record that the gateway ends the connection."""
@@ -151,6 +160,11 @@ class Presence:
             self.on_change.remove(wake)
 
     # ---- decisions --------------------------------------------------------------------------------------------------
+
+    @property
+    def may_be_applied(self) -> bool:
+        """Whether a command without a reply may have taken effect. With `finishes_abandoned`, commits have no fence."""
+        return self._has_passed_fence or self.finishes_abandoned
 
     def check_start(self) -> None:
         """Raises ConnectionError unless the next command, or the next attempt of a command, may start."""
@@ -181,6 +195,7 @@ class Presence:
         """The fence of a commit that has only this client's command. Raises ConnectionError."""
         if not self.may_commit(is_late=is_late):
             raise ConnectionError("the client has given up")
+        self.passed_fence()
 
     def _move(self, event: Event) -> None:
         self.state = TRANSITIONS[self.state].get(event, self.state)

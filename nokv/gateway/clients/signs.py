@@ -18,6 +18,11 @@ WORKING: Final = b">3\r\n$7\r\nworking\r\n$0\r\n\r\n+"
 
 Separate messages could exhaust the stack of a client's recursive parser.
 """
+NOTICE: Final = b">2\r\n$8\r\nMIGRATED\r\n:0\r\n"
+"""A maintenance notice that only restarts the client's timeout.
+
+The asyncio client of redis-py has the same name as the synchronous client, but single bytes do not restart its timeout.
+"""
 
 
 class Signs:
@@ -42,12 +47,14 @@ class Signs:
         self._push_end = b""
         return end
 
-    def next_sign(self, protocol: int, *, may_push: bool) -> bytes:
+    def next_sign(self, protocol: int, *, may_push: bool, as_notice: bool = False) -> bytes:
         """The bytes of a sign of life. The result is empty if no sign can be sent to this client."""
         if self.held:
             return self.before_reply() + encode(self.held.pop(0), protocol)
         if not may_push:
             return b""
+        if as_notice:
+            return self.before_reply() + NOTICE
         sign = b"." if self._push_end else WORKING
         self._push_end = b"\r\n"
         return sign

@@ -187,6 +187,10 @@ async def client(call: Call, request: Request) -> Reply:
                 raise CommandError(SYNTAX_ERROR)
         case b"REPLY", [switch] if switch.upper() == b"ON":
             pass
+        case b"MAINT_NOTIFICATIONS", [switch, *_]:
+            # The gateway announces no maintenance, so it refuses. redis-py handles notices nevertheless.
+            session.wants_notices = switch.upper() == b"ON"
+            return _help(request)
         case _:
             return _help(request, b"NO-EVICT", b"NO-TOUCH")
     return OK

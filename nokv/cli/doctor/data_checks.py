@@ -50,7 +50,7 @@ def _check_directory(facts: DataFacts) -> list[Finding]:
     for part in facts.parts:
         if part.exists and not part.error:
             found += [*_indexes(facts, part), *_locks(facts, part), *_map(facts, part), *_segments(facts, part)]
-            found += _records(facts, part)
+            found += [*_pages(facts, part), *_records(facts, part)]
     return found
 
 
@@ -145,6 +145,15 @@ def _map(facts: DataFacts, part: PartFacts) -> list[Finding]:
     share = part.map_used_bytes / part.map_bytes
     text = f"{facts.path}/{part.name}: LMDB map {share:.0%} full; the map grows at the next start"
     return [warn("map", text, f"nokv-node start --map-size {2 * part.map_bytes >> 20}MiB", f"df -h {facts.path}")]
+
+
+def _pages(facts: DataFacts, part: PartFacts) -> list[Finding]:
+    if not part.page_warnings:
+        return []
+    text = (
+        f"{facts.path}/{part.name}: lmdb.verify, which also rejects some valid files, reports: {part.page_warnings[0]}"
+    )
+    return [warn("pages", text, "nokv-node scrub --wait   # after the start; it reads all records")]
 
 
 def _segments(facts: DataFacts, part: PartFacts) -> list[Finding]:

@@ -155,7 +155,7 @@ def _part(place: Path, worker_id: int, regions: list[Region], *, deep: bool) -> 
         if stamp is None:
             return PartFacts(name, exists=False, worker_id=worker_id)
         wal, stale = open_log(place / "wal")
-        with LmdbReader(place / "lmdb", check=tuple(ColumnFamily) if deep else _ALWAYS_READ) as reader:
+        with LmdbReader(place / "lmdb", check=tuple(ColumnFamily) if deep or not is_worker else _ALWAYS_READ) as reader:
             locks, more = _locks(reader, regions) if is_worker else ((), 0)
             records, bad = bad_records(reader) if deep else (0, ())
             use = reader.map_use()
@@ -176,6 +176,7 @@ def _part(place: Path, worker_id: int, regions: list[Region], *, deep: bool) -> 
                 records=records,
                 records_bad=bad,
                 deep=deep,
+                page_warnings=tuple(reader.warnings),
             )
     except _READ_ERRORS as error:
         return PartFacts(name, exists=True, worker_id=worker_id, error=str(error), read_failure=_failure_of(error))

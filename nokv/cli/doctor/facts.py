@@ -194,6 +194,7 @@ class PartFacts(Struct, frozen=True):
     records: int = 0
     records_bad: tuple[str, ...] = ()
     deep: bool = False
+    page_warnings: tuple[str, ...] = ()
 
 
 class DataFacts(Struct, frozen=True):

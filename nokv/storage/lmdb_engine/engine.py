@@ -21,6 +21,7 @@ An environment is open at most once in a process, and never used in a forked chi
 transaction is unchanged. Any other failure of a checkpoint closes the engine.
 """
 
+import logging
 import os
 from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -57,7 +58,7 @@ from nokv.storage.keys import ENGINE_KEY_BYTES_MAX, STAMP_KEYS, TS_BYTES
 from nokv.storage.lmdb_engine.borrowed_pages import BorrowedPages
 from nokv.storage.lmdb_engine.compaction import FileCopy, free_file, readers_of, remove_copies
 from nokv.storage.lmdb_engine.head import forget_head, keep_head, restore_head
-from nokv.storage.lmdb_engine.holes import HolePuncher, fill_holes
+from nokv.storage.lmdb_engine.holes import CHUNK_BYTES, HolePuncher, fill_holes
 from nokv.storage.lmdb_engine.page_bound import FREE_LIST_SHARE, PageBound, bound_of
 from nokv.storage.lmdb_engine.pages import Pages
 from nokv.storage.lmdb_engine.read_ahead import LONG_VALUE_BYTES, ReadAhead
@@ -94,6 +95,8 @@ UNWRITTEN_PAGES_MAX: Final = 100_000
 LMDB writes pages early once a transaction has changed 131,071 pages. `punch_holes` does nothing above the limit,
 because a hole could destroy such a page.
 """
+
+log: Final = logging.getLogger("nokv.storage")
 
 _WRITE: Final = ColumnFamily.WRITE
 _EXPIRED: Final = "the snapshot has ended, because the LMDB map has grown or the space of a replaced file was needed"
@@ -774,7 +777,10 @@ class LmdbEngine(LmdbReads):
             existing = self._path / DATA_FILE
             restore_head(self._path, existing)
             if has_crashed_repeatedly(self._path) and existing.exists():
-                check_at_rest(existing)
+                if warnings := check_at_rest(existing):
+                    log.warning(
+                        "%s: lmdb.verify, which also rejects some valid files, reports: %s", existing, warnings[0]
+                    )
                 forget_crashes(self._path)
             remove_copies(self._path)
             file_bytes = existing.stat().st_size if existing.exists() else 0
@@ -801,9 +807,10 @@ class LmdbEngine(LmdbReads):
         try:
             self._allocate(file_bytes)
         except OutOfSpaceError:
-            if _allocated_bytes(self._data_fd) >= file_bytes:
-                raise
-            self._file_bytes, self.has_holes = file_bytes, True  # a crash has interrupted a compaction on a full disk
+            # Reads need no space, and each checkpoint allocates its own. The file has holes if a crash has interrupted
+            # a compaction.
+            self._file_bytes = file_bytes
+            self.has_holes = _allocated_bytes(self._data_fd) < file_bytes
         self._sync()
         return self._begin()
 
@@ -909,7 +916,8 @@ class LmdbEngine(LmdbReads):
             raise OutOfSpaceError(f"no space left for {target} bytes of {self._path / DATA_FILE}")
         before = os.fstat(self._data_fd).st_size
         try:
-            os.posix_fallocate(self._data_fd, self._file_bytes, target - self._file_bytes)
+            for start in range(self._file_bytes, target, CHUNK_BYTES):
+                os.posix_fallocate(self._data_fd, start, min(CHUNK_BYTES, target - start))
         except OSError as error:
             os.ftruncate(self._data_fd, before)
             raise_os_error(error, f"allocating {target} bytes for {self._path / DATA_FILE}")

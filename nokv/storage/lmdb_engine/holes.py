@@ -29,7 +29,8 @@ from nokv.storage.lmdb_engine.pages import BRANCH, IN_OVERFLOW, LEAF, OVERFLOW, 
 STEP_S: Final = 0.001
 """Time after which a step ends."""
 CHUNK_BYTES: Final = 4 << 20
-"""Most bytes that one system call frees or allocates."""
+"""Most bytes that one system call frees or allocates. XFS demands free space for the whole range of an allocation, even
+if the range is already allocated."""
 
 _META: Final = struct.Struct("<16xII16x6xH32xQ48xQQ")
 """Magic, version, depth and root of the list of free pages, last page, transaction."""

@@ -58,6 +58,7 @@ class LmdbReader(LmdbReads):
     Args:
         path: the environment's directory.
         check: column families whose pages are checked first, so that reading them cannot crash the process.
+            `warnings` has the findings that prove no damage.
 
     Raises:
         StorageError: the environment does not exist, cannot be opened, or lacks a column family.
@@ -65,7 +66,7 @@ class LmdbReader(LmdbReads):
         UnfinishedError: its newest commit must be undone, and no temporary copy can be made.
     """
 
-    __slots__ = ("_env", "_file_bytes", "_resources")
+    __slots__ = ("_env", "_file_bytes", "_resources", "warnings")
 
     def __init__(self, path: str | os.PathLike[str], *, check: Sequence[ColumnFamily] = ()) -> None:
         super().__init__((), ReadAhead())
@@ -79,8 +80,7 @@ class LmdbReader(LmdbReads):
                 if head:
                     copy = stack.enter_context(_copy_with_head(data_file, head, used_bytes))
                     data_file = Path(f"/proc/self/fd/{copy.fileno()}")
-                if check:
-                    check_at_rest(where / DATA_FILE, check, source=data_file)
+                self.warnings = check_at_rest(where / DATA_FILE, check, source=data_file) if check else []
                 self._env: Any = lmdb.open(
                     os.fsencode(data_file),
                     max_dbs=len(ColumnFamily),

@@ -18,7 +18,7 @@ from time import monotonic
 from typing import Final
 
 from nokv.storage.disk import raise_os_error
-from nokv.storage.engine import REJOIN_REMEDY, ColumnFamily, CorruptionError
+from nokv.storage.engine import ColumnFamily
 from nokv.storage.keys import ABOVE_ALL_KEYS
 from nokv.storage.lmdb_engine.pages import IN_OVERFLOW, META_PAGES, TREE, OtherLayoutError, PageFile, Record, Tree
 from nokv.storage.lmdb_engine.reads import database_name, unseal
@@ -51,13 +51,17 @@ def check_in_use(path: Path, state: Callable[[], tuple[int, object]]) -> Generat
 
 def check_at_rest(
     path: Path, families: Sequence[ColumnFamily] = tuple(ColumnFamily), *, source: Path | None = None
-) -> None:
+) -> list[str]:
     """Check that LMDB can safely read a file to which nobody writes. The checksums of records are left to the reads.
 
     Args:
         path: the data file. Its newest commit must be complete (head.py).
         families: the trees to check. With all of them, the list of free pages is checked too.
         source: a copy of the file, which is read in its place.
+
+    Returns:
+        Warnings about a file whose layout only py-lmdb can check. They prove no damage: that check also rejects valid
+        files, such as one with a long value that has shrunk within a transaction.
 
     Raises:
         CorruptionError: the structure is damaged.
@@ -66,18 +70,17 @@ def check_at_rest(
     is_whole = len(families) == len(ColumnFamily)
     positions: dict[ColumnFamily | None, bytes] = dict.fromkeys([None, *families] if is_whole else families, b"")
     try:
-        with (
-            open(source or path, "rb") as opened,
-            suppress(OtherLayoutError),
-            closing(PageFile(path, opened.fileno())) as file,
-        ):
+        with open(source or path, "rb") as opened:
+            try:
+                file = PageFile(path, opened.fileno())
+            except OtherLayoutError:
+                return _findings_of_binding(source or path) if is_whole else []
+        with closing(file):
             for _ in _Walk(file, checksums=False).trees(positions):
                 pass
-        findings = _findings_of_binding(source or path) if is_whole else []
     except OSError as error:
         raise_os_error(error, f"reading {path}")
-    if findings:
-        raise CorruptionError(f"{path} is damaged: {findings[0]}; {REJOIN_REMEDY}")
+    return []
 
 
 def _findings_of_binding(path: Path) -> list[str]:

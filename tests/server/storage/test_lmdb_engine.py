@@ -470,6 +470,24 @@ def test_a_full_disk_refuses_the_checkpoint_and_keeps_the_transaction(
     again.close()
 
 
+def test_an_allocated_file_opens_although_the_file_system_refuses_to_allocate_it_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def full(*_arguments: int) -> None:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    engine = small_engine(tmp_path / "db")
+    engine.put(CF.WRITE, b"before", b"1")
+    engine.checkpoint()
+    engine.close()
+    monkeypatch.setattr("os.posix_fallocate", full)
+
+    again = small_engine(tmp_path / "db")
+    assert again.get(CF.WRITE, b"before") == b"1"
+    assert not again.has_holes
+    again.close()
+
+
 def test_commits_stay_within_the_allocated_file(tmp_path: Path) -> None:
     rng = random.Random(1)
     engine = LmdbEngine(

@@ -157,3 +157,34 @@ def test_an_engine_that_fails_after_it_has_begun_its_transaction_does_not_hang(s
     monkeypatch.setattr("nokv.storage.lmdb_engine.engine.bound_of", refuse)
     with pytest.raises(CorruptionError, match="root page"):
         LmdbEngine(stored[0].parent)
+
+
+@pytest.mark.parametrize("lib_version", [0, 1])
+def test_a_long_value_that_has_shrunk_within_a_transaction_is_no_damage(tmp_path, lib_version):
+    if lib_version:
+        pytest.importorskip("lmdb.verify")
+        lmdb.open(str(tmp_path), lib_version=lib_version).close()
+    with open_engine(tmp_path) as engine:
+        engine.put(WRITE, b"key", bytes(30_000))
+        engine.put(WRITE, b"key", bytes(9000))
+        engine.checkpoint()
+    record_crash(tmp_path, CRASHES_MAX)
+
+    with LmdbReader(tmp_path, check=tuple(ColumnFamily)) as reader:
+        assert lib_version or not reader.warnings
+    with open_engine(tmp_path) as engine:
+        assert engine.get(WRITE, b"key") == bytes(9000)
+
+
+def test_findings_in_a_file_of_another_layout_are_warnings(tmp_path):
+    pytest.importorskip("lmdb.verify")
+    lmdb.open(str(tmp_path), lib_version=1).close()
+    with open_engine(tmp_path) as engine:
+        for key in KEYS[:3]:
+            engine.put(WRITE, key, b"")
+        engine.checkpoint()
+    file = tmp_path / DATA_FILE
+    file.write_bytes(file.read_bytes().replace(KEYS[0], KEYS[9]))
+
+    with LmdbReader(tmp_path, check=tuple(ColumnFamily)) as reader:
+        assert "out of order" in reader.warnings[0]

@@ -2,9 +2,10 @@
 
 import os
 from asyncio import CancelledError
+from collections.abc import Awaitable, Callable
 from functools import partial
 from types import TracebackType
-from typing import Final, Generic, Self, TypeVar
+from typing import Final, Generic, NamedTuple, Self, TypeVar
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
@@ -32,6 +33,18 @@ def _is_shutdown(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return all(map(_is_shutdown, error.exceptions))
     return isinstance(error, SHUTDOWNS)
+
+
+class Postponement(NamedTuple):
+    """The arguments of the last call of `postpone`, which may have failed."""
+
+    due: Due
+    tx: AsyncTxn | None
+
+    @property
+    def is_withdrawn(self) -> bool:
+        """Whether the program has rolled the transaction back, or a later attempt has replaced the transaction."""
+        return self.tx is not None and self.tx.outcome == "rolled_back" and not self.tx.has_failed
 
 
 @observed("_db", lambda self, call: ("queue", self._key.rpartition(b"job:")[0], call), __aexit__="end_job")
@@ -77,15 +90,13 @@ class AsyncJob(Generic[V]):
         # Volatile
         self._is_finished = False
         self._may_be_finished = False
-        """Whether this object has sent a commit that removes the job."""
+        """Whether this object has sent a commit that removes or postpones the job."""
         self._is_given_back = False
-        self._is_postponed = False
-        """Whether the program has called `postpone`.
-
-        If that call fails, the job counts as not done. If the call succeeds but its transaction is rolled back, the job
-        counts as done, because the next attempt of that transaction may have done the work.
-        """
+        self._postponement: Postponement | None = None
         self._entered_pid = 0
+        self._open_blocks = 0
+        self._nested_error: BaseException | None = None
+        """The exception that has left a nested block. The job is not done then, even if the program catches it."""
 
     @property
     def is_held(self) -> bool:
@@ -109,13 +120,14 @@ class AsyncJob(Generic[V]):
             # takes the job, this transaction still conflicts on the job's count of attempts.
             await tx.delete_many(self._keys.of_job(self._id))
             self._lease.ends_with = tx
-            self._is_postponed = False
+            self._postponement = None
         else:
             raise self._lease.lost()
 
     async def postpone(self, seconds: float, *, tx: AsyncTxn | None = None) -> None:
         """Put the job back, so that it is due again after `seconds`. This attempt does not count, and the end of the
-        job's block does not finish the job. With `tx` this happens when that transaction commits.
+        job's block does not finish the job. With `tx` this happens when that transaction commits. If the transaction
+        fails and the program catches the error, the end of the block postpones the job.
 
         Raises:
             LeaseLostError: the job has ended, or its claim has expired. Nothing is changed.
@@ -135,7 +147,7 @@ class AsyncJob(Generic[V]):
             await move(tx)
             await remove_lease(tx, self._lease.terms)
 
-        self._is_postponed = True
+        self._postponement = Postponement(due, tx if isinstance(tx, AsyncTxn) else None)
         if tx is None:
             if not self._has_committed:
                 self._lease.ends_with = None
@@ -148,42 +160,72 @@ class AsyncJob(Generic[V]):
 
     async def __aenter__(self) -> Self:
         self._entered_pid = os.getpid()
+        self._open_blocks += 1
+        self._nested_error = None
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self._open_blocks -= 1
+        is_nested = self._open_blocks > 0
+        if error is None:
+            error = self._nested_error
+        self._nested_error = error if is_nested else None
+
         # The child of a fork must not end the job, which belongs to the parent.
         if self._is_finished or self._entered_pid not in (0, os.getpid()):
             return
+        # A timeout reaches a nested block as a cancellation. Only the outermost block sees whether the worker stops.
+        if is_nested and error is not None and _is_shutdown(error):
+            return
+
         self._lease.stop()
-        finishing = self._lease.ends_with
-        if error is not None and _is_shutdown(error):
+        if error is None:
+            await self._end_after_return()
+        elif _is_shutdown(error):
             self._is_given_back = True
             await clean_up(partial(transact, self._db, self._give_back), after=error, within_s=self._lease.terms.ttl)
-        elif error is not None:
+        else:
             await self._end_unfinished(error_text(error), error)
-        elif finishing is None and self._is_postponed:
-            await self._end_unfinished("postponing the job has failed", None)
-        elif finishing is None or (self._is_postponed and finishing.outcome == "rolled_back"):
-            await self._finish_block()
-        elif finishing.outcome != "open":
-            # The transaction that was to finish the job has ended, so the claim can be removed. A transaction that is
-            # still open could yet finish the job, so in that case nothing is done, and the claim expires.
-            await self._end_unfinished("the transaction that finishes the job has not committed", None)
 
-    async def _finish_block(self) -> None:
-        """Finish the job after its block has succeeded. After an outage, this works even with an expired claim, unless
-        another worker has taken the job."""
+    async def _end_after_return(self) -> None:
+        """End the job after a block without an error. docs/reference/recipes.md has these cases as a table."""
+        tx = self._lease.ends_with
+        postponement = self._postponement
+        if tx is None and postponement is None:
+            await self._complete(self._remove)
+        elif tx is None:
+            await self._end_unfinished("postponing the job has failed", None)
+        elif tx.outcome == "open":
+            pass  # the transaction can still end the job, so the claim stays until it expires
+        elif postponement is None or tx.outcome == "committed":
+            await self._end_unfinished("the transaction that finishes the job has not committed", None)
+        elif tx.outcome == "rolled_back" and postponement.is_withdrawn:
+            await self._complete(self._remove)
+        else:
+            log.warning(
+                "the transaction that postpones the job %s has failed, so the job stays in the queue; "
+                "call job.finish() if the job is done",
+                printable(self._key),
+            )
+            await self._complete(partial(self._put_back, postponement.due), may_have_ended=tx.outcome == "unknown")
+
+    async def _complete(self, write: Callable[[bool], Awaitable[object]], *, may_have_ended: bool = False) -> None:
+        """Repeat `_remove` or `_put_back` until the cluster answers. After an outage, this works even with an expired
+        claim, unless another worker has taken the job.
+
+        With `may_have_ended`, a transaction of the program may have committed, so a missing job is no error.
+        """
         retries = Retries(f"finishing the job {printable(self._key)}")
 
-        async def finish() -> bool:
-            return await self._remove(needs_claim=self._raises_if_lost and not retries.has_failed)
+        async def attempt() -> bool:
+            return bool(await write(self._raises_if_lost and not retries.has_failed and not may_have_ended))
 
         try:
-            self._is_finished = await retries.run(finish)
+            self._is_finished = await retries.run(attempt) or may_have_ended
         except BaseException as error:
-            await clean_up(finish, after=error, within_s=self._lease.terms.ttl)
+            await clean_up(attempt, after=error, within_s=self._lease.terms.ttl)
             raise
         if not self._is_finished and not (retries.has_failed and self._may_be_finished):
             if self._raises_if_lost:
@@ -242,7 +284,7 @@ class AsyncJob(Generic[V]):
         values = self._ownership(needs_claim=needs_claim)
         return await tx.get_many(values, isolation="snapshot") == values
 
-    async def _remove(self, *, needs_claim: bool) -> bool:
+    async def _remove(self, needs_claim: bool) -> bool:
         """Remove the job with its claim, if it is still ours."""
         values = self._ownership(needs_claim=needs_claim)
         keys = self._keys.of_job(self._id)
@@ -252,6 +294,21 @@ class AsyncJob(Generic[V]):
             return await commit_if(self._db, write)
         finally:
             self._may_be_finished |= write.progress.state != "rolled_back"
+
+    async def _put_back(self, due: Due, needs_claim: bool) -> bool:
+        """Postpone the job and remove its claim, if the job is still ours."""
+
+        async def move(tx: AsyncTxn) -> bool:
+            value = await tx.get(self._key)
+            is_ours = await self._is_ours(tx, needs_claim=needs_claim)
+            await remove_lease(tx, self._lease.terms)
+            if value is None or not is_ours:
+                return False
+            await move_job(tx, self._keys, self._id, value, int(self._attempts) - 1, due)
+            self._may_be_finished = True
+            return True
+
+        return await transact(self._db, move)
 
     async def _move(self, tx: AsyncTxn, reason: str) -> None:
         if (value := await tx.get(self._key)) is not None:

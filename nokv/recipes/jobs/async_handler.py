@@ -3,11 +3,15 @@
 import asyncio
 import builtins
 import inspect
+import logging
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from functools import lru_cache
+from typing import Final, TypeVar
 
 from nokv.recipes.arguments import WORK_HINT
 from nokv.recipes.errors import WrongHandler, overdue
+
+log: Final = logging.getLogger("nokv.recipes")
 
 T = TypeVar("T")
 
@@ -28,7 +32,7 @@ async def call_handler(handler: Callable[[T], Awaitable[object]], job: T, timeou
             if not inspect.isawaitable(result):
                 kind = type(result).__name__
                 raise WrongHandler(f"the handler has returned {kind}, which cannot be awaited: {WORK_HINT}")
-            await result
+            await _run_returned(await result)
         except (KeyboardInterrupt, SystemExit) as stop:  # a task that raises these ends the event loop
             return stop
         return None
@@ -48,3 +52,20 @@ async def call_handler(handler: Callable[[T], Awaitable[object]], job: T, timeou
         raise
     if stop is not None:
         raise stop
+
+
+async def _run_returned(result: object) -> None:
+    """Run a coroutine that the handler has returned without `await`. Otherwise the job would be finished undone."""
+    while inspect.iscoroutine(result):
+        await asyncio.sleep(0)  # if the handler has given the coroutine to a task, that task starts it now
+        if inspect.getcoroutinestate(result) != inspect.CORO_CREATED:
+            return
+        _warn_once(f"the handler has returned {result.__qualname__}() without `await`, so the worker awaits it")
+        result = await result
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        _warn_once(f"the handler has returned the generator {result.__qualname__}, which the worker does not run")
+
+
+@lru_cache
+def _warn_once(text: str) -> None:
+    log.warning("%s", text)

@@ -84,10 +84,13 @@ class AsyncAttempts(RetryState, AsyncIterator["AsyncAttempt"]):
         self._count += 1
         self._continues = False
         self._limits = self._parts.sender.session.limits
-        self._last = AsyncAttempt(
+        attempt = AsyncAttempt(
             self._parts, self, deadline=self._deadline, isolation=self._isolation, attempt=self._count
         )
-        return self._last
+        if self._last is not None:
+            self._last._next = attempt
+        self._last = attempt
+        return attempt
 
     async def run(
         self, function: Callable[Concatenate[AsyncTxn, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
@@ -208,16 +211,25 @@ class AsyncAttempt(AsyncTxn):
         self._may_queue = attempts.reserves and not attempts.is_last
         self._first_begun_s = attempts.begun_s
         self._starts_late = attempts.starts_late and self._reservation is None
+        self._next: AsyncAttempt | None = None
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the latest attempt that the program has entered has failed."""
+        latest = self
+        while latest._next is not None and latest._next.was_entered:
+            latest = latest._next
+        return latest._has_failed
 
     async def __aenter__(self) -> "AsyncTxn":
-        if self._reservation is None:
-            return await super().__aenter__()
         try:
             await super().__aenter__()
         except BaseException:
-            self._parts.reservations.release(self._reservation)
+            self._has_failed = True
+            if self._reservation is not None:
+                self._parts.reservations.release(self._reservation)
             raise
-        if not is_nested():
+        if self._reservation is not None and not is_nested():
             self._reservation.use()
         return self
 

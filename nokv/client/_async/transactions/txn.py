@@ -14,6 +14,7 @@
 
 import os
 import warnings
+from asyncio import CancelledError
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from itertools import islice
@@ -24,7 +25,7 @@ from nokv.client._async.scan import AsyncTxnScan
 from nokv.client._async.transactions.txn_view import TxnParts, TxnView, admit
 from nokv.client.calls.call_context import CallContext
 from nokv.client.connections.async_net import current_owner
-from nokv.client.errors import ConflictError, LimitError, TxnClosedError, UsageError, WrongThreadError
+from nokv.client.errors import ConflictError, LimitError, NokvError, TxnClosedError, UsageError, WrongThreadError
 from nokv.client.hooks import observed_transaction
 from nokv.client.key_range import range_with
 from nokv.client.limits import (
@@ -54,6 +55,12 @@ ASSUMED_KEYS_MAX: Final = 256
 """The most keys whose values a transaction assumes at a time. Their conditions must fit into the commit's log entry."""
 
 D = TypeVar("D")
+
+
+def _is_failure(error: BaseException) -> bool:
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(_is_failure, error.exceptions))
+    return isinstance(error, NokvError | CancelledError | KeyboardInterrupt)
 
 
 class AsyncTxn:
@@ -108,6 +115,7 @@ class AsyncTxn:
         """What the commit has sent."""
         self._commit_ts = 0
         self._outcome: TxnState = "open"
+        self._has_failed = False
         self._owner: object = None
         """The task or thread that has used the transaction last."""
         self._pid = 0
@@ -156,6 +164,12 @@ class AsyncTxn:
     def outcome(self) -> TxnState:
         """ "open", "committed", "rolled_back", or "unknown" if the commit was sent but not answered."""
         return self._outcome
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether a failed commit, a NokvError or a cancellation has ended the transaction. It is False if the program
+        has rolled back, by `rollback` or by an exception of its own. An attempt answers for the latest attempt."""
+        return self._has_failed
 
     @property
     def isolation(self) -> Isolation:
@@ -210,6 +224,7 @@ class AsyncTxn:
                     await self._commit()
                 else:
                     self._outcome = "rolled_back"  # nothing was sent, so there is nothing to undo
+                    self._has_failed = _is_failure(error)
                     if isinstance(error, LimitError):
                         await self._parts.sender.refresh_limits()  # the cluster's limit may be higher by now
         except BaseException as failure:
@@ -737,6 +752,7 @@ class AsyncTxn:
             ctx = self._parts.begin("commit", self._deadline) if write is not None else None
         except BaseException:
             self._outcome = "rolled_back"
+            self._has_failed = True
             raise
         if write is None or ctx is None:
             self._outcome = "committed"
@@ -756,6 +772,7 @@ class AsyncTxn:
             raise
         finally:
             self._outcome = write.progress.state
+            self._has_failed = self._outcome != "committed"
             self._commit_ts = write.progress.commit_ts
             self._is_committing = False
             start_ts = write.progress.start_ts
@@ -763,6 +780,7 @@ class AsyncTxn:
             if start_ts < self._view.ts and start_ts == repeated_start_ts(self._view.ts):
                 self._view.ts = start_ts
         self._outcome = "open"
+        self._has_failed = False
         await self._commit(is_repeated=True)
 
     async def _complete(self) -> Write | None:

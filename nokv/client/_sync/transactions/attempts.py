@@ -87,10 +87,13 @@ class Attempts(RetryState, Iterator["Attempt"]):
         self._count += 1
         self._continues = False
         self._limits = self._parts.sender.session.limits
-        self._last = Attempt(
+        attempt = Attempt(
             self._parts, self, deadline=self._deadline, isolation=self._isolation, attempt=self._count
         )
-        return self._last
+        if self._last is not None:
+            self._last._next = attempt
+        self._last = attempt
+        return attempt
 
     def run(
         self, function: Callable[Concatenate[Txn, P], R], *args: P.args, **kwargs: P.kwargs
@@ -211,16 +214,25 @@ class Attempt(Txn):
         self._may_queue = attempts.reserves and not attempts.is_last
         self._first_begun_s = attempts.begun_s
         self._starts_late = attempts.starts_late and self._reservation is None
+        self._next: Attempt | None = None
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the latest attempt that the program has entered has failed."""
+        latest = self
+        while latest._next is not None and latest._next.was_entered:
+            latest = latest._next
+        return latest._has_failed
 
     def __enter__(self) -> "Txn":
-        if self._reservation is None:
-            return super().__enter__()
         try:
             super().__enter__()
         except BaseException:
-            self._parts.reservations.release(self._reservation)
+            self._has_failed = True
+            if self._reservation is not None:
+                self._parts.reservations.release(self._reservation)
             raise
-        if not is_nested():
+        if self._reservation is not None and not is_nested():
             self._reservation.use()
         return self
 

@@ -29,6 +29,7 @@ STATUS = frozenset({"status.status_file", "status.buckets", "status.process_stat
 SERVER = frozenset(
     {
         "proto",
+        "events",
         "raft",
         "region",
         "storage",
@@ -46,6 +47,7 @@ SERVER = frozenset(
 OUTSIDE = frozenset(
     {
         "client",
+        "events",
         "proto",
         "access",
         "config",
@@ -62,14 +64,15 @@ OUTSIDE = frozenset(
 
 ALLOWED: dict[str, frozenset[str]] = {
     "proto": frozenset(),
+    "events": frozenset(),
     "config": frozenset({"proto"}),
     "settings": frozenset({"proto", "config"}),
     "runtime.topology": frozenset({"proto", "region"}),
-    "runtime": frozenset({"config"}),
+    "runtime": frozenset({"config", "events"}),
     "raft": frozenset({"proto"}),
     "region": frozenset({"proto"}),
     "access": frozenset({"proto", "region.structures", "settings.units"}),
-    "storage": frozenset({"runtime.fault_sites", "runtime.files", "proto", "raft.errors", "raft.storage"}),
+    "storage": frozenset({"events", "runtime.fault_sites", "runtime.files", "proto", "raft.errors", "raft.storage"}),
     "mvcc": frozenset({"proto", "storage.engine", "storage.keys"}),
     "control": frozenset({"proto", "config", "region", "runtime.backoff", "storage.engine", "storage.keys"}),
     "workers": SERVER,
@@ -81,6 +84,7 @@ ALLOWED: dict[str, frozenset[str]] = {
             "access",
             "region.route_table",
             "config",
+            "events",
             "settings.values",
             "runtime.backoff",
             "runtime.clocks",
@@ -91,7 +95,9 @@ ALLOWED: dict[str, frozenset[str]] = {
             *STATUS,
         }
     ),
-    "status": frozenset({"proto", "config", "region.route_table", "region.spread", "runtime.clocks", "runtime.ports"}),
+    "status": frozenset(
+        {"events", "proto", "config", "region.route_table", "region.spread", "runtime.clocks", "runtime.ports"}
+    ),
     "client": frozenset(
         {
             "proto",
@@ -114,7 +120,7 @@ ALLOWED: dict[str, frozenset[str]] = {
     "node": OUTSIDE | {"storage.crashes", "storage.datadir", "storage.engine"},
     "testing": OUTSIDE,
     "gateway": frozenset(
-        {"client", "proto", "access", "router.refusals", "runtime.backoff", "runtime.ports", "status"}
+        {"client", "proto", "access", "events", "router.refusals", "runtime.backoff", "runtime.ports", "status"}
     ),
     "cli.doctor": OUTSIDE | {"storage", "mvcc.records", "manifest.catalog", "manifest.identity"},
     "cli.recover": OUTSIDE | {"recovery", "storage", "manifest.identity", "control.tso"},
@@ -206,6 +212,8 @@ PURE_NAMES = frozenset({("random", "Random"), ("zmq.utils", "z85")})
 """Names of those modules that have no side effects: a generator that was handed in, and a text encoding."""
 
 PURE = [
+    "events.journal",
+    "workers.replica.leadership_log",
     "proto",
     "raft",
     "mvcc",

@@ -396,7 +396,7 @@ class ManifestCore:
         self.moves.draining = True
         target = self._replica.transfer_target()
         if self._replica.leads and target is not None:
-            self._replica.transfer_leader(target)
+            self._replica.transfer_leader(target, "the node stops")
             self.host.touch(self._replica)
 
     @property
@@ -533,9 +533,11 @@ class ManifestCore:
             self._replica.region, (step,), self._replica.node, self._replica.proposals
         ):
             self.host.touch(self._replica)
-        successor = self._store_lifecycle.successor(now_ms) or self._better_oracle_store(now_ms)
+        required = self._store_lifecycle.successor(now_ms)
+        successor = required or self._better_oracle_store(now_ms)
         if successor is not None:
-            self._replica.transfer_leader(successor)
+            cause = "this node gives up its vote" if required else "that node is a better place for the oracle"
+            self._replica.transfer_leader(successor, cause)
             self.host.touch(self._replica)
         if membership.must_end(now_ms, writable=not self.host.checkpoint.blocks_engine) and not self.processes.draining:
             self.stop(now_ms)

@@ -59,7 +59,7 @@ class Raft:
         self.config: Final = config
         self.id: Final = config.id
         self.rng: Final[Random] = config.rng
-        self.sink: Final[Sink | None] = config.log
+        self.sink: Sink | None = config.log
 
         self.term = NO_TERM
         self.vote = NO_PEER

@@ -28,10 +28,10 @@ class Unstable:
         offset: index of the first entry that is not stored.
     """
 
-    __slots__ = ("_sink", "entries", "in_progress", "offset", "snapshot", "snapshot_in_progress")
+    __slots__ = ("entries", "in_progress", "offset", "sink", "snapshot", "snapshot_in_progress")
 
     def __init__(self, offset: int, sink: Sink | None) -> None:
-        self._sink = sink
+        self.sink = sink
 
         self.offset = offset
         self.entries: list[Entry] = []
@@ -64,7 +64,7 @@ class Unstable:
         An outdated report is ignored: a later leader has replaced the entries while the report was on its way.
         """
         known = self.term(index)
-        sink = self._sink
+        sink = self.sink
         if known is None:
             if sink is not None:
                 sink.info(f"entry at index {index} missing from unstable log; ignoring")
@@ -100,7 +100,7 @@ class Unstable:
     def append(self, entries: Sequence[Entry]) -> None:
         """Add contiguous entries, which replace all entries from the index of the first one on."""
         first = entries[0].index
-        sink = self._sink
+        sink = self.sink
         end = self.offset + len(self.entries)
         assert first <= end, "a gap in the log"
         if first == end:
@@ -141,18 +141,18 @@ class Log:
         "_applying_bytes",
         "_applying_paused",
         "_max_applying_bytes",
-        "_sink",
         "_storage",
         "applied",
         "applying",
         "committed",
+        "sink",
         "unstable",
     )
 
     def __init__(self, storage: Storage, max_applying_bytes: int, sink: Sink | None) -> None:
         self._storage: Final = storage
         self._max_applying_bytes: Final = max_applying_bytes
-        self._sink: Final = sink
+        self.sink = sink
 
         self.unstable: Final = Unstable(storage.last_index() + 1, sink)
         before_first = LogIndex(storage.first_index() - 1)
@@ -298,8 +298,8 @@ class Log:
             if entry.index > last:
                 return position
             if not self.matches(entry.term, entry.index):
-                if self._sink is not None:
-                    self._sink.info(
+                if self.sink is not None:
+                    self.sink.info(
                         f"found conflict at index {entry.index} [existing term: {self.term_or_zero(entry.index)}, "
                         f"conflicting term: {entry.term}]"
                     )
@@ -308,9 +308,9 @@ class Log:
 
     def restore(self, snapshot: Snapshot) -> None:
         """Begin a new log after a snapshot, whose entries are all committed."""
-        if self._sink is not None:
+        if self.sink is not None:
             metadata = snapshot.metadata
-            self._sink.info(
+            self.sink.info(
                 f"log [{self.describe()}] starts to restore snapshot [index: {metadata.index}, term: {metadata.term}]"
             )
         assert snapshot.metadata.index > self.committed

@@ -26,7 +26,7 @@ from nokv.proto.raft import (
     encode_conf_change,
 )
 from nokv.raft import election, membership, replication, snapshot
-from nokv.raft.config import Config
+from nokv.raft.config import Config, Sink
 from nokv.raft.core import Raft
 from nokv.raft.messages import LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, LOCAL_THREADS, check, check_storage_response
 from nokv.raft.peers.progress import Flow
@@ -65,6 +65,11 @@ class RawNode:
         self._on_advance: list[Message] = []
 
     # ---- input -----------------------------------------------------------------------------------------------------
+
+    def set_sink(self, sink: Sink | None) -> None:
+        """Replace `Config.log` while the node runs."""
+        raft = self._raft
+        raft.sink = raft.log.sink = raft.log.unstable.sink = sink
 
     def tick(self) -> None:
         """Advance the clock by one tick."""

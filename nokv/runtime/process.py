@@ -235,8 +235,10 @@ class JsonLines(logging.Formatter):
             "process": self.process,
             "logger": record.name,
             "message": record.getMessage(),
+            "event": getattr(record, "event", "other"),
+            **getattr(record, "values", {}),
             **getattr(record, "fields", {}),
         }
         if record.exc_info:
             fields["error"] = self.formatException(record.exc_info)
-        return json.dumps(fields, ensure_ascii=False)
+        return json.dumps(fields, ensure_ascii=False, default=str)

@@ -169,7 +169,7 @@ class LeaderEviction:
                     continue
                 if (stuck and replica.commit > replica.applied) or (blocked and self._others_commit(replica)):
                     self._touch(replica)
-                    replica.transfer_leader(successor)
+                    replica.transfer_leader(successor, "its log is full" if log_full else "its disk is blocked")
         if self.lossy_network and not self.unavailable:
             self._leave_lossy_network(ticks)
         elif (self.disk_full or self.slow or self._degraded) and not self.unavailable:
@@ -201,7 +201,7 @@ class LeaderEviction:
             successor = self._better_store(replica, needs_majority=False) if wait <= 0 else None
             if successor is not None:
                 self._touch(replica)
-                replica.transfer_leader(successor)
+                replica.transfer_leader(successor, "its network loses packets")
                 wait = self._lossy_retry_ticks
             self._transfer_ticks[replica.region_id] = max(wait, 0)
 
@@ -240,9 +240,14 @@ class LeaderEviction:
             successor = self._better_store(replica) if wait <= 0 else None
             if successor is not None:
                 self._touch(replica)
-                replica.transfer_leader(successor)
+                replica.transfer_leader(successor, self._problem())
                 wait = RETRY_TICKS
             self._transfer_ticks[replica.region_id] = wait - 1
+
+    def _problem(self) -> str:
+        if self.disk_full:
+            return "its disk is nearly full or its files are damaged"
+        return "its disk is slow" if self.slow else "another process of the node reports a bad disk or network"
 
     def _better_store(self, replica: Replica, *, needs_majority: bool = True) -> StoreId | None:
         """The store that should lead the region instead, or None. With `needs_majority`, most voters must be on stores

@@ -8,11 +8,13 @@ accesses them through an Environment, so that a simulator can run the same loop.
   buffer while a sync is in progress. If the second half of a pass proposes further entries, the records of the first
   half stay in the buffer until the pass ends. A record that needs no sync is written with the next tick.
 - Sending never blocks. Log syncs and checkpoints run on helper threads.
+- The events in the core's journal are logged at the end of their pass (nokv.events).
 - Time is CLOCK_BOOTTIME, which includes suspension.
 - The loop decides when the disk counts as full (`_check_disk`). admission.py decides which writes are then refused.
 """
 
 import logging
+import math
 import select
 import signal
 from collections.abc import Callable, Container, Sequence
@@ -23,6 +25,7 @@ from typing import Final, Protocol
 from msgspec import structs
 
 from nokv.config import NodeConfig
+from nokv.events.writer import EventWriter
 from nokv.proto.control import Stores
 from nokv.proto.frame import Kind, trace_text
 from nokv.proto.ids import StoreId
@@ -240,6 +243,8 @@ class Loop:
         """Time of the next step of log reclamation, see COLLECT_PAUSE_FACTOR."""
         self._unreachable: set[StoreId] = set()
         self._lag_tracker: Final = LagTracker()
+        self._journal: Final = core.host.journal
+        self._events: Final = EventWriter(log)
 
     def install_signals(self) -> None:
         """Let SIGTERM stop the core. SIGINT is ignored, because a terminal sends it to the whole process group, and
@@ -261,6 +266,14 @@ class Loop:
         Raises:
             StorageError: the disk failed or has bytes that were never written. The process must end.
         """
+        try:
+            self._run_passes()
+            self.finish()
+        finally:
+            self._events.write(self._journal.take(), self._boot_ms())
+            self._events.summarize(math.inf)
+
+    def _run_passes(self) -> None:
         # Waking up is the most expensive part of a pass. So the end of a sync wakes the loop only if a message or a
         # record waits for the sync.
         link = self._link
@@ -277,7 +290,6 @@ class Loop:
             if not sync_wakes:
                 ready[syncer.fd] = select.POLLIN  # the pass finds out whether the sync has ended
             self.run_once(ready)
-        self.finish()
 
     def wait_ms(self) -> int:
         """How long the loop may sleep if nothing arrives."""
@@ -331,6 +343,8 @@ class Loop:
                 self._maybe_checkpoint(now_ms)
         if core.host.replies.is_used or self._link.has_unsent:
             core.host.sent(self._link.unsent_bytes(), now_ms)
+        if self._journal.records:
+            self._events.write(self._journal.take(), now_ms)
         meter.loop_busy_us_total += (self._stopwatch_ns() - began_ns) // 1000
 
     def _receive(self, now_ms: int) -> None:
@@ -497,6 +511,7 @@ class Loop:
         host.pacer.note_cpu(running_us, waiting_us)
         lags = self._lag_tracker.update(host.awake.values(), self._boot_ms())
         meter.dials = structs.replace(self._transport.update(), lags=lags)
+        self._events.summarize(now_ms)
         if self._publish is not None:
             self._publish()
         for slow in meter.take_slow():

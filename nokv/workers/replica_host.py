@@ -15,6 +15,7 @@ from random import Random
 from typing import Final
 
 from nokv.config import NodeConfig
+from nokv.events.journal import Journal
 from nokv.proto.errors import ErrorDetail
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind
 from nokv.proto.ids import Incarnation, LogIndex, PeerId, RegionId, StoreId
@@ -102,6 +103,8 @@ class ReplicaHost:
 
         The check is off below SCRUB_FORMAT, because the repair of such a replica needs that format.
         """
+        self.journal: Final = Journal()
+        """The events of this process, which the loop logs."""
         self.meter: Final = Meter()
         self.meter.set_slow_ms(config.log.slow_ms)
         self.ranking: Final = StoreRanking(self.meter, StoreId(config.node.store_id))
@@ -243,9 +246,11 @@ class ReplicaHost:
                 replica.sender.remember_store(message.sender, StoreId(frame.request_id))
             if message.type is _APP_RESP:
                 self.ranking.acknowledged(StoreId(frame.request_id), replica.region_id, message)
-            elif message.type is _TIMEOUT_NOW and self._cannot_lead:
-                # Decline the leadership transfer. The leader picks another successor after an election timeout.
-                return False
+            elif message.type is _TIMEOUT_NOW:
+                if self._cannot_lead:
+                    # Decline the leadership transfer. The leader picks another successor after an election timeout.
+                    return False
+                replica.leadership.campaigns(message.term, f"node {frame.request_id} has transferred the leadership")
             if self.reserve.is_exhausted and message.type is _APP:
                 # A follower protects the last space of its disk by ignoring entries (base/disk_reserve.py).
                 lacks_committed = message.commit > replica.log.last_index()

@@ -761,7 +761,7 @@ class Worker:
             return
         for replica in self.host.replicas.values():
             if replica.leads and (target := replica.transfer_target()) is not None:
-                replica.transfer_leader(target)
+                replica.transfer_leader(target, "the worker stops")
                 self.host.touch(replica)
 
     def _report_drained(self) -> None:

@@ -332,7 +332,7 @@ class MembershipChanges:
         candidates = tuple(peer for peer in replica.region.peers if not takes_vote_of(peer.id, after))
         successor = replica.transfer_target(msgspec.structs.replace(replica.region, peers=candidates))
         if successor is not None:
-            replica.transfer_leader(successor)
+            replica.transfer_leader(successor, "this replica is to be removed")
 
     # ---- ids of new replicas ---------------------------------------------------------------------------------------
 

@@ -316,7 +316,7 @@ def transfer_to_next_store(source: Replica) -> bool:
     peers = source.region.peers
     own = next(at for at, peer in enumerate(peers) if peer.id == source.peer_id)
     others = sorted((*peers[own + 1 :], *peers[:own]), key=lambda peer: source.node.declined(peer.id))
-    return any(source.transfer_leader(peer.store_id) is None for peer in others)
+    return any(source.transfer_leader(peer.store_id, "a merge needs another leader") is None for peer in others)
 
 
 def commit_entry(source: Replica, merging: Merging) -> CommitMerge | None:

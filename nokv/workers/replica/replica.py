@@ -19,6 +19,7 @@ from typing import Final, Protocol
 from msgspec.structs import replace
 
 from nokv.config import NodeConfig, lease_ms
+from nokv.events.journal import Journal
 from nokv.proto import errors
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, LATEST, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, Ts
@@ -48,6 +49,7 @@ from nokv.workers.base.meter import CONFLICTS, Meter, Traffic
 from nokv.workers.fairness.reply_budget import ReplyBudget
 from nokv.workers.replica.conf_changes import apply_change, removes
 from nokv.workers.replica.events import Event, MembersChanged, MergeAwaited, RangeChanged
+from nokv.workers.replica.leadership_log import LeadershipLog, RaftSink
 from nokv.workers.replica.lease import Lease
 from nokv.workers.replica.log_conflict import conflicting_index
 from nokv.workers.replica.log_retention import LogRetention
@@ -131,6 +133,8 @@ class Host(Protocol):
     @property
     def meter(self) -> Meter: ...
     @property
+    def journal(self) -> Journal: ...
+    @property
     def ranking(self) -> StoreRanking: ...
     @property
     def replies(self) -> ReplyBudget: ...
@@ -159,6 +163,7 @@ class Replica:
         reads, lease      decide when a read may be answered (reads.py, lease.py)
         timestamp_floor   gets the timestamp that a new leader needs before it proposes writes (timestamp_floor.py)
         log_retention     decides how far the log is truncated (log_retention.py)
+        leadership        records elections and their causes as events (leadership_log.py)
 
     Input arrives through `offer_write` and `offer_read` (clients), `step` (other replicas), `synced` (the disk) and
     `tick` (the clock). In a pass of the loop, ReplicaHost then *visits* the replica, with these calls as needed:
@@ -271,6 +276,8 @@ class Replica:
         """Whether more entries are committed than one pass may apply."""
 
         self.traffic: Final = Traffic()
+        self.leadership: Final = LeadershipLog(host.journal, self.region_id, store_id, config.raft.election_ticks)
+        self._follow_log_level()
         self._update_status()
         self.note_status_change()
 
@@ -278,6 +285,11 @@ class Replica:
         """Use other limits from now on."""
         self.config = config
         self.proposals.apply_settings(config)
+        self._follow_log_level()
+
+    def _follow_log_level(self) -> None:
+        is_debug = self.config.log.level == "debug"
+        self.node.set_sink(RaftSink(self._host.journal, self.region_id) if is_debug else None)
 
     def _newest_snapshot(self) -> Snapshot:
         """The description of the newest snapshot for Raft. The newest snapshot is the last checkpoint, whose data is
@@ -602,7 +614,9 @@ class Replica:
         with suppress(ProposalDropped):
             self.node.propose(b"")
 
-    def transfer_leader(self, to_store: StoreId) -> errors.ErrorDetail | None:
+    def transfer_leader(
+        self, to_store: StoreId, cause: str = "a client or a scheduler has asked"
+    ) -> errors.ErrorDetail | None:
         """Begin to transfer the leadership to the replica on `to_store`, or return why this is refused."""
         if not self.leads:
             return self.not_leader()
@@ -617,6 +631,7 @@ class Replica:
             self.hand_over()
             self.lease.void(self.term)
             self.node.transfer_leader(target.id)
+            self.leadership.transfer = (to_store, cause)
             self.sender.is_urgent = True
         return None
 
@@ -628,6 +643,7 @@ class Replica:
         following term, so it cannot depose a leader that was elected since.
         """
         if self.term == led_term and len(self.region.peers) > 1:
+            self.leadership.campaigns(led_term, "the leader has restarted in a move between workers")
             self.node.campaign_as_successor()
 
     def hand_over(self) -> None:
@@ -723,13 +739,15 @@ class Replica:
             self._campaign_ticks = 0 if self.node.basic_status().lead else self._campaign_ticks - 1
             if self._campaign_ticks % CAMPAIGN_EVERY_TICKS == 1 or self.timestamp_floor.inherits:
                 self.campaign_again()
+        if not self.leader or self.leadership.transfer is not None:
+            self.leadership.tick(self.node)
         self._expire(effects, now_ms)
         self.sender.is_urgent &= self.leads
         self.sender.tick(self.region, self.term, self.log.last_index(), effects)
         if self.leads and self.state is State.REMOVED:
             successor = self.transfer_target()
             if successor is not None:
-                self.transfer_leader(successor)
+                self.transfer_leader(successor, "this replica is removed")
         elif self.leads:
             if not self.frozen:
                 self._propose_compaction()
@@ -929,15 +947,20 @@ class Replica:
             return
         was_leader = self.leads
         new_term = status.term != self.term
+        steps_down = was_leader and (not leads or new_term)
+        if steps_down:
+            self.leadership.steps_down(self.term, status.term)
         if status.lead and (new_term or status.lead != self.leader):
             self._meter.leader_changes += 1
+            leader = self.region.peer(status.lead)
+            self.leadership.learns_leader(leader.store_id if leader else StoreId(0), status.term)
         self.term = status.term
         self.leader = status.lead
         self.leads = leads
         self.note_status_change()
         if effects is None:
             return
-        if was_leader and (not leads or new_term):
+        if steps_down:
             self._lose_leadership(effects)
         if leads and (not was_leader or new_term):
             self.timestamp_floor.begin(self.term, self.region, effects)
@@ -1068,6 +1091,7 @@ class Replica:
         if parent.leads and never_led:
             self._promised_safe_point = parent._promised_safe_point
             self.timestamp_floor.inherit(parent.proposals if parent.has_timestamp_floor else None)
+            self.leadership.campaigns(self.term, "the region is new after a split")
             self.node.campaign()
 
     # ---- answers -----------------------------------------------------------------------------------------------------

@@ -1,0 +1,101 @@
+"""Writes events to the log of this process, and keeps the last ones for its status file."""
+
+import logging
+import time
+from collections import deque
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Final
+
+from nokv.events.journal import EventType, Level, Record
+
+LINES_MAX: Final = 8
+"""Up to this many regions get a line each for the same event and cause. A summary names the further regions."""
+BURST_MS: Final = 5000
+"""Time from the first of these lines to the summary."""
+SUMMARY_REGIONS_MAX: Final = 1000
+"""The most ids in a summary. The line must stay below the 16 KiB at which container runtimes cut it."""
+RECENT_MAX: Final = 32
+RECENT_CHARACTERS_MAX: Final = 300
+"""The status file has the last RECENT_MAX events, with texts of at most this length. They also travel in heartbeats."""
+
+SUMMARY: Final = EventType(
+    "summary", "info", "{count} more times {of}; cause: {cause}", kind="summary", details=("regions",)
+)
+
+Recent = tuple[int, str, str, str]
+"""An event for the status page: its time in nanoseconds since the epoch, its level, its kind and its text."""
+
+_LEVELS: Final = logging.getLevelNamesMapping()
+_recent: Final[deque[Recent]] = deque(maxlen=RECENT_MAX)
+
+
+def log_event(log: logging.Logger, event: EventType, /, **fields: object) -> None:
+    """Write an event now. A core uses its `Journal` instead."""
+    _write(log, Record(event, fields))
+
+
+def log_record(log: logging.Logger, record: Record, level: Level | None = None) -> None:
+    """Write an event only to the log. `level` replaces the level of its type."""
+    event = record.type
+    if event.logger:
+        log = logging.getLogger(event.logger)
+    number = _LEVELS[(level or event.level).upper()]
+    if log.isEnabledFor(number):
+        details = {name: record.fields[name] for name in event.details}
+        log.log(number, record.message, extra={"event": event.name, "values": record.fields, "fields": details})
+
+
+def recent_events() -> tuple[Recent, ...]:
+    """The last events of this process for the status page, whatever the level of the log."""
+    return tuple(_recent.copy())
+
+
+def _write(log: logging.Logger, record: Record) -> None:
+    event = record.type
+    log_record(log, record)
+    if event.kind:
+        level = "error" if event.level == "critical" else event.level
+        _recent.append((time.time_ns(), level, event.kind, record.message[:RECENT_CHARACTERS_MAX]))
+
+
+@dataclass
+class _Burst:
+    ends_ms: int
+    lines: int = 0
+    omitted: list[object] = field(default_factory=list)
+
+
+class EventWriter:
+    """Writes the events of a core. If many regions have the same event, most of them get only a line at level debug."""
+
+    def __init__(self, log: logging.Logger) -> None:
+        self._log: Final = log
+        self._bursts: Final[dict[tuple[str, str], _Burst]] = {}
+
+    def write(self, records: Iterable[Record], now_ms: int) -> None:
+        """Write events, or count them for a summary."""
+        for record in records:
+            if self._is_omitted(record, now_ms):
+                log_record(self._log, record, "debug")
+            else:
+                _write(self._log, record)
+
+    def summarize(self, now_ms: float) -> None:
+        """Write the summaries that are due."""
+        for name, cause in [key for key, burst in self._bursts.items() if burst.ends_ms <= now_ms]:
+            omitted = self._bursts.pop((name, cause)).omitted
+            for start in range(0, len(omitted), SUMMARY_REGIONS_MAX):
+                regions = omitted[start : start + SUMMARY_REGIONS_MAX]
+                log_event(self._log, SUMMARY, count=len(regions), of=name, cause=cause, regions=regions)
+
+    def _is_omitted(self, record: Record, now_ms: int) -> bool:
+        if "region" not in record.fields or record.type.level == "debug":
+            return False
+        key = (record.type.name, str(record.fields.get("cause", "as above")))
+        burst = self._bursts.setdefault(key, _Burst(now_ms + BURST_MS))
+        if burst.lines < LINES_MAX:
+            burst.lines += 1
+            return False
+        burst.omitted.append(record.fields["region"])
+        return True

@@ -106,17 +106,21 @@ class ClientReplies:
         """Record that an admitted request waits for its reply."""
         self._host.pending[address, frame.request_id] = (frame.kind, self._host.meter.now_us, frame.trace, 1)
 
-    def propose(self, address: bytes, frame: Frame, command: control.ControlCommand, now_ms: int) -> None:
-        """Propose a command whose result is the reply to a request. REQUIRES: this replica leads."""
+    def propose(self, address: bytes, frame: Frame, command: control.ControlCommand, now_ms: int) -> bool:
+        """Propose a command whose result is the reply to a request. Returns False if the request was refused instead.
+
+        REQUIRES: this replica leads.
+        """
         if not self.admit(address, frame):
-            return
+            return False
         deadline_ms = now_ms + min(frame.deadline_ms, self._host.config.limits.command_timeout_ms)
         waiter = Waiter(address, frame.request_id, deadline_ms)
         if not self._replica.propose_control(encode_body(command), waiter):
             self.answer(address, frame, errors.ServerIsBusy("the log of group 0 accepts no proposal at present"))
-            return
+            return False
         self.track(address, frame)
         self._host.touch(self._replica)
+        return True
 
 
 class ClientRequests:
@@ -203,7 +207,10 @@ class ClientRequests:
             case stores.StoresRequest():
                 self._replies.answer(address, frame, self._store_lifecycle.list_stores(request, now_ms))
             case formats.RaiseFormatRequest():
-                outcome = self._data_format.request(request.data_format, now_ms, by_operator=request.by_operator)
+                sender = self._access.caller(address).title
+                outcome = self._data_format.request(
+                    request.data_format, sender, now_ms, by_operator=request.by_operator
+                )
                 self._replies.answer(address, frame, outcome)
             case NoteRequest():
                 self._replies.answer(address, frame, self._notes.answer(request, now_ms))
@@ -326,6 +333,7 @@ class ClientRequests:
         """
         state = self._machine.state
         replica = self._replica
+        by = self._access.caller(address).title
         if not replica.leads:
             self._replies.answer(address, frame, replica.not_leader())
         elif not replica.serves_reads:
@@ -336,7 +344,7 @@ class ClientRequests:
             self._replies.answer(address, frame, changes)
         elif state.data_format < RECORDS_FORMAT and all(value is None for value in changes.values()):
             self._replies.answer(address, frame, RecordsChanged(state.records.revision))  # there is no record to remove
-        elif not isinstance(refusal := self._data_format.request(data_format, now_ms), formats.RaiseFormatReply):
+        elif not isinstance(refusal := self._data_format.request(data_format, by, now_ms), formats.RaiseFormatReply):
             self._replies.answer(address, frame, refusal)
-        else:
-            self._replies.propose(address, frame, ChangeRecords(state.records.revision, changes), now_ms)
+        elif self._replies.propose(address, frame, ChangeRecords(state.records.revision, changes), now_ms):
+            self._settings.proposed(changes, by)

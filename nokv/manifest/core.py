@@ -129,7 +129,7 @@ class ManifestCore:
             found: the stores that have replied at the addresses of `--join`.
             origins: returns where the values of `config` come from.
         """
-        self._settings: Final = SettingsDriver(config, machine.state, origins)
+        self._settings: Final = SettingsDriver(config, machine.state, host.journal, origins)
         config = self._settings.current.config
         self._clock_ms: Final = clock_ms
         self._stopwatch_us: Final = stopwatch_us or (lambda: clock_ms() * 1000)
@@ -157,7 +157,7 @@ class ManifestCore:
         self.processes: Final = Processes(
             self._settings.current, identity, catalog, started.stores, self._status, founding.start, state.records
         )
-        self.moves: Final = WorkerMoves(catalog, incarnation, workers, moved=self.processes.push_routing)
+        self.moves: Final = WorkerMoves(catalog, incarnation, workers, host.journal, moved=self.processes.push_routing)
         self._compactions: Final = CompactionRelay(workers)
 
         # 3. Other stores
@@ -167,11 +167,13 @@ class ManifestCore:
         self._addresses: Final = Addresses(self.store_id, founding.stores, started.stores)
         self._runs: Final = Runs(state.runs(), clock_ms())
         self._store_lifecycle: Final = StoreLifecycle(
-            config, self.cluster_id, state, replica, self.heartbeats, now_ms=clock_ms(), may_join=may_join
+            config, self.cluster_id, state, replica, self.heartbeats, host.journal, now_ms=clock_ms(), may_join=may_join
         )
         awaited = founding.awaited(identity.store_id, started.stores)
         has_founded = started.first_start and not started.joins
-        self.founders: Final = Founders(identity, awaited, state, engine, now_ms=clock_ms(), has_founded=has_founded)
+        self.founders: Final = Founders(
+            identity, awaited, state, engine, host.journal, now_ms=clock_ms(), has_founded=has_founded
+        )
         self._store_membership: Final = StoreMembership(
             self.store_id,
             state,
@@ -191,7 +193,7 @@ class ManifestCore:
         self._oracle_driver: Final = OracleDriver(self.store_id, machine, replica, self.heartbeats, self.host.touch)
         self._clock_mark: Final = ClockMark(engine, state)
         self._scheduler: Final = SchedulerDriver(
-            config, state, replica, self.heartbeats, self.moves, self._stopwatch_us
+            config, state, replica, self.heartbeats, self.moves, host.journal, self._stopwatch_us
         )
         self._safe_point: Final = SafePointDriver(
             config.gc, self.store_id, incarnation, state, machine.oracle, workers=workers
@@ -200,15 +202,21 @@ class ManifestCore:
             state,
             replica,
             self.heartbeats,
+            host.journal,
             raise_directory,
             self._status.format_of_workers,
             clock_ms(),
             holds=config.node.hold_data_format,
         )
         self._access: Final = AccessDriver(
-            state, replica, self.heartbeats, has_curve=bool(config.curve.dir), is_allowed_client=is_allowed_client
+            state,
+            replica,
+            self.heartbeats,
+            host.journal,
+            has_curve=bool(config.curve.dir),
+            is_allowed_client=is_allowed_client,
         )
-        self.repairs: Final = Repairs(config, state, replica, catalog, self.heartbeats, clock_ms())
+        self.repairs: Final = Repairs(config, state, replica, catalog, self.heartbeats, host.journal, clock_ms())
         self._usage: Final = UsageBoard(state, self.heartbeats)
 
         # 5. Status, store heartbeats and requests of clients
@@ -525,7 +533,7 @@ class ManifestCore:
             if membership.stop_refused_runs(self.host.effects, now_ms, leads=self._replica.leads):
                 self._update_connections()
         self._proposals.propose(self._store_lifecycle.tick())
-        command = self._labels.command(now_ms) if self._replica.serves_reads else None
+        command = self._labels.command(self.host.journal, now_ms) if self._replica.serves_reads else None
         if command is not None:
             self._proposals.try_propose(command)
         step = self._store_lifecycle.member_step(now_ms)
@@ -593,6 +601,7 @@ class ManifestCore:
             logged |= self.host.jobs.step(self.host.effects, now_ms)
         if self._followed_index != self._replica.applied:
             self._follow_state(now_ms)
+            self._store_lifecycle.follow_members(now_ms)
         # A new window is urgent only while a request waits in `reads`. If `reads` is empty, the request has timed out.
         if self.machine.oracle.has_waiting_request and self._replica.reads and not self._replica.pipeline.full:
             # `propose` proposes the window in the next pass of the loop, which begins at once.
@@ -688,7 +697,12 @@ class ManifestCore:
         elif frame.kind == Kind.PEER_TXN_STATUS:
             self._safe_point.forward_txn_status(_peer_txn_status.decode(frame.body), self.host.effects)
         elif frame.kind == Kind.MOVE_WORKER:
-            self.moves.request(moves.decode_request(frame.body), now_ms, by_worker=True)
+            self.moves.request(
+                moves.decode_request(frame.body),
+                now_ms,
+                by_worker=True,
+                cause="a merge needs both regions in one worker",
+            )
         elif frame.kind == Kind.COMPACTION:
             self._compactions.report(compaction.decode_report(frame.body))
         elif frame.kind == Kind.DRAINED:

@@ -34,6 +34,8 @@ from msgspec.structs import replace
 from nokv.config import NodeConfig
 from nokv.control.heartbeats import Heartbeats
 from nokv.control.state import ControlState
+from nokv.events import maintenance
+from nokv.events.journal import Journal
 from nokv.manifest.catalog import Catalog
 from nokv.manifest.full_workers import FullWorkers
 from nokv.proto.control import WorkerHeartbeat
@@ -76,6 +78,35 @@ class _DamagedWorker(Struct, frozen=True):
     is_usable: bool = True
 
 
+class RepairLog:
+    """Turns the repeated decisions about workers into one event for each change."""
+
+    def __init__(self, journal: Journal) -> None:
+        self._journal: Final = journal
+        self._obstacles: Final[dict[WorkerId, str]] = {}
+        self._began_ms: Final[dict[WorkerId, int]] = {}
+
+    def waits(self, worker_id: WorkerId, cause: str) -> None:
+        """Note why a worker cannot be repaired now."""
+        if self._obstacles.get(worker_id) != cause:
+            self._obstacles[worker_id] = cause
+            self._journal.add(maintenance.REPAIR_BLOCKED, worker=worker_id, cause=cause)
+
+    def runs(self, worker_id: WorkerId, replicas: int, cause: str, now_ms: int) -> None:
+        """Note that a worker gives up replicas."""
+        self._obstacles.pop(worker_id, None)
+        if worker_id not in self._began_ms:
+            self._began_ms[worker_id] = now_ms
+            self._journal.add(maintenance.REPAIR_BEGUN, worker=worker_id, replicas=replicas, cause=cause)
+
+    def all_ended(self, now_ms: int) -> None:
+        """Note that no worker is damaged, and that no region lacks a voter because of a repair."""
+        for worker_id, began_ms in self._began_ms.items():
+            self._journal.add(maintenance.REPAIR_ENDED, worker=worker_id, duration_ms=now_ms - began_ms)
+        self._began_ms.clear()
+        self._obstacles.clear()
+
+
 class Repairs:
     """The damaged and full workers of this node. Times are monotonic milliseconds."""
 
@@ -86,6 +117,7 @@ class Repairs:
         replica: Replica,
         catalog: Catalog,
         heartbeats: Heartbeats,
+        journal: Journal,
         now_ms: int,
     ) -> None:
         """`replica` is this store's replica of group 0."""
@@ -97,6 +129,7 @@ class Repairs:
         self._replica: Final = replica
         self._catalog: Final = catalog
         self._heartbeats: Final = heartbeats
+        self._log: Final = RepairLog(journal)
         self._began_ms: Final = now_ms
         self._opened_index: Final = replica.log.last_index()
 
@@ -160,24 +193,33 @@ class Repairs:
             obstacle = self._lasting_obstacle(directory_format) or self._obstacle(regions, now_ms)
             action = Action.WAIT if obstacle is None else obstacle.action
             if obstacle is None and not worker.serves:
+                self._log.runs(worker_id, len(regions), "its files are damaged", now_ms)
                 given_up |= self._own_peers(regions)
                 self._remember(regions)
                 self._lacked_space = False
                 if self.is_dispensable(worker_id):
                     action = self._write_tombstones(worker_id)
+            elif obstacle is not None and action is not Action.WAIT:
+                self._log.waits(worker_id, obstacle.cause)
             self._order(worker_id, action, effects)
             self.problems.append(self._problem(worker_id, obstacle))
         wanted = () if self._damaged or given_up else self._update_wanted()
-        if wanted and self._lacked_space:
-            cause = f"node {self._store_id} has given up {len(wanted)} replicas because its disk was full"
-            remedy = "they return when they fit: delete data, enlarge the disk, or add a node"
-            self.problems.append(Problem("repairing", cause, remedy, self._store_id))
-        elif wanted:
-            cause = f"node {self._store_id} gets {len(wanted)} replicas again after damage"
-            self.problems.append(Problem("repairing", cause, "wait: nokv-node ctl operations", self._store_id))
+        if not (self._damaged or given_up or self._former):
+            self._log.all_ended(now_ms)
+        if wanted:
+            self.problems.append(self._lack_of(len(wanted)))
         before = self.needs
         self.needs = RepairNeeds(tuple(sorted(self._damaged)), damaged, given_up, wanted)
         return self.needs != before
+
+    def _lack_of(self, replicas: int) -> Problem:
+        if self._lacked_space:
+            cause = f"node {self._store_id} has given up {replicas} replicas because its disk was full"
+            remedy = "they return when they fit: delete data, enlarge the disk, or add a node"
+        else:
+            cause = f"node {self._store_id} gets {replicas} replicas again after damage"
+            remedy = "wait: nokv-node ctl operations"
+        return Problem("repairing", cause, remedy, self._store_id)
 
     def _order(self, worker_id: WorkerId, action: Action, effects: Effects) -> None:
         order = encode_body(DamageOrder(self._incarnations[worker_id], action))
@@ -275,6 +317,8 @@ class Repairs:
         if self.is_dispensable(chosen):
             self._order(chosen, Action.CLOSE, effects)
         regions = self._spare_regions(chosen, now_ms)
+        if regions:
+            self._log.runs(chosen, len(regions), "its disk is too full to follow the leaders", now_ms)
         self._remember(regions)
         self._lacked_space = True
         return self._own_peers(regions)

@@ -13,6 +13,8 @@ from types import FrameType
 
 from nokv import __version__
 from nokv.config import ConfigError, NodeConfig, router_count
+from nokv.events.routing import LISTENING, NO_STATUS_FILE, START_FAILED
+from nokv.events.writer import log_event
 from nokv.proto.ids import Incarnation
 from nokv.router.auth import Gate
 from nokv.router.curve import KeyFileError, node_keys
@@ -42,10 +44,10 @@ def main() -> int:
     try:
         return serve(config, arguments.router)
     except BindRefused as refused:
-        log.critical("%s", refused)
+        log_event(log, START_FAILED, cause=str(refused))
         return exit_codes.EXIT_PORT
     except (ConfigError, KeyFileError) as error:
-        log.critical("%s", error)
+        log_event(log, START_FAILED, cause=str(error))
         return exit_codes.EXIT_CONFIG
 
 
@@ -72,7 +74,9 @@ def serve(config: NodeConfig, index: int) -> int:
     signal.signal(signal.SIGTERM, on_stop)
     signal.signal(signal.SIGINT, on_stop)
     encrypted = "CURVE" if keys is not None else "no encryption"
-    log.info("clients at %s, peers at %s, %s", config.listen.client, config.listen.peer, encrypted)
+    log_event(
+        log, LISTENING, client_address=config.listen.client, peer_address=config.listen.peer, encryption=encrypted
+    )
     loop.run()
     sockets.close()
     return exit_codes.EXIT_FINE
@@ -83,7 +87,7 @@ def open_status_file(config: NodeConfig, index: int) -> StatusFileWriter | None:
     try:
         return StatusFileWriter(config.node.run_dir, router_name(index))
     except StatusFileError as error:
-        log.warning("cannot write the status file, so status commands lack the router's statistics: %s", error)
+        log_event(log, NO_STATUS_FILE, cause=str(error))
         return None
 
 

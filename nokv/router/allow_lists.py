@@ -9,6 +9,8 @@ import logging
 from pathlib import Path
 from typing import Final
 
+from nokv.events.routing import KEY_INVALID, KEYS_READ, KEYS_UNREADABLE
+from nokv.events.writer import log_event
 from nokv.router.auth import Allowed
 from nokv.router.curve import CLIENTS_ALLOW, PEERS_ALLOW, KeyFileError, allow_stamp, read_allow_list
 
@@ -35,9 +37,7 @@ class AllowLists:
         accepted = [self._read(name, changed=changed) for name in self.entries]
         self._stamp, self._in_force = stamp, all(accepted)
         if changed or self._in_force:
-            log.info(
-                "allowed keys: %d clients, %d peers", len(self.entries[CLIENTS_ALLOW]), len(self.entries[PEERS_ALLOW])
-            )
+            log_event(log, KEYS_READ, clients=len(self.entries[CLIENTS_ALLOW]), peers=len(self.entries[PEERS_ALLOW]))
         return True
 
     def _read(self, name: str, *, changed: bool) -> bool:
@@ -47,11 +47,11 @@ class AllowLists:
             found = read_allow_list(Path(self._directory) / name, before)
         except KeyFileError as error:
             if changed:
-                log.error("allowed keys not changed: %s", error)
+                log_event(log, KEYS_UNREADABLE, cause=str(error))
             return False
         if changed:
             for fault in found.faults:
-                log.error("allowed keys: %s", fault)
+                log_event(log, KEY_INVALID, cause=str(fault))
             if before and not found.entries and not found.faults:
                 return False
         self.entries[name] = found.entries

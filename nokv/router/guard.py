@@ -13,7 +13,6 @@ processes of a node.
 nokv.access has the rules. The manifest hides keys in its own replies.
 """
 
-import logging
 from contextlib import suppress
 from struct import Struct
 from typing import Final
@@ -26,6 +25,9 @@ from nokv.access.quotas import Account, Quotas
 from nokv.access.requests import ADMIN, ADMIN_READ, JOINING, RULES, Rule, reservable_part
 from nokv.access.rights import MONITORING, NO_RIGHTS, Caller, Callers, Rights
 from nokv.config import RouterSection
+from nokv.events.administration import ADMIN_REQUEST
+from nokv.events.journal import Journal
+from nokv.events.routing import ACCESS_WITHOUT_KEYS, REQUEST_REFUSED
 from nokv.proto import errors
 from nokv.proto.access import RIGHTS_UNKNOWN, AccessPolicy, Freshness, Role, denial, is_diagnosis
 from nokv.proto.control import Routing
@@ -37,8 +39,6 @@ from nokv.router.auth import Gate, Standing
 from nokv.router.dispatch import Dispatcher
 from nokv.router.frames import FIELDS, FROM_CLIENTS, PREFIX
 from nokv.router.refusals import RefusalLog
-
-log = logging.getLogger("nokv.access")
 
 WAIT_MS_MAX: Final = 10_000
 """Longest time for which a user's request may wait for a change of the data.
@@ -112,6 +112,7 @@ class Guard:
         self._tag_bytes: Final = CALLER_TAG_BYTES if gate.names_senders else 0
         self._refusals: Final = RefusalLog(limits.auth_log_ms)
         self.quotas: Final = Quotas()
+        self.journal: Final = Journal()
 
         self._callers = Callers(AccessPolicy())
         self._freshness = Freshness.UNCONFIRMED if gate.names_senders else Freshness.CURRENT
@@ -119,7 +120,7 @@ class Guard:
         self._now_s = 0
         self._by_key: Final[dict[str, _Sender]] = {}
         self._by_tag: Final[dict[bytes, _Sender]] = {}
-        self._last_logged = "", 0
+        self._last_logged: tuple[object, int] = None, 0
         self.is_active = gate.names_senders
         """Whether messages must pass the guard. A node without CURVE needs it only if the policy is enabled."""
         gate.set_users((), is_complete=self._freshness is Freshness.CURRENT)
@@ -143,7 +144,7 @@ class Guard:
         self.quotas.set_policy(policy)
         self.is_active = self._gate.names_senders or policy.enabled
         if policy.enabled and not self._gate.names_senders:
-            log.error("access rights are enabled, but this node has no CURVE keys: it refuses all requests for keys")
+            self.journal.add(ACCESS_WITHOUT_KEYS)
         keys = (key for user in policy.users if policy.enabled for key in user.keys)
         self._gate.set_users(keys, is_complete=self._freshness is Freshness.CURRENT, with_members=policy.enabled)
 
@@ -305,7 +306,7 @@ class Guard:
         passed_over = self._refusals.note(f"{sender.title} {kind}", now_ms)
         if passed_over is not None:
             more = f" ({passed_over} more since the last line)" if passed_over else ""
-            log.warning("refused %s: %s%s", _NAMES[kind], reason, more)
+            self.journal.add(REQUEST_REFUSED, request=_NAMES[kind], cause=reason, repeats=more)
 
     def _log_change(self, sender: _Sender, kind: int, region_id: int, request: object, now_ms: int) -> None:
         """Log an allowed request if only administrators may send it."""
@@ -315,10 +316,10 @@ class Guard:
         if rule.check(_ALL_BUT_ADMIN, request):
             has_secret = rule is JOINING  # a request to join contains the secret nonce of a store
             content = "" if has_secret else f": {_fields_text(rule, request)}"
-            line = f"{sender.title} requests {_NAMES[kind]} in region {region_id}{content}"
-            if line != self._last_logged[0] or now_ms - self._last_logged[1] >= REPEATED_MS:
-                log.info("%s", line)
-            self._last_logged = line, now_ms
+            fields = {"by": sender.title, "request": _NAMES[kind], "region": region_id, "arguments": content}
+            if fields != self._last_logged[0] or now_ms - self._last_logged[1] >= REPEATED_MS:
+                self.journal.add(ADMIN_REQUEST, **fields)
+            self._last_logged = fields, now_ms
 
     # ---- replies ----------------------------------------------------------------------------------------------------
 

@@ -31,6 +31,9 @@ from typing import Final
 
 import msgspec
 
+from nokv.events.routing import LINK_CLOSED
+from nokv.events.writer import log_event
+
 READ_BYTES: Final = 64 << 10
 """Maximum number of bytes of one read. Reads of 4 times this maximum are slower, because the allocator maps new memory
 for each read."""
@@ -336,7 +339,7 @@ class Links:
 
     def _drop(self, link: Link, closed: LinkClosedError) -> None:
         if str(closed):  # an empty reason means that the process has ended, which the supervisor reports
-            log.warning("link with %r closed: %s", link.name, closed)
+            log_event(log, LINK_CLOSED, other_process=repr(link.name), cause=str(closed))
         assert link.socket is not None
         del self._open[link.socket.fileno()]
         link.close()

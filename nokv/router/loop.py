@@ -29,6 +29,10 @@ import zmq
 from msgspec.structs import replace
 
 from nokv.config import NodeConfig
+from nokv.events.administration import CHANGE_REQUESTED
+from nokv.events.journal import EventType
+from nokv.events.routing import HANDSHAKE_FAILED, NODE_KEYS_INVALID, SENDER_REFUSED
+from nokv.events.writer import log_event, log_record
 from nokv.proto.control import CONFIRMATION_TERM, PeerTsoGrant, Routing
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.replication.link import MANIFEST, TO_ROUTER
@@ -38,7 +42,8 @@ from nokv.router.auth import Gate
 from nokv.router.client_hello import must_reconnect
 from nokv.router.curve import CLIENTS_ALLOW, PEERS_ALLOW
 from nokv.router.dispatch import Dispatcher
-from nokv.router.guard import Guard
+from nokv.router.frames import PREFIX
+from nokv.router.guard import REPEATED_MS, Guard
 from nokv.router.queues import Batch
 from nokv.router.refusals import RefusalLog
 from nokv.router.sockets import Socket, Sockets
@@ -69,6 +74,10 @@ _CONNECTION_FAULTS: Final[dict[int, str]] = {
 }
 """Handshake errors that concern keys. libzmq refuses such handshakes without asking the ZAP handler."""
 
+_KIND_AT: Final = len(PREFIX)
+_CHANGES: Final = {int(kind): kind.name for kind in (Kind.CHANGE_SETTINGS, Kind.CHANGE_ACCESS, Kind.RAISE_FORMAT)}
+"""Requests whose senders are logged. Only the first frame of a message is examined, to keep other requests cheap."""
+
 
 class Loop:
     """Runs the router's sockets until it is stopped."""
@@ -90,6 +99,7 @@ class Loop:
         self._guard: Final = Guard(config.router, dispatcher, gate)
         self._status_file: Final = status_file
         self._refusals: Final = RefusalLog(config.router.auth_log_ms)
+        self._change_requests: Final = RefusalLog(REPEATED_MS)
         self._wake_fd: Final = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._statm_fd: Final = os.open("/proc/self/statm", os.O_RDONLY | os.O_CLOEXEC)
         """The file is kept open, because clients may take all free descriptors."""
@@ -166,6 +176,9 @@ class Loop:
                     unread.add(descriptor)
                 else:
                     unread.discard(descriptor)
+        if self._guard.journal.records:
+            for record in self._guard.journal.take():
+                log_record(log, record)
         if self._guard.is_active and (rates := self._guard.quotas.early_rates(now_ms)):
             dispatcher.report(os.getpid(), rates)
         for name, batches in dispatcher.take_links(now_ms):
@@ -203,7 +216,10 @@ class Loop:
             elif guard.is_active:
                 guard.from_client(identity, key, part.bytes, now_ms)
             else:
-                dispatcher.from_client(identity, part.bytes)
+                message = part.bytes
+                dispatcher.from_client(identity, message)
+                if len(message) > _KIND_AT and message[_KIND_AT] in _CHANGES:
+                    self._log_change_request(_address_of(part), _CHANGES[message[_KIND_AT]], now_ms)
             if counters.client_frames >= frames_end:
                 break
         return True
@@ -290,7 +306,7 @@ class Loop:
             elif event != zmq.EVENT_HANDSHAKE_FAILED_AUTH:
                 counters.handshakes_failed += 1
                 self._log_refusal(
-                    plane, "a connection", "the ZeroMQ handshake is invalid or late", now_ms, logging.INFO
+                    plane, "a connection", "the ZeroMQ handshake is invalid or late", now_ms, HANDSHAKE_FAILED
                 )
         return change
 
@@ -404,15 +420,22 @@ class Loop:
         assert routing is not None
         bad = self._gate.set_pushed(routing.client_keys, routing.peer_keys, routing.removed_store_keys)
         if bad:
-            log.error("ignored %d invalid CURVE keys from the manifest", bad)
+            log_event(log, NODE_KEYS_INVALID, count=bad)
         self._guard.follow(routing)
         self._guard.forget_keys(int(time.time()))
 
-    def _log_refusal(self, plane: str, source: str, reason: str, now_ms: int, level: int = logging.WARNING) -> None:
+    def _log_refusal(
+        self, plane: str, source: str, reason: str, now_ms: int, event: EventType = SENDER_REFUSED
+    ) -> None:
         passed_over = self._refusals.note(f"{plane} {source} {reason}", now_ms)
         if passed_over is not None:
             more = f" ({passed_over} more since the last line)" if passed_over else ""
-            log.log(level, "%s: refused %s: %s%s", plane, source, reason, more)
+            log_event(log, event, plane=plane, source=source, cause=reason, repeats=more)
+
+    def _log_change_request(self, address: str, request: str, now_ms: int) -> None:
+        """Without CURVE, only its address identifies a client, and the manifest does not learn the address."""
+        if self._change_requests.note(f"{address} {request}", now_ms) is not None:
+            log_event(log, CHANGE_REQUESTED, address=address, request=request)
 
 
 def _skip(recv: Callable[..., zmq.Frame], part: zmq.Frame) -> None:

@@ -20,6 +20,8 @@ from enum import Enum
 from typing import Final
 
 from nokv.config import MIB
+from nokv.events import maintenance
+from nokv.events.writer import log_event
 from nokv.proto.placement.compaction import CompactionStage
 from nokv.storage.engine import FileUse, StorageError
 from nokv.storage.lmdb_engine.engine import LmdbEngine
@@ -260,17 +262,28 @@ class Compactor(Job):
         run = self._run = _Run(policy.use, commands.open, now_ms, is_automatic=is_due)
         self._host.meter.compacting = 1
         self._space_deadline_ms = self._next_fill_ms = self._next_warning_ms = 0
-        sizes = policy.use.file_bytes // MIB, policy.copy_bytes // MIB
-        log.info("compacting the data file of %d MiB; its records need about %d MiB", *sizes)
+        log_event(
+            log,
+            maintenance.COMPACTION_BEGUN,
+            file_mib=policy.use.file_bytes // MIB,
+            records_mib=policy.copy_bytes // MIB,
+            worker=self._worker.worker_id,
+            cause=self._cause(run),
+        )
         self._work(run, now_ms)
         return True
+
+    def _cause(self, run: _Run) -> str:
+        if not run.is_automatic:
+            return "an operator has requested it"
+        return "the disk is full" if self._worker.admission.disk_full else "much of the file is unused"
 
     def _wait_for_space(self, needed_bytes: int, free_bytes: int, now_ms: int) -> None:
         commands = self._commands
         reason = _lack_text(needed_bytes, free_bytes)
         if now_ms >= self._next_warning_ms:
             self._next_warning_ms = now_ms + 10 * RETRY_MS
-            log.warning("the data file cannot be compacted yet: %s", reason)
+            log_event(log, maintenance.COMPACTION_BLOCKED, cause=reason)
         if commands.open and not self._space_deadline_ms:
             self._space_deadline_ms = now_ms + SPACE_WAIT_MS
         elif now_ms >= self._space_deadline_ms:
@@ -321,7 +334,7 @@ class Compactor(Job):
                 if engine.punch_holes():
                     return False
             except StorageError as error:
-                log.warning("%s", error)
+                log_event(log, maintenance.FREE_PAGES_KEPT, cause=str(error))
         if engine.has_holes:
             keep_bytes = max(keep_bytes, policy.work_bytes)
         if (free_bytes := self._free_bytes()) < policy.copy_bytes + keep_bytes:
@@ -340,7 +353,7 @@ class Compactor(Job):
         return copy.is_waiting
 
     def _give_up(self, run: _Run, reason: str) -> None:
-        log.warning("the compaction of the data file is given up: %s", reason)
+        log_event(log, maintenance.COMPACTION_FAILED, cause=reason)
         self._engine.cancel_compaction()
         run.phase = Phase.FREEING
         run.failure = reason
@@ -394,9 +407,18 @@ class Compactor(Job):
             return
         self._policy.compacted(took_ms, now_ms)
         meter.compactions += 1
-        meter.compacted_bytes += max(run.before.file_bytes - file_bytes, 0)
-        sizes = run.before.file_bytes // MIB, file_bytes // MIB
-        log.info("compacted the data file from %d MiB to %d MiB in %.1f s", *sizes, took_ms / 1000)
+        freed_bytes = max(run.before.file_bytes - file_bytes, 0)
+        meter.compacted_bytes += freed_bytes
+        log_event(
+            log,
+            maintenance.COMPACTION_ENDED,
+            before_mib=run.before.file_bytes // MIB,
+            after_mib=file_bytes // MIB,
+            duration_s=took_ms / 1000,
+            worker=self._worker.worker_id,
+            duration_ms=took_ms,
+            freed_bytes=freed_bytes,
+        )
 
 
 def _lack_text(needed_bytes: int, free_bytes: int) -> str:

@@ -4,7 +4,6 @@ tells the routers whether this replica of group 0 has the current rights.
 The routers have checked each request before it arrives here (nokv.router.guard). The rules are in `nokv.access`.
 """
 
-import logging
 from collections.abc import Callable, Mapping
 from hashlib import sha256
 from itertools import islice
@@ -19,6 +18,8 @@ from nokv.access.rights import NO_RIGHTS, Caller, Callers, rights_of
 from nokv.control.heartbeats import Heartbeats
 from nokv.control.safe_point import HOLDERS_MAX
 from nokv.control.state import ControlState
+from nokv.events import administration
+from nokv.events.journal import Journal
 from nokv.proto import errors
 from nokv.proto.access import (
     AccessChange,
@@ -42,8 +43,6 @@ from nokv.proto.replication.link import CALLER_TAG_BYTES, CLIENT_PREFIX_BYTES, p
 from nokv.proto.stores import StoresReply
 from nokv.workers.replica.replica import Replica
 
-log = logging.getLogger("nokv.access")
-
 BEHIND_MS: Final = 2000
 """If another store has applied a change of users or roles, and this node still lacks the change after this time, this
 node stops serving users."""
@@ -66,11 +65,13 @@ class AccessDriver:
         state: ControlState,
         replica: Replica,
         heartbeats: Heartbeats,
+        journal: Journal,
         *,
         has_curve: bool,
         is_allowed_client: Callable[[str], bool] | None = None,
     ) -> None:
         self._state: Final = state
+        self._journal: Final = journal
         self._replica: Final = replica
         self._heartbeats: Final = heartbeats
         self._has_curve: Final = has_curve
@@ -105,7 +106,7 @@ class AccessDriver:
         before = self._last_change
         self._last_change = last_change_of(records)
         if self._last_change != before:
-            log.info("%s (revision %d)", self._last_change.text, self.revision)
+            self._journal.add(administration.ACCESS_CHANGED, change=self._last_change.text, revision=self.revision)
 
     def tick(self, now_ms: int) -> None:
         """Update `freshness` by comparing this replica's revision of the policy with the revisions of the other

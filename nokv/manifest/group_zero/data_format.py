@@ -13,6 +13,8 @@ from typing import Final
 from nokv.control.data_format import Obstacles, common_format, obstacles_to
 from nokv.control.heartbeats import Heartbeats
 from nokv.control.state import ControlState
+from nokv.events import administration
+from nokv.events.journal import Journal
 from nokv.proto import errors
 from nokv.proto.formats import FIRST_FORMAT, NEWEST_FORMAT, NodeFormats, RaiseFormat, RaiseFormatReply
 from nokv.proto.ids import StoreId
@@ -33,6 +35,7 @@ class FormatDriver:
         state: ControlState,
         replica: Replica,
         heartbeats: Heartbeats,
+        journal: Journal,
         raise_directory: RaiseDirectory,
         format_of_workers: Callable[[], int],
         now_ms: int,
@@ -47,6 +50,7 @@ class FormatDriver:
             holds: whether only an operator may raise the format.
         """
         self._state: Final = state
+        self._journal: Final = journal
         self._replica: Final = replica
         self._heartbeats: Final = heartbeats
         self._raise_directory: Final = raise_directory
@@ -55,6 +59,7 @@ class FormatDriver:
         self._holds: Final = holds
 
         self._directory = raise_directory(FIRST_FORMAT)
+        self._format_at_start: Final = state.data_format
         self._cluster = FIRST_FORMAT
         self._wanted = self._released = 0
         self._announced = self._directory, self._cluster, self._wanted, self._released
@@ -71,7 +76,7 @@ class FormatDriver:
         return min(NEWEST_FORMAT, self._format_of_workers())
 
     def request(
-        self, data_format: int, now_ms: int, *, by_operator: bool = False
+        self, data_format: int, sender: str, now_ms: int, *, by_operator: bool = False
     ) -> RaiseFormatReply | errors.ErrorDetail:
         """Answer a RaiseFormatRequest, and begin to raise the format if all stores support it."""
         if data_format <= self._cluster:
@@ -86,7 +91,10 @@ class FormatDriver:
             return errors.FormatTooLow(data_format, obstacles.outdated, obstacles.silent, obstacles.holding)
         if obstacles.starting:
             return errors.ServerIsBusy(f"store {obstacles.starting[0]} has not reported its data format yet", RETRY_MS)
-        self._wanted = max(self._wanted, data_format)
+        if data_format > self._wanted:
+            self._wanted = data_format
+            cause = "an operator has requested it" if by_operator else "a request needs it"
+            self._journal.add(administration.FORMAT_REQUESTED, data_format=data_format, by=sender, cause=cause)
         self._released = released
         return errors.ServerIsBusy(f"the data format is being raised to {data_format}", RETRY_MS)
 
@@ -136,6 +144,8 @@ class FormatDriver:
         return tuple(store.id for store in self._state.stores())
 
     def _learn(self, recorded: int) -> None:
+        if recorded > max(self._cluster, self._format_at_start):
+            self._journal.add(administration.FORMAT_RAISED, data_format=recorded)
         self._cluster = max(self._cluster, recorded)
         # A data directory that was restored from an older image can have a lower format than the cluster.
         self._follow(self._cluster)
@@ -148,4 +158,6 @@ class FormatDriver:
 
     def _follow(self, data_format: int) -> None:
         if self._directory < data_format <= self._known:
+            before = self._directory
             self._directory = self._raise_directory(data_format)
+            self._journal.add(administration.DIRECTORY_RAISED, before=before, data_format=self._directory)

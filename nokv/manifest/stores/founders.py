@@ -21,13 +21,14 @@ agree on their data directories in store heartbeats:
   other history later.
 """
 
-import logging
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from msgspec import Struct
 
 from nokv.control.state import ControlState
+from nokv.events import administration
+from nokv.events.journal import Journal
 from nokv.manifest.identity import LostDataError, StoreIdentity, write_founded
 from nokv.proto.control import PutStore, StoreHeartbeat
 from nokv.proto.ids import StoreId
@@ -45,8 +46,6 @@ cluster must have existed already, so this store ends for good. After this time 
 store keeps running and only refuses the other store."""
 FORGET_MS: Final = 60_000
 """A store from another founding of the same cluster is reported as a problem for this long after its last heartbeat."""
-
-log = logging.getLogger("nokv.manifest")
 
 
 class _Heard(Struct, frozen=True):
@@ -67,6 +66,7 @@ class Founders:
         awaited: Collection[StoreId],
         state: ControlState,
         engine: Engine,
+        journal: Journal,
         *,
         now_ms: int,
         has_founded: bool,
@@ -77,6 +77,7 @@ class Founders:
         self._nonce: Final = identity.nonce
         self._awaited: Final = awaited
         self._state: Final = state
+        self._journal: Final = journal
         self._engine: Final = engine
 
         # An older version ignores `awaits_founders`, and may have served the cluster without clearing the flag. A
@@ -142,7 +143,7 @@ class Founders:
             return False
         if store.id not in self._foreign:
             problem = _other_history(store)
-            log.error("%s; %s", problem.cause, problem.remedy)
+            self._journal.add(administration.FOUNDED_TWICE, cause=problem.cause, remedy=problem.remedy)
             self.gives_way |= now_ms < self._young_until_ms
         self._foreign[store.id] = (store, now_ms)
         return True
@@ -203,7 +204,7 @@ class Founders:
         if saved.is_founded:
             self.is_waiting = False
             self._young_until_ms = now_ms + YOUNG_MS
-            log.info("the cluster is founded")
+            self._journal.add(administration.FOUNDED)
         return True
 
     def _recent(self, now_ms: int) -> dict[StoreId, _Heard]:
@@ -235,7 +236,7 @@ class Founders:
             problems.append(problem := _awaits([store for store in stores if store.id in missing], len(stores)))
             if now_ms >= self._next_log_ms:
                 self._next_log_ms = now_ms + LOG_AGAIN_MS
-                log.warning("%s; %s", problem.cause, problem.remedy)
+                self._journal.add(administration.FOUNDERS_AWAITED, cause=problem.cause, remedy=problem.remedy)
         return tuple(problems)
 
 

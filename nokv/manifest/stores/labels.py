@@ -8,7 +8,6 @@ writes them to a cluster record, so that a node that starts also learns the labe
   no record, and a store that has not sent a heartbeat to this process has no labels.
 """
 
-import logging
 from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final
@@ -17,12 +16,12 @@ import msgspec
 
 from nokv.control.heartbeats import Heartbeats
 from nokv.control.state import ControlState
+from nokv.events import administration
+from nokv.events.journal import Journal
 from nokv.proto.frame import encode_body
 from nokv.proto.ids import StoreId
 from nokv.proto.labels import NO_LABELS, Labels, label_doubts
 from nokv.proto.replication.cluster_records import RECORDS_FORMAT, ChangeRecords
-
-log = logging.getLogger("nokv.manifest")
 
 RECORD: Final = "labels/stores"
 """The cluster record: a MessagePack map from store id to [zone, rack, host]. It exists only if a store has a label."""
@@ -52,7 +51,7 @@ class StoreLabels:
         """The zones that have a store, by name."""
         return sorted({labels.zone for labels in self.all().values() if labels.zone})
 
-    def command(self, now_ms: int) -> ChangeRecords | None:
+    def command(self, journal: Journal, now_ms: int) -> ChangeRecords | None:
         """The command that the leader should propose now, if the record is out of date."""
         if self._state.data_format < RECORDS_FORMAT or now_ms < self._next_command_ms:
             return None
@@ -61,7 +60,7 @@ class StoreLabels:
             return None
         self._next_command_ms = now_ms + RETRY_MS
         for doubt in label_doubts(labels):
-            log.warning("%s", doubt)
+            journal.add(administration.LABELS_IMPLAUSIBLE, cause=doubt)
         return ChangeRecords(self._state.records.revision, {RECORD: encode_body(labels) if labels else None})
 
     def _recorded(self) -> Mapping[StoreId, Labels]:

@@ -10,6 +10,8 @@ from typing import Final
 
 from nokv.config import NodeConfig
 from nokv.control.cluster_view import ROOM_BYTES
+from nokv.events import maintenance
+from nokv.events.writer import log_event
 from nokv.proto.ids import Incarnation, WorkerId
 from nokv.proto.placement.repairs import Action, DamageReport
 from nokv.runtime.clocks import boot_ms
@@ -32,6 +34,8 @@ def load_findings(part: Path) -> Findings:
 def _save(part: Path, condition: datadir.Condition) -> None:
     datadir.write_condition(part, condition)
     forget_damage(part / "lmdb")
+    if not condition.finding:
+        log_event(log, maintenance.FILES_INTACT, path=part)
 
 
 def with_repair_hint(finding: str) -> str:
@@ -58,15 +62,15 @@ def settle_damage(config: NodeConfig, worker_id: WorkerId, part: Path) -> Action
     if node is not None and node.cluster_id:
         directory.claim(node.cluster_id, node.store_id)
     finding = with_repair_hint(condition.finding)
-    log.error("%s has damaged data, and stays closed until the repair is decided: %s", part, finding)
+    log_event(log, maintenance.FILES_DAMAGED, path=part, cause=finding)
     action = Action.REPLACE if condition.is_replacing else _wait_for_order(config, worker_id, part)
     if displaced := directory.displaced():
         raise datadir.MissingDataError(part, displaced)
     if action is Action.REPLACE:
         replace_files(part)
-        log.warning("the regions have removed the damaged replicas: the old files are in %s", part / ASIDE)
+        log_event(log, maintenance.FILES_REPLACED, path=part / ASIDE)
     else:
-        log.error("no repair is possible now: see nokv-node status; without other replicas, restore a backup")
+        log_event(log, maintenance.REPAIR_IMPOSSIBLE)
     directory.close()
     return action
 
@@ -81,7 +85,7 @@ def offer_files(config: NodeConfig, worker_id: WorkerId, directory: datadir.Data
     action = _wait_for_order(config, worker_id, directory.path, is_intact=True)
     if action is Action.REPLACE and not directory.displaced():
         discard_files(directory.path)
-        log.warning("the regions have removed the replicas on the full disk: the worker restarts with empty files")
+        log_event(log, maintenance.FILES_DISCARDED)
 
 
 def _wait_for_order(config: NodeConfig, worker_id: WorkerId, part: Path, *, is_intact: bool = False) -> Action:
@@ -115,6 +119,6 @@ class AsideFiles:
         """
         if self._bytes and free_bytes < self._reserve_bytes + 2 * self._bytes:
             self._bytes = 0
-            log.warning("deleting %s, because only %d bytes are free", self._part / ASIDE, free_bytes)
+            log_event(log, maintenance.OLD_FILES_DELETED, path=self._part / ASIDE, free_bytes=free_bytes)
             Thread(target=delete_aside, args=(self._part,), name="delete-aside", daemon=True).start()
         return free_bytes

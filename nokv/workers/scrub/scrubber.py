@@ -6,7 +6,6 @@ scrub ends only when all replicas that the worker has at that time were compared
 cannot leave keys unchecked.
 """
 
-import logging
 from collections import deque
 from collections.abc import Callable, Generator
 from typing import Final
@@ -14,8 +13,9 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from nokv.events import maintenance
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
-from nokv.proto.ids import Incarnation, RegionId, StoreId
+from nokv.proto.ids import Incarnation, RegionId, StoreId, WorkerId
 from nokv.proto.replication.scrub import (
     MESSAGE_DECODER,
     ComparisonWanted,
@@ -52,8 +52,6 @@ WISHES_MAX: Final = 64
 REQUESTS_MAX: Final = 8
 """Number of operators' scrub requests whose ids a worker remembers. Each heartbeat contains these ids."""
 
-log = logging.getLogger("nokv.worker")
-
 
 class ScrubRecord(Struct, array_like=True, frozen=True):
     """What a worker stores about its scrubs."""
@@ -84,6 +82,7 @@ class Scrubber(Job):
     def __init__(
         self,
         store_id: StoreId,
+        worker_id: WorkerId,
         incarnation: Incarnation,
         host: RegionHost,
         engine: Engine,
@@ -91,6 +90,7 @@ class Scrubber(Job):
         damage_found: Callable[[CorruptionError], None],
     ) -> None:
         self._store_id: Final = store_id
+        self._worker_id: Final = worker_id
         self._host: Final = host
         self._engine: Final = engine
         self._wal: Final = wal
@@ -139,7 +139,7 @@ class Scrubber(Job):
         """
         if self._record is not None and request_id not in self._running and request_id not in self._finished:
             self._running.append(request_id)
-            self._begin(now_ms, now_ms)
+            self._begin(now_ms, now_ms, "an operator has requested it")
 
     def tick(self, now_ms: int, wall_ms: int, *, has_format: bool) -> None:
         """Begin and end scrubs, and store what has changed.
@@ -177,9 +177,11 @@ class Scrubber(Job):
         if not interval_ms or now_ms - self._started_ms < min(START_DELAY_MS, interval_ms):
             return
         if self._has_crashed or self._host.meter.scrub_age_ms >= interval_ms * (100 - self._early_percent) / 100:
-            self._begin(now_ms, now_ms - int(min(now_ms, interval_ms * SHARED_PERCENT / 100)))
+            cause = "the worker has crashed" if self._has_crashed else "it is due by schedule.scrub_interval_s"
+            self._begin(now_ms, now_ms - int(min(now_ms, interval_ms * SHARED_PERCENT / 100)), cause)
 
-    def _begin(self, now_ms: int, since_ms: int) -> None:
+    def _begin(self, now_ms: int, since_ms: int, cause: str) -> None:
+        self._host.journal.add(maintenance.SCRUB_BEGUN, worker=self._worker_id, cause=cause)
         self._abandon()
         self._scrub = Scrub(now_ms, since_ms, self._check_files())
         self._host.meter.scrubbing = 1
@@ -206,6 +208,14 @@ class Scrubber(Job):
         self._record = ScrubRecord(wall_ms - (now_ms - oldest_ms), is_checked=True)
         self._has_crashed = False
         self._host.meter.scrubs += 1
+        self._host.journal.add(
+            maintenance.SCRUB_ENDED,
+            worker=self._worker_id,
+            duration_ms=now_ms - scrub.began_ms,
+            bytes=self._host.meter.file_bytes + self._host.meter.wal_bytes,
+            replicas=len(self._host.replicas),
+            differing=len(self._differences),
+        )
         self._end()
 
     # ---- replicas ----------------------------------------------------------------------------------------------------
@@ -223,7 +233,9 @@ class Scrubber(Job):
             if replica.difference is not None:
                 self._differences[region_id] = replica.difference
                 if known is None:
-                    log.error("the replicas of region %d differ; see nokv-node status", region_id)
+                    self._host.journal.add(maintenance.REPLICAS_DIFFER, region=region_id)
+            elif known is not None:
+                self._host.journal.add(maintenance.REPLICAS_EQUAL, region=region_id)
         self._changes.take()
         self._host.meter.differing_replicas = len(self._differences)
 
@@ -308,6 +320,7 @@ class Scrubber(Job):
                 self._check_next(self._scrub)
         except CorruptionError as error:
             self._end()
+            self._host.journal.add(maintenance.SCRUB_FAILED, worker=self._worker_id, cause=str(error))
             self._damage_found(error)
         return False
 

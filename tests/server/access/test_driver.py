@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from nokv.access.policy import record_changes
 from nokv.control.safe_point import SafePoint
+from nokv.events.journal import Journal
 from nokv.manifest.group_zero.access import BEHIND_MS, HOLD_AGE_MS_MAX, HOLDS_MAX, AccessDriver
 from nokv.proto.access import AccessChange, AddRole, AddUser, Freshness, Role, SwitchAccess, User
 from nokv.proto.control import HoldSafePointRequest, StatusReply
@@ -48,7 +49,7 @@ class Follower:
         )
         heartbeats: Any = SimpleNamespace(store=self._seen)
         self.driver = AccessDriver(
-            self.state, self.replica, heartbeats, has_curve=has_curve, is_allowed_client=allowed.__contains__
+            self.state, self.replica, heartbeats, Journal(), has_curve=has_curve, is_allowed_client=allowed.__contains__
         )
 
     def _seen(self, _store_id: StoreId) -> object:

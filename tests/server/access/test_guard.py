@@ -1,6 +1,5 @@
 """A router lets a request pass only if the rights of its key allow it, and its replies reveal no keys of others."""
 
-import logging
 from typing import Final
 
 import msgspec
@@ -360,20 +359,21 @@ def test_a_reader_is_told_to_wait_for_a_lock_instead_of_deciding_it() -> None:
 # ---- log ------------------------------------------------------------------------------------------------------------
 
 
-def test_refusals_are_logged_with_the_user_once_in_a_minute(caplog: pytest.LogCaptureFixture) -> None:
+def test_refusals_are_logged_with_the_user_once_in_a_minute() -> None:
     router = Router()
     for router.now_ms in (0, 1, 2, 60_000):
         router.send("app", _get(1, b"b/\n"))
     line = "refused KV_GET: user app may not read the key hex:622f0a"
-    assert caplog.messages == [line, f"{line} (2 more since the last line)"]
+    assert [record.message for record in router.guard.journal.take()] == [line, f"{line} (2 more since the last line)"]
     assert router.dispatcher.statistics().denied == 4
 
 
-def test_administrative_requests_are_logged_with_the_user(caplog: pytest.LogCaptureFixture) -> None:
+def test_administrative_requests_are_logged_with_the_user() -> None:
     router = Router()
-    with caplog.at_level(logging.INFO):
-        router.refusal("admin", Kind.KV_GET, GET)
-        router.refusal("admin", Kind.SCHEDULERS, SchedulersRequest())
-        for _retry in range(2):
-            router.refusal("admin", Kind.SCHEDULERS, SchedulersRequest("repair"))
-    assert caplog.messages == ["user admin requests SCHEDULERS in region 7: SchedulersRequest(name='repair', on=False)"]
+    router.refusal("admin", Kind.KV_GET, GET)
+    router.refusal("admin", Kind.SCHEDULERS, SchedulersRequest())
+    for _retry in range(2):
+        router.refusal("admin", Kind.SCHEDULERS, SchedulersRequest("repair"))
+    assert [record.message for record in router.guard.journal.take()] == [
+        "user admin requests SCHEDULERS in region 7: SchedulersRequest(name='repair', on=False)"
+    ]

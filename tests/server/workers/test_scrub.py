@@ -182,3 +182,14 @@ def test_scrubs_begin_after_their_interval_if_all_nodes_understand_them(data_for
     cluster.run(3000)
 
     assert bool(cluster.sent[Kind.PEER_SCRUB]) == (data_format == SCRUB_FORMAT)
+
+
+def test_a_scrub_logs_its_beginning_its_findings_and_its_end() -> None:
+    cluster = filled()
+    cluster.core(3).engine.delete(WRITE, records(cluster, 3)[0][0])
+
+    scrub(cluster, 2)
+
+    events = [one for one in cluster.core(2).host.journal.take() if one.type.kind == "scrub"]
+    assert [one.type.name for one in events] == ["scrub_begun", "replicas_differ", "scrub_ended"]
+    assert events[-1].fields["differing"] == 1

@@ -261,3 +261,22 @@ def test_the_format_is_not_recorded_if_a_store_was_not_checked() -> None:
     state = Cores().core(1).machine.state
     assert isinstance(state.apply(RaiseFormat(2, (StoreId(1), StoreId(2)))), InvalidArgument)
     assert state.data_format == 1
+
+
+def format_events(cores: Cores, at: int) -> list[str]:
+    return [one.type.name for one in cores.core(at).host.journal.take() if "data_format" in one.fields]
+
+
+def test_a_raise_is_logged_once_and_neither_a_refusal_nor_a_restart_is() -> None:
+    cores = upgraded(holding=(2,))
+    leader = cores.leader()
+    assert isinstance(request(cores), FormatTooLow)
+    assert not format_events(cores, leader)
+
+    request(cores, by_operator=True)
+    assert format_events(cores, leader) == ["data_format_requested", "directory_format_raised", "data_format_raised"]
+
+    cores.checkpoint(leader)
+    restart_holding(cores, leader)
+    cores.run(500)
+    assert not format_events(cores, leader)

@@ -102,3 +102,21 @@ def test_no_setting_is_stored_while_a_node_may_not_know_cluster_records() -> Non
     cores = cluster_of_format(1)
     cores.crash(cores.leader() % 3 + 1)
     assert isinstance(change(cores, {"gc.turn_ms": 5}), FormatTooLow)
+
+
+def test_the_receiving_node_logs_the_author_of_each_change_that_takes_effect() -> None:
+    cores = cluster_of_format(RECORDS_FORMAT)
+    leader = cores.leader()
+
+    cores.send(leader, Kind.CHANGE_SETTINGS, ChangeSettingsRequest({"gc.lifetime_ms": "1h"}))
+    overtaken, _ = cores.ask_store(leader, Kind.CHANGE_SETTINGS, ChangeSettingsRequest({"gc.lifetime_ms": "2h"}))
+    for value in ("1h", "invalid", None):
+        change(cores, {"gc.lifetime_ms": value})
+    cores.run(500)
+
+    assert overtaken == Kind.ERROR
+    records = [(at, one) for at in cores.nodes for one in cores.core(at).host.journal.take()]
+    assert [(at, one.message) for at, one in records if "by" in one.fields] == [
+        (leader, "a client of a node without CURVE has set gc.lifetime_ms to 3600000 for the cluster"),
+        (leader, "a client of a node without CURVE has unset gc.lifetime_ms for the cluster"),
+    ]

@@ -61,7 +61,7 @@ COMPACTION_BEGUN: Final = _compaction(
     "compaction_begun",
     "info",
     "compacting the data file of {file_mib} MiB; its records need about {records_mib} MiB",
-    details=("worker", "cause"),
+    details=("cause",),
 )
 COMPACTION_BLOCKED: Final = _compaction(
     "compaction_blocked", "warning", "the data file cannot be compacted yet: {cause}"
@@ -74,5 +74,5 @@ COMPACTION_ENDED: Final = _compaction(
     "compaction_ended",
     "info",
     "compacted the data file from {before_mib} MiB to {after_mib} MiB in {duration_s:.1f} s",
-    details=("worker", "duration_ms", "freed_bytes"),
+    details=("duration_ms", "freed_bytes"),
 )

@@ -267,7 +267,6 @@ class Compactor(Job):
             maintenance.COMPACTION_BEGUN,
             file_mib=policy.use.file_bytes // MIB,
             records_mib=policy.copy_bytes // MIB,
-            worker=self._worker.worker_id,
             cause=self._cause(run),
         )
         self._work(run, now_ms)
@@ -415,7 +414,6 @@ class Compactor(Job):
             before_mib=run.before.file_bytes // MIB,
             after_mib=file_bytes // MIB,
             duration_s=took_ms / 1000,
-            worker=self._worker.worker_id,
             duration_ms=took_ms,
             freed_bytes=freed_bytes,
         )

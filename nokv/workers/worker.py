@@ -123,7 +123,7 @@ class Worker:
         self._config = config
         self._overrides: dict[str, Any] = {}
         """The cluster-wide settings, which override the node's own values in `_config`."""
-        self.worker_id: Final = worker_id
+        self._worker_id: Final = worker_id
         self._incarnation: Final = incarnation
         self._pid: Final = pid
         self._claim: Final = claim
@@ -650,7 +650,7 @@ class Worker:
         if now_ms < self._next_register_ms:
             return
         self._next_register_ms = now_ms + self._config.manifest.register_ms
-        body = encode_body(Register(self.worker_id, self._incarnation, self._pid, self._log_opened))
+        body = encode_body(Register(self._worker_id, self._incarnation, self._pid, self._log_opened))
         self.host.effects.local.append((TO_MANIFEST, encode(Kind.REGISTER, 0, 0, body)))
 
     def _assign(self, assign: Assign, now_ms: int) -> None:
@@ -664,7 +664,7 @@ class Worker:
             return
         if self.host.checkpoint.is_running:
             return  # the worker registers again, so the manifest repeats the assignment
-        assert assign.store_id == self.store_id and assign.worker_id == self.worker_id
+        assert assign.store_id == self.store_id and assign.worker_id == self._worker_id
         self.cluster_id = assign.cluster_id
         self._nonce = assign.nonce
         self._node_run = assign.start
@@ -720,7 +720,7 @@ class Worker:
         self.admission.watchers.expire(now_ms)
         replicas, tombstones, full = self._reports.take(now_ms)
         heartbeat = WorkerHeartbeat(
-            self.worker_id,
+            self._worker_id,
             self._incarnation,
             self._pid,
             tuple(map(self._status, replicas)),
@@ -741,7 +741,7 @@ class Worker:
         cleared_ts = self.gc.lock_cleanup.cleared_ts(replica.region)
         collected_ts = machine.gc_state.collected
         return msgspec.structs.replace(
-            status_of(replica, self.worker_id),
+            status_of(replica, self._worker_id),
             region=self._changes.membership.published_region(replica),
             cleared_ts=cleared_ts,
             collected_ts=collected_ts,
@@ -766,7 +766,7 @@ class Worker:
 
     def _report_drained(self) -> None:
         self._drained = True
-        self.host.effects.local.append((TO_MANIFEST, encode(Kind.DRAINED, 0, 0, encode_body(Drained(self.worker_id)))))
+        self.host.effects.local.append((TO_MANIFEST, encode(Kind.DRAINED, 0, 0, encode_body(Drained(self._worker_id)))))
 
 
 def frame_refusal(error: FrameError) -> ProtocolMismatch | MalformedFrame:

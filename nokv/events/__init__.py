@@ -18,7 +18,8 @@ The events, by subject:
     maintenance      scrubs, repairs and compactions
     administration   settings, users and the data format
     processes        starts, stops and failures of a node's processes
-    serving          ports, refused clients, slow requests and the Redis gateway
+    routing          the ports of the routers, and refused clients
+    serving          slow requests, the status page and the Redis gateway
 
 - A released name, field or message stays.
 - An event is a change of state. An idle node and an ordinary request have none.

@@ -3,7 +3,7 @@
 from collections import deque
 from collections.abc import Mapping
 from string import Formatter
-from typing import Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple, Protocol
 
 Level = Literal["debug", "info", "warning", "error", "critical"]
 
@@ -45,6 +45,12 @@ class Record(NamedTuple):
     def message(self) -> str:
         """The event as one line of text."""
         return one_line(self.type.text.format_map(self.fields))
+
+
+class LogEvent(Protocol):
+    """A function that takes an event, as `Journal.add` does."""
+
+    def __call__(self, event: EventType, /, **fields: object) -> None: ...
 
 
 class Journal:

@@ -31,7 +31,7 @@ _recent: Final[deque[Recent]] = deque(maxlen=RECENT_MAX)
 
 
 def log_event(log: logging.Logger, event: EventType, /, **fields: object) -> None:
-    """Write an event now. A core uses its `Journal` instead."""
+    """Write an event now. Fields that its type does not declare are further details. A core uses its `Journal`."""
     _write(log, Record(event, fields))
 
 
@@ -42,7 +42,9 @@ def log_record(log: logging.Logger, record: Record, level: Level | None = None) 
         log = logging.getLogger(event.logger)
     number = _LEVELS[(level or event.level).upper()]
     if log.isEnabledFor(number):
-        details = {name: record.fields[name] for name in event.details}
+        details = {
+            name: value for name, value in record.fields.items() if name in event.details or name not in event.fields
+        }
         log.log(number, record.message, extra={"event": event.name, "values": record.fields, "fields": details})
 
 

@@ -16,6 +16,8 @@ from msgspec.structs import replace
 from nokv.config import NodeConfig, client_addr, http_addr, peer_addr
 from nokv.control.state import ControlSeedError
 from nokv.control.tso import Oracle
+from nokv.events import disks, processes
+from nokv.events.writer import log_event
 from nokv.manifest import bootstrap
 from nokv.manifest.bootstrap import Founding, NotAMemberError, finish_snapshot, open_group_zero
 from nokv.manifest.core import ManifestCore
@@ -73,21 +75,21 @@ def main() -> int:
         print(f"nokv manifest: {refused}", file=sys.stderr)
         return refused.exit_code
     except (TopologyError, NotAMemberError, ControlSeedError) as error:
-        log.critical("topology: %s", error)
+        log_event(log, processes.TOPOLOGY_REFUSED, cause=error)
         return exit_codes.EXIT_CONFIG
     except (RetiredError, LostDataError) as error:
-        log.critical("%s", error)
+        log_event(log, processes.STORE_REFUSED, cause=error)
         return exit_codes.EXIT_RETIRED
     except OutdatedDataError as error:
-        log.critical("%s", error)
+        log_event(log, processes.STORE_OUTDATED, cause=error)
         return CHILD_OUTDATED
     except (DataDirRefusedError, IdentityError, CorruptionError, OtherVersionError) as error:
         if isinstance(error, CorruptionError):
             record_damage(Path(config.node.data_dir) / "manifest" / "lmdb", str(error))
-        log.critical("%s", error)
+        log_event(log, disks.DATA_REFUSED, cause=error)
         return exit_codes.EXIT_DATA_DIR
     except StorageError as error:
-        log.critical("the disk failed, stopping: %s", error)
+        log_event(log, disks.DISK_FAILED, cause=error)
         return exit_codes.EXIT_UNEXPECTED
     return exit_codes.EXIT_RETIRED if retired else exit_codes.EXIT_FINE
 
@@ -113,10 +115,10 @@ def run(config: NodeConfig) -> bool:
         is_new=not opened.directory.stamp.cluster_id and (joined is not None or not config.node.join),
     )
     for note in started.notes:
-        log.warning("%s", note)
+        log_event(log, processes.START_WARNING, warning=note)
     opened.directory.claim(started.identity.cluster_id, started.identity.store_id)
     claim_node(config.node.data_dir, started.identity.cluster_id, started.identity.store_id)
-    log.info("%s", started.identity.describe())
+    log_event(log, processes.STORE_OPENED, identity=started.identity.describe())
     incarnation = Incarnation(entropy.getrandbits(63))
     oracle = Oracle(window_ms=config.manifest.tso_window_ms, count_max=config.manifest.tso_count_max)
     machine = ControlMachine(started.control, started.group_zero, oracle, incarnation, wall_ms)

@@ -69,6 +69,14 @@ def write(run_dir: Path, values: Mapping[str, str | None]) -> None:
     fresh.replace(run_dir / FILE_NAME)
 
 
+def author(run_dir: Path) -> str:
+    """The user of this machine who has made the last change."""
+    try:
+        return f"local user {(run_dir / FILE_NAME).owner()}"
+    except (OSError, KeyError):  # in a container, a user may have no name
+        return "a local user"
+
+
 def refuse_fixed(paths: Iterable[str]) -> None:
     """Raise a ConfigError if one of the settings can only be changed by a restart."""
     for path in sorted(paths):

@@ -22,6 +22,8 @@ import msgspec
 from setproctitle import setproctitle
 
 from nokv.config import ConfigError, LogSection, NodeConfig, check, router_count, to_json
+from nokv.events import processes
+from nokv.events.journal import EventType, Record
 from nokv.manifest.identity import IdentityError
 from nokv.manifest.moves.placement import Progress
 from nokv.node import memory, pinning, rundir, runtime_settings
@@ -33,7 +35,6 @@ from nokv.node.startup import joining, preflight, readmission, rehoming, separat
 from nokv.node.startup.seeds import SeedDiscovery
 from nokv.node.supervision.children import ChildSpec, gateway_child, node_children
 from nokv.node.supervision.code_changes import CodeChanges, node_trial, run_or_replace
-from nokv.node.supervision.console import Console
 from nokv.node.supervision.hanging_routers import HangingRouters
 from nokv.node.supervision.service_manager import ServiceManager
 from nokv.node.supervision.supervisor import Supervisor
@@ -44,6 +45,7 @@ from nokv.proto.ids import StoreId
 from nokv.proto.stats import AWAITS_FOUNDERS, SERVING
 from nokv.router.curve import KeyFileError, check_allow_files, node_keys
 from nokv.runtime import process
+from nokv.runtime.console import Console
 from nokv.runtime.exit_codes import CHILD_OUTDATED, EXIT_CONFIG, EXIT_DATA_DIR, EXIT_FINE, EXIT_UNEXPECTED
 from nokv.runtime.process import ProcessRefused
 from nokv.runtime.text_files import is_utf8
@@ -199,7 +201,7 @@ class _Node:
         try:
             preflight.refuse_lost_control_plane(data)
             self._wait_for_ports()
-            ports.enter_context(preflight.claimed_ports(self._config, log=partial(self._log, "warning")))
+            ports.enter_context(preflight.claimed_ports(self._config, log=self._warn))
             self._join(data)
             self._refuse_separate_recovery()
             run_dir_lock = rundir.make(self._run_dir)
@@ -216,10 +218,9 @@ class _Node:
                 children.append(gateway_child(str(self._effective)))
             directories = [data.path, *(data.path / child.part for child in children)]
             for warning in (*self._settings.warnings, *preflight.warn_of_network_file_systems(directories)):
-                self._log("warning", warning)
+                self._warn(warning)
             if self._config.node.found_without:
-                text = "with it, nodes that have lost their data may found a second, empty cluster"
-                self._log("warning", f"remove node.found_without (--found-without) once the cluster runs: {text}")
+                self._log(processes.FOUND_WITHOUT_SET)
             above: int | None = 0
             while above is not None:
                 preflight.refuse_missing(data, children)
@@ -232,7 +233,11 @@ class _Node:
                 manager = self._service_manager()
                 manager.set_phase("starting")
                 above = readmission.wait(
-                    self._run_dir, run.token, self._admin, lambda text: self._log("warning", text), manager.tick
+                    self._run_dir,
+                    run.token,
+                    self._admin,
+                    lambda text: self._log(processes.READMISSION_WAITS, cause=text),
+                    manager.tick,
                 )
             return EXIT_FINE
         finally:
@@ -257,7 +262,9 @@ class _Node:
         """Wait until the addresses can be bound: a machine that has just booted may get its address a moment later."""
         manager = self._service_manager()
         manager.set_phase("starting")
-        preflight.wait_for_ports(self._config, log=lambda text: self._log("warning", text), on_wait=manager.tick)
+        preflight.wait_for_ports(
+            self._config, log=lambda text: self._log(processes.ADDRESS_WAITS, cause=text), on_wait=manager.tick
+        )
 
     def _join(self, data: DataDir) -> None:
         """Join a cluster if this is the first start of a store with `node.join`; see joining.py."""
@@ -272,10 +279,10 @@ class _Node:
             self._admin,
             server_key=self._server_key,
             own_id=own_id,
-            log=lambda text: self._log("info", text),
+            log=lambda text: self._log(processes.JOIN_WAITS, cause=text),
         )
         self._config = joining.with_assigned_id(config, origins, record)
-        self._log("info", f"joined cluster {record.cluster_id} as store {record.store_id}")
+        self._log(processes.CLUSTER_JOINED, cluster=record.cluster_id, node=record.store_id)
 
     def _has_to_join(self, data: DataDir) -> bool:
         """Whether this start has to join a cluster.
@@ -287,8 +294,7 @@ class _Node:
             if joining.must_join(self._config, data, admin):
                 return True
             if self._config.node.join and read_join_record(data.path) is None:
-                text = "this store has founded its cluster: --join has an effect only if its data are missing"
-                self._log("info", text)
+                self._log(processes.JOIN_IGNORED)
             if self._settings.topology is not None:
                 joining.refuse_lost_store(self._config, data, admin, self._settings.topology.stores)
             return False
@@ -324,7 +330,7 @@ class _Node:
         before = rehoming.workers_before(self._config, data)
         if before is None:
             return
-        self._log("info", f"{before} workers before, {self._config.node.workers} now: moving regions first")
+        self._log(processes.WORKER_COUNT_CHANGED, before=before, workers=self._config.node.workers)
         begin_start(data.path, relaid=True)
         manager = self._service_manager()
         manager.set_phase("starting")
@@ -333,7 +339,7 @@ class _Node:
 
     def _log_progress(self, progress: Progress) -> None:
         if progress.moved < progress.regions:
-            self._log("info", f"moving regions between workers: {progress.moved} of {progress.regions}")
+            self._log(processes.REHOMING_PROGRESS, moved=progress.moved, total=progress.regions)
 
     def _supervise(self, children: list[ChildSpec], data: DataDir) -> int:
         """Run the processes once and return the exit code."""
@@ -358,7 +364,7 @@ class _Node:
         names = [child.name for child in children]
         status = SupervisorStatus(self._config.node.run_dir, store_id, names, self._config.node.memory_bytes)
         if status.warning:
-            self._log("warning", status.warning)
+            self._warn(status.warning)
         return Supervisor(
             children,
             why_not_ready=self._why_not_ready,
@@ -425,7 +431,7 @@ class _Node:
         try:
             routes = self._admin.routes(self._address())
         except AdminError as error:
-            self._log("warning", f"ready, but the directory of regions cannot be read: {error}")
+            self._log(processes.REGIONS_UNREADABLE, cause=error)
             return
         self._log_lines("ready", summary.ready(self._config, self._status, routes, took_ms=took_ms))
 
@@ -437,11 +443,11 @@ class _Node:
             config = with_changes(with_changes(self._config, changes), chosen)
             check(config)
         except ConfigError as error:
-            self._log("error", f"settings not reloaded: {error}")
+            self._log(processes.SETTINGS_NOT_RELOADED, cause=error)
             return
         for warning in loaded.warnings:
             if warning not in self._settings.warnings:
-                self._log("warning", warning)
+                self._log(processes.SETTINGS_WARNING, warning=warning)
         origins = self._settings.origins | {path: loaded.origins[path] for path in CHANGEABLE}
         origins |= {
             path: DEPENDENT_ORIGIN for path, value in flatten(config).items() if value != changes.get(path, value)
@@ -449,13 +455,14 @@ class _Node:
         try:
             self._write_effective(config, origins | dict.fromkeys(chosen, RUN_TIME_ORIGIN))
         except OSError as error:
-            self._log("error", f"settings not changed: {self._effective}: {error.strerror}")
+            self._log(processes.SETTINGS_UNCHANGED, cause=f"{self._effective}: {error.strerror}")
             return
         before = flatten(self._config)
         self._config = config
         for path, value in flatten(config).items():
             if value != before[path]:
-                self._log("info", f"{path} is {value}, was {before[path]}")
+                origin = f"config set by {runtime_settings.author(self._run_dir)}" if path in chosen else origins[path]
+                self._log(processes.NODE_SETTING_CHANGED, setting=path, value=value, before=before[path], origin=origin)
 
     def _write_effective(self, config: NodeConfig, origins: Mapping[str, str]) -> None:
         """Atomically replace the files that the child processes read, so that no child reads a partial file."""
@@ -482,7 +489,7 @@ class _Node:
         )
         self._log_lines("starting", lines)
         if self._plan.warning:
-            self._log("warning", self._plan.note)
+            self._warn(self._plan.note)
 
     def _log_lines(self, event: str, lines: list[str]) -> None:
         """Log several lines: as text on a terminal, otherwise as one JSON object."""
@@ -492,20 +499,26 @@ class _Node:
             message = lines[0] if event == "starting" else event
             self._console.write(_json_line("info", message, event=event, lines=lines))
 
-    def _log(self, level: str, message: str) -> None:
-        self._console.write(self._line(level, message))
+    def _log(self, event: EventType, /, **fields: object) -> None:
+        self._console.write(self._line(Record(event, fields)))
+
+    def _warn(self, warning: str) -> None:
+        self._log(processes.START_WARNING, warning=warning)
 
     def _dropped_lines(self, lines: int) -> str:
-        return self._line("warning", f"{lines} log lines were dropped because the output was not read in time")
+        return self._line(Record(processes.LINES_DROPPED, {"lines": lines}))
 
-    def _line(self, level: str, message: str) -> str:
-        return f"[node] {level}: {message}\n" if self._as_text else _json_line(level, message)
+    def _line(self, record: Record) -> str:
+        event = record.type
+        if self._as_text:
+            return f"[node] {event.level}: {record.message}\n"
+        return _json_line(event.level, record.message, event=event.name, **record.fields)
 
 
 def _json_line(level: str, message: str, **more: object) -> str:
     ts = f"{time.strftime('%Y-%m-%dT%H:%M:%SZ', time.gmtime())}"
     fields = {"ts": ts, "level": level, "process": "supervisor", "message": message, **more}
-    return json.dumps(fields, ensure_ascii=False) + "\n"
+    return process.json_line(fields) + "\n"
 
 
 def _refuse(reason: str, exit_code: int) -> int:

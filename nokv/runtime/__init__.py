@@ -2,6 +2,7 @@
 
 Processes:
     process          the common start of the child processes of a node
+    console          writes the log to stderr without blocking
     exit_codes       the exit codes of all commands and processes
     installation     identifies the installed code, and tests whether it can run a node
     variant          whether the installed modules are compiled

@@ -25,7 +25,11 @@ import setproctitle
 import zmq
 
 from nokv.config import ConfigError, LogSection, NodeConfig, from_json
+from nokv.events import processes
+from nokv.events.journal import Record, one_line
+from nokv.events.writer import log_event
 from nokv.runtime import installation
+from nokv.runtime.console import STDERR, Console
 from nokv.runtime.exit_codes import (
     CHILD_OTHER_CODE,
     EXIT_CONFIG,
@@ -66,7 +70,7 @@ def start(title: str, config_path: str) -> NodeConfig:
     check_interpreter()
     config = load_effective(config_path)
     setproctitle.setproctitle(title)
-    log_to_stderr(config.log, title)
+    log_to_stderr(config.log, title, ConsoleHandler())
     check_code(config)
     raise_descriptor_limit()
     faulthandler.enable()
@@ -76,7 +80,7 @@ def start(title: str, config_path: str) -> NodeConfig:
         try:
             now = load_effective(config_path)
         except ProcessRefused as refused:
-            logging.getLogger("nokv.runtime.process").error("settings not changed: %s", refused)
+            log_event(logging.getLogger("nokv.runtime.process"), processes.SETTINGS_UNCHANGED, cause=refused)
             return
         set_level(now.log.level)
         _reloaded[:] = [now]
@@ -121,10 +125,10 @@ def arm_fault_site(text: str) -> None:
     except ValueError as error:
         raise ProcessRefused(f"{FAULT_SITE}: {error}", EXIT_CONFIG) from error
     log = logging.getLogger("nokv.runtime.process")
-    log.warning("%s=%s: this process will crash or stall there, for a test", FAULT_SITE, text)
+    log_event(log, processes.FAULT_SITE_ARMED, variable=FAULT_SITE, site=text)
 
     def fail(fault: Fault) -> None:
-        log.warning("at fault site %s", fault.site)
+        log_event(log, processes.FAULT_SITE_REACHED, site=fault.site)
         if fault.stall_ms:
             time.sleep(fault.stall_ms / 1000)
         else:
@@ -190,10 +194,10 @@ def load_effective(config_path: str) -> NodeConfig:
 # ---- logging --------------------------------------------------------------------------------------------------------
 
 
-def log_to_stderr(log: LogSection, process: str) -> None:
+def log_to_stderr(log: LogSection, process: str, handler: logging.Handler | None = None) -> None:
     """Log to stderr: as text on a terminal, otherwise as JSON lines, unless the format is set."""
     as_text = log.format == "text" or (log.format == "auto" and sys.stderr.isatty())
-    handler = logging.StreamHandler(sys.stderr)
+    handler = handler or logging.StreamHandler(sys.stderr)
     handler.setFormatter(TextLines() if as_text else JsonLines(process))
     root = logging.getLogger()
     root.handlers[:] = [handler]
@@ -205,6 +209,27 @@ def set_level(level: str) -> None:
     logging.getLogger().setLevel(level.upper())
 
 
+class ConsoleHandler(logging.Handler):
+    """Writes to stderr, and drops lines if the supervisor does not read them. Only warnings and errors wait briefly."""
+
+    def __init__(self, stream: int = STDERR) -> None:
+        super().__init__()
+        self._console: Final = Console(self._dropped_lines, stream=stream)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """See logging.Handler."""
+        try:
+            self._console.write(f"{self.format(record)}\n", waits=record.levelno >= logging.WARNING)
+        except Exception:  # noqa: BLE001 - a line of the log must not end the process
+            self.handleError(record)
+
+    def _dropped_lines(self, lines: int) -> str:
+        dropped = Record(processes.LINES_DROPPED, {"lines": lines})
+        record = logging.LogRecord("nokv.runtime.process", logging.WARNING, "", 0, dropped.message, None, None)
+        vars(record).update(event=dropped.type.name, values=dropped.fields)
+        return f"{self.format(record)}\n"
+
+
 class TextLines(logging.Formatter):
     """Formats records as text: `18:23:04.512 warning nokv.router  queue of worker 3 is full`."""
 
@@ -212,15 +237,14 @@ class TextLines(logging.Formatter):
         """One line, followed by the traceback if there is one."""
         clock = time.strftime("%H:%M:%S", time.localtime(record.created))
         line = f"{clock}.{int(record.msecs):03d} {record.levelname.lower():7} {record.name}  {record.getMessage()}"
-        line += "".join(f" {name}={value}" for name, value in getattr(record, "fields", {}).items())
+        line += "".join(one_line(f" {name}={value}") for name, value in getattr(record, "fields", {}).items())
         return f"{line}\n{self.formatException(record.exc_info)}" if record.exc_info else line
 
 
 class JsonLines(logging.Formatter):
-    """Formats records as JSON lines with ts (RFC 3339, UTC), level, process, logger, message, and error if there is
-    one.
+    """Formats records as JSON lines with ts (RFC 3339, UTC), level, process, logger, message and event.
 
-    A record that is logged with `extra={"fields": {...}}` also has these fields, for example request_id.
+    The fields of the event follow, and `error` if there is a traceback. A record of a library has the event "other".
     """
 
     def __init__(self, process: str) -> None:
@@ -241,4 +265,10 @@ class JsonLines(logging.Formatter):
         }
         if record.exc_info:
             fields["error"] = self.formatException(record.exc_info)
-        return json.dumps(fields, ensure_ascii=False, default=str)
+        return json_line(fields)
+
+
+def json_line(fields: dict[str, object]) -> str:
+    """An object as JSON, without characters that a reader could take for the end of a line."""
+    line = json.dumps(fields, ensure_ascii=False, default=str)
+    return line if line.isprintable() else json.dumps(fields, default=str)

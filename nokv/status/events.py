@@ -1,8 +1,8 @@
 """Detects events by comparing the state of a node and its cluster with the previous one: nodes down, new leaders,
 splits.
 
-The supervisor writes its own events, such as restarts, into its status file. This module adds them to the detected
-events.
+The detected events go to the status page and to the log. The processes log their own events (nokv.events), and write
+them into their status files. This module adds those to the status page.
 
 - A change makes one event. If many regions change at once, for example in an election, a single event reports how many
   changed.
@@ -10,9 +10,13 @@ events.
 """
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
+from nokv.events import cluster as cluster_events
+from nokv.events import processes, serving
+from nokv.events.journal import EventType, Journal
+from nokv.events.writer import LINES_MAX, Recent
 from nokv.proto.control import RegionRoute
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.region import Region
@@ -23,9 +27,6 @@ from nokv.status.node_monitor import DOWN, UP, NodeMonitor
 
 EVENTS_MAX: Final = 512
 """Maximum number of events that are kept. They take about 100 KiB."""
-LINES_MAX: Final = 8
-"""Up to this many simultaneous changes of one kind get an event each. For more changes, a single event reports the
-count."""
 REFUSALS_EVERY_MS: Final = 10_000
 """Time between two events about the same kind of refusal."""
 
@@ -70,6 +71,8 @@ class EventDetector:
 
     def __init__(self, store_id: StoreId) -> None:
         self._store_id: Final = store_id
+        self.journal: Final = Journal()
+        """The detected events, for the log."""
 
         self._last_number = 0
         self._wall_ms = 0
@@ -89,6 +92,11 @@ class EventDetector:
         self._refused: dict[str, int] = {}
         self._clock_faults = (0, 0)
         self._clock_is_off = False
+        self._members: set[StoreId] | None = None
+        self._restarts: dict[StoreId, int] = {}
+        self._problems_since_ms: dict[tuple[str, StoreId], int] = {}
+        self._copied_ns: dict[str, int] | None = None
+        """The time of the last event that was taken from each status file."""
 
     def detect(self, monitor: NodeMonitor, cluster: ClusterState | None) -> list[Event]:
         """The events since the last call, including those of the supervisor."""
@@ -98,15 +106,27 @@ class EventDetector:
         for event in from_supervisor:
             self._last_supervisor_event = max(self._last_supervisor_event, event.number)
             self._last_number = max(self._last_number, event.number)
+        self._copy_process_events(monitor)
         self._compare_processes(monitor)
         self._compare_refusals(monitor)
         if cluster is not None:
             self._compare_stores(cluster, monitor.now_ms)
+            self._compare_members(cluster)
+            self._compare_problems(cluster, monitor.now_ms)
             self._compare_regions(cluster)
             self._compare_control(cluster)
         return from_supervisor + self._found
 
     # ---- this node --------------------------------------------------------------------------------------------------
+
+    def _copy_process_events(self, monitor: NodeMonitor) -> None:
+        # The first call only notes the events, because the previous manifest process has shown them.
+        statuses = monitor.statuses()
+        if self._copied_ns is not None:
+            for name, status in statuses.items():
+                for wall_ns, level, kind, text in _after(status.events, self._copied_ns.get(name, 0)):
+                    self._show(level, kind, f"{name.replace('-', ' ')}: {text}", wall_ns // 1_000_000)
+        self._copied_ns = {name: status.events[-1][0] for name, status in statuses.items() if status.events}
 
     def _compare_processes(self, monitor: NodeMonitor) -> None:
         for name in monitor.names[1:]:
@@ -118,9 +138,12 @@ class EventDetector:
                 self._were_up.add(name)
             if before in (None, state) or first or state == DOWN:  # the supervisor has an event for DOWN
                 continue
-            because = f": {note}" if note else ""
-            level = "info" if state == UP else "warning"
-            self._add(level, "state", f"{name.replace('-', ' ')} is {state}, was {before}{because}")
+            child = name.replace("-", " ")
+            if state == UP:
+                self._add(processes.PROCESS_UP, child=child, before=before)
+            else:
+                because = f": {note}" if note else ""
+                self._add(processes.PROCESS_IMPAIRED, child=child, state=state, before=before, note=because)
 
     def _compare_refusals(self, monitor: NodeMonitor) -> None:
         routers = monitor.routers()
@@ -138,7 +161,7 @@ class EventDetector:
             due = monitor.now_ms >= self._refusals_at_ms.get(name, 0)
             if self._refused.get(name) and due:
                 self._refusals_at_ms[name] = monitor.now_ms + REFUSALS_EVERY_MS
-                self._add("warning", "refusal", f"{text}: {self._refused.pop(name)}")
+                self._add(serving.REFUSALS_COUNTED, what=text, count=self._refused.pop(name))
 
     # ---- the cluster ------------------------------------------------------------------------------------------------
 
@@ -155,9 +178,35 @@ class EventDetector:
                 continue
             self._stores[info.id] = alive
             if before is True and not alive:
-                self._add("error", "node", f"node {info.id} is DOWN: silent")
+                self._add(cluster_events.NODE_DOWN, node=info.id, silent_ms=now_ms - peer.seen_ms if peer else 0)
             elif before is not True and alive:
-                self._add("info", "node", f"node {info.id} is up")
+                self._add(cluster_events.NODE_UP, node=info.id)
+
+    def _compare_members(self, cluster: ClusterState) -> None:
+        members = {info.id: info for info in cluster.stores}
+        if self._members is not None:
+            for store_id in sorted(members.keys() - self._members):
+                self._add(cluster_events.NODE_JOINED, node=store_id, address=members[store_id].peer_addr)
+            for store_id in sorted(self._members - members.keys()):
+                self._add(cluster_events.NODE_LEFT, node=store_id)
+        self._members = set(members)
+
+        for store_id, peer in cluster.peers.items():
+            if peer.restarts > self._restarts.get(store_id, peer.restarts):
+                self._add(cluster_events.NODE_RESTARTED, node=store_id)
+            self._restarts[store_id] = peer.restarts
+
+    def _compare_problems(self, cluster: ClusterState, now_ms: int) -> None:
+        problems = {(problem.kind, problem.store_id): problem for problem in cluster.own.node.problems}
+        for key, problem in problems.items():
+            if key not in self._problems_since_ms:
+                self._problems_since_ms[key] = now_ms
+                self._add(
+                    cluster_events.PROBLEM_BEGUN, problem=problem.kind, cause=problem.cause, node=problem.store_id
+                )
+        for kind, store_id in sorted(self._problems_since_ms.keys() - problems.keys()):
+            duration_ms = now_ms - self._problems_since_ms.pop((kind, store_id))
+            self._add(cluster_events.PROBLEM_ENDED, problem=kind, duration_ms=duration_ms, node=store_id)
 
     def _compare_regions(self, cluster: ClusterState) -> None:
         if cluster.routes is self._routes:
@@ -168,48 +217,62 @@ class EventDetector:
         known = self._known_regions
         self._known_regions = regions
         if known is not None:
-            added = sorted(regions.keys() - known.keys())
-            gone = [describe_removal(known[i], regions.values()) for i in sorted(known.keys() - regions.keys())]
-            self._add_many("info", "region", [f"new: {regions[i].describe()}" for i in added], "new regions")
-            self._add_many("info", "region", gone, "regions are gone")
+            added = [{"region": i, "description": regions[i].describe()} for i in sorted(regions.keys() - known.keys())]
+            gone = [
+                {"region": i, "description": describe_removal(known[i], regions.values())}
+                for i in sorted(known.keys() - regions.keys())
+            ]
+            self._add_many(cluster_events.REGION_LISTED, added, cluster_events.REGIONS_LISTED)
+            self._add_many(cluster_events.REGION_UNLISTED, gone, cluster_events.REGIONS_UNLISTED)
         moved = []
         for region_id, store_id in leaders.items():
             before = self._leaders.get(region_id)
             if store_id and before and before != store_id:
-                moved.append(f"region {region_id} is led by store {store_id}, was {before}")
-        self._add_many("info", "leader", moved, "regions have other leaders")
+                moved.append({"region": region_id, "node": store_id, "before": before})
+        self._add_many(cluster_events.LEADER_CHANGED, moved, cluster_events.LEADERS_CHANGED)
         self._leaders = {i: leaders[i] or self._leaders.get(i, 0) for i in leaders}
 
     def _compare_control(self, cluster: ClusterState) -> None:
         leader = cluster.own.node.control_leader
         if self._control_leader is not None and leader != self._control_leader:
-            text = f"group 0 is led by store {leader}" if leader else "group 0 has no leader that is known here"
-            self._add("info" if leader else "warning", "control", text)
+            if leader:
+                self._add(cluster_events.CONTROL_LEADER_CHANGED, node=leader, term=cluster.own.node.control_term)
+            else:
+                self._add(cluster_events.CONTROL_LEADER_UNKNOWN)
         self._control_leader = leader
         if cluster.draining and not self._draining:
-            self._add("info", "drain", "the node drains: its leaderships are transferred")
+            self._add(processes.NODE_DRAINING)
         self._draining = cluster.draining
         faults = (cluster.oracle_steps_back, cluster.oracle_jumps)
         if faults != self._clock_faults and any(faults):
-            self._add("warning", "clock", f"the wall clock has stepped back {faults[0]} times, jumped {faults[1]}")
+            self._add(cluster_events.CLOCK_STEPPED, steps_back=faults[0], jumps=faults[1])
         self._clock_faults = faults
         fault = wall_fault(cluster.own.node.oracle.wall_off_ms)
         if fault and not self._clock_is_off:
-            self._add("warning", "clock", f"the wall clock is {fault}")
+            self._add(cluster_events.CLOCK_OFF, fault=fault)
         self._clock_is_off = bool(fault)
 
     # ---- events -----------------------------------------------------------------------------------------------------
 
-    def _add_many(self, level: str, kind: str, texts: list[str], summary: str) -> None:
-        if len(texts) > LINES_MAX:
-            self._add(level, kind, f"{len(texts)} {summary}")
+    def _add_many(self, event: EventType, changes: Sequence[Mapping[str, object]], summary: EventType) -> None:
+        if len(changes) > LINES_MAX:
+            self._add(summary, count=len(changes))
             return
-        for text in texts:
-            self._add(level, kind, text)
+        for fields in changes:
+            self._add(event, **fields)
 
-    def _add(self, level: str, kind: str, text: str) -> None:
+    def _add(self, event: EventType, /, **fields: object) -> None:
+        self.journal.add(event, **fields)
+        self._show(event.level, event.kind, self.journal.records[-1].message, self._wall_ms)
+
+    def _show(self, level: str, kind: str, text: str, wall_ms: int) -> None:
         self._last_number = max(self._last_number + 1, self._wall_ms * 1000)
-        self._found.append(Event(self._last_number, self._wall_ms, self._store_id, level, kind, text))
+        self._found.append(Event(self._last_number, wall_ms, self._store_id, level, kind, text))
+
+
+def _after(events: Sequence[Recent], wall_ns: int) -> Sequence[Recent]:
+    """The events behind the event with this time, or all if there is no such event. The clock may have stepped back."""
+    return events[max((place for place, event in enumerate(events, 1) if event[0] == wall_ns), default=0) :]
 
 
 def describe_removal(gone: Region, regions: Iterable[Region]) -> str:

@@ -239,6 +239,8 @@ class ProcessStatus(Struct, array_like=True, frozen=True):
     """Only workers and the manifest report `dials` and `meter`."""
     meter: dict[str, int | Histogram] = {}
     """The metrics from registry.py for which the records in `metrics` have no field, by name."""
+    events: tuple[tuple[int, str, str, str], ...] = ()
+    """The last events of a worker or the manifest. See nokv.events.writer.Recent."""
 
     def values(self) -> dict[str, Any]:
         """The values of the registry by name, wherever they are stored."""

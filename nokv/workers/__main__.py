@@ -10,6 +10,8 @@ from random import Random, SystemRandom
 from typing import Final
 
 from nokv.config import NodeConfig
+from nokv.events import disks
+from nokv.events.writer import log_event
 from nokv.proto.ids import Incarnation, WorkerId
 from nokv.router.curve import node_keys
 from nokv.runtime import exit_codes, process
@@ -52,10 +54,10 @@ def main() -> int:
         print(f"nokv worker: {refused}", file=sys.stderr)
         return refused.exit_code
     except (DataDirRefusedError, OtherVersionError) as error:
-        log.critical("%s", error)
+        log_event(log, disks.DATA_REFUSED, cause=error)
         return exit_codes.EXIT_DATA_DIR
     except StorageError as error:
-        log.critical("the disk failed, stopping: %s", error)
+        log_event(log, disks.DISK_FAILED, cause=error)
         return exit_codes.EXIT_UNEXPECTED
 
 
@@ -68,7 +70,7 @@ def run(config: NodeConfig, worker_id: WorkerId) -> int:
     try:
         _serve(config, worker_id, findings)
     except CorruptionError as error:
-        log.critical("%s", with_repair_hint(str(error)))
+        log_event(log, disks.DATA_DAMAGED, cause=with_repair_hint(str(error)))
         record_damage(part / "lmdb", str(error))
         if isinstance(error, InconsistentDataError) and not checks_file and not findings.is_damaged:
             # Like a crash, this error does not prove that the file is damaged. Make the next process check the file.

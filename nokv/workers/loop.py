@@ -25,11 +25,13 @@ from typing import Final, Protocol
 from msgspec import structs
 
 from nokv.config import NodeConfig
-from nokv.events.writer import EventWriter
+from nokv.events import cluster, disks, processes, serving
+from nokv.events.writer import EventWriter, log_event
 from nokv.proto.control import Stores
 from nokv.proto.frame import Kind, trace_text
 from nokv.proto.ids import StoreId
 from nokv.proto.replication.link import TO_OWN_STORE
+from nokv.proto.vitals import SYNC_US, Speed
 from nokv.runtime.fault_sites import site
 from nokv.status.process_status import OUTCOMES
 from nokv.storage.engine import Engine, OutOfSpaceError
@@ -57,6 +59,8 @@ Early checks are at least EARLY_CHECK_MS_MIN apart.
 """
 CHECKPOINT_RETRY_MS: Final = 1000
 """Time until the next attempt after a checkpoint failed because the disk was full."""
+DISK_FAST_MS: Final = 10_000
+"""Time without a slow sync after which the log calls a slow disk fast again."""
 COLLECT_PAUSE_FACTOR: Final = 10
 """A step of log reclamation is followed by a pause of this many times its duration, because removing a file waits for
 the disk."""
@@ -163,16 +167,16 @@ class Core(Protocol):
 def log_slow_request(slow: SlowRequest) -> None:
     """Log one line about a slow request. The trace id of the request is also in the hooks, errors and logs of the
     client."""
-    op = Kind(slow.kind).name.lower().removeprefix("kv_")
-    fields = {
-        "op": op,
-        "duration_ms": slow.us // 1000,
-        "outcome": OUTCOMES.get(slow.outcome, "other"),
-        "trace": trace_text(slow.trace),
-        "request_id": slow.request_id,
-        "client": slow.client[1:].hex(),
-    }
-    log.warning("slow %s: %d ms", op, slow.us // 1000, extra={"fields": fields})
+    log_event(
+        log,
+        serving.SLOW_REQUEST,
+        op=Kind(slow.kind).name.lower().removeprefix("kv_"),
+        duration_ms=slow.us // 1000,
+        outcome=OUTCOMES.get(slow.outcome, "other"),
+        trace=trace_text(slow.trace),
+        request_id=slow.request_id,
+        client=slow.client[1:].hex(),
+    )
 
 
 def join_frames(frames: Sequence[bytes], bytes_max: int) -> Sequence[bytes]:
@@ -235,6 +239,8 @@ class Loop:
         self._next_disk_check_ms = 0
         self._next_early_check_ms = NOTHING_DUE_MS
         self._disk_full = False
+        self._disk_slow_ms: int | None = None
+        """When the disk was last slow. None if the log says that the disk is fast."""
         self._needs_flush = False
         self._checkpoint_began_ns = 0
         self._blocked_us = 0
@@ -362,12 +368,12 @@ class Loop:
             lag_ms = now_ms - timer.due_ms
             meter.loop_lag_us_max = max(meter.loop_lag_us_max, lag_ms * 1000)
             if lag_ms > self._config.raft.tick_ms * self._config.raft.heartbeat_ticks // 2:
-                log.warning("a tick was %d ms late, which delays heartbeats", lag_ms)
+                log_event(log, processes.TICK_LATE, late_ms=lag_ms)
         self._write_commit_indexes()
         was_lossy = core.host.leader_eviction.lossy_network
         core.tick(now_ms, self._environment.wall_ms(), timer.ticks)
         if core.host.leader_eviction.lossy_network and not was_lossy:
-            log.warning("connections to most other nodes stall, as with packet loss: leaderships go to other nodes")
+            log_event(log, cluster.NETWORK_LOSSY)
         # Read the clock again: if the process was suspended since `now_ms`, the missed ticks do not count.
         timer.restart(self._boot_ms(), core.idle_ticks)
         if core.stores_changed:
@@ -405,7 +411,7 @@ class Loop:
             position = core.wal.flush()
         except OutOfSpaceError as error:
             if not core.host.log_full:
-                log.error("the log cannot be written, trying again: %s", error)
+                log_event(log, disks.LOG_UNWRITABLE, cause=error)
             core.host.log_full = True
             self._set_disk(free_bytes=0, full=True)
             # deleting old segments may free the space that the next attempt needs
@@ -475,7 +481,7 @@ class Loop:
         try:
             core.engine.finish_checkpoint()
         except OutOfSpaceError as error:
-            log.error("the checkpoint is postponed: %s", error)
+            log_event(log, disks.CHECKPOINT_POSTPONED, cause=error)
             self._next_checkpoint_ms = now_ms + CHECKPOINT_RETRY_MS
             self._set_disk(free_bytes=self._free_bytes(), full=True)
             core.end_checkpoint(committed=False)
@@ -511,11 +517,25 @@ class Loop:
         host.pacer.note_cpu(running_us, waiting_us)
         lags = self._lag_tracker.update(host.awake.values(), self._boot_ms())
         meter.dials = structs.replace(self._transport.update(), lags=lags)
+        self._log_disk_speed(now_ms)
         self._events.summarize(now_ms)
         if self._publish is not None:
             self._publish()
         for slow in meter.take_slow():
             log_slow_request(slow)
+
+    def _log_disk_speed(self, now_ms: int) -> None:
+        host = self._core.host
+        sync_us = max(host.meter.sync_running_us, host.meter.slow_syncs_us)
+        is_lagging = sync_us >= SYNC_US[Speed.LAGGING]
+        if is_lagging or host.leader_eviction.slow:
+            if self._disk_slow_ms is None:
+                duration = f"{sync_us // 1000} ms" if is_lagging else "several ticks each"
+                log_event(log, disks.DISK_SLOW, cause=f"syncs of the log have taken {duration}")
+            self._disk_slow_ms = now_ms
+        elif self._disk_slow_ms is not None and now_ms - self._disk_slow_ms >= DISK_FAST_MS:
+            self._disk_slow_ms = None
+            log_event(log, disks.DISK_FAST)
 
     def _check_disk(self, now_ms: int, *, stays_full: bool) -> None:
         """Measure the free space, and tell the core whether the disk counts as full.
@@ -540,11 +560,9 @@ class Loop:
         if full != self._disk_full:
             self._disk_full = full
             if full:
-                log.error(
-                    "disk nearly full, %d bytes free: writes are refused, reads and deletes are accepted", free_bytes
-                )
+                log_event(log, disks.DISK_FULL, free_bytes=free_bytes)
             else:
-                log.warning("disk has space again, %d bytes free: writes are accepted", free_bytes)
+                log_event(log, disks.DISK_FREE, free_bytes=free_bytes)
         self._core.set_disk(free_bytes=free_bytes, full=full)
 
     def finish(self) -> None:
@@ -561,7 +579,7 @@ class Loop:
             core.host.begin_checkpoint()
             core.engine.checkpoint()
         except OutOfSpaceError as error:
-            log.error("stopping without a checkpoint, the next start replays the log: %s", error)
+            log_event(log, disks.LAST_CHECKPOINT_FAILED, cause=error)
         core.engine.close()
         core.wal.close()
         self._transport.close()

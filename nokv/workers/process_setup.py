@@ -12,6 +12,8 @@ from typing import Final
 from msgspec import Struct
 
 from nokv.config import NodeConfig
+from nokv.events import disks, processes
+from nokv.events.writer import log_event, recent_events
 from nokv.runtime.clocks import boot_ms, wall_ms
 from nokv.status.process_status import ProcessMetrics, ProcessStatus
 from nokv.status.status_file import StatusFileError, StatusFileWriter
@@ -98,11 +100,7 @@ def open_part(config: NodeConfig, name: str, holds: DirectoryKind, *, make: bool
     )
     wal = Wal(disk, segment_bytes=storage.segment_bytes, cache_bytes=storage.entry_cache_bytes)
     if wal.cut_bytes:
-        storage_log.warning(
-            "%s: removed the last %d bytes, which a crash left incomplete and which were never synced",
-            disk.path,
-            wal.cut_bytes,
-        )
+        log_event(storage_log, disks.LOG_TAIL_REMOVED, path=disk.path, bytes=wal.cut_bytes)
     return Opened(directory, disk, wal, engine)
 
 
@@ -123,7 +121,7 @@ def publisher(
     try:
         writer = StatusFileWriter(config.node.run_dir, name)
     except StatusFileError as error:
-        status_log.warning("no status file, so status commands lack the metrics of this process: %s", error)
+        log_event(status_log, processes.STATUS_FILE_FAILED, cause=error)
         return None
     pid = os.getpid()
 
@@ -131,6 +129,9 @@ def publisher(
         if not serves():
             return
         own = meter.cpu_us_total, meter.rss_bytes, meter.loop_busy_us_total
-        writer.write(ProcessStatus(pid, boot_ms(), wall_ms(), *own, report(), meter.dials, meter.other_values()))
+        status = ProcessStatus(
+            pid, boot_ms(), wall_ms(), *own, report(), meter.dials, meter.other_values(), recent_events()
+        )
+        writer.write(status)
 
     return publish

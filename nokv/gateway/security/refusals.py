@@ -4,6 +4,8 @@ import logging
 import time
 from typing import Final
 
+from nokv.events.serving import GATEWAY_REFUSAL
+from nokv.events.writer import log_event
 from nokv.router.refusals import RefusalLog
 
 log = logging.getLogger("nokv.gateway")
@@ -23,4 +25,4 @@ class Refusals:
         omitted = self._limit.note(f"{client.rpartition(':')[0]} {message}", int(time.monotonic() * 1000))
         if omitted is not None:
             repeated = {"not_logged_before": omitted} if omitted else {}
-            log.warning("%s", message, extra={"fields": {"client": client, **fields, **repeated}})
+            log_event(log, GATEWAY_REFUSAL, cause=message, client=client, **fields, **repeated)

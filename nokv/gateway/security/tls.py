@@ -16,6 +16,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, NamedTuple, NoReturn
 
+from nokv.events import serving
+from nokv.events.writer import log_event
 from nokv.gateway.security.validity import Validity, validities
 
 log = logging.getLogger("nokv.gateway")
@@ -89,22 +91,22 @@ class Tls:
             try:
                 self._waiting = _read(self.files)
             except TlsFileError as error:
-                log.error("TLS continues with the previous files: %s", error)
+                log_event(log, serving.TLS_UNCHANGED, cause=error)
         if self._waiting is not None:
             fault = self._waiting.own.fault(now)
             if not fault or self._used.own.fault(now):
                 self._used = self._waiting
                 self._waiting = None
-                log.info("TLS uses the changed files for new connections")
+                log_event(log, serving.TLS_CHANGED)
             elif is_changed:
-                log.error("TLS continues with the previous files: %s", fault)
+                log_event(log, serving.TLS_UNCHANGED, cause=fault)
         self._log_faults(now)
 
     def _log_faults(self, now: datetime) -> None:
         faults = [fault for one in (self._used.own, *self._used.others) if (fault := one.fault(now))]
         for fault in faults:
             if fault not in self._logged:
-                log.warning("%s: handshakes that verify it fail; replace the file", fault)
+                log_event(log, serving.TLS_CERTIFICATE_INVALID, cause=fault)
         self._logged = faults
 
 

@@ -15,6 +15,8 @@ from typing import Final, NamedTuple, NoReturn
 import nokv
 from nokv.access.rates import TokenBucket
 from nokv.access.rights import Rights, rights_of
+from nokv.events import serving
+from nokv.events.writer import log_event
 from nokv.proto.access import AccessPolicy, AccessReply, Role, User
 
 log = logging.getLogger("nokv.gateway")
@@ -104,12 +106,12 @@ class Users:
                 await self.refresh(read)
             except nokv.NokvError as error:
                 if not failed:
-                    log.warning("the users of the cluster cannot be read: %s", error)
+                    log_event(log, serving.GATEWAY_USERS_UNREADABLE, cause=error)
                 failed = True
                 on_outage(self._now() - self._confirmed_s)
             else:
                 if failed:
-                    log.info("the users of the cluster can be read again")
+                    log_event(log, serving.GATEWAY_USERS_READABLE)
                 failed = False
 
     def _apply(self, reply: AccessReply) -> None:
@@ -130,13 +132,13 @@ class Users:
         was_required = self.login_required
         self.login_required = policy.enabled or self._always_required
         if self.login_required != was_required:
-            log.info("connections %s AUTH", "need" if self.login_required else "no longer need")
+            log_event(log, serving.GATEWAY_AUTH_CHANGED, need="need" if self.login_required else "no longer need")
         if own is not None and not rights_of(policy, own).gateway:
-            log.warning("other users cannot log in: the gateway's user %s lacks the right gateway", own.name)
+            log_event(log, serving.GATEWAY_LACKS_RIGHT, user=own.name)
         elif self.login_required and not self.accounts:
-            log.warning("no user has a password: set one with `nokv-node access user password`")
+            log_event(log, serving.GATEWAY_LACKS_PASSWORDS)
         if policy.enabled and own is None and any(role.max_bytes for role in policy.roles):
-            log.warning("limits of bytes do not apply to a gateway with a node's key: give it a user (redis.key_file)")
+            log_event(log, serving.GATEWAY_LACKS_USER)
         self._applied = policy, reply.user
 
     def _updated_rates(self, policy: AccessPolicy) -> dict[str, TokenBucket]:

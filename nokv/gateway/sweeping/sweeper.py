@@ -19,6 +19,8 @@ from msgspec.structs import replace
 
 import nokv
 from nokv import AsyncClient, AsyncTxn
+from nokv.events import serving
+from nokv.events.writer import log_event
 from nokv.gateway.data.chunks import with_chunks
 from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.layout import (
@@ -62,7 +64,7 @@ async def sweep_for_ever(db: AsyncClient) -> NoReturn:
             has_failed = False
         except nokv.NokvError as error:
             if not has_failed:
-                log.warning("the elements of deleted collections cannot be removed now: %s", error)
+                log_event(log, serving.GATEWAY_SWEEP_FAILED, cause=error)
             has_failed = True
 
 

@@ -23,6 +23,8 @@ from typing import Final, NamedTuple
 import msgspec
 
 import nokv
+from nokv.events import serving
+from nokv.events.writer import log_event
 from nokv.gateway.arguments import CommandError
 from nokv.gateway.data.keyspace import Keyspace
 from nokv.gateway.data.layout import encode
@@ -276,12 +278,12 @@ class Channels:
                         try:
                             await self.deliver(*_decode(record), ts)
                         except msgspec.DecodeError as error:
-                            log.warning("a record under %r is not a message: %s", MESSAGES, error)
+                            log_event(log, serving.GATEWAY_MESSAGE_INVALID, prefix=MESSAGES, cause=error)
                     self._delivered_ts = ts
                     self._delivered.set()
         except nokv.NokvError as error:
             if begun.done():
-                log.warning("subscribers are disconnected, because messages cannot be read: %s", error)
+                log_event(log, serving.GATEWAY_SUBSCRIBERS_DROPPED, cause=error)
             else:
                 begun.set_result(error)
         finally:

@@ -15,6 +15,8 @@ from typing import Final
 import msgspec
 
 from nokv.config import NodeConfig
+from nokv.events import disks
+from nokv.events.writer import log_event
 from nokv.manifest.identity import IdentityError, StoreIdentity, read_identity, verify
 from nokv.manifest.moves.placement import Progress
 from nokv.manifest.moves.rehoming import Rehoming
@@ -46,10 +48,10 @@ def main() -> int:
         print(f"nokv manifest: {refused}", file=sys.stderr)
         return refused.exit_code
     except (DataDirRefusedError, IdentityError, CorruptionError, OtherVersionError) as error:
-        log.critical("%s", error)
+        log_event(log, disks.DATA_REFUSED, cause=error)
         return exit_codes.EXIT_DATA_DIR
     except StorageError as error:
-        log.critical("the disk failed, stopping: %s", error)
+        log_event(log, disks.DISK_FAILED, cause=error)
         return exit_codes.EXIT_UNEXPECTED
     return exit_codes.EXIT_FINE
 

@@ -19,6 +19,8 @@ from urllib.parse import quote, urlencode
 import psutil
 
 from nokv.config import NodeConfig
+from nokv.events import serving
+from nokv.events.writer import log_event
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.node.gateway.service import GatewayService
 from nokv.router.curve import NODE_KEY, KeyFileError, node_keys
@@ -42,7 +44,7 @@ def main() -> int:
         service = GatewayService.of_node(config)
         service.run(_url_of(config), "", partial(_report, config.node.run_dir, service.metrics))
     except (process.ProcessRefused, KeyFileError) as error:
-        log.critical("%s", error)
+        log_event(log, serving.GATEWAY_FAILED, cause=error)
         return error.exit_code if isinstance(error, process.ProcessRefused) else EXIT_CONFIG
     return EXIT_FINE
 
@@ -59,11 +61,11 @@ def _url_of(config: NodeConfig) -> str:
 
 
 async def _report(run_dir: str, metrics: GatewayMetrics, address: str) -> None:
-    log.info("redis protocol on %s", address)
+    log_event(log, serving.GATEWAY_LISTENING, address=address)
     try:
         writer = StatusFileWriter(run_dir, GATEWAY_NAME)
     except StatusFileError as error:
-        log.warning("no status file: %s", error)
+        log_event(log, serving.GATEWAY_STATUS_FILE_FAILED, cause=error)
         return
     own = psutil.Process()
     with closing(writer):

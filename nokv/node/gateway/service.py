@@ -21,6 +21,8 @@ import uvloop
 
 import nokv
 from nokv.config import PORT_MAX, NodeConfig, RedisSection, is_loopback
+from nokv.events import serving
+from nokv.events.writer import log_event
 from nokv.gateway.call import Identity
 from nokv.gateway.execution import Commands
 from nokv.gateway.metrics import GatewayMetrics
@@ -79,7 +81,7 @@ class GatewayService:
         except re.error as error:
             raise ProcessRefused(f"{self._name('worker_keys')} is invalid: {error}", EXIT_CONFIG) from error
         if self._worker_keys.search(b""):
-            log.warning("%s matches an empty name, so it may let all keys use the reserve", self._name("worker_keys"))
+            log_event(log, serving.GATEWAY_PATTERN_TOO_WIDE, setting=self._name("worker_keys"))
         self.metrics: Final = GatewayMetrics()
         self._page: Final = self._page_of(settings, insecure_bind=insecure_bind) if settings.metrics_addr else None
 
@@ -168,7 +170,7 @@ class GatewayService:
                     is_denied = isinstance(error, nokv.PermissionDeniedError)
                     raise ProcessRefused(str(error), EXIT_CONFIG if is_denied else EXIT_UNREACHABLE) from error
                 if attempt % ATTEMPTS_PER_WARNING == START_ATTEMPTS:
-                    log.warning("waiting for the cluster: %s", error)
+                    log_event(log, serving.GATEWAY_WAITS, cause=error)
             await asyncio.sleep(min(OPERATION_S, attempt * RETRY_S))
 
     async def _read_users(self, db: "nokv.AsyncClient") -> None:
@@ -237,7 +239,7 @@ class GatewayService:
         if host.strip("[]") in _ANY_HOST or not port:
             raise ProcessRefused(f"{self._name(setting)}: no client can reach {text}", EXIT_CONFIG)
         if re.search(r"[;\s]", host):
-            log.warning("%s has the host %r: separate addresses with commas", self._name(setting), host)
+            log_event(log, serving.GATEWAY_HOST_DOUBTFUL, setting=self._name(setting), host=host)
         return host.strip("[]"), port
 
     def _name(self, setting: str) -> str:

@@ -10,6 +10,6 @@ The supervisor is the parent of all other processes of a node. It reads and writ
     memory_watch.py       measures the memory of the processes, and recognises kills by the kernel
     supervisor_status.py  writes the supervisor's status file, which lists the processes
     service_manager.py    reports to systemd: ready, draining, watchdog
-    log_relay.py          forwards the log lines of the processes; console.py writes them to stderr
+    log_relay.py          forwards the log lines of the processes; nokv.runtime.console writes them to stderr
     signals.py            makes signals readable for the main loop
 """

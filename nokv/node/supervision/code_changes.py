@@ -20,6 +20,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from nokv.events.journal import LogEvent
+from nokv.events.processes import CODE_UNUSABLE
 from nokv.node.supervision.children import Child, ChildSpec, ignore_requests, module_command
 from nokv.runtime import installation
 from nokv.runtime.exit_codes import CHILD_OTHER_CODE
@@ -41,9 +43,7 @@ class CodeChanges:
     """Compares the installed code with the running code, and tests the installed code in a trial (a run with
     `--check`). The trial runs in the background, so the supervisor never waits for it."""
 
-    def __init__(
-        self, trial: Sequence[str], log: Callable[[str, str], None], digest: Callable[[], str] = installation.digest
-    ) -> None:
+    def __init__(self, trial: Sequence[str], log: LogEvent, digest: Callable[[], str] = installation.digest) -> None:
         """`trial` is the command that tries the installed code. `digest` identifies that code."""
         self._spec: Final = ChildSpec("trial", "trial", tuple(trial))
         self._log: Final = log
@@ -112,8 +112,7 @@ class CodeChanges:
         self.child_has_other_code = False
         if reason != self._logged:
             self._logged = reason
-            text = "other code was installed, and processes that have ended wait until the node can restart with it"
-            self._log("error", f"{text}: {reason}")
+            self._log(CODE_UNUSABLE, cause=reason)
 
 
 def node_trial(data_dir: str, arguments: Sequence[str]) -> tuple[str, ...]:

@@ -46,5 +46,5 @@ class LineRelay:
             return f"[{self._process}] {text}\n"
         if text.startswith("{") and text.endswith("}"):
             return text + "\n"
-        wrapped = {"level": "error", "process": self._process, "logger": "stderr", "message": text}
+        wrapped = {"level": "error", "process": self._process, "logger": "stderr", "message": text, "event": "other"}
         return json.dumps(wrapped, ensure_ascii=False) + "\n"

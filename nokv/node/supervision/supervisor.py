@@ -26,6 +26,8 @@ from enum import Enum
 from random import Random
 from typing import Final
 
+from nokv.events import processes
+from nokv.events.journal import LogEvent
 from nokv.node.supervision.children import Children, ChildSlot, ChildSpec
 from nokv.node.supervision.code_changes import CodeChanges
 from nokv.node.supervision.hanging_routers import HangingRouters
@@ -79,7 +81,7 @@ class Supervisor:
         why_not_ready: Callable[[], str | None],
         on_ready: Callable[[int], None],
         on_reload: Callable[[], None],
-        log: Callable[[str, str], None],
+        log: LogEvent,
         write: Callable[[str], None],
         as_text: bool,
         drain_timeout_s: float,
@@ -97,7 +99,6 @@ class Supervisor:
             why_not_ready: why a starting node is not ready, None if it is. It may take some milliseconds.
             on_ready: called once with the milliseconds that the start took.
             on_reload: writes the effective configuration again.
-            log: logs a message with its level.
             write: writes the lines of the children.
             hanging_routers: None if the node has only one router.
             missing_data: why a child would not find its data; "" if it would.
@@ -224,7 +225,7 @@ class Supervisor:
     def _restart_if_code_has_changed(self, now_ms: int) -> None:
         if self._code_changes is None or not self._code_changes.has_passed_trial(now_ms, self._any_missing_data):
             return
-        self._log("warning", "other code was installed since the node started: restarting the whole node")
+        self._log(processes.CODE_CHANGED)
         lacks_router = any(slot.spec.kind == "router" and slot.child is None for slot in self._children.slots)
         # Drain only if all routers run, because the messages that transfer the leaderships pass through them.
         if self.phase is Phase.SERVING and not lacks_router:
@@ -242,21 +243,23 @@ class Supervisor:
         if slot.spec.name in self._waiting:
             self._waiting.remove(slot.spec.name)
             self._last_reports.clear()
-            self._log("info", f"the data of {slot.spec.name} are available again")
+            self._log(processes.PROCESS_DATA_FOUND, child=slot.spec.name)
         try:
             warning = self._children.start(slot, now_ms)
         except OSError as error:
             if self.phase is Phase.SERVING:
                 wait_ms = slot.start_failed(now_ms) - now_ms
-                self._log("error", f"{slot.spec.name} cannot be run: {error}: trying again in {wait_ms} ms")
+                self._log(processes.PROCESS_START_RETRIED, child=slot.spec.name, cause=error, wait_ms=wait_ms)
                 return
-            self._log("error", f"{slot.spec.name} cannot be run: {error}")
+            self._log(processes.PROCESS_START_FAILED, child=slot.spec.name, cause=error)
             self._stop_children(EXIT_UNEXPECTED, now_ms + STOP_MS)
             return
         if self._status is not None:
             self._status.child_started(slot)
+        if slot.restarts and slot.child is not None:
+            self._log(processes.PROCESS_RESTARTED, child=slot.spec.name, restarts=slot.restarts, pid=slot.child.pid)
         if warning:
-            self._log("warning", warning)
+            self._log(processes.START_WARNING, warning=warning)
 
     def _wait_for_data(self, slot: ChildSlot, missing_data: str, now_ms: int) -> None:
         """Do not start a child whose data are missing, and try again later.
@@ -268,7 +271,7 @@ class Supervisor:
         self._waiting.add(slot.spec.name)
         if now_ms - self._last_reports.get(missing_data, -MISSING_DATA_LOG_MS) >= MISSING_DATA_LOG_MS:
             self._last_reports[missing_data] = now_ms
-            self._log("error", f"{slot.spec.name} waits for its data: {missing_data}")
+            self._log(processes.PROCESS_DATA_MISSING, child=slot.spec.name, cause=missing_data)
 
     def _check_ready(self, now_ms: int) -> None:
         """Check whether the node is ready. Log the reason if it takes long."""
@@ -280,7 +283,7 @@ class Supervisor:
         self._next_check_ms = clocks.monotonic_ms() + READY_POLL_MS
         if now_ms >= self._next_warning_ms:
             self._next_warning_ms = now_ms + READY_WARNING_MS
-            self._log("warning", f"not ready after {(now_ms - self._began_ms) // 1000} s: {reason}")
+            self._log(processes.NOT_READY, seconds=(now_ms - self._began_ms) // 1000, cause=reason)
 
     # ---- ended children and signals ----
 
@@ -291,7 +294,7 @@ class Supervisor:
         hanging = self._hanging_routers.check(now_ms, self._children.pids())
         for slot in self._children.slots:
             if slot.child is not None and slot.child.pid in hanging:
-                self._log("error", f"{slot.spec.name} does not respond while other routers do: killed")
+                self._log(processes.ROUTER_KILLED, child=slot.spec.name)
                 slot.child.signal(signal.SIGKILL)
 
     def _on_end(self, slot: ChildSlot, code: int) -> None:
@@ -300,7 +303,7 @@ class Supervisor:
             self._on_crash(slot.spec)
         is_killed = code == -signal.SIGKILL
         if is_killed and self._status and self._status.memory.explains_kill(slot.spec.name, clocks.boot_ms()):
-            self._log("error", f"the kernel has killed {slot.spec.name} for lack of memory: {MEMORY_REMEDY}")
+            self._log(processes.OUT_OF_MEMORY, child=slot.spec.name, remedy=MEMORY_REMEDY)
         self._decide_on_end(slot, code, how)
         if self._status is not None:
             self._status.child_ended(slot, how, expected=self.phase in (Phase.DRAINING, Phase.LEAVING))
@@ -308,11 +311,11 @@ class Supervisor:
     def _decide_on_end(self, slot: ChildSlot, code: int, how: str) -> None:
         if self.phase in (Phase.DRAINING, Phase.LEAVING):
             if code not in (0, -signal.SIGTERM, -signal.SIGKILL):
-                self._log("warning", f"{slot.spec.name} ended with {how} while stopping")
+                self._log(processes.PROCESS_STOP_FAILED, child=slot.spec.name, exit=how)
             return
         now_ms = clocks.monotonic_ms()
         if self._missing_data(slot.spec):
-            self._log("error", f"{slot.spec.name} ended with {how}")
+            self._log(processes.PROCESS_ENDED_WITHOUT_DATA, child=slot.spec.name, exit=how)
             slot.start_at_ms = now_ms
             return
         if code == CHILD_OTHER_CODE and self._code_changes is not None:
@@ -322,16 +325,15 @@ class Supervisor:
         give_up = slot.plan_restart(now_ms, code, node_was_ready=self.phase is Phase.SERVING)
         if give_up is not None:
             if code == EXIT_RETIRED:
-                text = "this store has left its cluster for good, or its data are lost or outdated: the node stops"
-                self._log("warning", text)
+                self._log(processes.STORE_RETIRED)
             elif code == CHILD_OUTDATED:
-                self._log("warning", "the cluster knows newer data of this store than its disk has: all processes stop")
+                self._log(processes.NODE_OUTDATED)
             else:
-                self._log("error", f"{slot.spec.name} cannot start ({how}): the node stops")
+                self._log(processes.NODE_FAILED, child=slot.spec.name, exit=how)
             self._stop_children(give_up.exit_code, now_ms + STOP_MS)
             return
         assert slot.start_at_ms is not None
-        self._log("error", f"{slot.spec.name} ended with {how}: starting it again in {slot.start_at_ms - now_ms} ms")
+        self._log(processes.PROCESS_ENDED, child=slot.spec.name, exit=how, wait_ms=slot.start_at_ms - now_ms)
 
     def _on_signal(self, number: signal.Signals) -> None:
         if number == signal.SIGTERM or number == signal.SIGINT:
@@ -350,16 +352,16 @@ class Supervisor:
             self._check_ready(clocks.monotonic_ms())
         deadline_ms = clocks.monotonic_ms() + self._drain_timeout_ms
         if self.phase is Phase.SERVING:
-            self._log("info", f"{number.name}: draining, at most {self._drain_timeout_ms / 1000:g} s")
+            self._log(processes.DRAIN_BEGUN, signal=number.name, timeout_s=self._drain_timeout_ms / 1000)
             self._drain(EXIT_FINE, deadline_ms)
         elif self.phase is Phase.STARTING:
-            self._log("info", f"{number.name} before the node was ready: stopping")
+            self._log(processes.START_CANCELLED, signal=number.name)
             self._stop_children(EXIT_FINE, min(deadline_ms, clocks.monotonic_ms() + STOP_MS))
         elif self._exit_code == CHILD_OTHER_CODE:
-            self._log("info", f"{number.name}: the node stops instead of restarting")
+            self._log(processes.RESTART_CANCELLED, signal=number.name)
             self._exit_code = EXIT_FINE
         elif number == signal.SIGINT:
-            self._log("warning", "SIGINT again: stopping at once")
+            self._log(processes.STOP_FORCED)
             self._exit_code = EXIT_INTERRUPTED
             self._kill_at_ms = clocks.monotonic_ms()
 
@@ -391,7 +393,7 @@ class Supervisor:
 
     def _kill(self, now_ms: int) -> None:
         for slot in self._children.running():
-            self._log("warning", f"{slot.spec.name} did not end in time: killed")
+            self._log(processes.PROCESS_KILLED, child=slot.spec.name)
         self._children.signal_all(signal.SIGKILL)
         self._kill_at_ms = now_ms + STOP_MS
 

@@ -19,6 +19,8 @@ from typing import Final
 import msgspec
 
 from nokv.config import NodeConfig, http_addr, router_count
+from nokv.events import processes, serving
+from nokv.events.writer import log_event, log_record
 from nokv.proto.ids import StoreId
 from nokv.proto.stats import Event
 from nokv.runtime import clocks
@@ -44,6 +46,8 @@ SECOND_MS: Final = 1000
 """Time between two entries of the history and two stream messages. A change of the health is sent at once."""
 BIND_RETRY_S: Final = 2.0
 """Time between two attempts to bind an address that is in use."""
+PAUSE_MS: Final = 3500
+"""If two updates are this far apart, the process has not run."""
 JOIN_S: Final = 5.0
 
 
@@ -125,11 +129,11 @@ class StatusService:
                 await self._server.start()
             except OSError as error:
                 if not complained:
-                    log.warning("no status page yet, %s cannot be bound: %s", self._address, error.strerror or error)
+                    log_event(log, serving.STATUS_PAGE_WAITS, address=self._address, cause=error.strerror or error)
                 complained = True
                 await asyncio.sleep(BIND_RETRY_S)
             else:
-                log.info("status page at http://%s/", self._address)
+                log_event(log, serving.STATUS_PAGE_LISTENING, address=self._address)
                 return
 
     # ---- updates ----------------------------------------------------------------------------------------------------
@@ -138,10 +142,14 @@ class StatusService:
         """Read all status files, pass the summary to the manifest's loop, and detect events and problems."""
         monitor = self._monitor
         api = self._api
+        if monitor.now_ms and now_ms - monitor.now_ms >= PAUSE_MS:
+            log_event(log, processes.NODE_PAUSED, duration_ms=now_ms - monitor.now_ms)
         kernel = {pid: _kernel_state(pid) for pid in monitor.silent_pids()}
         monitor.update({name: reader.read() for name, reader in self._readers.items()}, now_ms, wall_ms, kernel)
         cluster = self._exchange.cluster
         self._collect_events(api.events.add(self._events.detect(monitor, cluster)))
+        for record in self._events.journal.take():
+            log_record(log, record)
         own = monitor.summary(api.events.of(self._store_id), _disk_bytes(self._config.node.data_dir))
         self._exchange.summary = own
         self._exchange.children = own.children

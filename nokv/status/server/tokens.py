@@ -17,6 +17,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from nokv.events import serving
+from nokv.events.writer import log_event
+
 log = logging.getLogger("nokv.http")
 
 TOKEN_CHARS_MIN: Final = 16
@@ -92,7 +95,7 @@ class Tokens:
             tokens = read_tokens(self._path)
         except TokenFileError as error:
             if str(error) != self._fault:
-                log.error("tokens not changed: %s", error)
+                log_event(log, serving.TOKENS_UNCHANGED, cause=error)
             self._fault = str(error)
         else:
             self._digests = tuple(hashlib.sha256(token.encode()).digest() for token in tokens)

@@ -35,6 +35,8 @@ from typing import Any, ClassVar, Final
 
 import lmdb
 
+from nokv.events import disks
+from nokv.events.writer import log_event
 from nokv.runtime.fault_sites import site
 from nokv.storage.crashes import forget_crashes, has_crashed_repeatedly
 from nokv.storage.damage import record_damage
@@ -778,9 +780,7 @@ class LmdbEngine(LmdbReads):
             restore_head(self._path, existing)
             if has_crashed_repeatedly(self._path) and existing.exists():
                 if warnings := check_at_rest(existing):
-                    log.warning(
-                        "%s: lmdb.verify, which also rejects some valid files, reports: %s", existing, warnings[0]
-                    )
+                    log_event(log, disks.DATA_FILE_DOUBTFUL, path=existing, finding=warnings[0])
                 forget_crashes(self._path)
             remove_copies(self._path)
             file_bytes = existing.stat().st_size if existing.exists() else 0

@@ -20,6 +20,8 @@ from typing import Final
 import zmq
 
 from nokv.config import NodeConfig
+from nokv.events import cluster
+from nokv.events.writer import log_event
 from nokv.proto.control import StoreInfo, Stores
 from nokv.proto.ids import StoreId
 from nokv.runtime.ip_versions import has_wrong_version
@@ -106,7 +108,7 @@ class Connections:
             self._refuse(info, error.fault)
             return
         except zmq.ZMQError as error:
-            log.error("cannot open a socket to store %d: %s", info.id, error)
+            log_event(log, cluster.SOCKET_FAILED, node=info.id, cause=error)
             self._given_up[info.id] = info
             return
         if self._monitor is not None:
@@ -124,7 +126,7 @@ class Connections:
         description has changed since the last such error. The next call of `follow` tries to connect again."""
         if self._refused.get(info.id) != info:
             self._refused[info.id] = info
-            log.error("store %d cannot be reached at %r: %s", info.id, info.peer_addr, fault.value)
+            log_event(log, cluster.ADDRESS_INVALID, node=info.id, address=info.peer_addr, cause=fault.value)
         if self._monitor is not None:
             self._monitor.refuse(info.id, fault)
 

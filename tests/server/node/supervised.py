@@ -11,16 +11,17 @@ import sys
 from pathlib import Path
 from random import Random
 
+from nokv.events.journal import Record
 from nokv.node.supervision.children import ChildSpec
 from nokv.node.supervision.code_changes import CodeChanges
-from nokv.node.supervision.console import Console
 from nokv.node.supervision.supervisor import Supervisor
+from nokv.runtime.console import Console
 
 console = Console(lambda lines: f"[node] warning: {lines} lines are missing\n")
 
 
-def log(level: str, message: str) -> None:
-    console.write(f"[node] {level}: {message}\n")
+def log(event, **fields) -> None:
+    console.write(f"[node] {event.level}: {Record(event, fields).message}\n")
 
 
 def main() -> int:
@@ -33,8 +34,8 @@ def main() -> int:
     return Supervisor(
         [ChildSpec(kind, name, (python, "-u", "-c", code)) for kind, name, code in spec["children"]],
         why_not_ready=lambda: None if ready_file is None or ready_file.exists() else "the ready file",
-        on_ready=lambda took_ms: log("info", f"ready after {took_ms} ms"),
-        on_reload=lambda: log("info", "reloaded"),
+        on_ready=lambda took_ms: console.write(f"[node] info: ready after {took_ms} ms\n"),
+        on_reload=lambda: console.write("[node] info: reloaded\n"),
         log=log,
         write=console.write,
         as_text=spec["as_text"],

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from nokv.node.supervision.console import Console
+from nokv.runtime.console import Console
 
 LOST = re.compile(r"(\d+) lost")
 

@@ -308,8 +308,8 @@ def test_a_program_that_cannot_be_run_causes_an_error_and_no_traceback(tmp_path:
         "from random import Random\nfrom nokv.node.supervision.children import ChildSpec\n"
         "from nokv.node.supervision.supervisor import Supervisor\nimport sys\n"
         "sys.exit(Supervisor([ChildSpec('worker', 'w', ('/no/such/program',))], why_not_ready=lambda: 'x',"
-        " on_ready=print, on_reload=print, log=lambda l, m: print(l, m), write=print, as_text=True, drain_timeout_s=1,"
-        " random=Random(1)).run())"
+        " on_ready=print, on_reload=print, log=lambda e, **f: print(e.level, e.text.format(**f)), write=print,"
+        " as_text=True, drain_timeout_s=1, random=Random(1)).run())"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=DEADLINE_S, check=False)
     assert done.returncode == 1

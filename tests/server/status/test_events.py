@@ -4,7 +4,7 @@ from msgspec import structs
 
 from nokv.proto.control import RegionRoute
 from nokv.proto.region import RegionEpoch
-from nokv.proto.stats import WALL_OFF_MS_MAX, Event, RouterStats
+from nokv.proto.stats import WALL_OFF_MS_MAX, Event, Problem, RouterStats
 from nokv.proto.vitals import SILENT_MS, STATUS_STALE_MS
 from nokv.status.events import LINES_MAX, EventDetector, EventLog, describe_removal
 from nokv.status.node_monitor import NodeMonitor
@@ -164,3 +164,32 @@ def test_the_event_of_a_merge_names_both_regions() -> None:
     found = [event.text for event in watch.detect(monitor, after) if event.kind == "region"]
     assert found == ["region 2 was merged into region 1"]
     assert describe_removal(second, [third]) == "region 2 is gone", "no known region has its keys"
+
+
+def test_the_log_gets_the_beginning_and_the_end_of_a_problem_and_of_a_membership() -> None:
+    monitor, watch = NodeMonitor(2), EventDetector(S1)
+    healthy(monitor, 1000)
+    fine = cluster_state(1000)
+    node = structs.replace(fine.own.node, problems=(Problem("lagging", "store 2 lags", "wait", S2),))
+    changed = structs.replace(fine, own=structs.replace(fine.own, node=node), stores=fine.stores[:-1])
+    watch.detect(monitor, fine)
+    watch.journal.take()
+
+    shown = [event for state in (changed, changed, fine) for event in watch.detect(monitor, state)]
+
+    logged = watch.journal.take()
+    assert [record.type.name for record in logged] == ["node_left", "problem_begun", "node_joined", "problem_ended"]
+    assert [record.message for record in logged] == texts(shown)
+
+
+def test_the_events_of_a_worker_are_shown_once_and_not_logged_again() -> None:
+    monitor, watch = NodeMonitor(2), EventDetector(S1)
+    recent = [(wall_ns, "info", "election", text) for wall_ns, text in [(7, "old"), (9, "new"), (8, "clock went back")]]
+    shown = []
+
+    for at_ms, count in enumerate([1, 2, 2, 3], 1000):
+        update(monitor, at_ms, structs.replace(worker_status(0, at_ms), events=tuple(recent[:count])))
+        shown += texts(watch.detect(monitor, None))
+
+    assert shown == ["worker 0: new", "worker 0: clock went back"]
+    assert not watch.journal.records

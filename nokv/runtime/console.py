@@ -1,7 +1,7 @@
 """Writes the node's log to stderr without ever failing or blocking for long.
 
-If the reader of the log ends, writes fail; if it stops reading, they block. Neither case may stop the supervisor,
-because that would stop a healthy node.
+If the reader of the log ends, writes fail; if it stops reading, they block. Neither case may stop a healthy node.
+The same holds for the child processes, whose reader is the supervisor.
 
 - A write waits at most WRITE_TIMEOUT_S for buffer space.
 - Lines are written completely or not at all. Lines that do not fit are dropped and counted, and the count is logged as
@@ -22,7 +22,7 @@ WRITE_TIMEOUT_S: Final = 0.1
 
 
 class Console:
-    """The supervisor's stderr."""
+    """The stderr of a process."""
 
     def __init__(self, lost: Callable[[int], str], *, stream: int = STDERR) -> None:
         """`lost` makes the line that reports the number of dropped lines."""
@@ -35,9 +35,9 @@ class Console:
         """The unwritten part of a line."""
         self._lost_lines = 0
 
-    def write(self, text: str) -> None:
+    def write(self, text: str, *, waits: bool = True) -> None:
         """Write complete lines. Call it with "" to retry what is left from earlier calls."""
-        give_up_s = time.monotonic() + (0 if self._lost_lines else WRITE_TIMEOUT_S)
+        give_up_s = time.monotonic() + (WRITE_TIMEOUT_S if waits and not self._lost_lines else 0)
         self._flush(give_up_s)
         if self._lost_lines and self._write_line(self._lost(self._lost_lines), give_up_s):
             self._lost_lines = 0

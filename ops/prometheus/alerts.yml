@@ -143,6 +143,19 @@ groups:
         annotations:
           summary: "The requests of the user {{ $labels.user }} keep waiting for a limit."
           description: "Raise the limit of its role, or send fewer requests."
+      - alert: NoKVDataDamaged
+        expr: max_over_time(nokv_damaged_workers[1d]) > 0 # a repair may end within seconds, but the disk stays suspect
+        labels: {severity: warning}
+        annotations:
+          summary: "Files on {{ $labels.instance }} have failed a check within the last day."
+          description: "The log of the node names the damage. Check its disk and memory."
+      - alert: NoKVDamageNotRepaired
+        expr: nokv_damaged_workers > 0
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: "The cluster does not replace the damaged files on {{ $labels.instance }}."
+          description: "`nokv-node status` names the reason (docs/operate/repair.md)."
       - alert: NoKVReplicasDiffer
         expr: max without (worker) (nokv_differing_replicas) > 0
         labels: {severity: critical}

@@ -202,6 +202,24 @@ tests:
       - expr: count by (user) (ALERTS{alertname="NoKVUserThrottled", alertstate="firing"})
         eval_time: 19m
         exp_samples: [{labels: '{user="bad"}', value: 1}]
+  - name: NoKVDataDamaged
+    interval: 1m
+    input_series:
+      - {series: 'nokv_damaged_workers{instance="bad"}', values: 0 1 0x20}
+      - {series: 'nokv_damaged_workers{instance="good"}', values: 0 0x20}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVDataDamaged", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVDamageNotRepaired
+    interval: 1m
+    input_series:
+      - {series: 'nokv_damaged_workers{instance="bad"}', values: 1x20}
+      - {series: 'nokv_damaged_workers{instance="good"}', values: 0x17 1x3}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVDamageNotRepaired", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
   - name: NoKVReplicasDiffer
     interval: 1m
     input_series:

@@ -94,6 +94,8 @@ class WorkerStats(Struct, array_like=True, frozen=True, gc=False):
     """Whether the disk has only its reserve left, so that the worker takes no new data as a follower either."""
     snapshot_lacks_space: bool = False
     """Whether a voter needs a snapshot, which the full disk does not accept."""
+    repair_age_ms: int = -1
+    """Time since a repair has replaced damaged files of the worker; -1: no repair is known."""
 
 
 class Histogram(Struct, array_like=True, frozen=True, gc=False):

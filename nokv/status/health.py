@@ -65,6 +65,8 @@ ENDED_BY_DAMAGE: Final = frozenset({"code 6", "SIGBUS"})
 truncated while it was open."""
 ROUTER_STARTS_MS: Final = 5_000
 """Uptime of a manifest after which a router that has not reported counts as down."""
+REPAIR_NOTED_MS: Final = 7 * 24 * 3_600_000
+"""A repair is named for this long, because a disk that has failed once is likely to fail again."""
 
 
 class NodeRow(Struct, frozen=True):
@@ -116,6 +118,14 @@ class ProblemRow(Struct, frozen=True):
         return f"{self.cause} (reported by {_stores(others)})" if others else self.cause
 
 
+class RecentRepair(Struct, frozen=True):
+    """The last replacement of a worker's damaged files."""
+
+    store_id: int
+    worker_id: int
+    age_ms: int
+
+
 class ClusterHealth(Struct, frozen=True):
     """The result of `assess_health`."""
 
@@ -139,6 +149,8 @@ class ClusterHealth(Struct, frozen=True):
     holds: tuple[str, ...] = ()
     """A sentence for each hold that keeps garbage collection from running."""
     scrub: ScrubAge | None = None
+    repairs: tuple[RecentRepair, ...] = ()
+    """The repairs within REPAIR_NOTED_MS. They do not affect `state`."""
 
 
 class UnhealthyRegions(Struct, frozen=True):
@@ -245,8 +257,18 @@ def assess_health(
         ready=health.ready and len(writing) == len(rows) and not is_raising,
         survives=survives,
         scrub=scrub_age(reply.node for reply in statuses),
+        repairs=_recent_repairs(reply.node for reply in statuses),
         data_format=format_state([reply.node for reply in statuses]),
         holds=tuple(map(described, blocking_holds(reply.node.gc for reply in statuses))),
+    )
+
+
+def _recent_repairs(nodes: Iterable[NodeStatus]) -> tuple[RecentRepair, ...]:
+    return tuple(
+        RecentRepair(node.store_id, worker.worker_id, worker.stats.repair_age_ms)
+        for node in nodes
+        for worker in node.workers
+        if 0 <= worker.stats.repair_age_ms < REPAIR_NOTED_MS
     )
 
 

@@ -681,6 +681,8 @@ class Condition(Struct, frozen=True):
     """Whether the files are being put aside, so that they must not be opened."""
     replacements: int = 0
     """How often the files were replaced."""
+    repaired_ms: int = 0
+    """When damaged files were last replaced, in milliseconds since the epoch; 0 if no repair is known."""
 
 
 def read_condition(part: Path) -> Condition:

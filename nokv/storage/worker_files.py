@@ -20,6 +20,8 @@ from nokv.storage.lmdb_engine.engine import DATA_FILE, LmdbEngine
 from nokv.storage.wal.segments import encode_header, segment_name
 
 ASIDE: Final = "damaged"
+GIVEN_UP: Final = "its files were given up on a full disk"
+"""The finding for files that are replaced although they were intact."""
 HEAD_BYTES: Final = 8192
 """`discard_files` cuts the data file to this size, so that it is recognised as truncated.
 
@@ -35,7 +37,7 @@ shorter log that the disk was rolled back.
 def discard_files(part: Path) -> None:
     """Like `replace_files`, but keeps nothing, and needs no free space. After a crash the files count as damaged, and
     their repair completes the work."""
-    condition = replace(read_condition(part), finding="its files were given up on a full disk")
+    condition = replace(read_condition(part), finding=GIVEN_UP)
     try:
         os.truncate(part / "lmdb" / DATA_FILE, HEAD_BYTES)  # makes space for the CONDITION file
     except OSError as error:
@@ -45,8 +47,9 @@ def discard_files(part: Path) -> None:
     replace_files(part, keeps_old=False)
 
 
-def replace_files(part: Path, *, keeps_old: bool = True) -> None:
-    """Replace the files of a worker, or complete an interrupted replacement.
+def replace_files(part: Path, *, keeps_old: bool = True, wall_ms: int = 0) -> None:
+    """Replace the files of a worker, or complete an interrupted replacement. `wall_ms` is recorded as the time of the
+    repair if the files were damaged.
 
     REQUIRES: no Raft group relies on the files, and they are not open.
 
@@ -70,7 +73,8 @@ def replace_files(part: Path, *, keeps_old: bool = True) -> None:
     begin_log(disk, condition.replacements)
     disk.close()
     site("repair.created")
-    write_condition(part, Condition(replacements=condition.replacements))
+    repaired_ms = condition.repaired_ms if condition.finding == GIVEN_UP else wall_ms
+    write_condition(part, Condition(replacements=condition.replacements, repaired_ms=repaired_ms))
 
 
 def _put_aside(source: Path, target: Path) -> None:

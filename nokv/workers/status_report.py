@@ -26,6 +26,7 @@ from nokv.workers.admission import Admission
 from nokv.workers.base.change_tracker import Change
 from nokv.workers.gc.lock_age import LockWatch
 from nokv.workers.metrics.load_watch import LoadWatch
+from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica_host import ReplicaHost
 from nokv.workers.waiting.change_waits import ChangeWaits
@@ -123,7 +124,7 @@ class WorkerReporter:
         worker_id: WorkerId,
         engine: Engine,
         wal: Wal,
-        host: ReplicaHost,
+        host: RegionHost,
         admission: Admission,
         change_waits: ChangeWaits,
         totals: ReplicaTotals,
@@ -212,6 +213,7 @@ class WorkerReporter:
             disk_exhausted=host.reserve.is_exhausted,
             snapshot_lacks_space=self._admission.disk_full and host.snapshot_receiver.lacks_space,
             state="disk_full" if self._admission.disk_full else "up",
+            repair_age_ms=host.findings.repair_age_ms(self._admission.wall_ms),
             slow_disk=host.leader_eviction.declines,
             lossy_network=host.leader_eviction.lossy_network,
         )

@@ -103,6 +103,14 @@ def _scrub_lines(health: ClusterHealth) -> list[str]:
     return [f"scrub: the oldest check is {age} old"]
 
 
+def _repair_lines(health: ClusterHealth) -> list[str]:
+    return [
+        f"repair: node {one.store_id} replaced damaged files of worker {one.worker_id} {duration(one.age_ms)} ago; "
+        "check its disk and memory"
+        for one in health.repairs
+    ]
+
+
 def show(health: ClusterHealth, *, as_json: bool) -> None:
     """Print the health as JSON, or as a sentence, a table, the failures that the cluster would survive, the data format
     and the problems."""
@@ -140,6 +148,7 @@ def show(health: ClusterHealth, *, as_json: bool) -> None:
                 table(header, rows),
                 *survives,
                 *_scrub_lines(health),
+                *_repair_lines(health),
                 *data_format,
                 *health.holds,
                 *map(complete, problem_lines(health)),

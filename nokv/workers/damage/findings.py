@@ -65,6 +65,11 @@ class Findings:
         """Whether another attempt to serve the files may succeed."""
         return self._condition.ends < ENDS_MAX
 
+    def repair_age_ms(self, wall_ms: int) -> int:
+        """The time since damaged files were last replaced. It is -1 without a repair, and while `wall_ms` is 0."""
+        repaired_ms = self._condition.repaired_ms
+        return max(wall_ms - repaired_ms, 0) if repaired_ms and wall_ms else -1
+
     def process_ends(self, error: CorruptionError, order: Action | None) -> int:
         """Record the error that ends this process, if the files are proven to be damaged.
 

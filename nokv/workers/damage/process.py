@@ -14,7 +14,7 @@ from nokv.events import maintenance
 from nokv.events.writer import log_event
 from nokv.proto.ids import Incarnation, WorkerId
 from nokv.proto.placement.repairs import Action, DamageReport
-from nokv.runtime.clocks import boot_ms
+from nokv.runtime.clocks import boot_ms, wall_ms
 from nokv.storage import datadir
 from nokv.storage.damage import forget_damage
 from nokv.storage.engine import REJOIN_REMEDY
@@ -67,7 +67,7 @@ def settle_damage(config: NodeConfig, worker_id: WorkerId, part: Path) -> Action
     if displaced := directory.displaced():
         raise datadir.MissingDataError(part, displaced)
     if action is Action.REPLACE:
-        replace_files(part)
+        replace_files(part, wall_ms=wall_ms())
         log_event(log, maintenance.FILES_REPLACED, path=part / ASIDE)
     else:
         log_event(log, maintenance.REPAIR_IMPOSSIBLE)

@@ -10,10 +10,12 @@ from nokv.proto.stats import ChildStatus, NodeSummary, Problem, WorkerStats, Wor
 from nokv.status.answers import NOT_ASKED, Unasked
 from nokv.status.health import (
     NODE_DOWN,
+    REPAIR_NOTED_MS,
     REPORTS_MAX,
     SETTLED_MS,
     ClusterHealth,
     HealthState,
+    RecentRepair,
     assess_health,
     problem_lines,
 )
@@ -226,3 +228,14 @@ def test_writes_fail_if_the_majority_needs_a_replica_whose_log_differs() -> None
 
 def test_a_cluster_with_a_stopped_replica_is_not_ready_for_the_next_restart():
     assert not health({3: (problem("logs-differ", 3),)}).ready
+
+
+def test_a_recent_repair_is_named_and_leaves_the_cluster_healthy() -> None:
+    answers: dict[str, StatusReply | str] = {}
+    for one, age_ms in zip(STORES, (-1, 5000, REPAIR_NOTED_MS), strict=True):
+        worker = WorkerStatus(WorkerId(0), 1, "up", 0, 0, WorkerStats(repair_age_ms=age_ms))
+        answers[one.client_addr] = StatusReply(msgspec.structs.replace(node_status(one.id), workers=(worker,)))
+
+    found = assess_health(STORES, answers, ROUTES)
+
+    assert (found.state, found.repairs) == (HealthState.HEALTHY, (RecentRepair(2, 0, 5000),))

@@ -13,7 +13,7 @@ from nokv.storage.engine import CorruptionError, StorageError
 from nokv.storage.keys import decode_key
 from nokv.storage.wal.log import Wal
 from nokv.storage.wal.segments import segment_name
-from nokv.storage.worker_files import ASIDE, RECORDS_PER_LOG, aside_bytes, replace_files
+from nokv.storage.worker_files import ASIDE, RECORDS_PER_LOG, aside_bytes, discard_files, replace_files
 from nokv.workers.damage.process import AsideFiles, load_findings
 from tests.processes.waiting import wait_until
 
@@ -82,3 +82,12 @@ def test_a_record_that_cannot_be_decoded_is_no_proof_of_damage(tmp_path: Path) -
 
     assert load_findings(tmp_path).process_ends(raised.value, None) == EXIT_DATA_DIR
     assert read_condition(tmp_path) == Condition()
+
+
+def test_the_time_of_a_repair_is_stored_and_a_full_disk_does_not_change_it(part: Path) -> None:
+    assert load_findings(part).repair_age_ms(5000) == -1
+
+    replace_files(part, wall_ms=1000)
+    discard_files(part)
+
+    assert load_findings(part).repair_age_ms(5000) == 4000

@@ -94,6 +94,8 @@ class Operation:
         self.state = OperationState.QUEUED
         self.step_index = 0
         self.waiting = "a free slot"
+        self.last_failure = ""
+        """Why the last failed attempt of a step has failed."""
         self.step_began_ms = 0
         self.ended_ms = 0
         self.retry_ms = 0

@@ -119,6 +119,19 @@ def next_steps(members: GroupZeroMembers, *, voters_max: int, gone_ms: int) -> I
     yield from (_change(PeerChangeKind.DEMOTE, store_id) for store_id in surplus)
 
 
+def cause_of(step: PeerChange, members: GroupZeroMembers, gone_ms: int) -> str:
+    """Why `next_steps` has returned a step."""
+    if step.kind is PeerChangeKind.ADD_LEARNER:
+        return "every node has a replica of the control plane"
+    if step.kind is PeerChangeKind.PROMOTE:
+        return "the node has caught up, and the control plane needs its vote"
+    if members.states.get(step.store_id) not in (StoreState.UP, StoreState.LEAVING):
+        return "the node leaves the cluster, or its disk was rolled back"
+    if members.is_gone(step.store_id, gone_ms):
+        return "the node has been silent for schedule.store_gone_s"
+    return "other voters are spread better over the failure domains"
+
+
 def spread_voters(members: GroupZeroMembers, *, voters_max: int, gone_ms: int) -> list[StoreId]:
     """The stores that should vote, by their labels. Empty without labels, or if too few stores can vote.
 

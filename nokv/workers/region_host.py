@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from nokv.config import NodeConfig
+from nokv.events.regions import REPLICA_CREATED
 from nokv.mvcc.limits import Limits
 from nokv.proto.control import PeerTsoGrant, RegionRoute
 from nokv.proto.errors import ErrorDetail
@@ -98,6 +99,8 @@ class RegionHost(ReplicaHost):
         region = stored_region(self._engine, region_id)
         assert region is not None
         log = RaftLog(self._wal, region_id)
+        if fresh and not log.last_index():
+            self.journal.add(REPLICA_CREATED, region=region_id)
         # Each start has its own incarnation, because a move can start the same region in this worker again.
         incarnation = Incarnation(self._rng.getrandbits(63))
         rng = Random(self._rng.getrandbits(64))

@@ -113,9 +113,20 @@ class ReplicaHost:
         self.pacer: Final = Pacer(clock_ms)
         self.jobs: Final = Jobs()
         self.replies: Final = ReplyBudget(config)
-        self.snapshot_sender: Final = SnapshotSender(config, engine, incarnation, self.meter, self.pacer, self.jobs)
+        self.snapshot_sender: Final = SnapshotSender(
+            config, engine, incarnation, self.meter, self.pacer, self.jobs, self.journal
+        )
         self.snapshot_receiver: Final = SnapshotReceiver(
-            config, engine, self.replicas, neighbours, self.meter, self.pacer, self.jobs, self.checkpoint, self.touch
+            config,
+            engine,
+            self.replicas,
+            neighbours,
+            self.meter,
+            self.pacer,
+            self.jobs,
+            self.checkpoint,
+            self.touch,
+            self.journal,
         )
         self.reserve: Final = DiskReserve(StoreId(config.node.store_id))
         self.leader_eviction: Final = LeaderEviction(config.raft, self.replicas, self.touch)

@@ -33,7 +33,7 @@ from nokv.control.cluster_view import (
 from nokv.control.disk_shares import Overflows, with_byte_weights
 from nokv.control.heartbeats import Heartbeats
 from nokv.control.load_history import LoadHistory
-from nokv.control.operations import Operation, OperationQueue
+from nokv.control.operations import Operation, OperationPlan, OperationQueue
 from nokv.control.schedulers import DESCRIPTIONS, SCHEDULERS, configured_on, needs_attention, with_switches
 from nokv.control.schedulers.common import has_replica, stores_to_vacate
 from nokv.control.schedulers.merges import unneeded_borders
@@ -43,8 +43,20 @@ from nokv.control.schedulers.replica_count import underreplicated_regions
 from nokv.control.schedulers.zones import STEADY_MS, takes_preferred_leaders, waits_for_zones
 from nokv.control.split_trials import SplitTrials
 from nokv.control.state import ControlState
-from nokv.control.steps import AddLearner, MoveToWorker, SplitAt, Step, StepRequest, TransferLeader, new_voters
+from nokv.control.steps import (
+    AddLearner,
+    MoveToWorker,
+    SplitAt,
+    Step,
+    StepRequest,
+    TransferLeader,
+    describe,
+    new_voters,
+)
 from nokv.control.work import Work, select
+from nokv.events.attempts import without_counts
+from nokv.events.journal import EventType, Journal
+from nokv.events.regions import OPERATION_DONE, OPERATION_FAILED, OPERATION_PLANNED, OPERATION_STEP_FAILED
 from nokv.manifest.group_zero.bulk_loads import BulkLoads
 from nokv.manifest.moves.worker_moves import WorkerMoves
 from nokv.manifest.stores.labels import StoreLabels
@@ -75,6 +87,7 @@ from nokv.proto.replication.region_changes import ChangeRefusalReason
 from nokv.proto.stores import StoreInfo, StoreState
 from nokv.proto.vitals import FRESH_MS
 from nokv.workers.base.effects import Effects
+from nokv.workers.region_changes.causes import is_redirect, refusal_cause, shortened
 from nokv.workers.region_changes.scheduler_steps import outcome_frame
 from nokv.workers.replica.replica import Replica
 
@@ -110,6 +123,7 @@ class SchedulerDriver:
         replica: Replica,
         heartbeats: Heartbeats,
         moves: WorkerMoves,
+        journal: Journal,
         stopwatch_us: Callable[[], int],
     ) -> None:
         self.settings = config.schedule
@@ -120,6 +134,7 @@ class SchedulerDriver:
         self._heartbeats: Final = heartbeats
         self._labels: Final = StoreLabels(state, heartbeats)
         self._moves: Final = moves
+        self._journal: Final = journal
         self._stopwatch_us: Final = stopwatch_us
         self.learners: Final = AddedLearners()
         self._trials: Final = SplitTrials()
@@ -185,6 +200,9 @@ class SchedulerDriver:
     def tick(self, effects: Effects, now_ms: int) -> None:
         """Run the schedulers if it is time, and send the requests that are due."""
         self.learners.forget_ended(self._state.directory.get, now_ms)
+        if self._queue is not None and (not self._replica.serves_reads or self._term != self._replica.term):
+            for operation in self._queue.pending():
+                self._log_end(OPERATION_FAILED, operation, now_ms, cause="this node no longer leads the control plane")
         if not self._replica.serves_reads:
             self._queue = None
             self._pass = None
@@ -229,7 +247,7 @@ class SchedulerDriver:
         self._skip_until_ms = now_ms + (yield from self._pause_ms(view, settings))
         if self._enabled["repair"]:
             for plan in (yield from urgent_repairs(view, settings, queue)):
-                if queue.offer(plan, now_ms) is not None:
+                if self._offer(queue, plan, now_ms):
                     self._plan_counts["repair"] += 1
         expected = yield from queue.expected_view(view)
         for name, scheduler in SCHEDULERS.items():
@@ -237,12 +255,20 @@ class SchedulerDriver:
             plans = (yield from scheduler(expected, settings)) if self._enabled[name] else ()
             for plan in plans:
                 yield from self._trials.record(plan, view, settings, now_ms)
-            if accepted := sum(queue.offer(plan, now_ms) is not None for plan in plans):
+            if accepted := sum(self._offer(queue, plan, now_ms) for plan in plans):
                 self._plan_counts[name] += accepted
                 expected = yield from queue.expected_view(view)
         for operation, request in queue.tick(view, now_ms):
             self._request_step(operation, request, now_ms)
         self.missing = yield from explain_missing_replicas(view, settings, self._enabled, queue.pending())
+
+    def _offer(self, queue: OperationQueue, plan: OperationPlan, now_ms: int) -> bool:
+        """Add a plan to the queue. Returns whether the queue has accepted it."""
+        operation = queue.offer(plan, now_ms)
+        if operation is not None:
+            steps = shortened("; ".join(map(describe, plan.steps)))
+            self._log(OPERATION_PLANNED, operation, scheduler=plan.scheduler, plan=steps, why=plan.why)
+        return operation is not None
 
     def _prepare_loads(self, queue: OperationQueue, now_ms: int) -> Work[None]:
         """Plan and advance operations between the regular passes, while a bulk load waits for its regions."""
@@ -251,7 +277,7 @@ class SchedulerDriver:
         view = yield from self._view(now_ms)
         settings = with_switches(self._applied_settings, self._enabled)
         for plan in (yield from self._bulk_loads.plan((yield from queue.expected_view(view)), settings)):
-            if queue.offer(plan, now_ms) is not None:
+            if self._offer(queue, plan, now_ms):
                 self._plan_counts[plan.scheduler] += 1
         for operation, request in queue.tick(view, now_ms):
             self._request_step(operation, request, now_ms)
@@ -313,6 +339,7 @@ class SchedulerDriver:
             first_id=(term << TERM_SHIFT) + 1,
         )
         self._queue.observers.append(self._operation_ended)
+        self._queue.observers.append(self._log_outcome)
         self._term = term
         self._since_ms = now_ms
         self._next_check_ms = now_ms
@@ -379,6 +406,32 @@ class SchedulerDriver:
             with_replica = {id_ for id_, store in stores.items() if has_replica(store, operation.plan.region_id)}
             without_replica = [id_ for id_ in store_ids if id_ not in with_replica]
             self._copy_timeout_ms.update(dict.fromkeys(without_replica or store_ids, now_ms))
+
+    # ---- the log -----------------------------------------------------------------------------------------------------
+
+    def _note_failure(self, operation: Operation, cause: str) -> None:
+        """Remember why an attempt of the current step has failed, and log a new reason."""
+        if without_counts(cause) != without_counts(operation.last_failure):
+            step = shortened(describe(operation.plan.steps[operation.step_index]))
+            self._log(OPERATION_STEP_FAILED, operation, step=step, cause=cause)
+        operation.last_failure = cause
+
+    def _log_outcome(self, operation: Operation) -> None:
+        if operation.state is OperationState.DONE:
+            self._log_end(OPERATION_DONE, operation, operation.ended_ms)
+            return
+        cause = operation.waiting
+        if operation.state is OperationState.TIMED_OUT:
+            cause = f"it has timed out (waits for: {cause})"
+        self._log_end(OPERATION_FAILED, operation, operation.ended_ms, cause=cause)
+
+    def _log_end(self, event: EventType, operation: Operation, now_ms: int, **fields: object) -> None:
+        duration_ms = now_ms - operation.offered_ms
+        self._log(event, operation, scheduler=operation.plan.scheduler, duration_ms=duration_ms, **fields)
+
+    def _log(self, event: EventType, operation: Operation, **fields: object) -> None:
+        number = operation.id % (1 << TERM_SHIFT)  # as in the table of `nokv-node ctl operations`
+        self._journal.add(event, region=operation.plan.region_id, operation=number, **fields)
 
     # ---- the view of the cluster ------------------------------------------------------------------------------------
 
@@ -516,6 +569,8 @@ class SchedulerDriver:
             return True  # the outcome belongs to an earlier step or an earlier leader
         if outcome.kind == Kind.ERROR:
             detail = errors.decode_error(outcome.body)
+            if not is_final(detail) and not is_redirect(detail):
+                self._note_failure(operation, refusal_cause(detail))
             queue.step_refused(id_, describe_refusal(detail), now_ms, final=is_final(detail))
         elif isinstance(operation.plan.steps[at], MoveToWorker):
             reply = _move_reply.decode(outcome.body)
@@ -528,7 +583,8 @@ class SchedulerDriver:
         """Do a step that concerns the workers of this node. Returns False for other steps."""
         if step.kind != Kind.MOVE_WORKER:
             return False
-        reply = self._moves.request(_move_request.decode(step.body), now_ms)
+        cause = f"a scheduler on node {step.store_id} has asked"
+        reply = self._moves.request(_move_request.decode(step.body), now_ms, cause=cause)
         kind = Kind.ERROR if type(reply) in errors.REMEDY else Kind.OK
         self._send(step.store_id, outcome_frame(step.number, kind, encode_body(reply)), effects)
         return True

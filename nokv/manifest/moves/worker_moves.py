@@ -21,6 +21,9 @@ from typing import Final
 import msgspec
 
 from nokv.config import MIB
+from nokv.events.attempts import Attempt, Attempts
+from nokv.events.journal import Journal
+from nokv.events.regions import MOVE, MOVE_ABANDONED
 from nokv.manifest.catalog import Catalog
 from nokv.proto import errors
 from nokv.proto.frame import Kind, encode, encode_body
@@ -62,6 +65,8 @@ class Move(msgspec.Struct):
     region_id: RegionId
     source: WorkerId
     target: WorkerId
+    cause: str
+    attempt: Attempt
     reported_ms: int
     sent_ms: int = 0
     confirmed: bool = False
@@ -76,16 +81,28 @@ class WorkerMoves:
     """The moves of this node. Times are monotonic milliseconds."""
 
     def __init__(
-        self, catalog: Catalog, incarnation: Incarnation, workers: int, *, moved: Callable[[Effects], None]
+        self,
+        catalog: Catalog,
+        incarnation: Incarnation,
+        workers: int,
+        journal: Journal,
+        *,
+        moved: Callable[[Effects], None],
     ) -> None:
         """`moved` is called after a region has moved to another worker, so that the router can be updated."""
         self._catalog: Final = catalog
         self._workers: Final = workers
         self._moved: Final = moved
+        self._journal: Final = journal
+        self._attempts: Final = Attempts(journal, MOVE)
 
         self._next_id = int(incarnation)
+        self._first_id: Final = self._next_id + 1
+        self._abandoned_id = -1
+        """The last move of an earlier process whose cancellation was logged."""
         self._current: Move | None = None
-        self._queue: dict[RegionId, WorkerId] = {}
+        self._queue: dict[RegionId, tuple[WorkerId, str]] = {}
+        """The target and the cause of each move that waits."""
         self._for_merge: set[RegionId] = set()
         self._busy: dict[RegionId, tuple[str, int]] = {}
         """The queued regions whose last move failed because the region was busy with another change. Each value has the
@@ -104,7 +121,7 @@ class WorkerMoves:
     # ---- requests --------------------------------------------------------------------------------------------------
 
     def request(
-        self, request: MoveWorkerRequest, now_ms: int, *, by_worker: bool = False
+        self, request: MoveWorkerRequest, now_ms: int, *, by_worker: bool = False, cause: str = "a client has asked"
     ) -> MoveWorkerReply | errors.ErrorDetail:
         """Move a region to another worker, or report the progress. A repeated request starts no second move.
 
@@ -131,7 +148,7 @@ class WorkerMoves:
         if request.for_merge and by_worker:
             self._for_merge.add(region_id)
         if request.start:
-            refusal = self.enqueue(region_id, request.worker_id)
+            refusal = self.enqueue(region_id, request.worker_id, cause)
             if refusal is not None:
                 return refusal
         if region_id in self._queue:
@@ -147,7 +164,7 @@ class WorkerMoves:
             return f"waiting: region {self._current.region_id} moves first"
         return "pausing after the last attempt" if self._rest_until_ms.get(region_id, 0) > now_ms else "waiting"
 
-    def enqueue(self, region_id: RegionId, worker_id: WorkerId) -> errors.ErrorDetail | None:
+    def enqueue(self, region_id: RegionId, worker_id: WorkerId, cause: str) -> errors.ErrorDetail | None:
         """Add a move to the queue, where it replaces an earlier move of the same region. Returns an error if the queue
         is full or the node is stopping.
 
@@ -157,7 +174,7 @@ class WorkerMoves:
             return errors.ServerIsBusy("the node is stopping")
         if region_id not in self._queue and len(self._queue) >= QUEUE_MAX:
             return errors.ServerIsBusy(f"{QUEUE_MAX} regions are already waiting to be moved")
-        self._queue[region_id] = worker_id
+        self._queue[region_id] = worker_id, cause
         return None
 
     # ---- time ------------------------------------------------------------------------------------------------------
@@ -191,7 +208,7 @@ class WorkerMoves:
             elif now_ms >= until_ms:
                 del self._busy[region_id], self._queue[region_id]
                 self._note_failure(region_id, reason)
-        for region_id, target in tuple(self._queue.items()):
+        for region_id, (target, cause) in tuple(self._queue.items()):
             entry = self._catalog.get(region_id)
             if entry is None or not entry.exists or entry.worker_id == target:
                 del self._queue[region_id]
@@ -202,7 +219,9 @@ class WorkerMoves:
             else:
                 del self._queue[region_id]
                 self._next_id = (self._next_id + 1) & ((1 << 63) - 1)
-                self._current = Move(self._next_id, region_id, entry.worker_id, target, reported_ms=now_ms)
+                source = entry.worker_id
+                attempt = self._attempts.begin(cause, now_ms, region=region_id, from_worker=source, to_worker=target)
+                self._current = Move(self._next_id, region_id, source, target, cause, attempt, reported_ms=now_ms)
                 self._send_begin(self._current, effects, now_ms)
                 return
 
@@ -242,6 +261,10 @@ class WorkerMoves:
             return
         entry = self._catalog.get(report.region_id)
         moved = entry is not None and (entry.worker_id == report.worker_id) == report.is_target
+        is_own = self._first_id <= report.id <= self._next_id
+        if not moved and not is_own and report.id != self._abandoned_id:
+            self._abandoned_id = report.id
+            self._journal.add(MOVE_ABANDONED, region=report.region_id)
         self._send(report.worker_id, MoveDecision(report.id, report.region_id, moved), effects)
 
     def registered(self, worker_id: WorkerId, effects: Effects, now_ms: int) -> bool:
@@ -258,10 +281,11 @@ class WorkerMoves:
     def _cancel(self, move: Move, reason: str, effects: Effects, now_ms: int, *, temporary: bool = False) -> None:
         """Cancel the move. The source keeps the replica. After a `temporary` reason, the move is tried again."""
         assert not move.deciding
+        self._attempts.failed(move.attempt, reason)
         joins = move.region_id in self._for_merge
         self._end(move, now_ms)
         if temporary and not joins and not self.draining:
-            self._queue.setdefault(move.region_id, move.target)
+            self._queue.setdefault(move.region_id, (move.target, move.cause))
             _reason, until_ms = self._busy.get(move.region_id, ("", now_ms + BUSY_RETRY_MS))
             self._busy[move.region_id] = reason, until_ms
             self._rest_until_ms[move.region_id] = now_ms + BUSY_REST_MS
@@ -297,6 +321,7 @@ class WorkerMoves:
             self._decide(move, writable=True)
             return
         site("move.decided")
+        self._attempts.done(move.attempt, now_ms, bytes=move.bytes)
         self._failures.pop(move.region_id, None)
         self._end(move, now_ms)
         self._send_decision(move, effects, moved=True)

@@ -23,7 +23,10 @@ from nokv.control.store_lifecycle import (
     decommission_fault,
     ipv6_fault,
 )
-from nokv.control.voters import GroupZeroMembers, next_steps, spread_voters, successor, surplus_voters
+from nokv.control.voters import GroupZeroMembers, cause_of, next_steps, spread_voters, successor, surplus_voters
+from nokv.events.attempts import Attempt, Attempts
+from nokv.events.journal import Journal
+from nokv.events.regions import MEMBERS
 from nokv.manifest.stores.labels import StoreLabels
 from nokv.manifest.stores.runs import Runs
 from nokv.proto import errors
@@ -50,8 +53,9 @@ from nokv.proto.stores import (
     StoreView,
 )
 from nokv.proto.vitals import ABSENT_MS
-from nokv.region.membership import change_fault, quorum_fault, with_changes
+from nokv.region.membership import change_fault, quorum_fault, remaining_changes, with_changes
 from nokv.status.health import has_quorum
+from nokv.workers.region_changes.causes import describe_changes, describe_members, refusal_cause
 from nokv.workers.replica.replica import Replica
 
 NO_MEMBER: Final = "none"
@@ -78,6 +82,7 @@ class StoreLifecycle:
         state: ControlState,
         replica: Replica,
         heartbeats: Heartbeats,
+        journal: Journal,
         *,
         now_ms: int,
         may_join: Callable[[str], bool] | None = None,
@@ -94,6 +99,9 @@ class StoreLifecycle:
         self._labels: Final = StoreLabels(state, heartbeats)
         self._since_ms: Final = now_ms
         self._may_join: Final = may_join
+        self._attempts: Final = Attempts(journal, MEMBERS)
+        self._member_change: tuple[PeerChange, Attempt] | None = None
+        """The change of group 0's members whose end is not logged yet."""
         self._next_step_ms = self._next_handover_ms = 0
         self._reverted_stores: set[StoreId] = set()
         """Stores that have reported that their disk was rolled back. The next `tick` proposes to record this."""
@@ -299,8 +307,31 @@ class StoreLifecycle:
         for step in next_steps(members, voters_max=self._voters_max, gone_ms=gone_ms):
             refused = change_fault(members.region, (step,), peers_max=STORES_MAX)
             if refused is None and not quorum_fault(with_changes(members.region, (step,)), answering):
+                self._log_member_step(step, cause_of(step, members, gone_ms), now_ms)
                 return step
         return None
+
+    def _log_member_step(self, step: PeerChange, cause: str, now_ms: int) -> None:
+        if self._member_change is not None:
+            earlier, attempt = self._member_change
+            if earlier == step:
+                return
+            self._attempts.failed(attempt, "another change is more urgent; this change may still take effect")
+        attempt = self._attempts.begin(cause, now_ms, region=self._replica.region_id, change=describe_changes((step,)))
+        self._member_change = step, attempt
+
+    def follow_members(self, now_ms: int) -> None:
+        """Log the end of the last `member_step`. Called after entries were applied."""
+        if self._member_change is None:
+            return
+        step, attempt = self._member_change
+        region = self._replica.region
+        if not remaining_changes(region, (step,)):
+            self._attempts.done(attempt, now_ms, members=describe_members(region))
+            self._member_change = None
+        elif not self._replica.leads:
+            self._attempts.failed(attempt, refusal_cause(errors.OutcomeUnknown(region.id)))
+            self._member_change = None
 
     def successor(self, now_ms: int) -> StoreId | None:
         """The store that should take the leadership of group 0 from this one, None if this store can keep it or no

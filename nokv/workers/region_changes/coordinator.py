@@ -25,6 +25,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from nokv.config import NodeConfig
+from nokv.events.regions import REPLICA_SPLIT_OFF
 from nokv.mvcc.limits import Limits
 from nokv.proto import errors
 from nokv.proto.ids import RegionId, StoreId, WorkerId
@@ -92,10 +93,10 @@ class RegionChanges:
         self._host: Final = host
         self._start_region: Final = start_region
 
-        self.splits: Final = Splits(config, host.replicas, host.touch, host.jobs)
+        self.splits: Final = Splits(config, host.replicas, host.touch, host.jobs, host.journal)
         self.merges: Final = Merges(config, worker_id, engine, host)
         self.membership: Final = MembershipChanges(
-            config, host.replicas, partial(self.obstacle, Operation.MEMBERS), host.touch, host.reserve
+            config, host.replicas, partial(self.obstacle, Operation.MEMBERS), host.touch, host.reserve, host.journal
         )
         self.moves: Final = WorkerMoves(
             config, limits, engine, wal, host, worker_id, partial(self.obstacle, Operation.MOVE), start_region
@@ -142,6 +143,7 @@ class RegionChanges:
         changed = [event for event in host.events if isinstance(event, RangeChanged)]
         for event in changed:
             parent = host.replicas[event.region_id]
+            self.splits.applied(event.region_id, event.split_off, now_ms)
             for region in event.split_off:
                 is_new = begin_log(RaftLog(self._wal, region.id), region)
                 site("split.born")
@@ -149,8 +151,10 @@ class RegionChanges:
                     region.id, now_ms, fresh=is_new, first_leader=parent.leads, activity=Activity.NEW
                 )
                 child.start_after_split(parent, never_led=is_new)
+                if is_new:  # otherwise the split is replayed after a restart
+                    host.journal.add(REPLICA_SPLIT_OFF, region=region.id, parent=event.region_id)
         awaiting = [event.region_id for event in host.events if isinstance(event, MergeAwaited)]
-        self.merges.applied(changed, awaiting, host.effects)
+        self.merges.applied(changed, awaiting, host.effects, now_ms)
         return changed
 
     def follow_members(self, now_ms: int) -> None:

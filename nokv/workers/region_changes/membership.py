@@ -26,6 +26,9 @@ from typing import Final
 import msgspec
 
 from nokv.config import NodeConfig
+from nokv.events.attempts import Attempt, Attempts
+from nokv.events.journal import Journal
+from nokv.events.regions import MEMBERS
 from nokv.proto import errors
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, LogIndex, PeerId, RegionId, StoreId, Term
@@ -47,6 +50,13 @@ from nokv.raft.peers.progress import Flow
 from nokv.region.membership import Fault, change_fault, quorum_fault, remaining_changes, takes_vote_of, with_changes
 from nokv.workers.base.disk_reserve import DiskReserve
 from nokv.workers.base.effects import Effects, ask_control_plane
+from nokv.workers.region_changes.causes import (
+    describe_changes,
+    describe_members,
+    is_redirect,
+    refusal_cause,
+    request_cause,
+)
 from nokv.workers.replica.conf_changes import propose_change
 from nokv.workers.replica.proposals import Waiter
 from nokv.workers.replica.reads import reply_frame
@@ -71,13 +81,6 @@ learner keeps up with the current writes. A learner that lacks no entry need not
 RETRY_TICKS: Final = 5
 """Ticks after which a request or a proposal without effect is repeated."""
 
-DESCRIPTIONS: Final = {
-    PeerChangeKind.ADD_LEARNER: "add a learner on",
-    PeerChangeKind.PROMOTE: "promote the learner on",
-    PeerChangeKind.REMOVE: "remove the replica on",
-    PeerChangeKind.DEMOTE: "demote the voter on",
-}
-
 _IDS_PER_CHANGE: Final = 1
 """Number of ids that a change requests. A split requests more ids, so the number shows whether group 0's reply belongs
 to a change or to a split."""
@@ -86,7 +89,10 @@ to a change or to a split."""
 class _PendingChange:
     """A change that a client waits for. Times are monotonic milliseconds."""
 
-    def __init__(self, waiter: Waiter, request: ChangePeersRequest, term: Term, propose_until_ms: int) -> None:
+    def __init__(
+        self, waiter: Waiter, request: ChangePeersRequest, term: Term, propose_until_ms: int, attempt: Attempt
+    ) -> None:
+        self.attempt: Final = attempt
         self.waiter: Final = waiter
         self.request: Final = request
         self.term: Final = term
@@ -103,9 +109,9 @@ class _PendingChange:
 
     def describe(self) -> str:
         """Describe the pending change and how long it may still take, for another client that has to wait."""
-        steps = " and ".join(f"{DESCRIPTIONS[change.kind]} store {change.store_id}" for change in self.request.changes)
+        steps = describe_changes(self.request.changes, "store")
         longest_s = (WAIT_MS_MAX + OUTCOME_MS_MAX) / 1000
-        return f"another change is under way ({steps or 'leave the joint configuration'}), for {longest_s:g} s at most"
+        return f"another change is under way ({steps}), for {longest_s:g} s at most"
 
 
 class _UnreportedRemoval:
@@ -130,6 +136,7 @@ class MembershipChanges:
         obstacle: Callable[[Replica], str],
         touch: Callable[[Replica], None],
         reserve: DiskReserve,
+        journal: Journal,
     ) -> None:
         """Begin without any pending changes.
 
@@ -142,6 +149,7 @@ class MembershipChanges:
         self._obstacle: Final = obstacle
         self._touch: Final = touch
         self._reserve: Final = reserve
+        self._attempts: Final = Attempts(journal, MEMBERS)
 
         self._pending: dict[RegionId, _PendingChange] = {}
         self._joint: dict[RegionId, int] = {}  # region in a joint configuration -> ticks since it became joint
@@ -168,6 +176,8 @@ class MembershipChanges:
             return
         replica = self._replicas.get(region_id)
         refusal = self._refusal(region_id, request, replica)
+        if refusal is not None and not is_redirect(refusal):
+            self._attempts.failed(self._begin(address, region_id, request, now_ms), refusal_cause(refusal))
         if refusal is not None or replica is None:
             refuse(address, frame, refusal or errors.EpochNotMatch(region_id), effects)
             return
@@ -178,8 +188,13 @@ class MembershipChanges:
         effects.pending[address, frame.request_id] = (frame.kind, now_us, frame.trace, 1)
         waiter = Waiter(address, frame.request_id, now_ms + min(frame.deadline_ms, WAIT_MS_MAX + OUTCOME_MS_MAX))
         propose_until_ms = min(now_ms + WAIT_MS_MAX, waiter.deadline_ms)
-        pending = self._pending[region_id] = _PendingChange(waiter, request, replica.term, propose_until_ms)
+        attempt = self._begin(address, region_id, request, now_ms)
+        pending = self._pending[region_id] = _PendingChange(waiter, request, replica.term, propose_until_ms, attempt)
         self._advance(replica, pending, effects, now_ms, ticked=False)
+
+    def _begin(self, address: bytes, region_id: RegionId, request: ChangePeersRequest, now_ms: int) -> Attempt:
+        change = describe_changes(request.changes)
+        return self._attempts.begin(request_cause(address), now_ms, region=region_id, change=change)
 
     def _refusal(
         self, region_id: RegionId, request: ChangePeersRequest, replica: Replica | None
@@ -218,7 +233,7 @@ class MembershipChanges:
         region_id = replica.region_id
         pending.ticks += ticked
         if region.epoch != pending.request.epoch:
-            self._finish(replica, pending, effects)
+            self._finish(replica, pending, effects, now_ms)
         elif not replica.leads or replica.term != pending.term:
             detail = errors.OutcomeUnknown(region_id) if pending.proposed else replica.not_leader()
             self._answer(region_id, detail, effects)
@@ -238,13 +253,14 @@ class MembershipChanges:
             elif not pending.peer_id and pending.adds_learner and (not ticked or pending.ticks % RETRY_TICKS == 0):
                 self._request_id(replica, pending, effects)
 
-    def _finish(self, replica: Replica, pending: _PendingChange, effects: Effects) -> None:
+    def _finish(self, replica: Replica, pending: _PendingChange, effects: Effects, now_ms: int) -> None:
         """Reply to a request whose region has another epoch now, because of this change or of another one."""
         region = replica.region
         changes = pending.request.changes
         remaining = remaining_changes(region, changes)
         done = not changes or not remaining or (pending.proposed and region.joint)
         if done:
+            self._attempts.done(pending.attempt, now_ms, members=describe_members(region))
             self._answer(replica.region_id, ChangePeersReply(region), effects)
         else:
             self._answer(replica.region_id, errors.EpochNotMatch(replica.region_id, (region,)), effects)
@@ -425,5 +441,8 @@ class MembershipChanges:
     # ---- answers ---------------------------------------------------------------------------------------------------
 
     def _answer(self, region_id: RegionId, outcome: ChangePeersReply | errors.ErrorDetail, effects: Effects) -> None:
-        waiter = self._pending.pop(region_id).waiter
+        pending = self._pending.pop(region_id)
+        if not isinstance(outcome, ChangePeersReply):
+            self._attempts.failed(pending.attempt, refusal_cause(outcome))
+        waiter = pending.waiter
         effects.reply(waiter.address, waiter.request_id, reply_frame(outcome, waiter.request_id, region_id))

@@ -15,6 +15,8 @@ from typing import Final
 import msgspec
 
 from nokv.config import MIB, NodeConfig
+from nokv.events.attempts import Attempt, Attempts
+from nokv.events.regions import MERGE, REGION_EXTENDED
 from nokv.proto import errors
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
 from nokv.proto.ids import LogIndex, RegionId, StoreId, Term
@@ -32,6 +34,7 @@ from nokv.proto.replication.region_changes import (
 from nokv.region.merge import fault_passes, merge_fault
 from nokv.workers.base.effects import Effects
 from nokv.workers.base.jobs import Job
+from nokv.workers.region_changes.causes import is_redirect, refusal_cause, request_cause
 from nokv.workers.replica.proposals import Waiter
 from nokv.workers.replica.reads import reply_frame
 from nokv.workers.replica.replica import Replica
@@ -62,7 +65,8 @@ free after this time."""
 class PendingMerge:
     """A merge request at the leader of the source."""
 
-    def __init__(self, waiter: Waiter, request: MergeRequest, term: Term, round: int) -> None:
+    def __init__(self, waiter: Waiter, request: MergeRequest, term: Term, round: int, attempt: Attempt) -> None:
+        self.attempt: Final = attempt
         self.waiter: Final = waiter
         self.request: Final = request
         self.term: Final = term
@@ -84,6 +88,7 @@ class MergeRequests(Job):
         self._host: Final = host
         self._replicas: Final = host.replicas
         self._merged_into: Final = merged_into
+        self._attempts: Final = Attempts(host.journal, MERGE)
 
         self.pending: Final[dict[RegionId, PendingMerge]] = {}
         """Source region -> its pending request."""
@@ -146,15 +151,21 @@ class MergeRequests(Job):
         source = self._replicas.get(region_id)
         refusal = self._refusal(region_id, request, source)
         if refusal is not None:
+            if not is_redirect(refusal):
+                self._attempts.failed(self._begin(address, region_id, request, now_ms), refusal_cause(refusal))
             refuse(address, frame, refusal, effects)
             return
         assert source is not None
         effects.pending[address, frame.request_id] = (frame.kind, now_us, frame.trace, 1)
         waiter = Waiter(address, frame.request_id, now_ms + min(frame.deadline_ms, MERGE_MS_MAX))
         self._rounds += 1
-        pending = self.pending[region_id] = PendingMerge(waiter, request, source.term, self._rounds)
+        attempt = self._begin(address, region_id, request, now_ms)
+        pending = self.pending[region_id] = PendingMerge(waiter, request, source.term, self._rounds, attempt)
         self._host.jobs.add(self)
         self._ask_stores(source, pending)
+
+    def _begin(self, address: bytes, region_id: RegionId, request: MergeRequest, now_ms: int) -> Attempt:
+        return self._attempts.begin(request_cause(address), now_ms, region=region_id, target=request.target)
 
     def _refusal(self, region_id: RegionId, request: MergeRequest, source: Replica | None) -> errors.ErrorDetail | None:
         if source is None:
@@ -273,10 +284,12 @@ class MergeRequests(Job):
 
     # ---- answers ---------------------------------------------------------------------------------------------------
 
-    def merged(self, source_id: RegionId, target: Region, effects: Effects) -> None:
+    def merged(self, source_id: RegionId, target: Region, effects: Effects, now_ms: int) -> None:
         """Reply to the client after the target has taken the keys of the source on this store."""
         self._reserved = {regions: until_ms for regions, until_ms in self._reserved.items() if regions[0] != source_id}
         if source_id in self.pending:
+            self._attempts.done(self.pending[source_id].attempt, now_ms)
+            self._host.journal.add(REGION_EXTENDED, region=target.id, source=source_id)
             self._answer(source_id, MergeReply(target), effects)
 
     def region_changed(self, region_id: RegionId, effects: Effects) -> None:
@@ -289,9 +302,11 @@ class MergeRequests(Job):
         regions = (replica.region,) if target is None else (replica.region, target.region)
         self._answer(region_id, errors.EpochNotMatch(region_id, regions), effects)
 
-    def _answer(self, region_id: RegionId, outcome: msgspec.Struct, effects: Effects) -> None:
+    def _answer(self, region_id: RegionId, outcome: MergeReply | errors.ErrorDetail, effects: Effects) -> None:
         """Reply to a request and forget it."""
         pending = self.pending.pop(region_id)
+        if not isinstance(outcome, MergeReply):
+            self._attempts.failed(pending.attempt, refusal_cause(outcome))
         if not pending.proposed:
             self._reserved.pop((region_id, pending.request.target), None)
         frame = reply_frame(outcome, pending.waiter.request_id, region_id)

@@ -40,6 +40,7 @@ from collections.abc import Container, Sequence
 from typing import Final
 
 from nokv.config import MIB, NodeConfig
+from nokv.events.regions import REPLICA_DELETED
 from nokv.proto import errors
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import LogIndex, PeerId, RegionId, StoreId, Term, WorkerId
@@ -95,7 +96,7 @@ class Merges(Job):
         self._frozen: dict[RegionId, int] = {}  # frozen region -> ticks until the next proposal for it
         self._waiting: dict[RegionId, int] = {}  # target whose next entry waits for the source -> ticks it has waited
         self._supplied: dict[RegionId, int] = {}  # target -> tick at which the source last got missing entries
-        self._ended: list[tuple[RaftLog, Region]] = []  # logs to delete after a checkpoint, with the tombstones
+        self._ended: list[tuple[RaftLog, Region, str]] = []  # log to delete after a checkpoint, tombstone and cause
         self._merged: dict[RegionId, RegionId] = {}  # merged region -> region that has its keys
 
     # ---- questions from the rest of the worker ---------------------------------------------------------------------
@@ -147,7 +148,7 @@ class Merges(Job):
         replica = self._host.stop(region_id, detail)
         tombstone = stored_region(self._reader, region_id)
         assert tombstone is not None and not tombstone.state.is_here, "the caller has written a tombstone"
-        self._ended.append((replica.log, tombstone))
+        self._ended.append((replica.log, tombstone, _end_cause(region_id, detail)))
 
     @property
     def awaits_checkpoint(self) -> bool:
@@ -159,10 +160,12 @@ class Merges(Job):
         ended replicas."""
         ended = self._ended
         self._ended = []
-        for log, _tombstone in ended:
+        for log, tombstone, cause in ended:
             site("merge.log")
             log.destroy()
-        return [tombstone for _log, tombstone in ended]
+            # Logged only now, because a restart before the checkpoint ends the replica a second time.
+            self._host.journal.add(REPLICA_DELETED, region=tombstone.id, cause=cause)
+        return [tombstone for _log, tombstone, _cause in ended]
 
     def delete_old_logs(self, wal: Wal, assigned: Container[RegionId]) -> list[Region]:
         """Delete the logs of ended replicas when the worker starts. Such logs remain if the worker crashed before
@@ -237,7 +240,9 @@ class Merges(Job):
                 self._supplied[region_id] = self._waiting[region_id]
                 self._supply_entries(target.awaited_merge, now_ms)
 
-    def applied(self, changed: Sequence[RangeChanged], awaiting: Sequence[RegionId], effects: Effects) -> None:
+    def applied(
+        self, changed: Sequence[RangeChanged], awaiting: Sequence[RegionId], effects: Effects, now_ms: int
+    ) -> None:
         """Record the changes that applied entries have made. The next steps of merges follow in the next pass. Called
         in the second half of a pass."""
         self._host.jobs.add(self)
@@ -255,7 +260,7 @@ class Merges(Job):
             target = self._replicas[target_id].region
             self._remember_merged(source_id, target_id)
             self.end_replica(source_id, errors.EpochNotMatch(source_id, (target,)))
-            self.requests.merged(source_id, target, effects)
+            self.requests.merged(source_id, target, effects, now_ms)
         for event in changed:
             self.requests.region_changed(event.region_id, effects)
 
@@ -308,6 +313,16 @@ class Merges(Job):
         if message is not None and source.step(message, now_ms):
             site("merge.supplied")
             self._host.touch(source)
+
+
+def _end_cause(region_id: RegionId, refusal: errors.ErrorDetail) -> str:
+    """Why a replica has ended, judged by the region to which its clients are referred."""
+    if not isinstance(refusal, errors.EpochNotMatch) or not refusal.regions:
+        return "the region was merged into another region"
+    successor = refusal.regions[0].id
+    if successor == region_id:
+        return "the node is no longer a member of the region"
+    return f"the region was merged into region {successor}"
 
 
 def transfer_to_next_store(source: Replica) -> bool:

@@ -15,6 +15,9 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from nokv.config import NodeConfig
+from nokv.events.attempts import Attempt, Attempts
+from nokv.events.journal import Journal
+from nokv.events.regions import SPLIT
 from nokv.proto import errors
 from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, RegionId, StoreId
@@ -31,6 +34,7 @@ from nokv.proto.replication.region_changes import (
 from nokv.region.split import ids_needed, split_fault
 from nokv.workers.base.effects import Effects, ask_control_plane
 from nokv.workers.base.jobs import Job, Jobs
+from nokv.workers.region_changes.causes import describe_keys, is_redirect, refusal_cause, request_cause
 from nokv.workers.replica.proposals import Waiter
 from nokv.workers.replica.reads import reply_frame
 from nokv.workers.replica.replica import PAUSED, Replica
@@ -43,7 +47,9 @@ RETRY_TICKS: Final = 3
 class _PendingSplit:
     """A split that waits for ids. `keys` are the new borders."""
 
-    def __init__(self, waiter: Waiter, request: SplitRequest, replica: Replica) -> None:
+    def __init__(self, waiter: Waiter, request: SplitRequest, replica: Replica, attempt: Attempt) -> None:
+        self.attempt: Final = attempt
+        self.region_id: Final = replica.region_id
         self.waiter: Final = waiter
         self.request: Final = request
         self.keys: Final = new_borders(request, replica.region)
@@ -55,15 +61,22 @@ class Splits(Job):
     """All pending splits of a worker. Times are monotonic milliseconds."""
 
     def __init__(
-        self, config: NodeConfig, replicas: Mapping[RegionId, Replica], touch: Callable[[Replica], None], jobs: Jobs
+        self,
+        config: NodeConfig,
+        replicas: Mapping[RegionId, Replica],
+        touch: Callable[[Replica], None],
+        jobs: Jobs,
+        journal: Journal,
     ) -> None:
         """`touch` includes a replica in the coming pass."""
         self._store_id: Final = StoreId(config.node.store_id)
         self._replicas: Final = replicas
         self._touch: Final = touch
         self._jobs: Final = jobs
+        self._attempts: Final = Attempts(journal, SPLIT)
 
         self._pending: dict[RegionId, _PendingSplit] = {}
+        self._proposed: list[_PendingSplit] = []  # kept only to log their outcomes
         self._grants: list[tuple[Replica, PeerIdsGrant]] = []
         self._without_ids: list[tuple[Replica, _PendingSplit]] = []  # requests that only make a border fixed
         # The first id of the last grant that each region has used. A grant of group 0 may arrive twice, and its ids
@@ -82,6 +95,8 @@ class Splits(Job):
         replica = self._replicas.get(region_id)
         refusal = self._refusal(region_id, request, replica)
         if refusal is not None:
+            if not is_redirect(refusal):
+                self._attempts.failed(self._begin(address, region_id, request, now_ms), refusal_cause(refusal))
             refuse(address, frame, refusal, effects)
             return
         assert replica is not None
@@ -91,7 +106,7 @@ class Splits(Job):
         effects.pending[address, frame.request_id] = (frame.kind, now_us, frame.trace, 1)
         deadline_ms = now_ms + min(frame.deadline_ms, replica.config.limits.command_timeout_ms)
         waiter = Waiter(address, frame.request_id, deadline_ms)
-        pending = _PendingSplit(waiter, request, replica)
+        pending = _PendingSplit(waiter, request, replica, self._begin(address, region_id, request, now_ms))
         if pending.keys:
             self._pending[region_id] = pending
             self._request_ids(replica, pending, effects)
@@ -99,6 +114,9 @@ class Splits(Job):
             self._without_ids.append((replica, pending))
             self._jobs.add(self)
             self._touch(replica)
+
+    def _begin(self, address: bytes, region_id: RegionId, request: SplitRequest, now_ms: int) -> Attempt:
+        return self._attempts.begin(request_cause(address), now_ms, region=region_id, keys=describe_keys(request.keys))
 
     def _refusal(
         self, region_id: RegionId, request: SplitRequest, replica: Replica | None
@@ -183,11 +201,35 @@ class Splits(Job):
             detail = errors.EpochNotMatch(region_id, (replica.region,))
         elif not replica.proposals.propose_admin(encode_body(command), replica.region.epoch, pending.waiter):
             detail = errors.ServerIsBusy("Raft accepts no proposals now")
-        if detail is not None:
-            self._answer(region_id, pending.waiter, detail, effects)
+        if detail is None:
+            self._proposed.append(pending)
+        else:
+            self._refuse(pending, detail, effects)
+
+    def applied(self, region_id: RegionId, split_off: tuple[Region, ...], now_ms: int) -> None:
+        """Log the end of a split that this worker has proposed. So a replayed entry is not logged again."""
+        keys = tuple(region.start for region in split_off)
+        for pending in self._proposed:
+            if pending.region_id == region_id and pending.keys == keys:
+                self._proposed.remove(pending)
+                self._attempts.done(pending.attempt, now_ms, new_regions=[region.id for region in split_off])
+                return
+
+    def _log_lost_proposals(self) -> None:
+        for pending in tuple(self._proposed):
+            replica = self._replicas.get(pending.region_id)
+            if replica is None or not replica.leads or replica.term != pending.term:
+                cause = refusal_cause(errors.OutcomeUnknown(pending.region_id))
+            elif replica.region.epoch != pending.request.epoch:
+                cause = refusal_cause(errors.EpochNotMatch(pending.region_id))
+            else:
+                continue
+            self._proposed.remove(pending)
+            self._attempts.failed(pending.attempt, cause)
 
     def tick(self, effects: Effects, now_ms: int) -> None:
         """Repeat requests for ids, and refuse splits that have waited too long."""
+        self._log_lost_proposals()
         for region_id, pending in tuple(self._pending.items()):
             replica = self._replicas.get(region_id)
             detail: errors.ErrorDetail
@@ -203,12 +245,14 @@ class Splits(Job):
                     self._request_ids(replica, pending, effects)
                 continue
             del self._pending[region_id]
-            self._answer(region_id, pending.waiter, detail, effects)
+            self._refuse(pending, detail, effects)
 
     # ---- answers ---------------------------------------------------------------------------------------------------
 
-    def _answer(self, region_id: RegionId, waiter: Waiter, detail: errors.ErrorDetail, effects: Effects) -> None:
-        effects.reply(waiter.address, waiter.request_id, reply_frame(detail, waiter.request_id, region_id))
+    def _refuse(self, pending: _PendingSplit, detail: errors.ErrorDetail, effects: Effects) -> None:
+        self._attempts.failed(pending.attempt, refusal_cause(detail))
+        waiter = pending.waiter
+        effects.reply(waiter.address, waiter.request_id, reply_frame(detail, waiter.request_id, pending.region_id))
 
 
 def new_borders(request: SplitRequest, region: Region) -> tuple[bytes, ...]:

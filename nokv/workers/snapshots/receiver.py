@@ -27,6 +27,9 @@ import msgspec
 
 from nokv.access.rates import EVEN_BURST_MS, TokenBucket
 from nokv.config import MIB, NodeConfig
+from nokv.events.attempts import Attempt, Attempts
+from nokv.events.journal import Journal
+from nokv.events.regions import SNAPSHOT_RECEIVE
 from nokv.proto.errors import EpochNotMatch, ErrorDetail
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, PeerId, RegionId, StoreId
@@ -81,6 +84,8 @@ INCOMING_MAX: Final = 2
 """Maximum number of snapshots that one worker receives at a time. Further snapshots are refused, and Raft requests
 them again."""
 
+_NO_DISK: Final = "the disk is nearly full or has damaged files"
+
 
 class Neighbours(Protocol):
     """The other users of key ranges in the process that receives a snapshot."""
@@ -99,7 +104,8 @@ class Neighbours(Protocol):
 class IncomingSnapshot:
     """The snapshot that one replica receives. Times are monotonic milliseconds."""
 
-    def __init__(self, replica: Replica, staged: Staged, now_ms: int) -> None:
+    def __init__(self, replica: Replica, staged: Staged, attempt: Attempt) -> None:
+        self.attempt: Final = attempt
         self.replica: Final = replica
         self.staged = staged
         self.extent: Final = extent_of(staged.head.region)
@@ -107,7 +113,8 @@ class IncomingSnapshot:
         """The next chunks, which were received and are not staged yet."""
         self.chunk_bytes = 1
         """Size of the largest chunk so far."""
-        self.received_ms = now_ms
+        self.written_bytes = 0
+        self.received_ms = attempt.began_ms
         self.stepped = 0
         """Number of the receiver's last step for this snapshot."""
         self.durable = False
@@ -142,6 +149,7 @@ class SnapshotReceiver(Job):
         jobs: Jobs,
         checkpoint: Checkpoint,
         touch: Callable[[Replica], None],
+        journal: Journal,
     ) -> None:
         self._jobs: Final = jobs
         self._checkpoint: Final = checkpoint
@@ -150,6 +158,7 @@ class SnapshotReceiver(Job):
         self._replicas: Final = replicas
         self._neighbours: Final = neighbours
         self._meter: Final = meter
+        self._attempts: Final = Attempts(journal, SNAPSHOT_RECEIVE)
         self._pacer: Final = pacer
         self._pace: Final = Pace(pacer, pacer.copy_share)
 
@@ -233,12 +242,21 @@ class SnapshotReceiver(Job):
         """
         staged = read_staged(self._engine, replica.region_id)
         if staged is not None:
-            self._incoming[replica.region_id] = IncomingSnapshot(replica, staged, now_ms)
+            self._begin(replica, staged, "the replica has restarted during the transfer", now_ms)
             self._jobs.add(self)
+
+    def _begin(self, replica: Replica, staged: Staged, cause: str, now_ms: int) -> IncomingSnapshot:
+        sender = staged.head.region.peer(PeerId(staged.sender))
+        node = 0 if sender is None else sender.store_id
+        attempt = self._attempts.begin(cause, now_ms, region=replica.region_id, node=node)
+        snapshot = self._incoming[replica.region_id] = IncomingSnapshot(replica, staged, attempt)
+        return snapshot
 
     def remove(self, region_id: RegionId) -> None:
         """End the transfer to a replica that this worker no longer serves. The caller deletes the staged chunks."""
-        self._incoming.pop(region_id, None)
+        snapshot = self._incoming.pop(region_id, None)
+        if snapshot is not None:
+            self._attempts.failed(snapshot.attempt, "the receiving replica was moved, merged or removed")
         self._postponed.discard(region_id)
         self._obsolete = [(id, staged) for id, staged in self._obsolete if id != region_id]
 
@@ -265,8 +283,9 @@ class SnapshotReceiver(Job):
                 return False
             if snapshot is not None:
                 self._obsolete.append((replica.region_id, snapshot.staged))
-            snapshot = IncomingSnapshot(replica, Staged(chunk.id, chunk.sender, chunk.head), now_ms)
-            self._incoming[replica.region_id] = snapshot
+                self._attempts.failed(snapshot.attempt, "the leader has begun another snapshot")
+            cause = "this replica lags behind the leader's log" if replica.log.last_index() else "this replica is empty"
+            snapshot = self._begin(replica, Staged(chunk.id, chunk.sender, chunk.head), cause, now_ms)
         snapshot.received_ms = now_ms
         staged = snapshot.staged
         waiting = snapshot.waiting
@@ -283,7 +302,7 @@ class SnapshotReceiver(Job):
     def _refusal(self, replica: Replica, head: SnapshotHead) -> str:
         """The reason why a snapshot cannot be accepted, or "" if it can."""
         if self.disk_full:
-            return "the disk is nearly full or has damaged files"
+            return _NO_DISK
         present = self._incoming.get(replica.region_id)
         if replica.state is State.RESTORING or (present is not None and present.durable and not present.offered):
             return "another snapshot is being installed"
@@ -393,6 +412,7 @@ class SnapshotReceiver(Job):
             )
             self._pacer.wrote(len(chunk.data))
             self._meter.snapshot_bytes_received += len(chunk.data)
+            snapshot.written_bytes += len(chunk.data)
             if chunk.last:
                 snapshot.waiting.clear()
         write_staged(self._engine, region_id, snapshot.staged)
@@ -441,6 +461,7 @@ class SnapshotReceiver(Job):
             replica.finish_restore(snapshot.staged.head.region)
             del self._incoming[replica.region_id]
             self._meter.snapshots_taken += 1
+            self._attempts.done(snapshot.attempt, now_ms, bytes=snapshot.written_bytes)
             self._neighbours.restored(replica)
 
     # ---- checkpoints and timeouts ----------------------------------------------------------------------------------
@@ -470,12 +491,15 @@ class SnapshotReceiver(Job):
         for snapshot in tuple(self._incoming.values()):
             if snapshot.replica.state is State.RESTORING:
                 continue
-            if snapshot.offered or now_ms - snapshot.received_ms >= ABANDONED_MS:
-                self._drop(snapshot)  # Raft has not accepted the snapshot, or the sender no longer exists
+            if snapshot.offered:
+                self._drop(snapshot, "Raft has not accepted it, because it is outdated")
+            elif now_ms - snapshot.received_ms >= ABANDONED_MS:
+                self._drop(snapshot, _NO_DISK if self.disk_full else f"no chunk came for {ABANDONED_MS // 1000} s")
             elif now_ms - snapshot.received_ms >= REPEAT_ACK_MS and not (snapshot.staged.complete or self.disk_full):
                 self._ack_staged(snapshot)
 
-    def _drop(self, snapshot: IncomingSnapshot) -> None:
+    def _drop(self, snapshot: IncomingSnapshot, cause: str) -> None:
+        self._attempts.failed(snapshot.attempt, cause)
         self._obsolete.append((snapshot.replica.region_id, snapshot.staged))
         del self._incoming[snapshot.replica.region_id]
         self._meter.snapshots_dropped += 1

@@ -21,6 +21,9 @@ import msgspec
 
 from nokv.access.rates import EVEN_BURST_MS, TokenBucket
 from nokv.config import NodeConfig
+from nokv.events.attempts import Attempt, Attempts
+from nokv.events.journal import Journal
+from nokv.events.regions import SNAPSHOT_SEND
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import Incarnation, LogIndex, PeerId, RegionId, StoreId
 from nokv.proto.raft import (
@@ -61,8 +64,10 @@ class Transfer:
     """A snapshot on its way to one replica. Times are monotonic milliseconds."""
 
     def __init__(
-        self, replica: Replica, to: PeerId, store_id: StoreId, id: int, head: SnapshotHead, view: View, now_ms: int
+        self, replica: Replica, to: PeerId, store_id: StoreId, id: int, head: SnapshotHead, view: View, attempt: Attempt
     ) -> None:
+        now_ms = attempt.began_ms
+        self.attempt: Final = attempt
         self.replica: Final = replica
         """The sender's own replica."""
         self.to: Final = to
@@ -111,7 +116,14 @@ class SnapshotSender(Job):
     """All outgoing transfers of one worker."""
 
     def __init__(
-        self, config: NodeConfig, engine: Engine, incarnation: Incarnation, meter: Meter, pacer: Pacer, jobs: Jobs
+        self,
+        config: NodeConfig,
+        engine: Engine,
+        incarnation: Incarnation,
+        meter: Meter,
+        pacer: Pacer,
+        jobs: Jobs,
+        journal: Journal,
     ) -> None:
         self._jobs: Final = jobs
         self._chunk_bytes: Final = config.raft.snapshot_piece_bytes
@@ -122,6 +134,7 @@ class SnapshotSender(Job):
         self._engine: Final = engine
         self._incarnation: Final = incarnation
         self._meter: Final = meter
+        self._attempts: Final = Attempts(journal, SNAPSHOT_SEND)
 
         self._transfers: dict[tuple[RegionId, PeerId], Transfer] = {}
         self._last_number = 0
@@ -177,7 +190,7 @@ class SnapshotSender(Job):
         assert message.snapshot is not None
         key = (replica.region_id, message.to)
         if key in self._transfers:
-            self._end(self._transfers[key])
+            self._abandon(self._transfers[key], "Raft has requested a newer snapshot")
         if sum(transfer.is_active(now_ms) for transfer in self._transfers.values()) >= TRANSFERS_MAX:
             return False
         peer = replica.region.peer(message.to)
@@ -205,7 +218,9 @@ class SnapshotSender(Job):
         snapshot = msgspec.structs.replace(message.snapshot, metadata=metadata)
         raft_message = encode_message(msgspec.structs.replace(message, snapshot=snapshot))
         head = SnapshotHead(raft_message, region, read_records(view, region.id))
-        transfer = Transfer(replica, message.to, peer.store_id, id, head, view, now_ms)
+        cause = "the replica is new, or lacks entries that are no longer in the log"
+        attempt = self._attempts.begin(cause, now_ms, region=region.id, node=peer.store_id)
+        transfer = Transfer(replica, message.to, peer.store_id, id, head, view, attempt)
         transfer.index = metadata.index
         self._transfers[key] = transfer
         self._meter.snapshots_begun += 1
@@ -225,15 +240,19 @@ class SnapshotSender(Job):
         for transfer in tuple(self._transfers.values()):
             replica = transfer.replica
             if not replica.leads or replica.term != transfer.term:
-                self._end(transfer)
+                self._abandon(transfer, "this node is no longer the leader")
             elif replica.node.match_indexes().get(transfer.to, LogIndex(0)) >= transfer.index:
                 self._meter.snapshots_sent += 1
+                self._attempts.done(transfer.attempt, now_ms, bytes=transfer.read_bytes)
                 self._end(transfer)
                 # If the log was truncated during the transfer, Raft does not continue by itself. The report of a
                 # delivered snapshot makes Raft probe the replica.
                 replica.node.report_snapshot(transfer.to, ok=True)
-            elif now_ms - transfer.acked_ms >= SILENCE_MS_MAX or now_ms - transfer.advanced_ms >= STALL_MS_MAX:
-                self._fail(transfer)
+            elif now_ms - transfer.acked_ms >= SILENCE_MS_MAX:
+                missing = "reported the installation" if transfer.delivered else "answered"
+                self._fail(transfer, f"the receiver has not {missing} for {SILENCE_MS_MAX // 1000} s")
+            elif now_ms - transfer.advanced_ms >= STALL_MS_MAX:
+                self._fail(transfer, f"the receiver has stored no chunk for {STALL_MS_MAX // 1000} s")
             elif transfer.delivered:
                 if now_ms - transfer.acked_ms >= RESEND_MS:
                     # The replica's acknowledgement to Raft was lost. Another append makes the replica repeat it. The
@@ -246,12 +265,16 @@ class SnapshotSender(Job):
         """End all transfers of a region that this worker no longer serves."""
         self._awaiting_checkpoint.pop(region_id, None)
         for transfer in [one for (region, _to), one in self._transfers.items() if region == region_id]:
-            self._end(transfer)
+            self._abandon(transfer, "the sending replica was moved, merged or removed")
 
-    def _fail(self, transfer: Transfer) -> None:
+    def _fail(self, transfer: Transfer, cause: str) -> None:
         self._meter.snapshots_send_failed += 1
-        self._end(transfer)
+        self._abandon(transfer, cause)
         transfer.replica.node.report_snapshot(transfer.to, ok=False)
+
+    def _abandon(self, transfer: Transfer, cause: str) -> None:
+        self._attempts.failed(transfer.attempt, cause)
+        self._end(transfer)
 
     def _end(self, transfer: Transfer) -> None:
         transfer.view.close()
@@ -270,7 +293,7 @@ class SnapshotSender(Job):
         try:
             chunk = self._read(transfer)
         except SnapshotExpiredError:
-            self._fail(transfer)  # the data file had to grow, which ends all readers; Raft requests another snapshot
+            self._fail(transfer, "the data file had to grow, which ends all readers")
             return
         self.rate_limit.charge(len(chunk.data), now_ms)
         self._meter.snapshot_chunks_sent += 1
@@ -308,7 +331,7 @@ class SnapshotSender(Job):
         if transfer is None or transfer.id != ack.id or ack.to_peer != replica.peer_id:
             return False
         if ack.refused:
-            self._fail(transfer)
+            self._fail(transfer, f"the receiver refuses it: {ack.refused}")
             return True
         if not 0 <= ack.wanted < len(transfer.begins):
             return False

@@ -14,6 +14,7 @@ from nokv.control.heartbeats import Heartbeats
 from nokv.control.operations import REPORT_TIMEOUT_MS
 from nokv.control.schedulers.common import COPIES_MAX
 from nokv.control.state import ControlState
+from nokv.events.journal import Journal
 from nokv.manifest.group_zero.scheduling import SLICE_US, STEP_SHIFT, SchedulerDriver, is_final
 from nokv.proto import errors
 from nokv.proto.control import PutRegion, RegionRoute, StoreHeartbeat, TransferLeaderRequest
@@ -84,11 +85,12 @@ class SchedulingManifest:
             serves_reads=True, leads=True, term=Term(5), not_leader=lambda: errors.NotLeader(RegionId(0))
         )
         self.moves = SimpleNamespace(
-            request=lambda wanted, _now: MoveWorkerReply(done=False, worker_id=wanted.worker_id)
+            request=lambda wanted, _now, **_cause: MoveWorkerReply(done=False, worker_id=wanted.worker_id)
         )
         self.stopwatch: Iterator[int] = itertools.repeat(0)
+        self.journal = Journal()
         parts: tuple[Any, ...] = config, self.listed, self.replica, self.heartbeats, self.moves
-        self.scheduling = SchedulerDriver(*parts, lambda: next(self.stopwatch))
+        self.scheduling = SchedulerDriver(*parts, self.journal, lambda: next(self.stopwatch))
         self.directory = state.directory
         self.now_ms = 1_000
         self.lead = dict.fromkeys((one.id for one in self.regions), StoreId(1))
@@ -326,7 +328,7 @@ def test_a_new_leader_removes_the_learners_of_lost_operations_but_not_those_of_a
     manifest.tick()
     config = NodeConfig(schedule=ScheduleSection(**dict.fromkeys(OFF, False)))
     manifest.scheduling = SchedulerDriver(
-        config, manifest.listed, manifest.replica, manifest.heartbeats, manifest.moves, lambda: 0
+        config, manifest.listed, manifest.replica, manifest.heartbeats, manifest.moves, manifest.journal, lambda: 0
     )
     manifest.scheduling.tick(Effects({}), manifest.now_ms)
     manifest.repair(15)

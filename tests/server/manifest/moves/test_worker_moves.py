@@ -1,6 +1,8 @@
 """Moves of replicas between workers: workers learn only durable decisions, and a crash of any process leaves one
 replica."""
 
+from nokv.events.attempts import REPEAT_MS
+from nokv.events.journal import Journal
 from nokv.manifest.catalog import Catalog
 from nokv.manifest.moves.worker_moves import (
     BUSY_REST_MS,
@@ -43,7 +45,8 @@ class Manifest:
         self.effects = Effects({})
         self.routed = 0
         self.now_ms = 1000
-        self.moves = WorkerMoves(self.catalog, Incarnation(5), 3, moved=self._route)
+        self.journal = Journal()
+        self.moves = WorkerMoves(self.catalog, Incarnation(5), 3, self.journal, moved=self._route)
         self.checkpoint()
 
     def checkpoint(self) -> None:
@@ -250,10 +253,10 @@ def test_impossible_moves_are_refused() -> None:
     assert isinstance(manifest.moves.request(request, 0), errors.EpochNotMatch)
     assert isinstance(manifest.moves.request(MoveWorkerRequest(REGION, WorkerId(3)), 0), errors.InvalidArgument)
     for number in range(QUEUE_MAX):
-        assert manifest.moves.enqueue(RegionId(100 + number), W1) is None
-    assert isinstance(manifest.moves.enqueue(REGION, W1), errors.ServerIsBusy)
+        assert manifest.moves.enqueue(RegionId(100 + number), W1, "a test") is None
+    assert isinstance(manifest.moves.enqueue(REGION, W1, "a test"), errors.ServerIsBusy)
     manifest.moves.draining = True
-    assert isinstance(manifest.moves.enqueue(RegionId(100), W1), errors.ServerIsBusy)
+    assert isinstance(manifest.moves.enqueue(RegionId(100), W1, "a test"), errors.ServerIsBusy)
 
 
 def test_only_a_worker_can_move_a_region_for_a_merge() -> None:
@@ -265,3 +268,25 @@ def test_only_a_worker_can_move_a_region_for_a_merge() -> None:
         [(_address, begin)] = manifest.take_messages()
         assert isinstance(begin, StartMove)
         assert begin.for_merge == by_worker
+
+
+def test_a_move_that_keeps_failing_is_logged_once_a_minute() -> None:
+    manifest = Manifest()
+    for pause_ms in (REST_MS, REST_MS, REPEAT_MS, 0):
+        manifest.report(manifest.begun(), W0, MoveStage.FAILED)
+        manifest.take_messages()
+        manifest.tick(pause_ms)
+    move = "region 7: the move from worker 0 to worker 1"
+    assert [record.message for record in manifest.journal.take()] == [
+        f"{move} begins: a client has asked",
+        f"{move} has failed in attempt 1: why",
+        f"{move} begins: a client has asked",
+        f"{move} has failed in attempt 4: why",
+    ]
+
+
+def test_a_move_of_an_earlier_manifest_is_logged_once_as_cancelled() -> None:
+    manifest = Manifest()
+    manifest.report(999, W0, MoveStage.COPYING)
+    manifest.report(999, W1, MoveStage.COPYING, is_target=True)
+    assert [record.type.name for record in manifest.journal.take()] == ["move_abandoned"]

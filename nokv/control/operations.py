@@ -95,7 +95,7 @@ class Operation:
         self.step_index = 0
         self.waiting = "a free slot"
         self.last_failure = ""
-        """Why the last failed attempt of a step has failed."""
+        """The reason of the last failed attempt of a step."""
         self.step_began_ms = 0
         self.ended_ms = 0
         self.retry_ms = 0
@@ -135,6 +135,7 @@ class Operation:
             waiting=self.waiting,
             age_ms=now_ms - self.offered_ms,
             ended_ms=max(1, self.ended_ms - self.offered_ms) if ended else 0,
+            last_failure=self.last_failure,
         )
 
 

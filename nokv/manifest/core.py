@@ -687,7 +687,7 @@ class ManifestCore:
                 self.processes.register(register, self.host.effects)
         elif frame.kind == Kind.DAMAGE:
             damage = decode_damage_report(frame.body)
-            if self.moves.registered(damage.worker_id, self.host.effects, now_ms):
+            if self.moves.registered(damage.worker_id, self.host.effects, now_ms, is_damaged=True):
                 self.repairs.report(damage)
         elif frame.kind == Kind.MOVE:
             report = moves.decode_progress(frame.body)

@@ -33,6 +33,8 @@ from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_UNREACHABLE, 
 from nokv.status.holds import owner_of
 
 OPERATION_HEADER = ("ID", "KIND", "REGION", "STATE", "STEP", "AGE", "BY", "WHY", "WAITS FOR")
+NUMBER_MASK = 0xFFFFFF
+"""The bits of an operation's id that are shown. The other bits are the term of the control plane."""
 
 
 @click.group("ctl")
@@ -63,6 +65,9 @@ def operations(url: str, topology: str, history: int, timeout: float, as_json: b
         f"{queue.queued} queued, {queue.running} running; {queue.done} done, {queue.cancelled} cancelled, "
         f"{queue.timed_out} timed out, {queue.dropped} dropped"
     )
+    for operation in found.operations:
+        if operation.last_failure:
+            click.echo(f"last failed attempt of operation {operation.id & NUMBER_MASK}: {operation.last_failure}")
     for one in found.missing:
         click.echo(f"replicas are missing in {one.describe()}" + (f"\n  remedy: {one.remedy}" if one.remedy else ""))
 
@@ -114,7 +119,7 @@ def cells_of(one: OperationStatus) -> tuple[object, ...]:
     where = f"{min(one.at + 1, len(one.plan))}/{len(one.plan)} {step}"
     kind = one.kind.name.lower().replace("_", "-")
     state = one.state.name.lower().replace("_", "-")
-    return one.id & 0xFFFFFF, kind, one.region_id, state, where, age, one.scheduler, one.why, one.waiting or "-"
+    return one.id & NUMBER_MASK, kind, one.region_id, state, where, age, one.scheduler, one.why, one.waiting or "-"
 
 
 def row_of(one: OperationStatus) -> dict[str, object]:

@@ -574,6 +574,8 @@ class SchedulerDriver:
             queue.step_refused(id_, describe_refusal(detail), now_ms, final=is_final(detail))
         elif isinstance(operation.plan.steps[at], MoveToWorker):
             reply = _move_reply.decode(outcome.body)
+            if failure := reply.last_failure or reply.failed:  # older nodes send only `failed`
+                self._note_failure(operation, failure)
             queue.step_accepted(id_, reply.failed or reply.state or "its effect")
         else:
             queue.step_accepted(id_, "its effect")

@@ -137,14 +137,15 @@ class WorkerMoves:
         region_id = request.region_id
         if region_id in self._busy:
             self._busy[region_id] = self._busy[region_id][0], now_ms + BUSY_RETRY_MS
+        failed = self._failures.get(region_id, "")
+        last_failure = self._busy[region_id][0] if region_id in self._busy else failed
         if move is not None and move.region_id == region_id:
             copying = f"copying, {move.bytes // MIB} MiB so far" if move.bytes >= MIB else "copying"
             state = "deciding" if move.deciding else "handing over" if move.stopped_ms else copying
-            return MoveWorkerReply(done=False, worker_id=move.source, state=state)
+            return MoveWorkerReply(done=False, worker_id=move.source, state=state, last_failure=last_failure)
         if entry.worker_id == request.worker_id:
             self._queue.pop(region_id, None)
             return MoveWorkerReply(done=True, worker_id=entry.worker_id)
-        failed = self._failures.get(region_id, "")
         if request.for_merge and by_worker:
             self._for_merge.add(region_id)
         if request.start:
@@ -153,8 +154,10 @@ class WorkerMoves:
                 return refusal
         if region_id in self._queue:
             state = self._queue_state(region_id, now_ms)
-            return MoveWorkerReply(done=False, worker_id=entry.worker_id, state=state, failed=failed)
-        return MoveWorkerReply(done=False, worker_id=entry.worker_id, failed=failed)
+            return MoveWorkerReply(
+                done=False, worker_id=entry.worker_id, state=state, failed=failed, last_failure=last_failure
+            )
+        return MoveWorkerReply(done=False, worker_id=entry.worker_id, failed=failed, last_failure=last_failure)
 
     def _queue_state(self, region_id: RegionId, now_ms: int) -> str:
         """The state of a queued move as a text."""
@@ -267,7 +270,7 @@ class WorkerMoves:
             self._journal.add(MOVE_ABANDONED, region=report.region_id)
         self._send(report.worker_id, MoveDecision(report.id, report.region_id, moved), effects)
 
-    def registered(self, worker_id: WorkerId, effects: Effects, now_ms: int) -> bool:
+    def registered(self, worker_id: WorkerId, effects: Effects, now_ms: int, *, is_damaged: bool = False) -> bool:
         """Handle the restart of a worker. Returns False if the worker must not get its list of replicas yet, because
         the checkpoint that commits its move is not durable."""
         move = self._current
@@ -275,7 +278,8 @@ class WorkerMoves:
             return True
         if move.deciding:
             return False
-        self._cancel(move, f"worker {worker_id} has restarted", effects, now_ms)
+        fault = "has damaged files" if is_damaged else "has restarted"
+        self._cancel(move, f"worker {worker_id} {fault}", effects, now_ms)
         return True
 
     def _cancel(self, move: Move, reason: str, effects: Effects, now_ms: int, *, temporary: bool = False) -> None:
@@ -291,6 +295,7 @@ class WorkerMoves:
             self._rest_until_ms[move.region_id] = now_ms + BUSY_REST_MS
         else:
             self._note_failure(move.region_id, reason)
+            self._busy.pop(move.region_id, None)
         self._send_decision(move, effects, moved=False)
 
     def _note_failure(self, region_id: RegionId, reason: str) -> None:

@@ -41,6 +41,8 @@ class MoveWorkerReply(Struct, array_like=True, frozen=True):
     worker_id: WorkerId
     state: str = ""
     failed: str = ""
+    last_failure: str = ""
+    """Why the last attempt failed, also if the node tries again by itself or has begun the next attempt."""
 
 
 # ---- manifest to worker ---------------------------------------------------------------------------------------------

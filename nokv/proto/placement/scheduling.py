@@ -112,6 +112,8 @@ class OperationStatus(Struct, array_like=True, frozen=True):
     age_ms: int
     ended_ms: int = 0
     """Duration of the operation, or 0 while it is running."""
+    last_failure: str = ""
+    """The reason of the last failed attempt of a step, or empty."""
 
 
 class SchedulerStatus(Struct, array_like=True, frozen=True):

@@ -62,7 +62,6 @@ RETRY_MS: Final = 20
 MOVING: Final = "the region is moving to another worker"
 STOPPING: Final = "the node is stopping"
 DISK_FULL: Final = "the disk is nearly full or has damaged files"
-BUSY: Final = "the region is being split or merged, or its members are being changed"
 SENDS_SNAPSHOT: Final = "the replica sends a snapshot to another store"
 SNAPSHOT_WAIT_MS_MAX: Final = 60_000
 """Limits how long a move waits for the snapshots that its replica sends, which the move would abort.
@@ -375,8 +374,8 @@ class WorkerMoves(Job):
             if replica is None
             else move_fault(replica, for_merge=message.for_merge)
         )
-        if replica is not None and not fault and not message.for_merge and self._obstacle(replica):
-            fault = BUSY
+        if replica is not None and not fault and not message.for_merge:
+            fault = self._obstacle(replica)
         if not fault and not message.for_merge and self._waits_for_snapshot(message.region_id, now_ms):
             fault = SENDS_SNAPSHOT
         if replica is None or fault or self.is_shutting_down:
@@ -410,8 +409,8 @@ class WorkerMoves(Job):
             outgoing.open()
             if not (outgoing.may_stop or outgoing.replica.state is State.LEAVING) or not outgoing.try_stop(now_ms):
                 return
-            if not self._for_merge and self._obstacle(outgoing.replica):
-                raise MoveFailed(BUSY, temporary=True)
+            if not self._for_merge and (obstacle := self._obstacle(outgoing.replica)):
+                raise MoveFailed(obstacle, temporary=True)
         except MoveFailed as failure:
             self._fail(outgoing, failure, effects)
             return

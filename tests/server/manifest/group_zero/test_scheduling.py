@@ -479,3 +479,17 @@ def test_tiny_disks_get_an_equal_share_until_no_older_scheduler_can_run(data_for
         manifest.workers[store_id] = (WorkerStatus(WorkerId(0), 1, "up", 0, 0, stats),)
 
     assert any(manifest.tick() for _ in range(100)) == moves
+
+
+def test_an_operation_logs_its_plan_each_new_failure_and_its_end() -> None:
+    manifest = SchedulingManifest()
+    (_, region_id, step), *_ = manifest.tick()
+    for entries in (9, 8):
+        manifest.receive(step.number, Kind.ERROR, errors.encode_error(errors.ServerIsBusy(f"lacks {entries} entries")))
+    manifest.receive(step.number, Kind.OK, b"")
+    assert manifest.operations().operations[0].last_failure == "lacks 8 entries"
+    manifest.replica.serves_reads = False
+    manifest.tick()
+    manifest.tick()
+    logged = [record.type.name for record in manifest.journal.take() if record.fields["region"] == region_id]
+    assert logged == ["operation_planned", "operation_step_failed", "operation_failed"]

@@ -208,7 +208,7 @@ def test_a_failure_at_the_source_is_reported() -> None:
     id = manifest.begun()
     manifest.report(id, W0, MoveStage.FAILED)
     assert manifest.take_messages() == manifest.decision(id, moved=False)
-    assert manifest.ask(W1, start=False) == MoveWorkerReply(done=False, worker_id=W0, failed="why")
+    assert manifest.ask(W1, start=False) == MoveWorkerReply(done=False, worker_id=W0, failed="why", last_failure="why")
 
 
 def test_the_move_of_a_busy_region_is_tried_again() -> None:
@@ -217,7 +217,9 @@ def test_the_move_of_a_busy_region_is_tried_again() -> None:
     for _ in range(50):
         manifest.report(id, W0, MoveStage.FAILED, temporary=True)
         assert manifest.take_messages() == manifest.decision(id, moved=False)
-        assert manifest.ask(W1, start=False) == MoveWorkerReply(done=False, worker_id=W0, state="waiting: why")
+        assert manifest.ask(W1, start=False) == MoveWorkerReply(
+            done=False, worker_id=W0, state="waiting: why", last_failure="why"
+        )
         manifest.tick(BUSY_REST_MS)
         [(_address, begin)] = manifest.take_messages()
         assert isinstance(begin, StartMove)
@@ -234,7 +236,7 @@ def test_the_move_of_a_busy_region_ends_when_no_request_is_repeated() -> None:
     manifest.take_messages()
     manifest.tick(BUSY_RETRY_MS)
     assert manifest.take_messages() == []
-    assert manifest.ask(W1, start=False) == MoveWorkerReply(done=False, worker_id=W0, failed="why")
+    assert manifest.ask(W1, start=False) == MoveWorkerReply(done=False, worker_id=W0, failed="why", last_failure="why")
 
 
 def test_a_queued_move_names_the_one_that_it_waits_for() -> None:
@@ -290,3 +292,17 @@ def test_a_move_of_an_earlier_manifest_is_logged_once_as_cancelled() -> None:
     manifest.report(999, W0, MoveStage.COPYING)
     manifest.report(999, W1, MoveStage.COPYING, is_target=True)
     assert [record.type.name for record in manifest.journal.take()] == ["move_abandoned"]
+
+
+def test_the_reason_of_a_temporary_failure_is_reported_during_the_next_attempt() -> None:
+    manifest = Manifest()
+    manifest.report(manifest.begun(), W0, MoveStage.FAILED, temporary=True)
+    manifest.tick(BUSY_REST_MS)
+    assert manifest.ask(W1) == MoveWorkerReply(done=False, worker_id=W0, state="copying", last_failure="why")
+
+
+def test_a_move_that_damage_cancels_names_the_damage() -> None:
+    manifest = Manifest()
+    manifest.begun()
+    manifest.moves.registered(W1, manifest.effects, manifest.now_ms, is_damaged=True)
+    assert manifest.ask(W1).last_failure == "worker 1 has damaged files"

@@ -134,7 +134,7 @@ ALLOWED: dict[str, frozenset[str]] = {
 its own, which counts instead.
 
 `manifest` runs its replica of group 0 with the classes and the loop of workers. `router.curve` and `router.link` import
-nothing: all processes and clients need the format of key files, and both ends of a link. `node` holds the lock of the
+nothing of the router: all processes and clients need the format of key files, and both ends of a link. `node` locks the
 data directory. `cli.doctor` reads the data of a stopped node."""
 
 EXCEPTIONS: dict[str, frozenset[str]] = {

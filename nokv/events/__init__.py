@@ -8,6 +8,7 @@ the log, and docs/reference/events.md is generated from these declarations.
 
 The mechanism:
     journal          the type of an event, and the list in which a core returns events
+    attempts         logs a change that is tried again and again without repeating its lines
     writer           writes events, and combines those of many regions
 
 The events, by subject:

@@ -220,7 +220,7 @@ class ConsoleHandler(logging.Handler):
         """See logging.Handler."""
         try:
             self._console.write(f"{self.format(record)}\n", waits=record.levelno >= logging.WARNING)
-        except Exception:  # noqa: BLE001 - a line of the log must not end the process
+        except (TypeError, ValueError, RuntimeError):  # a library's wrong arguments, or a signal during a write
             self.handleError(record)
 
     def _dropped_lines(self, lines: int) -> str:

@@ -1,6 +1,6 @@
-"""Writes the reference pages of settings, commands, metrics and the Python API from the code that defines them.
+"""Writes the reference pages of settings, commands, metrics, events and the Python API from the code that defines them.
 
-    python ops/docs/reference.py            write configuration.md, commands.md, metrics.md and api/ in docs/reference
+    python ops/docs/reference.py            write these pages in docs/reference
     python ops/docs/reference.py --check    exit code 1 if one of them is not what this program would write
 
 The texts are the docstrings of the package and the help texts of nokv/cli and of the metrics. To change a page,
@@ -12,6 +12,7 @@ import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from types import ModuleType
 from typing import Final
 
 import click
@@ -19,6 +20,9 @@ import click
 from nokv.cli.data import data
 from nokv.cli.node import node
 from nokv.config import NodeConfig
+from nokv.events import administration, cluster, disks, leadership, maintenance, processes, regions, routing, serving
+from nokv.events.journal import EventType
+from nokv.events.writer import BURST_MS, LINES_MAX, SUMMARY
 from nokv.gateway.command_info import COMMAND_INFO
 from nokv.node.runtime_settings import CHANGEABLE
 from nokv.runtime import exit_codes
@@ -245,6 +249,44 @@ def metrics_page() -> str:
     return NOTICE + METRICS_HEAD + "".join(rows)
 
 
+# ---- events ---------------------------------------------------------------------------------------------------------
+
+EVENT_MODULES: Final = (leadership, cluster, regions, disks, maintenance, administration, processes, routing, serving)
+EVENTS_HEAD: Final = f"""\
+# Log events
+
+Each line of a node's [log](../operate/monitoring.md#logs) is one of these events. In JSON it has `ts` (UTC), `level`,
+`process`, `message`, `event`, and the fields that stand in braces or behind the message. Names and fields stay in later
+versions. The status page and `top` show the events that have a kind. Region 0 is the control plane.
+
+- `{SUMMARY.name}`: a process gives {LINES_MAX} regions a line each for the same event and cause within
+  {BURST_MS // 1000} s. The summary has the further `regions`, their `count`, the event (`of`) and the `cause`.
+  Level debug has all lines.
+- `starting`, `rehomed` and `ready` have the `lines` that a terminal shows at a start.
+- `other` is the output of a library, or a traceback.
+"""
+
+
+def events_of(module: ModuleType) -> Iterator[EventType]:
+    """The events that a module declares, alone or in tuples."""
+    for value in vars(module).values():
+        members = value if isinstance(value, tuple) else (value,)
+        yield from (member for member in members if isinstance(member, EventType))
+
+
+def events_page() -> str:
+    """All events, by subject."""
+    page = NOTICE + EVENTS_HEAD
+    for module in EVENT_MODULES:
+        title = module.__name__.rpartition(".")[2].capitalize()
+        page += f"\n## {title}\n\n| event | level | kind | message |\n|---|---|---|---|\n"
+        for event in events_of(module):
+            text = re.sub(r"{(\w+)[!:][^}]*}", r"{\1}", event.text).replace("`", "'")
+            details = "".join(f", `{name}`" for name in event.details)
+            page += f"| `{event.name}` | {event.level} | {event.kind} | `{text}`{details} |\n"
+    return page
+
+
 # ---- all ------------------------------------------------------------------------------------------------------------
 
 
@@ -299,6 +341,7 @@ def cell(text: str) -> str:
 def pages() -> dict[Path, str]:
     """All pages by their paths."""
     made = {"configuration": settings_page(), "commands": commands_page(), "metrics": metrics_page()}
+    made["events"] = events_page()
     made |= {f"api/{name}": NOTICE + text for name, text in api_pages().items()}
     edited = {REDIS_PAGE: redis_page(), CHANGES_PAGE: changes_page()}
     return {PAGES / f"{name}.md": text for name, text in made.items()} | edited

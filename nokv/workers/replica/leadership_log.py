@@ -70,7 +70,7 @@ class LeadershipLog:
 
     def _why_leaderless(self) -> str:
         if not self._last_leader:
-            return "this replica has known no leader since its start"
+            return "the replica has started, and has heard of no leader"
         if self._last_leader == self._store_id:
             return "no other leader is known since this node stepped down"
         return f"the former leader on node {self._last_leader} has fallen silent"

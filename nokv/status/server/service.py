@@ -142,12 +142,14 @@ class StatusService:
         """Read all status files, pass the summary to the manifest's loop, and detect events and problems."""
         monitor = self._monitor
         api = self._api
-        if monitor.now_ms and now_ms - monitor.now_ms >= PAUSE_MS:
+        was_paused = 0 < monitor.now_ms <= now_ms - PAUSE_MS
+        if was_paused:
             log_event(log, processes.NODE_PAUSED, duration_ms=now_ms - monitor.now_ms)
         kernel = {pid: _kernel_state(pid) for pid in monitor.silent_pids()}
         monitor.update({name: reader.read() for name, reader in self._readers.items()}, now_ms, wall_ms, kernel)
         cluster = self._exchange.cluster
-        self._collect_events(api.events.add(self._events.detect(monitor, cluster)))
+        # After a pause, the state of the cluster is old, and all other nodes would seem silent.
+        self._collect_events(api.events.add(self._events.detect(monitor, None if was_paused else cluster)))
         for record in self._events.journal.take():
             log_record(log, record)
         own = monitor.summary(api.events.of(self._store_id), _disk_bytes(self._config.node.data_dir))

@@ -36,6 +36,8 @@ FATE_AFTER_RETURN = {
     ("postpone", "unknown"): "postponed",
     ("postpone", "conflict"): "postponed",
     ("postpone", "failed read"): "postponed",
+    ("postpone", "own timeout"): "postponed",
+    ("postpone", "duplicate"): "finished",
     ("postpone", "rollback"): "finished",
     ("postpone", "own exception"): "finished",
     ("postpone", "next attempt commits"): "finished",
@@ -96,7 +98,7 @@ async def act(db, job, call, commit):
         elif commit == "next attempt fails":
             await result_of(tx.add(b"counter", 1, max=0))
 
-    with suppress(nokv.NokvError, LookupError):
+    with suppress(nokv.NokvError, LookupError, TimeoutError):
         if commit == "no transaction":
             await make_call(None)
         elif commit.startswith("next attempt"):
@@ -118,6 +120,10 @@ async def end_transaction(db, tx, commit):
         await result_of(tx.rollback())
     elif commit == "own exception":
         raise LookupError
+    elif commit == "own timeout":
+        raise TimeoutError
+    elif commit == "duplicate":
+        raise nokv.AlreadyExistsError("the marker exists", key=b"marker")
     elif commit == "failed read":
         with db.store.unreachable(), nokv.deadline(0.001):
             await result_of(tx.get(b"other"))
@@ -206,7 +212,9 @@ def play(driver, call, commit, block, ending):
 
 
 @pytest.mark.parametrize(("call", "commit"), FATE_AFTER_RETURN)
-@pytest.mark.parametrize("driver", ["work", "loop", "async_work", "async loop"])
+@pytest.mark.parametrize(
+    "driver", ["async_work", *(pytest.param(name, marks=pytest.mark.slow) for name in ("work", "loop", "async loop"))]
+)
 def test_the_fate_of_a_job_follows_from_its_calls_their_commit_and_the_end_of_its_handler(driver, call, commit):
     for block, ending in product(["none", "around the call", "around all"], ["returns", *FATE_OF_ENDING]):
         # No timeout interrupts a thread, so its nested block ends without an error.

@@ -12,6 +12,7 @@
 - The snapshot is taken when the block is entered. A *lazy* attempt takes it with its first read or write.
 """
 
+import builtins
 import os
 import warnings
 from asyncio import CancelledError
@@ -25,7 +26,15 @@ from nokv.client._async.scan import AsyncTxnScan
 from nokv.client._async.transactions.txn_view import TxnParts, TxnView, admit
 from nokv.client.calls.call_context import CallContext
 from nokv.client.connections.async_net import current_owner
-from nokv.client.errors import ConflictError, LimitError, NokvError, TxnClosedError, UsageError, WrongThreadError
+from nokv.client.errors import (
+    AlreadyExistsError,
+    ConflictError,
+    LimitError,
+    NokvError,
+    TxnClosedError,
+    UsageError,
+    WrongThreadError,
+)
 from nokv.client.hooks import observed_transaction
 from nokv.client.key_range import range_with
 from nokv.client.limits import (
@@ -60,7 +69,9 @@ D = TypeVar("D")
 def _is_failure(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return any(map(_is_failure, error.exceptions))
-    return isinstance(error, NokvError | CancelledError | KeyboardInterrupt)
+    if isinstance(error, AlreadyExistsError):
+        return False  # programs insert a record to find out whether their work is already done
+    return isinstance(error, NokvError | builtins.TimeoutError | CancelledError | KeyboardInterrupt)
 
 
 class AsyncTxn:
@@ -167,8 +178,11 @@ class AsyncTxn:
 
     @property
     def has_failed(self) -> bool:
-        """Whether a failed commit, a NokvError or a cancellation has ended the transaction. It is False if the program
-        has rolled back, by `rollback` or by an exception of its own. An attempt answers for the latest attempt."""
+        """Whether a failed commit, a NokvError, a timeout or a cancellation has ended the transaction.
+
+        It is False if the program has rolled back: by `rollback`, by an exception of its own, or by an
+        AlreadyExistsError in the block. An attempt answers for the latest attempt.
+        """
         return self._has_failed
 
     @property

@@ -77,9 +77,8 @@ CODE_UNUSABLE: Final = EventType(
     "error",
     "other code was installed, and processes that have ended wait until the node can restart with it: {cause}",
 )
-NODE_SETTING_CHANGED: Final = EventType(
-    "node_setting_changed", "info", "{setting} is {value}, was {before}", details=("origin",)
-)
+NODE_SETTING_CHANGED: Final = EventType("node_setting_changed", "info", "{setting} is {value}, was {before}")
+SETTINGS_RELOADED: Final = EventType("settings_reloaded", "info", "the new value of {setting} comes from {origin}")
 PROCESS_RESTARTED: Final = EventType(
     "process_restarted", "info", "{child} started again, restart {restarts}, pid {pid}"
 )
@@ -97,5 +96,5 @@ NODE_PAUSED: Final = EventType(
     kind="pause",
 )
 LINES_DROPPED: Final = EventType(
-    "lines_dropped", "warning", "{lines} log lines were dropped because the output was not read in time"
+    "lines_dropped", "warning", "{count} log lines were dropped because the output was not read in time"
 )

@@ -12,7 +12,7 @@ from nokv.events.journal import EventType, Level, Record
 LINES_MAX: Final = 8
 """Up to this many regions get a line each for the same event and cause. A summary names the further regions."""
 BURST_MS: Final = 5000
-"""Time from the first of these lines to the summary."""
+"""Time from the first of these lines to the summary. Only summaries follow, until the event pauses for this time."""
 SUMMARY_REGIONS_MAX: Final = 1000
 """The most ids in a summary. The line must stay below the 16 KiB at which container runtimes cut it."""
 RECENT_MAX: Final = 32
@@ -63,7 +63,7 @@ def _write(log: logging.Logger, record: Record) -> None:
 
 @dataclass
 class _Burst:
-    ends_ms: int
+    ends_ms: float
     lines: int = 0
     omitted: list[object] = field(default_factory=list)
 
@@ -71,7 +71,9 @@ class _Burst:
 class EventWriter:
     """Writes the events of a core. If many regions have the same event, most of them get only a line at level debug."""
 
-    def __init__(self, log: logging.Logger) -> None:
+    def __init__(self, log: logging.Logger, *, only_logs: bool = False) -> None:
+        """With `only_logs`, the status file does not get the events."""
+        self._write: Final = log_record if only_logs else _write
         self._log: Final = log
         self._bursts: Final[dict[tuple[str, str], _Burst]] = {}
 
@@ -81,15 +83,18 @@ class EventWriter:
             if self._is_omitted(record, now_ms):
                 log_record(self._log, record, "debug")
             else:
-                _write(self._log, record)
+                self._write(self._log, record)
 
     def summarize(self, now_ms: float) -> None:
         """Write the summaries that are due."""
         for name, cause in [key for key, burst in self._bursts.items() if burst.ends_ms <= now_ms]:
             omitted = self._bursts.pop((name, cause)).omitted
+            if omitted:
+                self._bursts[name, cause] = _Burst(now_ms + BURST_MS, lines=LINES_MAX)
             for start in range(0, len(omitted), SUMMARY_REGIONS_MAX):
                 regions = omitted[start : start + SUMMARY_REGIONS_MAX]
-                log_event(self._log, SUMMARY, count=len(regions), of=name, cause=cause, regions=regions)
+                fields = {"count": len(regions), "of": name, "cause": cause, "regions": regions}
+                self._write(self._log, Record(SUMMARY, fields))
 
     def _is_omitted(self, record: Record, now_ms: int) -> bool:
         if "region" not in record.fields or record.type.level == "debug":

@@ -462,7 +462,8 @@ class _Node:
         for path, value in flatten(config).items():
             if value != before[path]:
                 origin = f"config set by {runtime_settings.author(self._run_dir)}" if path in chosen else origins[path]
-                self._log(processes.NODE_SETTING_CHANGED, setting=path, value=value, before=before[path], origin=origin)
+                self._log(processes.NODE_SETTING_CHANGED, setting=path, value=value, before=before[path])
+                self._log(processes.SETTINGS_RELOADED, setting=path, origin=origin)
 
     def _write_effective(self, config: NodeConfig, origins: Mapping[str, str]) -> None:
         """Atomically replace the files that the child processes read, so that no child reads a partial file."""
@@ -506,7 +507,7 @@ class _Node:
         self._log(processes.START_WARNING, warning=warning)
 
     def _dropped_lines(self, lines: int) -> str:
-        return self._line(Record(processes.LINES_DROPPED, {"lines": lines}))
+        return self._line(Record(processes.LINES_DROPPED, {"count": lines}))
 
     def _line(self, record: Record) -> str:
         event = record.type

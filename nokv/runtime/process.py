@@ -210,7 +210,7 @@ def set_level(level: str) -> None:
 
 
 class ConsoleHandler(logging.Handler):
-    """Writes to stderr, and drops lines if the supervisor does not read them. Only warnings and errors wait briefly."""
+    """Writes to stderr, and drops lines if the supervisor does not read them. Lines above level debug wait briefly."""
 
     def __init__(self, stream: int = STDERR) -> None:
         super().__init__()
@@ -219,12 +219,16 @@ class ConsoleHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """See logging.Handler."""
         try:
-            self._console.write(f"{self.format(record)}\n", waits=record.levelno >= logging.WARNING)
+            self._console.write(f"{self.format(record)}\n", waits=record.levelno > logging.DEBUG)
         except (TypeError, ValueError, RuntimeError):  # a library's wrong arguments, or a signal during a write
             self.handleError(record)
 
+    def flush(self) -> None:
+        """Write the rest of a line, and the number of dropped lines. `logging` calls this when the process exits."""
+        self._console.write("")
+
     def _dropped_lines(self, lines: int) -> str:
-        dropped = Record(processes.LINES_DROPPED, {"lines": lines})
+        dropped = Record(processes.LINES_DROPPED, {"count": lines})
         record = logging.LogRecord("nokv.runtime.process", logging.WARNING, "", 0, dropped.message, None, None)
         vars(record).update(event=dropped.type.name, values=dropped.fields)
         return f"{self.format(record)}\n"

@@ -20,7 +20,7 @@ import msgspec
 
 from nokv.config import NodeConfig, http_addr, router_count
 from nokv.events import processes, serving
-from nokv.events.writer import log_event, log_record
+from nokv.events.writer import EventWriter, log_event
 from nokv.proto.ids import StoreId
 from nokv.proto.stats import Event
 from nokv.runtime import clocks
@@ -62,6 +62,7 @@ class StatusService:
         store_id = StoreId(config.node.store_id)
         self._monitor: Final = NodeMonitor(workers, self._address, router_count(config), config.listen.redis)
         self._events: Final = EventDetector(store_id)
+        self._writer: Final = EventWriter(log, only_logs=True)
         self._store_id: Final = store_id
         self._readers: Final = {name: StatusFileReader(config.node.run_dir, name) for name in self._monitor.names}
         self._api: Final = Api(msgspec.to_builtins(config), clocks.boot_ms)
@@ -150,8 +151,8 @@ class StatusService:
         cluster = self._exchange.cluster
         # After a pause, the state of the cluster is old, and all other nodes would seem silent.
         self._collect_events(api.events.add(self._events.detect(monitor, None if was_paused else cluster)))
-        for record in self._events.journal.take():
-            log_record(log, record)
+        self._writer.write(self._events.journal.take(), now_ms)
+        self._writer.summarize(now_ms)
         own = monitor.summary(api.events.of(self._store_id), _disk_bytes(self._config.node.data_dir))
         self._exchange.summary = own
         self._exchange.children = own.children

@@ -25,7 +25,7 @@ from nokv.proto.replication.scrub import (
     ScrubMessage,
     ScrubStatus,
 )
-from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, decode_stored
+from nokv.storage.engine import REJOIN_REMEDY, ColumnFamily, CorruptionError, Engine, decode_stored
 from nokv.storage.keys import SCRUB_KEY
 from nokv.storage.wal.log import Wal
 from nokv.workers.base.change_tracker import Change
@@ -177,7 +177,9 @@ class Scrubber(Job):
         if not interval_ms or now_ms - self._started_ms < min(START_DELAY_MS, interval_ms):
             return
         if self._has_crashed or self._host.meter.scrub_age_ms >= interval_ms * (100 - self._early_percent) / 100:
-            cause = "the worker has crashed" if self._has_crashed else "it is due by schedule.scrub_interval_s"
+            cause = (
+                "the worker's last stop was a crash" if self._has_crashed else "it is due by schedule.scrub_interval_s"
+            )
             self._begin(now_ms, now_ms - int(min(now_ms, interval_ms * SHARED_PERCENT / 100)), cause)
 
     def _begin(self, now_ms: int, since_ms: int, cause: str) -> None:
@@ -320,7 +322,9 @@ class Scrubber(Job):
                 self._check_next(self._scrub)
         except CorruptionError as error:
             self._end()
-            self._host.journal.add(maintenance.SCRUB_FAILED, worker=self._worker_id, cause=str(error))
+            self._host.journal.add(
+                maintenance.SCRUB_FAILED, worker=self._worker_id, cause=str(error).removesuffix(f"; {REJOIN_REMEDY}")
+            )
             self._damage_found(error)
         return False
 

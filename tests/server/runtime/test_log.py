@@ -67,9 +67,13 @@ def test_many_regions_get_some_lines_and_a_summary_but_another_cause_gets_its_li
     writer.summarize(BURST_MS - 1)
     assert len(caplog.records) == LINES_MAX + 1
     writer.summarize(BURST_MS)
-    writer.write(elections([9], "silent"), BURST_MS)
+    writer.write(elections([3], "silent"), BURST_MS)
+    writer.summarize(2 * BURST_MS)
+    writer.summarize(3 * BURST_MS)
+    writer.write(elections([9], "silent"), 3 * BURST_MS)
 
-    transferred, summary, later = caplog.records[LINES_MAX:]
+    transferred, summary, continued, later = caplog.records[LINES_MAX:]
+    assert continued.values["regions"] == [3]
     assert (transferred.message, later.message) == ("region 5: transferred", "region 9: silent")
     assert summary.values == {"count": 992, "of": "elected", "cause": "silent", "regions": list(range(8, 1000))}
 
@@ -96,4 +100,4 @@ def test_a_process_drops_and_counts_the_lines_that_its_supervisor_does_not_read(
         handler.emit(record)
         notice, _line = map(json.loads, stream.read(4 << 20).splitlines())
 
-    assert (notice["event"], notice["lines"]) == ("lines_dropped", 2000 - len(written))
+    assert (notice["event"], notice["count"]) == ("lines_dropped", 2000 - len(written))

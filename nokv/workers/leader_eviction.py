@@ -132,9 +132,15 @@ class LeaderEviction:
             self._sync_began_ms = now_ms
         self._flushed = position
 
-    def synced(self, position: int, now_ms: int) -> None:
-        """Handle the end of a sync: the log is durable up to `position`."""
-        if now_ms - self._sync_began_ms >= SLOW_SYNC_TICKS * self._tick_ms:
+    def synced(self, position: int, now_ms: int, took_ms: int | None = None) -> None:
+        """Handle the end of a sync: the log is durable up to `position`.
+
+        `took_ms` is the duration of the sync itself, if it is known. A loop with long passes learns of the end much
+        later, which is not the fault of the disk.
+        """
+        if took_ms is None:
+            took_ms = now_ms - self._sync_began_ms
+        if took_ms >= SLOW_SYNC_TICKS * self._tick_ms:
             self._slow_sync_ms = now_ms
             self._slow_syncs += 1
         elif now_ms - self._slow_sync_ms >= STALL_MS:

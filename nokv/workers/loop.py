@@ -320,8 +320,9 @@ class Loop:
         if self._syncer.fd in ready:
             finished = self._syncer.finished()
             if finished is not None:
-                meter.note_sync(finished[1])
-                core.host.synced(finished[0])
+                position, took_us = finished
+                meter.note_sync(took_us)
+                core.host.synced(position, took_us // 1000)
         if self._checkpoint_written.fd in ready:
             self._checkpoint_written.clear()
             core.engine.resume()

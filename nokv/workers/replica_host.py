@@ -333,10 +333,10 @@ class ReplicaHost:
         for replica in self._awaiting_sync.values():
             replica.pending_sync.flushed(position)
 
-    def synced(self, position: int) -> None:
+    def synced(self, position: int, took_ms: int | None = None) -> None:
         """Release the messages that waited until the log is durable up to `position`."""
         effects = self.effects
-        self.leader_eviction.synced(position, self._clock_ms())
+        self.leader_eviction.synced(position, self._clock_ms(), took_ms)
         self.durable_position = position
         self._sync_ended = True
         for replica in tuple(self._awaiting_sync.values()):

@@ -87,19 +87,23 @@ class _Known:
     """The measurements of one replica, since it has had its present range and role."""
 
     __slots__ = (
-        "calls", "cost_us_per_s", "counts", "hot_partition", "leads", "load", "measured_ms", "quiet_ms", "reads_per_s",
-        "samples", "skew", "version", "writes_per_s",
+        "calls", "cost_us_per_s", "counts", "hot_partition", "is_new", "leads", "load", "measured_ms", "quiet_ms",
+        "reads_per_s", "samples", "skew", "version", "writes_per_s",
     )  # fmt: skip
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Replica, before: "_Known | None") -> None:
+        """The counts and the cost continue from `before`, so that the load of the worker does not seem to drop."""
         self.version: Final = replica.region.epoch.version
         self.leads: Final = replica.leads
         self.samples: Final = KeySamples()
         self.calls: Final = CallSamples()
 
-        self.counts = _Counts.of(replica)
+        self.counts: _Counts = _Counts.of(replica) if before is None else before.counts
+        self.is_new = True
+        """Whether the current interval has begun before the present range and role, so that it gives no rates."""
         self.measured_ms = self.quiet_ms = 0
-        self.cost_us_per_s = self.reads_per_s = self.writes_per_s = 0.0
+        self.cost_us_per_s: float = 0.0 if before is None else before.cost_us_per_s
+        self.reads_per_s = self.writes_per_s = 0.0
         self.skew = Skew.NONE
         self.hot_partition = b"", 0.0, 0.0
         self.load: RegionLoad | None = None
@@ -145,7 +149,7 @@ class LoadWatch:
         self._requests = 0
         """Requests since the last measurement."""
         self._known: dict[RegionId, _Known] = {}
-        self._measured_ms = 0
+        self._measured_ms = -MEASURE_MS
         self._cpu_us = self._cpu_read_ms = 0
         self._cpu_us_per_s = 0.0
         self._us_per_work = 0.0
@@ -211,9 +215,12 @@ class LoadWatch:
         """The loads of all replicas, by region id. Loads are measured again if the last measurement is old enough."""
         passed_ms = now_ms - self._measured_ms
         distance_ms = max(MEASURE_MS, len(self._load_changed) * 1000 // MEASURES_PER_S)
-        if self._has_new_leader() or passed_ms >= distance_ms or len(self._loads) != len(self._replicas):
-            self._measure(max(passed_ms, 1))
+        has_news = self._has_new_leader() or len(self._loads) != len(self._replicas)
+        if passed_ms >= distance_ms:
+            self._measure(passed_ms)
             self._measured_ms = now_ms
+        elif has_news:
+            self._report_changes()
         return self._loads
 
     def _has_new_leader(self) -> bool:
@@ -231,9 +238,8 @@ class LoadWatch:
         known = {load.region_id: load for load in reported}
         return loads if full else tuple(load for load in loads if known.get(load.region_id) is not load)
 
-    def _measure(self, passed_ms: int) -> None:
-        """Measure the replicas that may have changed. Idle replicas, of which there may be thousands, keep their old
-        values."""
+    def _find_active(self) -> dict[RegionId, Replica]:
+        """The replicas that may have changed. Idle replicas, of which there may be thousands, keep their old values."""
         replicas = self._replicas
         active = self._load_changed
         active.update(self._used.take())
@@ -241,15 +247,31 @@ class LoadWatch:
             active[region_id] = replica
             if region_id in self._known:
                 self._known[region_id].load = None
-        removed = (
-            [region_id for region_id in self._known if region_id not in replicas]
-            if len(self._known) > len(replicas)
-            else []
-        )
-        for region_id in removed:
-            del self._known[region_id]
         for region_id in [region_id for region_id, replica in active.items() if replicas.get(region_id) is not replica]:
             del active[region_id]
+
+        for region_id, replica in active.items():
+            known = self._known.get(region_id)
+            if known is None or not known.describes(replica):
+                self._known[region_id] = _Known(replica, known)
+        if len(self._known) > len(replicas):
+            self._known = {region_id: known for region_id, known in self._known.items() if region_id in replicas}
+        return active
+
+    def _report_changes(self) -> None:
+        """Report new replicas, leaders and ranges. Their rates wait for the end of the interval, because the work of
+        one pass, divided by a few milliseconds, would look like several cores."""
+        for region_id, replica in self._find_active().items():
+            if self._known[region_id].load is None:
+                self._known[region_id].load = self._load(replica)
+        self._list_loads()
+
+    def _list_loads(self) -> None:
+        self._loads = tuple(load for id_ in sorted(self._known) if (load := self._known[id_].load) is not None)
+
+    def _measure(self, passed_ms: int) -> None:
+        """Update the rates at the end of an interval."""
+        active = self._find_active()
         work = {
             region_id: self._work(replica, passed_ms)
             for region_id, replica in active.items()
@@ -266,9 +288,9 @@ class LoadWatch:
             if known.quiet_ms >= QUIET_MS:
                 known.reads_per_s = known.writes_per_s = known.cost_us_per_s = 0.0
                 known.calls.fade(0.0)
-            known.load = self._load(replicas[region_id])
-        if work or removed:
-            self._loads = tuple(load for id_ in sorted(self._known) if (load := self._known[id_].load) is not None)
+            known.load = self._load(active[region_id])
+        if work or len(self._loads) != len(self._known):
+            self._list_loads()
 
     def _measure_copies(self) -> dict[RegionId, Replica]:
         """Update the progress of copies. Returns the replicas that are copied, or were at the last measurement."""
@@ -288,10 +310,6 @@ class LoadWatch:
             self._cpu_us = meter.cpu_us_total
             self._cpu_read_ms = meter.cpu_read_ms
         self._copied_ago_ms = 0 if self._host.copies_data else self._copied_ago_ms + passed_ms
-        if passed_ms < MEASURE_MS:
-            # This measurement is early, because replicas were added, removed or elected. Too little time has passed to
-            # compute a rate.
-            return
         if work_per_s:
             measured = self._cpu_us_per_s / work_per_s
             copies = self._copied_ago_ms < COPY_LINGERS_MS
@@ -304,8 +322,8 @@ class LoadWatch:
 
     def _is_idle(self, replica: Replica) -> bool:
         """Whether a replica was idle at the last measurement and has done nothing since."""
-        known = self._known.get(replica.region_id)
-        if known is None or known.load is None or not known.describes(replica):
+        known = self._known[replica.region_id]
+        if known.load is None or known.is_new:
             return False
         return not (known.cost_us_per_s or known.reads_per_s or known.writes_per_s) and known.counts == _Counts.of(
             replica
@@ -313,13 +331,13 @@ class LoadWatch:
 
     def _work(self, replica: Replica, passed_ms: int) -> float:
         """Update the rates of a replica. Returns the replica's work since the last measurement, in reads."""
-        known = self._known.get(replica.region_id)
-        if known is None or not known.describes(replica):
-            self._known[replica.region_id] = _Known(replica)
-            return 0.0 if known is None else _work_between(known.counts, _Counts.of(replica), leads=known.leads)
+        known = self._known[replica.region_id]
         old = known.counts
         new = _Counts.of(replica)
         known.counts = new
+        if known.is_new:
+            known.is_new = False
+            return _work_between(old, new, leads=known.leads)
         known.measured_ms = known.measured_ms + passed_ms
         weight = known.weight(passed_ms)
         known.reads_per_s += ((new.reads - old.reads) * 1000 / passed_ms - known.reads_per_s) * weight

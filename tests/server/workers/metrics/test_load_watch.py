@@ -17,6 +17,7 @@ from nokv.workers.base.meter import Meter
 from nokv.workers.metrics.load_watch import QUIET_MS, SAMPLES_PER_S, LoadWatch
 from tests.server.workers.cluster import Cluster, region
 from tests.server.workers.region_changes.members import ADD, MemberCluster
+from tests.server.workers.regions import request_split
 
 ONE = RegionId(1)
 
@@ -99,6 +100,22 @@ def test_a_replica_that_has_stopped_working_soon_has_no_load_and_is_left_out_of_
 
     assert all(cost > 0 for (cost,) in costs[:-2])
     assert costs[-2:] == [[0.0], []]
+
+
+def test_a_split_is_reported_at_once_and_does_not_change_the_load_of_its_worker() -> None:
+    cluster, leader = written({b"a": b"1"})
+    watch = watch_of(cluster, leader)
+    for second in range(3):
+        cluster.answer(cluster.get(leader, b"a"))
+        use_cpu(cluster.core(leader).host.meter, 300_000, second * 1000)
+        (before,) = watch.loads(second * 1000)
+
+    cluster.answer(cluster.get(leader, b"a"))
+    assert not cluster.answer(request_split(cluster, leader, b"m")).refused
+    cluster.run(100)
+    left, right = watch.loads(2001)
+
+    assert left.cost_us_per_s + right.cost_us_per_s == before.cost_us_per_s > 0
 
 
 def test_the_split_key_halves_the_sampled_requests() -> None:

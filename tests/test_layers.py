@@ -255,6 +255,7 @@ PURE = [
     "workers.base.pacing",
     "workers.state.move_record",
     "workers.region_changes.moves.moves",
+    "workers.region_changes.moves.catch_up",
     "workers.region_changes.moves.source",
     "workers.region_changes.moves.target",
     "workers.replica.conf_changes",

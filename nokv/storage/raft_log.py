@@ -224,6 +224,11 @@ class RaftLog:
         group = self._group
         return sum(group.lengths[max(0, index - group.base_index) :])
 
+    def bytes_between(self, index: LogIndex, last: LogIndex) -> int:
+        """Bytes of the live entries after `index`, up to `last`."""
+        group = self._group
+        return sum(group.lengths[max(0, index - group.base_index) : max(0, last - group.base_index)])
+
     def first_within(self, end: LogIndex, size_bytes: int) -> LogIndex:
         """The lowest index such that the entries from this index to `end` fit into `size_bytes`. Returns end + 1 if no
         entry fits."""

@@ -66,6 +66,7 @@ from nokv.workers.base.pacing import NOTHING_DUE_MS
 from nokv.workers.compaction.commands import CompactionCommands
 from nokv.workers.damage.findings import Findings
 from nokv.workers.fairness.arrivals import Arrivals
+from nokv.workers.fairness.backpressure import Backpressure
 from nokv.workers.fairness.costs import REQUEST_KEYS, SMALL_COST_MAX, known_cost
 from nokv.workers.fairness.large_requests import LargeRequests
 from nokv.workers.fairness.write_budget import WriteBudget
@@ -167,7 +168,10 @@ class Worker:
         )
         self._write_budget: Final = WriteBudget(config.node.buffer_bytes, self.users.queue_of)
         self._arrivals: Final = Arrivals(self._client_frame, self.users.queue_of, self._refuse)
-        self._large: Final = LargeRequests(self._admit, self.users.queue_of, self._refuse, clock_ms)
+        self._backpressure: Final = Backpressure(
+            host.changes.moves.credit, self._admit, self.users.queue_of, self._refuse
+        )
+        self._large: Final = LargeRequests(self._backpressure.offer, self.users.queue_of, self._refuse, clock_ms)
         self.compactions: Final = CompactionCommands(worker_id)
         self.scrubber: Final = Scrubber(self.store_id, worker_id, incarnation, host, engine, wal, self.damage_found)
         self._reports: Final = RegionReports(host)
@@ -357,6 +361,7 @@ class Worker:
         self.host.oracle_clock.tick(wall_ms, now_ms)
         self._arrivals.queue.expire(now_ms)
         self._large.expire(now_ms)
+        self._backpressure.queue.expire(now_ms)
         self._write_budget.expire(now_ms)
         self._held_leases.tick(now_ms)
         self._granted_leases.tick(now_ms)
@@ -381,6 +386,8 @@ class Worker:
         self._arrivals.fill_pass(now_ms)
         if self._large.queue.count and not self.host.checkpoint.blocks_engine:
             self._large.admit_next(now_ms)
+        if self._backpressure.queue.count:
+            self._backpressure.admit_due(now_ms)
         logged = self.host.propose(now_ms)
         return self._take_effects(), logged
 
@@ -409,7 +416,7 @@ class Worker:
         if self.change_waits.regions or now_ms >= self.change_waits.next_sweep_ms:
             self.change_waits.step(effects, now_ms, may_read=not host.checkpoint.blocks_engine)
         effects = self._take_effects()
-        host.meter.queued = self._arrivals.queue.count + self._large.queue.count
+        host.meter.queued = self._arrivals.queue.count + self._large.queue.count + self._backpressure.queue.count
         has_waiting = host.meter.queued or host.write_timestamps.waiting
         host.requests_due_ms = self._requests_due_ms(now_ms) if has_waiting else NOTHING_DUE_MS
         return effects, logged
@@ -424,7 +431,7 @@ class Worker:
 
     def _requests_due_ms(self, now_ms: int) -> int:
         """Time at which a queued request gets its turn, or a write may ask for its timestamp."""
-        if self._arrivals.queue.count:
+        if self._arrivals.queue.count or (self._backpressure.queue.count and self._backpressure.is_due):
             return 0
         due_ms = NOTHING_DUE_MS if self.host.checkpoint.blocks_engine else self._large.due_ms(now_ms)
         return self.host.write_timestamps.due_ms(due_ms)
@@ -475,7 +482,11 @@ class Worker:
             self._loads.sample(frame, footprint)
         cost = known_cost(footprint, frame.end - frame.start)
         if not self._large.holds(address, frame, footprint, cost, arrived_ms, now_ms):
-            self._admit(address, frame, footprint, arrived_ms, now_ms)
+            backpressure = self._backpressure
+            if backpressure.credit.region_id or backpressure.queue.count:
+                backpressure.offer(address, frame, footprint, arrived_ms, now_ms)
+            else:
+                self._admit(address, frame, footprint, arrived_ms, now_ms)
         # Cap the cost: this pass has only decoded a large request, which is admitted later.
         return REQUEST_KEYS + min(cost, SMALL_COST_MAX)
 

@@ -8,6 +8,8 @@ pause after each step, so that the steps take a share of the time:
     the node serves requests        SHARE_MAX, less the longer the worker has to wait for a CPU, down to SHARE_MIN
     the worker itself is busy       at least a fixed part of the time that it spends on requests
 
+The steps of a saturated worker grow with its passes, so that they keep their share.
+
 Requests of a busy worker wait for each other anyway, so a step adds little to their latency. And a copy must outrun
 the writes to its region, because the log and the data file grow until the copy ends.
 
@@ -64,6 +66,8 @@ Syncing this much data delays the logs on the same disk for a few milliseconds.
 
 WINDOW_MS: Final = 500
 """Period over which requests and busy time are measured."""
+SATURATED_SHARE: Final = 0.8
+"""A loop that is busy for this share of the time counts as saturated. It still waits for syncs and timestamps."""
 SERVING_REQUESTS_MIN: Final = 3
 """A worker counts as serving if it gets at least this many requests in one period.
 
@@ -89,7 +93,9 @@ class Pacer:
         """Duration of all steps so far."""
         self.request_share = 0.0
         """Share of the last period that the loop has spent on other work than background steps."""
-        self._window_ms = self._window_requests = self._window_busy_ms = 0
+        self.is_saturated = False
+        """Whether the loop has hardly slept in the last period, and not just because of background steps."""
+        self._window_ms = self._window_requests = self._window_busy_ms = self._window_loop_us = 0
         self._running_us = self._waiting_us = 0
         self._cpu_availability = 1.0
 
@@ -119,6 +125,9 @@ class Pacer:
             busy_ms = busy_us // 1000 - self.background_ms
             self.serving = has_requests
             self.request_share = max(0, busy_ms - self._window_busy_ms) / (now_ms - self._window_ms)
+            loop_share = (busy_us - self._window_loop_us) / 1000 / (now_ms - self._window_ms)
+            self.is_saturated = loop_share >= SATURATED_SHARE and self.request_share >= SHARE_MAX
+            self._window_loop_us = busy_us
             self._window_ms = now_ms
             self._window_requests = requests
             self._window_busy_ms = busy_ms
@@ -191,32 +200,43 @@ class Pace:
         self._pacer: Final = pacer
         self._share: Final = share
         self._began_ms = self._ended_ms = 0
+        self._parts = 0
         self.due_ms = 0
         """Time at which the next step may begin."""
 
     def begin_step(self) -> None:
         """Begin to measure a step."""
         self._began_ms = self._pacer.clock_ms()
+        self._parts = 0
 
     def runs(self, records: int) -> Iterator[int]:
         """Divide the deletions of the current step into runs of growing size, and yield the sizes.
 
-        No further run begins once the step has taken DELETION_MS_MAX.
+        No further run begins once these runs have taken DELETION_MS_MAX.
         """
+        began_ms = self._pacer.clock_ms()
         size = RUN_RECORDS_MIN
         while records > 0:
             yield min(size, records)
-            if self._pacer.clock_ms() - self._began_ms >= DELETION_MS_MAX:
+            if self._pacer.clock_ms() - began_ms >= DELETION_MS_MAX:
                 return
             records -= size
             size = min(2 * size, RUN_RECORDS_MAX)
 
-    def earned_ms(self, now_ms: int) -> float:
-        """The time that this work may use now: its share of the time that requests have taken since the last step.
+    def has_time_left(self) -> bool:
+        """Whether the current step may do a further part of its work, such as a chunk. Call it after each part.
 
-        After a long pass, this time is enough for several steps.
+        The passes of a saturated worker are longer than the pauses, so one part for each pass would be less than the
+        share. A part counts as at least a millisecond.
         """
-        return min(now_ms - self._ended_ms, PAUSE_MS_MAX) * min(self._pacer.request_share, 1) * self._share()
+        self._parts += 1
+        return max(self._parts, self._pacer.clock_ms() - self._began_ms) + 1 <= self._earned_ms()
+
+    def _earned_ms(self) -> float:
+        if not self._pacer.is_saturated:
+            return 0.0
+        share = min(self._share(), MOVE_SHARE)
+        return min(self._began_ms - self._ended_ms, PAUSE_MS_MAX) * share / (1 - share)
 
     def end_step(self) -> None:
         """Begin the pause after a step.

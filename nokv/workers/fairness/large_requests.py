@@ -79,7 +79,7 @@ The arguments are the client address, the frame, the footprint of the request, t
 """
 
 
-class _Held(Queued):
+class Held(Queued):
     """A decoded request that waits for its turn."""
 
     __slots__ = ("_keys", "cost", "footprint")
@@ -104,6 +104,12 @@ class _Held(Queued):
         return not self._keys.isdisjoint(later.keys)
 
 
+def must_follow(queue: FairQueue[Held], address: bytes, footprint: Footprint) -> bool:
+    """Whether a request is a write that must not pass a waiting write of its connection."""
+    is_write = type(footprint.request) in NEEDS_COMMIT_TS
+    return is_write and any(held.must_precede(footprint) for held in queue.waiting_of(address))
+
+
 class _InFlight(NamedTuple):
     cost: int
     share: float
@@ -116,7 +122,7 @@ class LargeRequests:
     def __init__(self, admit: Admit, user_of: UserOf, refuse: Refuse, clock_ms: Callable[[], int]) -> None:
         self._admit: Final = admit
         self._clock_ms: Final = clock_ms
-        self.queue: Final[FairQueue[_Held]] = FairQueue(user_of, refuse)
+        self.queue: Final[FairQueue[Held]] = FairQueue(user_of, refuse)
 
         self._in_flight: dict[tuple[bytes, int], _InFlight] = {}
         self._pages: dict[tuple[bytes, int], tuple[int, int]] = {}  # unanswered range requests: (kind, limit)
@@ -138,18 +144,16 @@ class LargeRequests:
         is_bulk = frame.has_low_priority or address in self._bulk
         if cost > small_max:
             self._bulk[address] = now_ms
-        elif not (is_bulk and limit > small_max) and not (self.queue.count and self._must_follow(address, footprint)):
+        elif not (is_bulk and limit > small_max) and not (
+            self.queue.count and must_follow(self.queue, address, footprint)
+        ):
             if not is_bulk and frame.kind not in _BACKGROUND_KINDS:
                 self._yield_until_ms = min(max(self._yield_until_ms, now_ms) + YIELD_MS, now_ms + YIELD_MS_MAX)
             if limit > SMALL_COST_MAX:
                 self._pages[address, frame.request_id] = frame.kind, limit
             return False
-        self.queue.add(_Held(address, frame, arrived_ms, footprint, max(cost, min(limit, PAGE_COST_MAX))), now_ms)
+        self.queue.add(Held(address, frame, arrived_ms, footprint, max(cost, min(limit, PAGE_COST_MAX))), now_ms)
         return True
-
-    def _must_follow(self, address: bytes, footprint: Footprint) -> bool:
-        is_write = type(footprint.request) in NEEDS_COMMIT_TS
-        return is_write and any(held.must_precede(footprint) for held in self.queue.waiting_of(address))
 
     def due_ms(self, now_ms: int) -> int:
         """The time at which the next request can be admitted, unless a reply allows it sooner."""
@@ -166,7 +170,7 @@ class LargeRequests:
         if self.due_ms(now_ms) <= now_ms:
             self.queue.serve_next(self._serve, now_ms)
 
-    def _serve(self, held: _Held, now_ms: int) -> int:
+    def _serve(self, held: Held, now_ms: int) -> int:
         frame = held.frame
         footprint = held.footprint
         request = held.footprint.request

@@ -150,6 +150,11 @@ class Proposals:
         """Whether a write waits for an entry, and not for its timestamp."""
         return bool(self._gathered)
 
+    @property
+    def waiting_bytes(self) -> int:
+        """The cost of the writes that are not proposed yet."""
+        return self._gathered_bytes + self._prefetched_bytes
+
     # ---- writes that arrive ------------------------------------------------------------------------------------------
 
     def apply_settings(self, config: NodeConfig) -> None:

@@ -155,6 +155,7 @@ class SnapshotReceiver(Job):
         self._checkpoint: Final = checkpoint
         self._touch: Final = touch
         self._engine: Final = engine
+        self._checkpoint_bytes: Final = config.storage.checkpoint_bytes
         self._replicas: Final = replicas
         self._neighbours: Final = neighbours
         self._meter: Final = meter
@@ -341,24 +342,35 @@ class SnapshotReceiver(Job):
     # ---- staging and installing ------------------------------------------------------------------------------------
 
     def step(self, effects: Effects, now_ms: int) -> bool:
-        """Do one step for the snapshot that has waited longest. REQUIRES: the engine is not blocked."""
+        """Advance the snapshots as far as rate and pace allow. REQUIRES: the engine is not blocked."""
         if now_ms < self.due_ms:
             return False
         if self._obsolete:
             self._drop_chunks()
-        due = [snapshot for snapshot in self._incoming.values() if self._step_due_ms(snapshot) <= now_ms]
-        if due and not self._obsolete and not self.disk_full and self._pacer.may_write:
-            snapshot = min(due, key=lambda one: one.stepped)
-            self._steps += 1
-            snapshot.stepped = self._steps
+        if (snapshot := self._next_due(now_ms)) is not None:
             self._pace.begin_step()
-            if snapshot.is_accepted:
-                self._install(snapshot, now_ms)
-            elif not self._clear_for_chunks(snapshot):
-                self._write_chunk(snapshot, now_ms)
+            while snapshot is not None and self._advance(snapshot, now_ms) and self._pace.has_time_left():
+                snapshot = self._next_due(now_ms)
             self._pace.end_step()
         self._send_acks(effects)
         return False
+
+    def _next_due(self, now_ms: int) -> IncomingSnapshot | None:
+        """The snapshot that has waited longest, if it may continue now."""
+        if self._obsolete or self.disk_full or not self._pacer.may_write:
+            return None
+        due = [snapshot for snapshot in self._incoming.values() if self._step_due_ms(snapshot) <= now_ms]
+        return min(due, key=lambda one: one.stepped, default=None)
+
+    def _advance(self, snapshot: IncomingSnapshot, now_ms: int) -> bool:
+        """Write a chunk, or delete old records. Returns whether the open transaction has space for more."""
+        self._steps += 1
+        snapshot.stepped = self._steps
+        if snapshot.is_accepted:
+            self._install(snapshot, now_ms)
+        elif not self._clear_for_chunks(snapshot):
+            self._write_chunk(snapshot, now_ms)
+        return self._engine.dirty_bytes() < self._checkpoint_bytes
 
     def _drop_chunks(self) -> None:
         """Delete some obsolete chunks. New chunks wait until none is left, because they may have the same keys."""

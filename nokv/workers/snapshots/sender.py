@@ -46,7 +46,8 @@ from nokv.workers.state.stored_state import stored_applied, stored_region
 from nokv.workers.transport.large_frame import LargeFrame
 
 RESEND_MS: Final = 1000
-"""Time without an acknowledgement after which chunks are sent again."""
+RESEND_MS_MAX: Final = 4000
+"""Time without progress after which chunks are sent again. Each repetition doubles it, to spare a slow receiver."""
 SILENCE_MS_MAX: Final = 20_000
 """Time without an acknowledgement after which a transfer fails. While a transfer reads its checkpoint, the engine
 cannot reuse old pages, so a transfer must not wait for ever. A receiver's checkpoint takes less time even on a slow
@@ -89,6 +90,7 @@ class Transfer:
         self.window = 1
         self.acked_ms = now_ms
         self.sent_ms = 0
+        self.resend_ms = RESEND_MS
         self.advanced_ms = now_ms
         """Time at which a further chunk was last acknowledged, or at which the transfer began."""
 
@@ -258,7 +260,11 @@ class SnapshotSender(Job):
                     # The replica's acknowledgement to Raft was lost. Another append makes the replica repeat it. The
                     # transfer does not end yet, because the log must keep the entries after the snapshot.
                     replica.node.report_snapshot(transfer.to, ok=True)
-            elif now_ms - max(transfer.sent_ms, transfer.advanced_ms) >= RESEND_MS:
+            elif (
+                now_ms - max(transfer.sent_ms, transfer.advanced_ms) >= transfer.resend_ms
+                and transfer.next > transfer.acked
+            ):
+                transfer.resend_ms = min(2 * transfer.resend_ms, RESEND_MS_MAX)
                 transfer.next = transfer.acked
 
     def remove(self, region_id: RegionId) -> None:
@@ -283,13 +289,20 @@ class SnapshotSender(Job):
     # ---- sending ---------------------------------------------------------------------------------------------------
 
     def propose(self, effects: Effects, now_ms: int) -> None:
-        """Send one chunk of the transfer that has waited longest, if rate and pace allow it."""
+        """Send the chunks that rate and pace allow."""
         if now_ms < self.due_ms:
             return
+        self._pace.begin_step()
+        self._send_chunk(effects, now_ms)
+        while now_ms >= self.due_ms and self._pace.has_time_left():
+            self._send_chunk(effects, now_ms)
+        self._pace.end_step()
+
+    def _send_chunk(self, effects: Effects, now_ms: int) -> None:
+        """Send one chunk of the transfer that has waited longest."""
         ready = [transfer for transfer in self._transfers.values() if transfer.may_send]
         transfer = min(ready, key=lambda one: (one.sent_ms, one.id))
         transfer.sent_ms = now_ms
-        self._pace.begin_step()
         try:
             chunk = self._read(transfer)
         except SnapshotExpiredError:
@@ -300,7 +313,6 @@ class SnapshotSender(Job):
         self._meter.snapshot_bytes_sent += len(chunk.data)
         frame = encode(Kind.SNAPSHOT_CHUNK, 0, transfer.replica.region_id, encode_body(chunk))
         effects.to_store(transfer.store_id, LargeFrame(frame))
-        self._pace.end_step()
 
     def _read(self, transfer: Transfer) -> SnapshotChunk:
         """Read the next chunk."""
@@ -343,6 +355,7 @@ class SnapshotSender(Job):
             transfer.next = ack.wanted
         elif ack.wanted > transfer.acked:
             transfer.advanced_ms = now_ms
+            transfer.resend_ms = RESEND_MS
             transfer.window = ack.window
         transfer.acked = ack.wanted
         transfer.next = max(transfer.next, ack.wanted)

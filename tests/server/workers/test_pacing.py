@@ -99,3 +99,21 @@ def test_a_step_deletes_fewer_records_if_they_are_slow_to_read(record_us: int, d
     for records in pace.runs(1000):
         runs.append(records)  # noqa: PERF402 - each run advances the clock
     assert sum(runs) == deleted
+
+
+@pytest.mark.parametrize(
+    ("busy", "share", "parts"), [(0.95, MOVE_SHARE, 60), (0.95, SHARE_MAX, 20), (0.5, SHARE_MAX, 1)]
+)
+def test_a_step_after_a_long_pass_gets_its_share_only_in_a_saturated_worker(busy, share, parts) -> None:
+    machine = Machine(requests=5000, busy=busy)
+    pace = Pace(machine.pacer, lambda: share)
+    pace.begin_step()
+    pace.end_step()
+    began_ms = machine.now_ms = machine.now_ms + 60
+
+    pace.begin_step()
+    machine.now_ms += 1
+    while pace.has_time_left():
+        machine.now_ms += 1
+
+    assert machine.now_ms - began_ms == parts

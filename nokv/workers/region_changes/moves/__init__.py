@@ -34,7 +34,7 @@ assigns to it, and the worker completes or undoes interrupted moves (`recover_mo
 Raft messages to the region are dropped during the pause, and Raft repeats them. A replica that was the leader campaigns
 as soon as it starts, and the other replicas elect it without waiting for a timeout.
 
-Modules: `moves` has the steps of a worker, and `source` and `target` have the two ends of a copy. The stored state is
-in `nokv.workers.state.move_record`. The package `nokv.manifest.moves` has the manifest's part, and also moves replicas
-before a start with another number of workers.
+Modules: `moves` has the steps of a worker, and `source` and `target` have the two ends of a copy. `catch_up` decides
+when the rest is small. The stored state is in `nokv.workers.state.move_record`. The package `nokv.manifest.moves` has
+the manifest's part, and also moves replicas before a start with another number of workers.
 """

@@ -3,7 +3,7 @@
 - A worker copies one replica at a time to another worker.
 - A stopped replica, and a copy that is ready, wait for the manifest's decision as long as necessary, and
   request it in every tick. In any other state, a failure ends the move.
-- One pass writes at most one chunk. Records are copied and deleted at the pace of nokv.workers.base.pacing.
+- Records are copied and deleted at the pace of nokv.workers.base.pacing.
 - The state of a move is stored only in engine and log. After a restart, `recover_moves` completes or undoes the
   move.
 """
@@ -36,10 +36,11 @@ from nokv.storage.wal.log import Wal
 from nokv.workers.base.effects import Effects
 from nokv.workers.base.jobs import Job
 from nokv.workers.base.pacing import NOTHING_DUE_MS, Pace
+from nokv.workers.fairness.backpressure import WriteCredit
 from nokv.workers.region_changes.moves.source import RECORDS_WINDOW, MoveFailed, OutgoingCopy, move_fault
 from nokv.workers.region_changes.moves.target import IncomingCopy
 from nokv.workers.replica.replica import Replica
-from nokv.workers.replica.states import Activity, State
+from nokv.workers.replica.states import Activity
 from nokv.workers.replica_host import ReplicaHost
 from nokv.workers.state.move_record import (
     MoveRecord,
@@ -54,7 +55,7 @@ from nokv.workers.state.move_record import (
 REPORT_MS: Final = 1000
 """Time between two progress reports while a copy continues."""
 DELETED_RECORDS_MAX: Final = 1000
-"""Maximum number of records that all deletions together delete in one pass of the loop. Deleting this number of
+"""Maximum number of records that all deletions together delete in one part of a step. Deleting this number of
 records takes about a millisecond. The maximum holds for all deletions together, because the next checkpoint needs
 space for each changed page."""
 RETRY_MS: Final = 20
@@ -120,6 +121,8 @@ class WorkerMoves(Job):
         self._write_pace: Final = Pace(host.pacer, host.pacer.move_target_share)
         self._delete_pace: Final = Pace(host.pacer, self._deletion_share)
 
+        self.credit: Final = WriteCredit()
+        """Limits the writes to the outgoing replica while its copy catches up."""
         self._outgoing: OutgoingCopy | None = None
         self._for_merge = False
         """Whether the outgoing replica moves because a merge needs it in the other worker."""
@@ -354,7 +357,8 @@ class WorkerMoves(Job):
         logged |= self._write_chunks(effects, now_ms)
         if self._deletions and now_ms >= self._delete_pace.due_ms and not self._host.checkpoint.lacks_space:
             self._delete_pace.begin_step()
-            self._delete_data()
+            while self._delete_data() and self._may_delete_more():
+                pass
             self._delete_pace.end_step()
         return logged
 
@@ -384,7 +388,14 @@ class WorkerMoves(Job):
             self._report_failure(message.id, message.region_id, failure, effects)
             return
         self._outgoing = OutgoingCopy(
-            self._config, self._engine, self._host, replica, id=message.id, target=message.target, now_ms=now_ms
+            self._config,
+            self._engine,
+            self._host,
+            replica,
+            self.credit,
+            id=message.id,
+            target=message.target,
+            now_ms=now_ms,
         )
         self._for_merge = message.for_merge
         self._snapshot_waits.pop(message.region_id, None)
@@ -407,7 +418,10 @@ class WorkerMoves(Job):
         try:
             outgoing.check()
             outgoing.open()
-            if not (outgoing.may_stop or outgoing.replica.state is State.LEAVING) or not outgoing.try_stop(now_ms):
+            if not (outgoing.is_paused or outgoing.may_stop):
+                outgoing.help_target(now_ms)
+                return
+            if not outgoing.try_stop(now_ms):
                 return
             if not self._for_merge and (obstacle := self._obstacle(outgoing.replica)):
                 raise MoveFailed(obstacle, temporary=True)
@@ -422,11 +436,14 @@ class WorkerMoves(Job):
         )
 
     def _write_chunks(self, effects: Effects, now_ms: int) -> bool:
-        """Write the next chunk, and acknowledge it. Returns whether the log has new records."""
+        """Write the next chunks, and acknowledge them. Returns whether the log has new records."""
+        if not self._chunks or now_ms < self._chunk_due_ms:
+            return False
         logged = False
-        written = False
+        has_time = True
         acknowledged = {}
-        while self._chunks and not written and now_ms >= self._chunk_due_ms:
+        self._write_pace.begin_step()
+        while self._chunks and has_time and now_ms >= self._chunk_due_ms:
             address, chunk = self._chunks.popleft()
             copy = self._incoming.get(chunk.region_id)
             if copy is None or copy.id != chunk.id:
@@ -444,12 +461,11 @@ class WorkerMoves(Job):
             elif chunk.number == copy.next_chunk and (copy.durable or not self.disk_full):
                 # A durable copy continues even on a full disk, because the source may already have stopped the replica.
                 # Little data is left then, and the region is paused until this data is written.
-                self._write_pace.begin_step()
                 logged |= copy.write(chunk)
-                self._write_pace.end_step()
                 self._host.pacer.wrote(len(chunk.data))
-                written = True
+                has_time = self._write_pace.has_time_left()
             acknowledged[copy.region_id] = copy
+        self._write_pace.end_step()
         for copy in acknowledged.values():
             self._acknowledge(copy, effects, now_ms)
         return logged
@@ -543,11 +559,13 @@ class WorkerMoves(Job):
         awaited = any(deletion.awaited for deletion in self._deletions.values())
         return pacer.move_target_share() if awaited else pacer.copy_share()
 
-    def _delete_data(self) -> None:
-        """Delete as many records as one pass may delete."""
-        for records in self._delete_pace.runs(DELETED_RECORDS_MAX):
-            if not self._delete_run(records):
-                return
+    def _delete_data(self) -> bool:
+        """Delete up to DELETED_RECORDS_MAX records. Returns whether records may be left."""
+        return all(self._delete_run(records) for records in self._delete_pace.runs(DELETED_RECORDS_MAX))
+
+    def _may_delete_more(self) -> bool:
+        has_space = not self.disk_full and self._engine.dirty_bytes() < self._config.storage.checkpoint_bytes
+        return has_space and self._delete_pace.has_time_left()
 
     def _delete_run(self, records: int) -> bool:
         """Delete up to `records` records, and return whether this limit was reached.

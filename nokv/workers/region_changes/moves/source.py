@@ -3,9 +3,9 @@ entries.
 
 The source sends the data in an order that keeps the pause short: first the records of the last checkpoint, then the log
 from its beginning, then new entries as they are applied. When the records and the log entries are durable at the
-target, a leader refuses new requests and waits for its last proposals. Then the source stops the replica and sends the
-last entries with term, vote and members. The source reads term and vote after the replica has stopped, so the copy
-contains every vote and acknowledgement that the replica has given.
+target, and it has little left to apply (catch_up.py), a leader refuses new requests and waits for its last proposals.
+Then the source stops the replica and sends the last entries with term, vote and members. The source reads term and vote
+after the replica has stopped, so the copy contains every vote and acknowledgement that the replica has given.
 
 A leader resumes its leadership in the target worker (Replica.resume_leadership). So its load moves to that worker too,
 and the move does not depend on another replica that is able to lead.
@@ -28,6 +28,8 @@ from nokv.storage.engine import ColumnFamily, Engine, Reader, SnapshotExpiredErr
 from nokv.storage.engine import Snapshot as View
 from nokv.storage.snapshot import BEGIN, END, extent_of, read_chunk
 from nokv.workers.base.pacing import NOTHING_DUE_MS, Pace
+from nokv.workers.fairness.backpressure import WriteCredit
+from nokv.workers.region_changes.moves.catch_up import CatchUp
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.states import Activity, State
 from nokv.workers.replica_host import ReplicaHost
@@ -41,13 +43,16 @@ are acknowledged. A chunk has about as many entries as the source applies in a p
 each pass that runs during a round trip.
 """
 RECORDS_WINDOW: Final = 32
-"""Replaces WINDOW while records are sent in chunks of the usual size.
+"""Replaces WINDOW for chunks of the usual size that the target need not apply.
 
 It is large enough for the source to keep sending while the target writes a checkpoint.
 """
 RESEND_MS: Final = 500
 """Chunks are sent again if none was acknowledged for this time. A checkpoint or a pause of the target may take nearly
 this long."""
+RESEND_MS_MAX: Final = 4000
+"""Each repetition doubles that time up to this limit, because it adds to the work of a slow target. While clients wait
+for the pause to end, the time stays short."""
 SILENCE_MS_MAX: Final = 20_000
 """The move fails if the target does not reply for this time."""
 OLD_ENTRIES_MAX: Final = 256
@@ -78,6 +83,7 @@ class OutgoingCopy:
         engine: Engine,
         host: ReplicaHost,
         replica: Replica,
+        credit: WriteCredit,
         *,
         id: int,
         target: WorkerId,
@@ -91,6 +97,7 @@ class OutgoingCopy:
         self._chunk_bytes: Final = config.raft.snapshot_piece_bytes
         self._engine: Final = engine
         self._host: Final = host
+        self._credit: Final = credit
         self._pace: Final = Pace(host.pacer, host.pacer.move_source_share)
         self._view: View | None = None
         self._initial_commit: Final = replica.commit
@@ -116,6 +123,11 @@ class OutgoingCopy:
         self._acked_ms = now_ms
         self._progress_ms = now_ms
         """Time at which a chunk was last sent or acknowledged."""
+        self._resend_ms = RESEND_MS
+        self._window = WINDOW
+        self._written_index = LogIndex(0)
+        """The end of the target's log."""
+        self._catch_up: CatchUp | None = None
 
         self.durable = False
         """Whether the target has all records in a checkpoint."""
@@ -139,11 +151,22 @@ class OutgoingCopy:
     @property
     def due_ms(self) -> int:
         """Time at which the next chunk may be made. Only records are paced: entries must keep up with the clients."""
-        in_flight = self._in_flight
-        usual = bool(in_flight) and 0 < len(in_flight[-1].data) < 2 * self._chunk_bytes
-        if len(in_flight) >= (RECORDS_WINDOW if usual else WINDOW) or not self._has_more:
+        if len(self._in_flight) >= self._window or not self._has_more:
             return NOTHING_DUE_MS
         return 0 if self._position == END else self._pace.due_ms
+
+    def _window_after(self, chunk: CopyChunk) -> int:
+        size_bytes = len(chunk.data) + sum(len(entry.data) for entry in chunk.entries)
+        needs_apply = self._sends_new_entries and self._apply_limit is None
+        return WINDOW if needs_apply or size_bytes >= 2 * self._chunk_bytes else RECORDS_WINDOW
+
+    @property
+    def _sends_new_entries(self) -> bool:
+        return self._position == END and self._next_entry > self._copied_index
+
+    @property
+    def _apply_limit(self) -> LogIndex | None:
+        return None if self._catch_up is None else self._catch_up.apply_limit
 
     @property
     def _has_more(self) -> bool:
@@ -186,28 +209,28 @@ class OutgoingCopy:
         """
         if now_ms - self._acked_ms >= SILENCE_MS_MAX and not self.stopped:
             raise MoveFailed("the other worker does not answer")
-        if self._in_flight and now_ms - self._progress_ms >= RESEND_MS:
+        if self._in_flight and now_ms - self._progress_ms >= (RESEND_MS if self.is_paused else self._resend_ms):
             self._progress_ms = now_ms
+            self._resend_ms = min(2 * self._resend_ms, RESEND_MS_MAX)
             return list(self._in_flight)
-        chunks: list[CopyChunk] = []
-        if now_ms >= self.due_ms:
-            self.check()
-        earned_ms = self._pace.earned_ms(now_ms)
-        while now_ms >= self.due_ms and not (chunks and self._next_entry <= self._copied_index):
-            chunks.append(self._send_next(now_ms))
-            if chunks[-1].data:
-                break
-        while chunks and chunks[-1].data and self._position != END and self.due_ms != NOTHING_DUE_MS:
-            if max(len(chunks), self._host.pacer.clock_ms() - now_ms) + 1 > earned_ms:  # a chunk takes about 1 ms
-                break
-            chunks.append(self._send_next(now_ms))
+
+        chunks = self._next_chunks() if self._host.pacer.clock_ms() >= self.due_ms else []
         self._caught_up = self._position == END and self._next_entry > self.replica.applied
         return chunks
 
-    def _send_next(self, now_ms: int) -> CopyChunk:
-        self._in_flight.append(self._make_chunk())
-        self._progress_ms = now_ms
-        return self._in_flight[-1]
+    def _next_chunks(self) -> list[CopyChunk]:
+        self.check()
+        chunks: list[CopyChunk] = []
+        self._pace.begin_step()
+        while self.due_ms != NOTHING_DUE_MS:
+            chunks.append(self._make_chunk())
+            self._in_flight.append(chunks[-1])
+            self._window = self._window_after(chunks[-1])
+            if not self._sends_new_entries and not self._pace.has_time_left():
+                break
+        self._pace.end_step()
+        self._progress_ms = self._host.pacer.clock_ms()
+        return chunks
 
     def check(self) -> None:
         """Check that the copy can still be used.
@@ -223,6 +246,8 @@ class OutgoingCopy:
             raise MoveFailed("the region has changed during the copy", temporary=True)
         if self._next_entry and self._next_entry < replica.log.first_index():
             raise MoveFailed("a snapshot has replaced the region's log during the copy", temporary=True)
+        if replica.leads and self._apply_limit is not None:
+            raise MoveFailed("the replica has become the leader, and its copy is too far behind", temporary=True)
         written_bytes_max = max(2 * raft.log_lag_bytes_max, self.copied_bytes)
         if not self.stopped and replica.log.bytes_behind(self._initial_last_index) > written_bytes_max:
             raise MoveFailed("clients write to the region faster than the replica is copied")
@@ -247,7 +272,7 @@ class OutgoingCopy:
             number,
             complete=True,
             entries=tuple(entries),
-            committed=self.replica.applied,
+            committed=self.replica.applied if self._apply_limit is None else self._apply_limit,
             tail=tail,
         )
 
@@ -276,17 +301,16 @@ class OutgoingCopy:
         except SnapshotExpiredError:
             raise MoveFailed(GREW, temporary=True) from None
         self._next_entry = LogIndex(base.index + 1)
+        self._written_index = base.index
         self._copied_index = applied
         return CopyChunk(self.id, self.region_id, 0, head)
 
     def _records_chunk(self, number: int) -> CopyChunk:
         assert self._view is not None
-        self._pace.begin_step()
         try:
             data, self._position = read_chunk(self._view, self._extent, self._position, self._chunk_bytes)
         except SnapshotExpiredError:
             raise MoveFailed(GREW, temporary=True) from None
-        self._pace.end_step()
         self.copied_bytes += len(data)
         if self._position == END:
             self._view.close()
@@ -298,15 +322,33 @@ class OutgoingCopy:
         self._acked_ms = now_ms
         self.durable |= durable
         while self._in_flight and self._in_flight[0].number < number:
-            self._in_flight.popleft()
+            entries = self._in_flight.popleft().entries
+            if entries:
+                self._written_index = entries[-1].index
             self._progress_ms = now_ms
+            self._resend_ms = RESEND_MS
+
+        if self._catch_up is not None:
+            self._catch_up.target_wrote(self._written_index, now_ms)
+        elif self.durable and self._written_index >= self._copied_index:
+            self._catch_up = CatchUp(self.replica, self._credit, self._written_index, now_ms)
 
     # ---- stopping --------------------------------------------------------------------------------------------------
 
     @property
+    def is_paused(self) -> bool:
+        """Whether requests are refused."""
+        return self.stopped or self.replica.state is State.LEAVING
+
+    def help_target(self, now_ms: int) -> None:
+        """Make sure that the target catches up (catch_up.py)."""
+        if self._catch_up is not None:
+            self._catch_up.help_target(LogIndex(self._next_entry - 1), now_ms)
+
+    @property
     def may_stop(self) -> bool:
-        """Whether little is left to send, so that the pause will be short."""
-        return self.durable and self._caught_up
+        """Whether little is left to send and to apply, so that the pause will be short."""
+        return self._caught_up and self._catch_up is not None and self._catch_up.has_little_left
 
     def try_stop(self, now_ms: int) -> bool:
         """Let the last requests of a leader end. Returns True when the replica may be stopped.
@@ -316,6 +358,7 @@ class OutgoingCopy:
         """
         replica = self.replica
         self.check()
+        self._credit.region_id = 0  # the delayed writes get their refusal
         if not self._stop_until_ms:
             self._stop_until_ms = now_ms + STOP_MS_MAX
         elif now_ms >= self._stop_until_ms:
@@ -335,6 +378,7 @@ class OutgoingCopy:
         if self._view is not None:
             self._view.close()
             self._view = None
+        self._credit.region_id = 0
         self.replica.end_leaving()
         self.replica.log_retention.paused = False
 

@@ -27,7 +27,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         prog="./run wheel",
         description="Build a wheel of NoKV whose inner modules are compiled for this machine and Python version. "
-        "It takes about 6 minutes.",
+        "It takes several minutes on all cores.",
     )
     parser.add_argument(
         "directory", nargs="?", type=Path, default=ROOT / "dist", help="where to write it [default: dist]"
@@ -39,7 +39,8 @@ def main() -> int:
         return 2
     with tempfile.TemporaryDirectory(prefix="nokv-wheel-") as name:
         new = Path(name) / "new"
-        command = [sys.executable, "-m", "pip", "wheel", "--no-deps", "--wheel-dir", str(new), str(ROOT)]
+        # Without --verbose, pip hides the progress.
+        command = [sys.executable, "-m", "pip", "wheel", "--verbose", "--no-deps", "--wheel-dir", str(new), str(ROOT)]
         environ = {"HATCH_BUILD_HOOKS_ENABLE": "1", "NOKV_WHEEL_PACKAGES": " ".join(options.packages)}
         if subprocess.run(command, env=os.environ | environ, check=False).returncode:
             return 1

@@ -20,7 +20,7 @@ class CompiledModules(BuildHookInterface):
             return
         self._directory = tempfile.TemporaryDirectory(prefix="nokv-wheel-")
         packages = os.environ.get("NOKV_WHEEL_PACKAGES", "").split()
-        command = [sys.executable, str(Path(__file__).with_name("modules.py")), self._directory.name, *packages]
+        command = [sys.executable, "-m", "ops.wheel.compiler", self._directory.name, *packages]
         subprocess.run(command, cwd=self.root, check=True)
         libraries = Path(self._directory.name).rglob("*.*")
         build_data["force_include"] |= {str(path): str(path.relative_to(self._directory.name)) for path in libraries}

@@ -1,12 +1,10 @@
-"""Chooses the modules that mypyc compiles, and compiles them.
+"""Chooses the modules that mypyc compiles.
 
 mypyc changes some classes without a warning: `class Peer(Struct, frozen=True)` is not frozen, and a Struct forgets the
 types of its fields. So modules with such classes stay Python. They are found in the syntax trees.
 """
 
 import ast
-import sys
-import tempfile
 from collections.abc import Mapping, Set
 from pathlib import Path
 from typing import Final
@@ -45,13 +43,48 @@ CLIENT: Final = (
 clear errors for arguments of a wrong type."""
 PACKAGES: Final = SERVER + CLIENT
 """Packages and modules that are compiled. Each request passes through them."""
-LIBRARY: Final = "nokv"
-"""mypyc writes all compiled code to one library, nokv__mypyc.*.so beside the package. Each compiled module has a small
-library that refers to it. nokv/runtime/variant.py looks for this name."""
+COLD: Final = (
+    "proto.key_text",
+    "proto.public_keys",
+    "raft.describe",
+    "raft.peers.confchange",
+    "raft.snapshot",
+    "region.presplit",
+    "region.split",
+    "region.spread",
+    "region.structures",
+    "router.allow_lists",
+    "router.client_hello",
+    "router.refusals",
+    "router.sockets",
+    "storage.crashes",
+    "storage.damage",
+    "storage.lmdb_engine.file_check",
+    "storage.lmdb_engine.reader",
+    "storage.wal.check",
+    "storage.worker_files",
+    "workers.compaction",
+    "workers.damage.process",
+    "workers.damage.quarantine",
+    "workers.gc.lock_age",
+    "workers.region_changes.causes",
+    "workers.region_changes.membership",
+    "workers.region_changes.merge_requests",
+    "workers.region_changes.merges",
+    "workers.region_changes.replica_removal",
+    "workers.region_changes.scheduler_steps",
+    "workers.region_changes.splits",
+    "workers.replica.conf_changes",
+    "workers.replica.startup",
+    "workers.scrub.comparisons",
+    "workers.scrub.participant",
+    "workers.state.merge_entries",
+    "workers.status_report",
+    "workers.transport.sockets",
+)
+"""Parts of these packages that do no work for each request or record. They stay Python, which shortens the build."""
 CHANGED: Final = frozenset({"msgspec.Struct", "bytes", "int", "str", "tuple"})
 """Classes that lose something when a compiled class inherits them."""
-
-
 TEST_BASES: Final = frozenset({"nokv.raft.storage", "nokv.storage.disk", "nokv.storage.memory_engine"})
 """Modules with classes that tests extend, which they could not do with compiled ones."""
 
@@ -65,9 +98,12 @@ def compiled_modules(root: Path, packages: tuple[str, ...] = PACKAGES) -> list[s
     trees = {name: ast.parse(path.read_bytes()) for name, path in files.items()}
     # Package files only import, and `python -m` cannot run a compiled program.
     left_out = {name for name, path in files.items() if path.name in ("__init__.py", "__main__.py")} | TEST_BASES
-    inside = tuple(f"nokv.{package}." for package in packages)
-    candidates = {name for name in trees.keys() - left_out if f"{name}.".startswith(inside)}
+    candidates = {name for name in trees.keys() - left_out if _is_in(name, packages) and not _is_in(name, COLD)}
     return sorted(str(files[name].relative_to(root)) for name in candidates - python_only(trees, candidates))
+
+
+def _is_in(module: str, packages: tuple[str, ...]) -> bool:
+    return any(f"{module}.".startswith(f"nokv.{package}.") for package in packages)
 
 
 def python_only(trees: Mapping[str, ast.Module], candidates: Set[str]) -> set[str]:
@@ -133,29 +169,3 @@ def _origin(names: Mapping[str, Mapping[str, str]], module: str, expression: str
     name = names[module].get(first, first) + dot + rest
     owner, _, last = name.rpartition(".")
     return _origin(names, owner, last) if owner != module and last in names.get(owner, ()) else name
-
-
-def compile_modules(files: list[str], directory: Path) -> None:
-    """Compile modules to libraries in `directory`. The current directory must be the root of the project."""
-    from mypyc.build import mypycify
-    from setuptools import Distribution
-
-    with tempfile.TemporaryDirectory(prefix="nokv-mypyc-") as build:
-        options = [f"--cache-dir={build}/mypy", "--follow-imports=silent"]
-        extensions = mypycify(
-            [*options, *files],
-            opt_level="2",
-            debug_level="0",
-            multi_file=True,
-            target_dir=f"{build}/c",
-            group_name=LIBRARY,
-        )
-        command = Distribution({"name": "nokv", "ext_modules": extensions}).get_command_obj("build_ext")
-        command.build_lib, command.build_temp, command.parallel = str(directory), f"{build}/objects", True
-        command.ensure_finalized()
-        command.run()
-
-
-if __name__ == "__main__":
-    target, *chosen = sys.argv[1:]
-    compile_modules(compiled_modules(Path(), tuple(chosen) or PACKAGES), Path(target))

@@ -14,7 +14,7 @@ import pytest
 
 import nokv
 from nokv.runtime.variant import COMPILED_LIBRARY, variant
-from ops.wheel.modules import CLIENT, compiled_modules, python_only
+from ops.wheel.modules import CLIENT, COLD, PACKAGES, compiled_modules, python_only
 from tests.sim.runner import Job, one
 
 pytestmark = pytest.mark.slow
@@ -26,7 +26,13 @@ mvcc/key_state mvcc/one_phase mvcc/reader mvcc/records/encoding mvcc/scan mvcc/v
 proto/replication/command proto/frame raft/core raft/log raft/node
 router/dispatch router/loop storage/lmdb_engine/engine storage/lmdb_engine/reads storage/wal/log workers/admission
 workers/loop workers/replica/proposals workers/replica/replica workers/state/state_machine workers/replica_host
-storage/wal/groups
+storage/wal/groups storage/wal/records storage/wal/entry_cache storage/keys storage/raft_log storage/sizes/buckets
+mvcc/conditions mvcc/evaluate proto/replication/link raft/messages raft/replication raft/peers/progress
+region/route_table router/frames router/guard router/link router/queues router/timestamps
+workers/base/effects workers/base/meter workers/fairness/arrivals workers/fairness/large_requests
+workers/hibernation/hibernation workers/metrics/load_watch workers/region_host workers/replica/lease
+workers/replica/pending_sync workers/replica/reads workers/timestamps/write_timestamps workers/transport/connections
+workers/transport/raft_sender workers/worker
 """
 """Modules that each request passes through."""
 BASE = ast.parse("from msgspec import Struct\nclass Message(Struct): ...")
@@ -91,6 +97,24 @@ def test_the_modules_that_each_request_passes_through_are_compiled() -> None:
     """A Struct belongs in a module without much code. Small counters can be dataclasses."""
     assert [name for name in HOT.split() if f"nokv/{name}.py" not in compiled()] == []
     assert not any(file.endswith(("__init__.py", "__main__.py")) for file in compiled())
+
+
+def test_the_lists_of_modules_name_existing_modules() -> None:
+    """A renamed module would stay Python without an error."""
+    paths = [ROOT / "nokv" / name.replace(".", "/") for name in PACKAGES + COLD]
+    assert [
+        path for path in paths if not (path / "__init__.py").exists() and not path.with_suffix(".py").exists()
+    ] == []
+
+
+def test_mypyc_accepts_the_compiled_modules() -> None:
+    run_in(ROOT, "-m", "ops.wheel.check", *compiled())
+
+
+def test_code_that_mypy_accepts_and_mypyc_refuses_is_reported(tmp_path: Path) -> None:
+    (tmp_path / "nested.py").write_text("def make() -> None:\n    class Inner: ...\n")
+    with pytest.raises(AssertionError, match=r"nested\.py:2: error: Nested class"):
+        run_in(tmp_path, "-m", "ops.wheel.check", "nested.py")
 
 
 def test_no_compiled_statement_assigns_a_name_and_reads_its_old_value() -> None:

@@ -60,7 +60,6 @@ COLD: Final = (
     "storage.crashes",
     "storage.damage",
     "storage.lmdb_engine.file_check",
-    "storage.lmdb_engine.reader",
     "storage.wal.check",
     "storage.worker_files",
     "workers.compaction",

@@ -1,6 +1,6 @@
 """Builds a Debian package of NoKV with all its dependencies, except the interpreter. Needs dpkg-deb and no network.
 
-    python ops/debian/build.py DIRECTORY      writes nokv_VERSION_ARCH.deb
+    python ops/debian/build.py DIRECTORY [--wheel FILE]      writes nokv_VERSION_ARCH.deb
 
 Contents: /usr/bin/{nokv,nokv-node}; /usr/lib/nokv/site with NoKV and its dependencies as installed in this environment;
 systemd units for a node and a backup, which are disabled; their settings in /etc/nokv as conffiles; manual pages and
@@ -10,6 +10,7 @@ The dependencies are included because those of Debian are older than pyproject.t
 minor version of Python, so the package depends on this version.
 """
 
+import argparse
 import gzip
 import os
 import shutil
@@ -19,8 +20,11 @@ from collections.abc import Iterator
 from importlib import metadata
 from pathlib import Path
 from typing import Final
+from zipfile import ZipFile
 
 from packaging.requirements import Requirement
+from packaging.tags import sys_tags
+from packaging.utils import parse_wheel_filename
 
 import nokv
 from nokv.node.supervision.children import module_command
@@ -87,7 +91,7 @@ fi
 """
 
 
-def build(directory: Path, *, level: int = 6) -> Path:
+def build(directory: Path, *, level: int = 6, wheel: Path | None = None) -> Path:
     """Build the package in `directory` and return its path. `level`: compression level, 0 to 9.
 
     Raises:
@@ -96,7 +100,8 @@ def build(directory: Path, *, level: int = 6) -> Path:
     """
     stage = directory / "stage"
     stage.mkdir(parents=True)
-    add_code(stage)
+    add_nokv(stage / SITE, wheel)
+    add_dependencies(stage / SITE)
     add_programs(stage)
     add_service(stage)
     add_documents(stage)
@@ -108,10 +113,30 @@ def build(directory: Path, *, level: int = 6) -> Path:
     return package
 
 
-def add_code(stage: Path) -> None:
-    """Add NoKV from this source tree, and the installed files of its dependencies."""
-    site = stage / SITE
-    shutil.copytree(ROOT / OURS, site / OURS, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
+def fitting_wheel(argument: str) -> Path:
+    """The path of a wheel that fits the package. Python would silently ignore modules for another interpreter."""
+    wheel = Path(argument)
+    if wheel.suffix != ".whl" or not wheel.is_file():
+        raise argparse.ArgumentTypeError(f"there is no wheel {wheel}")
+    name, version, _, tags = parse_wheel_filename(wheel.name)
+    if (name, str(version)) != (OURS, nokv.__version__):
+        raise argparse.ArgumentTypeError(f"the wheel has {name} {version}, but this is {OURS} {nokv.__version__}")
+    if tags.isdisjoint(sys_tags()):
+        raise argparse.ArgumentTypeError(f"{wheel.name} does not fit Python {PYTHON[0]}.{PYTHON[1]} on this machine")
+    return wheel
+
+
+def add_nokv(site: Path, wheel: Path | None) -> None:
+    """Add NoKV from a wheel, or else as pure Python from this source tree."""
+    if wheel is None:
+        shutil.copytree(ROOT / OURS, site / OURS, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
+    else:
+        with ZipFile(wheel) as archive:
+            archive.extractall(site)
+
+
+def add_dependencies(site: Path) -> None:
+    """Add the installed files of the dependencies."""
     for distribution in needed(OURS):
         for file in distribution.files or ():
             source = Path(str(file.locate()))
@@ -215,7 +240,9 @@ def zipped(path: Path) -> None:
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 2:
-        sys.exit("usage: build.py DIRECTORY")
+    parser = argparse.ArgumentParser(description="Build a Debian package of NoKV for this Python version.")
+    parser.add_argument("directory", type=Path, help="where to write it")
+    parser.add_argument("--wheel", type=fitting_wheel, help="take NoKV from this compiled wheel [default: pure Python]")
+    options = parser.parse_args()
     os.umask(0o022)
-    print(build(Path(sys.argv[1])))
+    print(build(options.directory, wheel=options.wheel))

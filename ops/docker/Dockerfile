@@ -4,9 +4,11 @@
 #       --listen 0.0.0.0:6658 --advertise 127.0.0.1:6658 --insecure-bind
 FROM python:3.12-slim AS build
 WORKDIR /src
-COPY pyproject.toml README.md LICENSE ./
-COPY nokv nokv
-RUN python -m venv /opt/nokv && /opt/nokv/bin/pip install --no-cache-dir ".[redis,s3]"
+# Dockerfile.dockerignore lists the files.
+COPY . .
+# For compiled modules: --build-arg WHEEL=dist/compiled/FILE.whl. pip refuses a wheel for another Python or platform.
+ARG WHEEL
+RUN python -m venv /opt/nokv && /opt/nokv/bin/pip install --no-cache-dir "${WHEEL:-.}[redis,s3]"
 
 FROM python:3.12-slim
 RUN useradd --system --uid 6658 --home-dir /var/lib/nokv --create-home nokv

@@ -1,17 +1,21 @@
 """Manual pages and the Debian package."""
 
+import argparse
 import shutil
 import subprocess
 import sys
 from pathlib import Path
+from zipfile import ZipFile
 
 import click
 import pytest
+from packaging.tags import sys_tags
 from packaging.version import Version
 
 import nokv
 from nokv.runtime import exit_codes
 from nokv.testing.ports import PortLease
+from ops.debian.build import add_nokv, fitting_wheel
 
 ROOT = Path(__file__).parents[2]
 DPKG = shutil.which("dpkg-deb")
@@ -86,6 +90,32 @@ def test_manual_pages_are_valid_and_reproducible(pages: dict[str, Path], tmp_pat
         assert done.returncode == 0
         assert done.stderr == ""
         assert "EXIT STATUS" in done.stdout
+
+
+def test_the_debian_package_takes_nokv_from_a_wheel_that_fits(tmp_path: Path) -> None:
+    wheel = tmp_path / f"nokv-{nokv.__version__}-{next(iter(sys_tags()))}.whl"
+    with ZipFile(wheel, "w") as archive:
+        archive.writestr("nokv__mypyc.so", "")
+        archive.writestr("nokv/frame.so", "")
+
+    add_nokv(tmp_path / "site", fitting_wheel(str(wheel)))
+
+    assert {path.name for path in tmp_path.glob("site/**/*.*")} == {"nokv__mypyc.so", "frame.so"}
+
+
+@pytest.mark.parametrize(
+    ("name", "reason"),
+    [
+        (f"nokv-{nokv.__version__}-cp39-cp39-manylinux_2_17_x86_64.whl", "does not fit Python"),
+        (f"nokv-{nokv.__version__}-py3-none-win_amd64.whl", "does not fit Python"),
+        ("nokv-0.1.0-py3-none-any.whl", "the wheel has nokv 0.1.0"),
+        ("nokv.tar.gz", "there is no wheel"),
+    ],
+)
+def test_the_debian_package_refuses_a_wheel_that_does_not_fit(tmp_path: Path, name: str, reason: str) -> None:
+    (tmp_path / name).touch()
+    with pytest.raises(argparse.ArgumentTypeError, match=reason):
+        fitting_wheel(str(tmp_path / name))
 
 
 @pytest.mark.soak

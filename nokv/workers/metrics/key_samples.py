@@ -9,7 +9,7 @@ If possible, the split key does not lie inside a table, a partition, a queue or 
 
 from bisect import bisect_left, bisect_right
 from collections import Counter, deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import accumulate, chain, filterfalse, islice
 from operator import itemgetter
 from typing import Final
@@ -52,11 +52,15 @@ _Sample = tuple[bytes, bool, float]
 class KeySamples:
     """The samples of one region."""
 
-    __slots__ = ("_current", "_periods")
+    __slots__ = ("_current", "_keys", "_periods", "_sorted")
 
     def __init__(self) -> None:
-        self._periods: Final[deque[Sequence[_Sample]]] = deque(maxlen=PERIODS)
-        self._current: deque[_Sample] = deque(maxlen=PERIOD_SAMPLES_MAX)
+        self._periods: Final[deque[Sequence[_Sample]]] = deque()
+        self._current: Final[deque[_Sample]] = deque(maxlen=PERIOD_SAMPLES_MAX)
+        self._sorted: Final[list[_Sample]] = []
+        """The samples of `_periods`, by key and then from old to new. Each measurement replaces only a few of them."""
+        self._keys: Final[list[bytes]] = []
+        """The keys of `_sorted`."""
 
     def add(self, key: bytes, *, is_write: bool, weight: float = 1.0) -> None:
         """Add a key of a request.
@@ -67,9 +71,20 @@ class KeySamples:
 
     def end_period(self) -> None:
         """Begin a new period, and drop the oldest one. A period without samples does not count."""
-        if self._current:
-            self._periods.append(self._current)
-            self._current = deque(maxlen=PERIOD_SAMPLES_MAX)
+        if not self._current:
+            return
+        if len(self._periods) == PERIODS:
+            for sample in self._periods.popleft():
+                at = bisect_left(self._keys, sample[0])
+                del self._keys[at]
+                del self._sorted[at]
+
+        for sample in self._current:
+            at = bisect_right(self._keys, sample[0])
+            self._keys.insert(at, sample[0])
+            self._sorted.insert(at, sample)
+        self._periods.append(tuple(self._current))
+        self._current.clear()
 
     def division(self) -> tuple[bytes, Skew]:
         """Return the key at which a split divides the requests, and Skew.NONE.
@@ -77,25 +92,25 @@ class KeySamples:
         If there is no such key, return b"" and the reason, if the reason is known.
         """
         periods = self._periods
-        samples = sorted(chain.from_iterable(periods), key=_key_of)
+        samples = self._sorted
         if len(samples) < SAMPLES_MIN or len(periods) < PERIODS_MIN:
             return b"", Skew.NONE
         below = list(accumulate(map(_weight_of, samples), initial=0.0))
         total = below[-1]
         middle = samples[bisect_right(below, total / 2) - 1][0]
-        before = bisect_left(samples, middle, key=_key_of)
-        behind = bisect_right(samples, middle, key=_key_of)
-        at = min(before, behind, key=lambda border: abs(2 * below[border] - total))
+        before = bisect_left(self._keys, middle)
+        behind = bisect_right(self._keys, middle)
+        at = before if abs(2 * below[before] - total) <= abs(2 * below[behind] - total) else behind
         if not PART_MIN <= below[at] / total <= 1 - PART_MIN:
             return b"", Skew.HOT_KEY
 
         def share_at(end: bytes) -> float:
-            return 0.5 - abs(0.5 - below[bisect_left(samples, end, key=_key_of)] / total)
+            return 0.5 - abs(0.5 - below[bisect_left(self._keys, end)] / total)
 
         key = nearest_end(samples[at][0], share_at, PART_MIN)
         third = len(periods) // 3
         for part in (islice(periods, third), islice(reversed(periods), third)):
-            if not PART_MIN / 2 <= _share_below(key, list(chain.from_iterable(part))) <= 1 - PART_MIN / 2:
+            if not PART_MIN / 2 <= _share_below(key, part) <= 1 - PART_MIN / 2:
                 return b"", Skew.MOVING_KEYS
         return key, Skew.NONE
 
@@ -105,13 +120,13 @@ class KeySamples:
         Returns its first key, the share of the requests that read it, and the share that write it. Requests for table
         definitions are not counted. Without such a partition, the key is b"".
         """
-        samples = sorted(chain.from_iterable(self._periods), key=_key_of)
+        samples = self._sorted
         partition = partition_of(samples[len(samples) // 2][0]) if len(samples) >= SAMPLES_MIN else None
         if partition is None:
             return b"", 0.0, 0.0
         # Exclude the key `partition.start` itself, which is a record that belongs to no partition.
-        first = bisect_right(samples, partition.start, key=_key_of)
-        inside = samples[first : bisect_left(samples, partition.end, key=_key_of)]
+        first = bisect_right(self._keys, partition.start)
+        inside = samples[first : bisect_left(self._keys, partition.end)]
         if 4 * _weight(inside) < _weight(samples):
             # Skip the search for table definitions. A request names at most one definition, so leaving the
             # definitions out could not make the partition hot.
@@ -187,8 +202,13 @@ class CallSamples(Struct, gc=False):
 
     def fade(self, factor: float) -> None:
         """Give the samples so far less weight."""
-        for name in self.__struct_fields__:
-            setattr(self, name, getattr(self, name) * factor)
+        self.reads *= factor
+        self.writes *= factor
+        self.keys *= factor
+        self.ranges *= factor
+        self.commits *= factor
+        self.multi_key *= factor
+        self.multi_partition *= factor
 
 
 def _committed_keys(footprint: Footprint) -> int:
@@ -205,8 +225,14 @@ def _committed_keys(footprint: Footprint) -> int:
     return len(footprint.keys) if isinstance(request, _COMMITS) else 0
 
 
-def _share_below(key: bytes, samples: Sequence[_Sample]) -> float:
-    return _weight([one for one in samples if one[0] < key]) / _weight(samples)
+def _share_below(key: bytes, periods: Iterable[Sequence[_Sample]]) -> float:
+    below = total = 0.0
+    for period in periods:
+        for sampled, _is_write, weight in period:
+            total += weight
+            if sampled < key:
+                below += weight
+    return below / total
 
 
 def _weight(samples: Sequence[_Sample]) -> float:

@@ -187,12 +187,13 @@ class LoadWatch:
 
     def hot(self) -> tuple[HotKey, ...]:
         """The keys and partitions with the most requests, the busiest first. The rates are estimated from samples."""
+        busiest = self._busiest()
         found = [
             HotKey(printable(key), region_id, round(reads * rate, 1), round(writes * rate, 1))
-            for rate, region_id in self._busiest()
+            for rate, region_id in busiest
             for key, reads, writes in self._known[region_id].samples.hot_keys()
         ]
-        for rate, region_id in self._busiest():
+        for rate, region_id in busiest:
             key, reads, writes = self._known[region_id].hot_partition
             if key:
                 rates = round(reads * rate, 1), round(writes * rate, 1)
@@ -205,9 +206,12 @@ class LoadWatch:
 
     def _busiest(self) -> list[tuple[float, RegionId]]:
         """(requests per second, region id) for the regions with the most requests."""
-        known = ((self._known.get(region_id), region_id) for region_id in self._load_changed)
-        rates = ((one.reads_per_s + one.writes_per_s, region_id) for one, region_id in known if one is not None)
-        return nlargest(HOT_REGIONS_MAX, (rate for rate in rates if rate[0]))
+        rates = []
+        for region_id in self._load_changed:
+            known = self._known.get(region_id)
+            if known is not None and (rate := known.reads_per_s + known.writes_per_s):
+                rates.append((rate, region_id))
+        return sorted(rates, reverse=True)[:HOT_REGIONS_MAX]
 
     # ---- loads -------------------------------------------------------------------------------------------------------
 

@@ -18,7 +18,7 @@ from nokv.mvcc.records import decode_commit, is_lock
 from nokv.proto.access import Role
 from nokv.proto.ids import LogIndex, RegionId, Ts
 from nokv.proto.region import Region
-from nokv.region.structures import is_costly_cut, nearest_end
+from nokv.region.structures import is_costly_cut, nearest_end, structures_cut_by
 from nokv.storage.engine import SCAN_COST_BYTES, Bucket, ColumnFamily, Engine
 from nokv.storage.keys import TS_BYTES, encode_ts, has_timestamp
 from nokv.storage.sizes.buckets import BUCKET_RECORDS_MAX
@@ -288,8 +288,12 @@ class SizeWatch(Job):
     def _measure(self, replica: Replica, budget: Budget) -> RangeSize:
         """The size of a replica. The middle key is missing while the budget does not suffice to choose it."""
         region = replica.region
-        shares = dict[bytes, float | None]()
-        size_bytes, keys, middle_key, _live = self._map.measure(region.start, region.end, budget)
+        size = self._map.measure(region.start, region.end, budget)
+        if not structures_cut_by(size.middle_key):
+            return size
+
+        size_bytes, keys, middle_key, _live = size
+        shares: dict[bytes, float | None] = {}
 
         def share_at(key: bytes) -> float:
             if key not in shares and region.start < key and region.covers(key):

@@ -201,3 +201,21 @@ def test_finds_that_share_a_request_count_like_separate_finds() -> None:
     shared = kv.LookupRequest(FIRST_EPOCH, (b"_table/t/",), Ts(0), follow=kv.Follow(b"_table/t/r/"), pages=pages)
     found = calls_of(shared, is_write=False)
     assert (found.served(5, 0), found.multi_key) == ((0, 5, 0), 2)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_dropped_periods_do_not_affect_the_results(seed: int) -> None:
+    rng = Random(seed)
+    keys = [b"_table/users/r/" + encode((number // 8, number)) for number in range(10)]
+    with_history, fresh = KeySamples(), KeySamples()
+
+    for receivers in [(with_history,)] * PERIODS + [(with_history, fresh)] * PERIODS:
+        period = [(key, rng.random() < 0.5, rng.choice((1.0, 2.5))) for key in rng.choices(keys, k=20)]
+        for samples in receivers:
+            for key, is_write, weight in period:
+                samples.add(key, is_write=is_write, weight=weight)
+            samples.end_period()
+
+    assert fresh.hot_partition()[0]
+    assert with_history.hot_partition() == fresh.hot_partition()
+    assert with_history.division() == fresh.division()

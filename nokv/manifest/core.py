@@ -573,13 +573,14 @@ class ManifestCore:
             if self.repairs.decide(self._format.formats.directory, self.host.effects, now_ms):
                 self._heartbeat_sender.note_news()
             self._status.set_problems("repairs", self.repairs.problems)
-        self._heartbeat_sender.send_news(now_ms)
+        if self._heartbeat_sender.has_news:
+            self._heartbeat_sender.send_news(now_ms)
         if self._reconcile_due and not self.host.checkpoint.blocks_engine:
             self._reconcile_due = False
             self.processes.reconcile(self.machine.state.directory, self.host.effects, now_ms)
         if self._oracle_driver.has_deferred_window and not self._replica.pipeline.full:
             self._oracle_driver.update(now_ms)
-        elif self._proposals.has_deferred and not self._replica.pipeline.full:
+        elif self._proposals.deferred and not self._replica.pipeline.full:
             self._proposals.propose(())
         logged = self.host.propose(now_ms)
         return self._take_effects(), logged

@@ -150,7 +150,7 @@ class Dispatcher:
         self._queues: dict[bytes, LinkQueue] = {}
         self._unsent: Final[dict[bytes, LinkQueue]] = {}
         """The queues that have frames, so that a pass does not visit all workers."""
-        self._replies: dict[bytes, list[bytes]] = {}
+        self.replies: dict[bytes, list[bytes]] = {}
         self.slow: Final = SlowClients(config.router, self._routers)
         self.timestamps: Final = TimestampCombiner(config, incarnation, self._reply)
         self.counters: Final = RouterCounters()
@@ -307,8 +307,8 @@ class Dispatcher:
     def take_replies(self, now_ms: int) -> list[tuple[bytes, bytes]]:
         """(client identity, message) pairs to send now. Each client gets one message, unless it becomes too long."""
         taken = self.slow.take_due(now_ms) if self.slow.identities else []
-        replies = self._replies
-        self._replies = {}
+        replies = self.replies
+        self.replies = {}
         for identity, chunks in replies.items():
             if len(chunks) == 1:
                 taken.append((identity, chunks[0]))
@@ -540,9 +540,9 @@ class Dispatcher:
             for dropped in slow.add(identity, frames):
                 self.counters.dropped_reply += count_frames(dropped)
             return
-        chunks = self._replies.get(identity)
+        chunks = self.replies.get(identity)
         if chunks is None:
-            self._replies[identity] = [frames]
+            self.replies[identity] = [frames]
         else:
             chunks.append(frames)
 

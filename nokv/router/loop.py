@@ -183,7 +183,8 @@ class Loop:
             dispatcher.report(os.getpid(), rates)
         for name, batches in dispatcher.take_links(now_ms):
             self._send_batches(name, batches, now_ms)
-        if replies := dispatcher.take_replies(now_ms):
+        has_replies = dispatcher.replies or dispatcher.slow.identities
+        if has_replies and (replies := dispatcher.take_replies(now_ms)):
             self._send_replies(replies, now_ms)
         if self._wake_fd in ready:
             os.eventfd_read(self._wake_fd)

@@ -360,24 +360,23 @@ class ReplicaHost:
         for job in self.jobs.active:
             job.propose(effects, now_ms)
         for replica in tuple(self._touched.values()):
-            if replica.leads:
+            if replica.leads and replica.proposals.gathered:
                 replica.propose(effects, now_ms)
             if replica.collect(effects):
                 logged = True
                 self._awaiting_sync[replica.region_id] = replica
-            if not self._has_ticked and self._postpone_visit(replica):
+            if not self._has_ticked and replica.only_replicates and self._postpone_visit(replica):
                 del self._touched[replica.region_id]
         return logged
 
     def _postpone_visit(self, replica: Replica) -> bool:
-        """Decide whether a replica skips the second half of this pass. A sync, a message or a tick visits it later.
+        """Decide whether a replica that only replicates skips the second half of this pass. A sync, a message or a tick
+        visits it later.
 
         A follower whose acknowledgement waits for the disk applies entries after the sync. The acknowledgement comes
         first because the leader's clients wait for it, whereas they do not wait for a follower to apply entries. A few
         small entries may also wait for the next ones, at most until the next tick.
         """
-        if not replica.only_replicates:
-            return False
         if replica.leads or (not self._sync_ended and replica.pending_sync):
             return True
         has_room = len(self._awaiting_tick) < DEFERRING_MAX or replica.region_id in self._awaiting_tick
@@ -433,7 +432,7 @@ class ReplicaHost:
             if self.replicas.get(replica.region_id) is not replica:
                 continue  # the replica has ended while it waited for a checkpoint
             while not checkpoint.transaction_full and replica.apply(effects):
-                if replica.leads:
+                if replica.leads and replica.proposals.gathered:
                     replica.propose(effects, now_ms)  # applying entries has made room for gathered writes
                 logged |= self._collect(replica, effects)
                 self.meter.applied = True

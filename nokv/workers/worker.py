@@ -383,7 +383,9 @@ class Worker:
 
     def propose(self, now_ms: int) -> tuple[Effects, bool]:
         """See Core."""
-        self._arrivals.fill_pass(now_ms)
+        if self._arrivals.queue.count:
+            self._arrivals.fill_pass(now_ms)
+        self._arrivals.pass_cost = 0
         if self._large.queue.count and not self.host.checkpoint.blocks_engine:
             self._large.admit_next(now_ms)
         if self._backpressure.queue.count:
@@ -444,7 +446,8 @@ class Worker:
         if effects.replies:
             if self._write_budget.writes:
                 self._write_budget.answered(effects.replies)
-            self.gc.lock_cleanup.send_replies(effects)
+            if self.gc.lock_cleanup.reply_addresses:
+                self.gc.lock_cleanup.send_replies(effects)
             send_outcomes(effects, self.store_id)
         if host.undecided.blocked:
             self.gc.lock_cleanup.inquire_for_readers(self.admission.data_format, effects, self._clock_ms())
@@ -503,7 +506,7 @@ class Worker:
         replica = self.admission.admit(address, frame, footprint, host.effects, arrived_ms, now_ms)
         if replica is None:
             return
-        if frame.kind in READ_KINDS or replica.proposals.has_gathered or replica.hibernating:
+        if frame.kind in READ_KINDS or replica.proposals.gathered or replica.hibernating:
             host.touch(replica)  # otherwise the replica has nothing to do until the timestamp of the write arrives
 
     def _learn_format(self, data_format: int) -> None:

@@ -147,7 +147,10 @@ class Write(Struct, frozen=True):
     @property
     def size_bytes(self) -> int:
         """The bytes of all keys and values."""
-        return sum([len(mutation.key) + len(mutation.value) for mutation in self.mutations])
+        total = 0
+        for mutation in self.mutations:
+            total += len(mutation.key) + len(mutation.value)
+        return total
 
     @property
     def updates(self) -> list[bytes]:
@@ -342,7 +345,7 @@ def check_size(mutations: Sequence[Mutation], limits: Limits) -> None:
     """
     if len(mutations) > limits.txn_keys_max < BATCH_KEYS_MAX:
         raise LimitError("txn_keys_max", limits.txn_keys_max, len(mutations))
-    size_bytes = sum(len(mutation.key) + len(mutation.value) for mutation in mutations)
+    size_bytes = sum([len(mutation.key) + len(mutation.value) for mutation in mutations])
     if size_bytes > limits.txn_bytes_max:
         error = LimitError("txn_bytes_max", limits.txn_bytes_max, size_bytes)
         error.add_note("client.loader writes any number of pairs, but not atomically.")

@@ -21,13 +21,8 @@ class ControlProposals:
     def __init__(self, host: ReplicaHost) -> None:
         self._host: Final = host
         self._replica: Final = host.replicas[GROUP_ZERO]
-        self._deferred_commands: dict[tuple[control.ControlCommand, bytes], Waiter | None] = {}
+        self.deferred: dict[tuple[control.ControlCommand, bytes], Waiter | None] = {}
         """Commands that wait until group 0's log accepts more proposals, each with the address of its waiter."""
-
-    @property
-    def has_deferred(self) -> bool:
-        """Whether commands wait until the log accepts proposals again."""
-        return bool(self._deferred_commands)
 
     def try_propose(self, command: control.ControlCommand) -> None:
         """Propose a command that is valid only now. If the log does not accept the command, it is dropped."""
@@ -43,13 +38,15 @@ class ControlProposals:
         `waiter` is a region leader that needs the result. Its command is deferred too. Relying on the region leader's
         retries would not be enough, because the log may be full at each retry.
         """
+        if not (commands or self.deferred):
+            return
         replica = self._replica
         address = waiter.address if waiter else b""
-        wanted = self._deferred_commands | {(command, address): waiter for command in commands}
-        self._deferred_commands = {
+        wanted = self.deferred | {(command, address): waiter for command in commands}
+        self.deferred = {
             (command, asker): waiting
             for (command, asker), waiting in wanted.items()
             if replica.leads and not replica.propose_control(encode_body(command), waiting)
         }
-        if len(self._deferred_commands) < len(wanted):
+        if len(self.deferred) < len(wanted):
             self._host.touch(replica)

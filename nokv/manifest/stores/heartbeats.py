@@ -186,7 +186,7 @@ class HeartbeatSender:
         self._store_id: Final = StoreId(host.config.node.store_id)
         self._replica: Final = host.replicas[GROUP_ZERO]
         self._changes: Final = ChangeDetector()
-        self._has_news = False
+        self.has_news = False
         self._sent_ms = 0
         self._due_ms = 0
 
@@ -196,7 +196,7 @@ class HeartbeatSender:
         Examples: a region of this node has a new range, a new worker or its first leader; the founding of the cluster
         has advanced; a router has begun to use much of a role's request rate.
         """
-        self._has_news = True
+        self.has_news = True
 
     def make_due(self, now_ms: int) -> None:
         """Let the next call of `send_if_due` send the regular heartbeat."""
@@ -211,8 +211,8 @@ class HeartbeatSender:
         return True
 
     def send_news(self, now_ms: int) -> None:
-        """Send an early heartbeat if there is news and the last heartbeat is at least HEARTBEAT_MS_MIN old."""
-        if self._has_news and now_ms - self._sent_ms >= HEARTBEAT_MS_MIN:
+        """Send an early heartbeat if the last heartbeat is at least HEARTBEAT_MS_MIN old. REQUIRES: `has_news`."""
+        if now_ms - self._sent_ms >= HEARTBEAT_MS_MIN:
             self._send(now_ms)
 
     def _send(self, now_ms: int) -> None:
@@ -220,7 +220,7 @@ class HeartbeatSender:
         if not self._replica.not_leader().leader_store:
             self._addresses.add_hints(map(StoreLocation, self._found_stores()), now_ms)
         self._sent_ms = now_ms
-        self._has_news = False
+        self.has_news = False
         directory = self._machine.state.directory
         leaders_seen = self._status.leaders_seen(now_ms)
         if not self._changes.unchanged("leaders", leaders_seen, directory.changes):

@@ -34,6 +34,7 @@ class Arrivals:
         self._handle: Final = handle
         self.queue: Final[FairQueue[Queued]] = FairQueue(user_of, refuse)
         self.pass_cost = 0
+        """The cost of the requests that this pass has handled. The worker resets it in each pass."""
 
     def holds(self, address: bytes, frame: Frame, now_ms: int) -> bool:
         """Queue a request if the pass is full. Otherwise the caller handles it, and adds its cost to `pass_cost`."""
@@ -43,10 +44,9 @@ class Arrivals:
         return False
 
     def fill_pass(self, now_ms: int) -> None:
-        """Handle waiting requests up to the limit. Call this once in each pass, after its messages were received."""
+        """Handle waiting requests up to the limit. Call this after the messages of a pass were received."""
         while self.queue.count and self.pass_cost < PASS_COST_MAX:
             self.queue.serve_next(self._serve, now_ms)
-        self.pass_cost = 0
 
     def _serve(self, request: Queued, now_ms: int) -> int:
         cost = self._handle(request.address, request.frame, request.arrived_ms, now_ms)

@@ -150,7 +150,7 @@ class LockCleanup:
         self._undecided: Final = undecided
 
         self._scans: dict[RegionId, _LockScans] = {}
-        self._reply_addresses: set[bytes] = set()  # addresses of other regions' inquiries that have no reply yet
+        self.reply_addresses: set[bytes] = set()  # addresses of other regions' inquiries that have no reply yet
         self.queries_sent = 0
 
     def _scans_of(self, region_id: RegionId) -> _LockScans:
@@ -337,7 +337,7 @@ class LockCleanup:
         if not request.primary or not request.start_ts or not replica.region.covers(request.primary):
             return False
         address = REPLY_ADDRESS.pack(b"G", request.store_id, request.region_id, request.start_ts) + request.primary
-        if address in self._reply_addresses:
+        if address in self.reply_addresses:
             return True
         command = CheckTxnStatusRequest(
             replica.region.epoch,
@@ -351,16 +351,14 @@ class LockCleanup:
         if not propose_command(replica, Kind.KV_CHECK_TXN_STATUS, command, now_ms, reply_address=address):
             return False
         self._touch(replica)
-        self._reply_addresses.add(address)
+        self.reply_addresses.add(address)
         return True
 
     def send_replies(self, effects: Effects) -> None:
         """Send the results of `_check_status` to the leaders that asked for them."""
-        if not self._reply_addresses:
-            return
         # Use the order of the replies, because the order of a set of bytes differs between processes.
-        for address in [address for address in effects.replies if address in self._reply_addresses]:
-            self._reply_addresses.discard(address)
+        for address in [address for address in effects.replies if address in self.reply_addresses]:
+            self.reply_addresses.discard(address)
             _mark, store_id, region_id, start_ts = REPLY_ADDRESS.unpack_from(address)
             for frame in split(b"".join(effects.replies.pop(address))):
                 status = status_in(frame, Ts(start_ts), address[REPLY_ADDRESS.size :])

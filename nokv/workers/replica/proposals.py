@@ -125,7 +125,8 @@ class Proposals:
         )
 
         self.has_timestamp_floor = False
-        self._gathered: list[PendingWrite] = []
+        self.gathered: list[PendingWrite] = []
+        """The writes that wait for an entry, and not for their timestamps."""
         self._gathered_bytes = 0
         self._gathered_since_us = 0
         self._deferred: list[PendingWrite] = []
@@ -143,12 +144,7 @@ class Proposals:
         self._untimed_asked = self._untimed_passed = 0
 
     def __len__(self) -> int:
-        return len(self._gathered) + len(self._unasked) + len(self._asked)
-
-    @property
-    def has_gathered(self) -> bool:
-        """Whether a write waits for an entry, and not for its timestamp."""
-        return bool(self._gathered)
+        return len(self.gathered) + len(self._unasked) + len(self._asked)
 
     @property
     def waiting_bytes(self) -> int:
@@ -192,9 +188,9 @@ class Proposals:
         """Put the deferred commands ahead of the gathered writes. Returns whether there were any."""
         deferred = self._deferred
         self._deferred = []
-        if not self._gathered:
+        if not self.gathered:
             self._gathered_since_us = self.pipeline.meter.now_us
-        self._gathered[:0] = deferred
+        self.gathered[:0] = deferred
         self._gathered_bytes += sum(map(_cost_bytes, deferred))
         return bool(deferred)
 
@@ -203,9 +199,9 @@ class Proposals:
             self.note_read(write.start_ts)
         elif write.start_ts > self.max_known_ts:
             self.max_known_ts = write.start_ts
-        if not self._gathered:
+        if not self.gathered:
             self._gathered_since_us = self.pipeline.meter.now_us
-        self._gathered.append(write)
+        self.gathered.append(write)
         self._gathered_bytes += write.cost_bytes
 
     def note_read(self, ts: Ts) -> None:
@@ -304,7 +300,7 @@ class Proposals:
         writes."""
         refused: list[PendingWrite] = []
         pipeline = self.pipeline
-        while self._gathered and self.has_timestamp_floor and not pipeline.full:
+        while self.gathered and self.has_timestamp_floor and not pipeline.full:
             if len(pipeline) and self._gathered_bytes < self._eager_bytes:
                 break
             meter = pipeline.meter
@@ -313,7 +309,7 @@ class Proposals:
                 self.gather_deferred()
             batch = self._next_batch()
             if self._stamped:
-                self._stamped = [write for write in self._gathered if write.prefetched]
+                self._stamped = [write for write in self.gathered if write.prefetched]
             # The writes of one pass are concurrent, so any order is correct. Sorted by start_ts, each write can commit
             # in the gap after its own start_ts (proto.ids.TS_STEP), and writes of the same key seldom need a later gap.
             batch.sort(key=_start_ts)
@@ -387,9 +383,9 @@ class Proposals:
     def _next_batch(self) -> list[PendingWrite]:
         """Take the writes for one entry of about `entry_batch_bytes` out of the gathered ones."""
         limit = self._limits.entry_batch_bytes
-        gathered = self._gathered
+        gathered = self.gathered
         if self._gathered_bytes <= limit:
-            self._gathered = []
+            self.gathered = []
             self._gathered_bytes = 0
             return gathered
         taken = 0
@@ -399,7 +395,7 @@ class Proposals:
                 break
             size += write.cost_bytes
             taken += 1
-        self._gathered = gathered[taken:]
+        self.gathered = gathered[taken:]
         self._gathered_bytes = self._gathered_bytes - size
         return gathered[:taken]
 
@@ -407,8 +403,8 @@ class Proposals:
 
     def take_all(self) -> list[PendingWrite]:
         """Remove and return all writes that wait to be proposed."""
-        gathered = self._gathered
-        self._gathered = []
+        gathered = self.gathered
+        self.gathered = []
         self._gathered_bytes = 0
         self._stamped = []
         self._deferred = []
@@ -416,7 +412,7 @@ class Proposals:
 
     def expire(self, now_ms: int) -> list[PendingWrite]:
         """Remove and return the waiting writes whose deadline has passed."""
-        queues = (self._gathered, self._asked, self._unasked)
+        queues = (self.gathered, self._asked, self._unasked)
         late = [write for queue in queues for write in queue if write.deadline_ms <= now_ms]
         if late:
             self.remove(late)
@@ -425,9 +421,9 @@ class Proposals:
     def remove(self, writes: Sequence[PendingWrite]) -> None:
         """Remove writes that wait to be proposed."""
         removed = {id(write) for write in writes}
-        for queue in (self._gathered, self._stamped, self._asked, self._unasked):
+        for queue in (self.gathered, self._stamped, self._asked, self._unasked):
             queue[:] = [write for write in queue if id(write) not in removed]
-        self._gathered_bytes = sum(write.cost_bytes for write in self._gathered)
+        self._gathered_bytes = sum(write.cost_bytes for write in self.gathered)
         self._prefetched_bytes = sum(write.cost_bytes for write in self._asked + self._unasked)
 
 

@@ -374,15 +374,15 @@ class Replica:
     def only_replicates(self) -> bool:
         """Whether the host may postpone the second half of a pass for this replica: no client waits for that half, and
         it would not change whether the replica needs ticks."""
-        if self.reads or self.has_backlog:
+        if self.has_backlog:
             return False
         if self.leads:
-            return not self._to_apply and self.activity is _AWAKE
-        return self.state is _RUNNING
+            return not self._to_apply and self.activity is _AWAKE and not self.reads
+        return self.state is _RUNNING and not self.reads
 
     def proposes_after_apply(self) -> bool:
         """Whether writes wait for an entry that this replica is about to apply."""
-        return bool(self._to_apply) and self.proposals.has_gathered
+        return bool(self._to_apply and self.proposals.gathered)
 
     def not_leader(self) -> errors.NotLeader:
         """The refusal that names the leader, if it is known."""
@@ -790,14 +790,14 @@ class Replica:
     def propose(self, effects: Effects, now_ms: int) -> None:
         """Propose the gathered writes in as few entries as possible, until the pipeline is full."""
         proposals = self.proposals
-        if self.leads and not proposals.has_gathered:
+        if self.leads and not proposals.gathered:
             return
         if not self.leads:
             self._answer_all(proposals.take_all(), self.not_leader(), effects)
         elif self._host.checkpoint.blocks_engine and proposals.reads_engine:
             return  # the host visits this replica again after the checkpoint
         elif self.commit - self.applied < self.config.limits.apply_backlog_entries_max:
-            refused = proposals.propose(self.region.epoch)
+            refused = proposals.propose(self.machine.region.epoch)
             if refused:
                 self._answer_all(refused, errors.ServerIsBusy("Raft accepts no proposals now"), effects)
 

@@ -135,7 +135,7 @@ class WriteTimestamps:
                     replica.refuse_reads(replica.reads.take_asked(), SILENT, effects)
                 replica.receive_write_timestamps(timestamps, effects, now_ms)
                 self._touch(replica)
-        proposing = [replica for replica in asked.values() if not len(replica.pipeline)]
+        proposing = [replica for replica in asked.values() if not len(replica.pipeline)] if len(asked) > 1 else []
         self._granted = proposing if len(proposing) > 1 else []
         self._hold_until_ms = now_ms + HOLD_MS
 

@@ -65,7 +65,8 @@ def free_names(
     claim = request.claim
     assert claim is not None
     if claim.listed_ts:
-        offered = (name for name in request.names if name > after and _is_free(reader, claim, name, ts, region_end))
+        # A compiled generator expression would also check the names beyond the limit.
+        offered = filter(lambda name: name > after and _is_free(reader, claim, name, ts, region_end), request.names)
         return tuple(islice(offered, claim.limit))
     end = prefix + name_at(Ts(end_of_step(ts) + 1))
     start, end = prefix + after + b"\0", min(end, region_end or end)

@@ -2,8 +2,8 @@
 
     python -m ops.wheel.check [FILE...]      the default is all compiled modules
 
-mypyc reports all errors while it builds its intermediate representation, and spends most of its time later. It has no
-option to stop there, so this program calls its first phases.
+mypyc reports all errors while it builds its intermediate representation. Stopping there saves a third of its time, but
+it has no option for that, so this program calls its first phases.
 """
 
 import os

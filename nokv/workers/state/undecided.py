@@ -95,4 +95,9 @@ class UndecidedTxns:
     ) -> Iterator[tuple[bytes, bytes]]:
         """See Reader."""
         pairs = self._reader.scan(cf, start, end, reverse=reverse)
-        return ((key, with_min_commit_ts(raw, self._min_commit_ts)) for key, raw in pairs) if cf is _LOCK else pairs
+        return self._pushed_locks(pairs) if cf is _LOCK else pairs
+
+    def _pushed_locks(self, pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+        # A compiled generator expression would read all locks of the range at once.
+        for key, raw in pairs:
+            yield key, with_min_commit_ts(raw, self._min_commit_ts)

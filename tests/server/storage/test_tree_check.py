@@ -96,6 +96,7 @@ def test_a_file_that_passes_the_check_has_all_its_records(stored, place, way):
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.pure_python
 def test_commits_and_compactions_between_the_steps_are_not_taken_for_damage(stored, monkeypatch, seed):
     monkeypatch.setattr(tree_check, "STEP_S", 0)
     (file, model, _earlier), random = stored, Random(seed)
@@ -114,6 +115,7 @@ def test_commits_and_compactions_between_the_steps_are_not_taken_for_damage(stor
         assert step > 12
 
 
+@pytest.mark.pure_python
 def test_a_check_that_every_step_interrupts_with_a_commit_reaches_the_last_record(stored, monkeypatch):
     monkeypatch.setattr(tree_check, "STEP_S", 0)
     file, model, _earlier = stored

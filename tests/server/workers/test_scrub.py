@@ -115,6 +115,7 @@ def test_a_difference_lasts_until_all_replicas_are_equal() -> None:
 
 
 @pytest.mark.parametrize(("absent", "right"), [(2, 1), (1, 2)], ids=["in a later term", "in the same term"])
+@pytest.mark.pure_python  # compiled objects cannot be copied
 def test_a_replica_keeps_committed_writes_that_its_leader_lacks(absent: int, right: int) -> None:
     cluster = filled(NodeConfig(raft=RaftSection(log_retain_entries=16, log_lag_entries_max=32)))
     third = cluster.stores[StoreId(3)]

@@ -143,6 +143,8 @@ def _shifts_of_parts(
         # second split.
         shares = (0.5, 0.25) if region.peak_us_per_s >= 2 * SPLIT_COST_MIN * busy else (0.5,)
         for shift in (shift for share in shares for shift in loads.shifts(source, region, load, share=share)):
+            if shift.target in view.unmeasured:
+                continue  # a worker that has just got a replica, or will get one, only seems to have room
             is_worth_it = shift.target.store == source.store or cost >= OTHER_NODE_FACTOR * busy
             if is_worth_it and _will_be_made(shift, settings) and loads.gain(shift) >= SPLIT_GAIN_MIN * cost:
                 yield shift

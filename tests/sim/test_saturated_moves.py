@@ -6,7 +6,13 @@ from itertools import count
 import pytest
 from msgspec import structs
 
-from nokv.workers.state.state_machine import RegionStateMachine
+from nokv import AsyncClient
+from nokv.proto.ids import RegionId
+from nokv.proto.replication.command import Origin
+from nokv.storage.engine import Engine
+from nokv.workers.replica_host import ReplicaHost
+from nokv.workers.state.state_machine import RegionStateMachine, Result
+from tests.sim.environment.process import LoopProcess
 from tests.sim.options import MS
 from tests.sim.scaling import CROWD_SEAT, draw_cluster
 from tests.sim.world import World, run
@@ -22,7 +28,7 @@ class SaturatedWorld(World):
 
     compare_every_us = 10_000 * MS
 
-    def __init__(self, seed, *, leads, target_factor):
+    def __init__(self, seed: int, *, leads: bool, target_factor: int) -> None:
         options = draw_cluster(seed, stores=3, workers=2)
         schedule = structs.replace(options.config.schedule, split_by_load=False, balance_workers=False)
         raft = structs.replace(options.config.raft, snapshot_piece_bytes=32 << 10)  # a long copy leaves a backlog
@@ -30,30 +36,30 @@ class SaturatedWorld(World):
         super().__init__(structs.replace(options, config=config), None)
         self._leads = leads
         self._target_factor = target_factor
-        self._costs = {}
-        self.longest_call_us = self.paused_us = self.pauses = 0
+        self._costs: dict[Engine, tuple[LoopProcess, int]] = {}
+        self.paused_us = self.pauses = 0
 
-    def charge(self, engine, size_bytes):
+    def charge(self, engine: Engine, size_bytes: int) -> None:
         if engine in self._costs:
             process, us_per_byte = self._costs[engine]
-            process.stall_us += int(size_bytes * us_per_byte)
+            process.stall_us += size_bytes * us_per_byte
 
-    def _run_faults(self):
+    def _run_faults(self) -> None:
         work = self.loop.create_task(self._move(self.clients.connect(CROWD_SEAT, 5), self.clients.connect(96, 90)))
         self.loop.run_until(work.done, until_us=self.loop.now_us + 120_000 * MS)
         work.result()
 
-    async def _move(self, client, admin):
+    async def _move(self, client: AsyncClient, admin: AsyncClient) -> None:
         await admin.put_many({b"old:%d" % number: VALUE for number in range(800)})
         await asyncio.sleep(6)  # until a checkpoint of each replica has these records
         (route,) = await admin.cluster.regions()
         region_id = route.region.id
         store_id = route.leader_store if self._leads else route.leader_store % 3 + 1
-        for node in self.cluster.nodes.values():
+        for node in self.cluster.nodes:
             for process in self._workers(node):
                 factor = 1 if process.core.host.replicas else self._target_factor
                 self._costs[process.core.engine] = process, US_PER_BYTE * factor
-        hosts = [process.core.host for process in self._workers(self.cluster.nodes[store_id])]
+        hosts = [process.core.host for process in self._workers(store_id)]
         target = next(index for index, host in enumerate(hosts) if not host.replicas)
 
         async with asyncio.TaskGroup() as tasks:
@@ -66,20 +72,18 @@ class SaturatedWorld(World):
             assert hosts[target].replicas[region_id].leads == self._leads
             self._costs.clear()
 
-    @staticmethod
-    def _workers(node):
+    def _workers(self, store_id: int) -> list[LoopProcess]:
+        node = self.cluster.nodes[store_id]
         workers = [process for process in node.processes() if process.name.startswith("worker")]
         return sorted(workers, key=lambda process: process.name)
 
-    async def _write(self, client, writer):
+    async def _write(self, client: AsyncClient, writer: int) -> None:
         for number in count():
             if not self._costs:
                 return
-            began_us = self.loop.now_us
             await client.put(b"new:%d:%d" % (writer, number), VALUE)
-            self.longest_call_us = max(self.longest_call_us, self.loop.now_us - began_us)
 
-    async def _watch_pauses(self, hosts, region_id):
+    async def _watch_pauses(self, hosts: list[ReplicaHost], region_id: RegionId) -> None:
         was_paused = False
         while self._costs:
             replicas = [host.replicas[region_id] for host in hosts if region_id in host.replicas]
@@ -93,11 +97,13 @@ class SaturatedWorld(World):
 @pytest.mark.pure_python
 @pytest.mark.parametrize("target_factor", [1, 2])
 @pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
-def test_a_saturated_replica_moves_with_one_short_pause_and_no_failed_call(monkeypatch, leads, target_factor):
+def test_a_saturated_replica_moves_with_one_short_pause_and_no_failed_call(
+    monkeypatch: pytest.MonkeyPatch, leads: bool, target_factor: int
+) -> None:
     world = SaturatedWorld(1, leads=leads, target_factor=target_factor)
     apply = RegionStateMachine.apply
 
-    def slow_apply(machine, origin, data, *, answer):
+    def slow_apply(machine: RegionStateMachine, origin: Origin, data: bytes, *, answer: bool) -> list[Result]:
         world.charge(machine._engine, len(data))
         return apply(machine, origin, data, answer=answer)
 

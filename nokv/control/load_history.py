@@ -14,14 +14,16 @@ Group 0's leader passes each view of the cluster through `LoadHistory.annotate`,
 Changes are found by comparing views, so changes by administrators and by failures count too.
 """
 
-from collections.abc import Set
+from collections.abc import Iterable, Iterator, Set
 from typing import Final
 
 from msgspec.structs import replace
 
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView, Worker
+from nokv.control.operations import OperationPlan
 from nokv.control.schedulers.worker_loads import WorkerLoads, cool_us_per_s
+from nokv.control.steps import MoveToWorker
 from nokv.control.work import Work, select
 from nokv.proto.ids import RegionId
 
@@ -58,13 +60,16 @@ class LoadHistory:
         return not self._peaks
 
     def annotate(
-        self, view: ClusterView, pending: Set[RegionId], settings: ScheduleSection, now_ms: int
+        self, view: ClusterView, pending: Iterable[OperationPlan], settings: ScheduleSection, now_ms: int
     ) -> Work[ClusterView]:
-        """Record a view, and return it with its history. `pending` has the regions with a pending operation."""
+        """Record a view, and return it with its history. `pending` has the plans of the pending operations."""
         before = self._peaks
         view = yield from self._update_peaks(view, settings, now_ms)
         lasting = yield from select(before, lambda id_: id_ in self._peaks or id_ not in view.regions)
-        yield from self._update_roles(view, set(lasting), pending, now_ms)
+        yield from self._update_roles(view, set(lasting), now_ms)
+        for plan in pending:
+            if plan.region_id in self._peaks:
+                self._changed_ms.update(dict.fromkeys(_changed_workers(plan, view), now_ms))
         self._changed_ms = {one: at for one, at in self._changed_ms.items() if now_ms - at < settings.cooldown_ms}
         if self._changed_ms:
             self._rests_from_ms = now_ms + REST_COOLDOWNS * settings.cooldown_ms
@@ -96,9 +101,7 @@ class LoadHistory:
         self._seen_ms = now_ms
         return replace(view, regions=regions)
 
-    def _update_roles(
-        self, view: ClusterView, lasting: Set[RegionId], pending: Set[RegionId], now_ms: int
-    ) -> Work[None]:
+    def _update_roles(self, view: ClusterView, lasting: Set[RegionId], now_ms: int) -> Work[None]:
         """Find the workers whose replicas have changed.
 
         Only replicas with significant load are tracked, so a replica also appears or disappears when its load rises or
@@ -118,9 +121,24 @@ class LoadHistory:
             yield
             new = roles.get(worker, set())
             old = self._roles.pop(worker, set())
-            if any(role[0] in lasting for role in new ^ old) or any(role[0] in pending for role in new):
+            if any(role[0] in lasting for role in new ^ old):
                 self._changed_ms[worker] = now_ms
         self._roles = roles
+
+
+def _changed_workers(plan: OperationPlan, view: ClusterView) -> Iterator[Worker]:
+    """The workers whose load a plan will change.
+
+    A move within a node changes nothing on other nodes. If it counted there, a worker with the replicas of many regions
+    would never be measured, and so never be relieved.
+    """
+    targets = [Worker(step.store, step.worker) for step in plan.steps if isinstance(step, MoveToWorker)]
+    yield from targets
+    only_moves = len(targets) == len(plan.steps)
+    store_ids = [target.store for target in targets] if only_moves else view.regions[plan.region_id].stores
+    for store_id in store_ids:
+        if store_id in view.stores and (load := view.stores[store_id].loads.get(plan.region_id)) is not None:
+            yield Worker(store_id, load.worker_id)
 
 
 def _cost(region: RegionView) -> float:

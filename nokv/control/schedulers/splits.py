@@ -12,6 +12,8 @@ overloaded, no whole replica can move instead, and another worker has room for a
 - Calls that span two regions need more CPU time. So a split by load cuts through a structure only if other workers can
   take this added load. nokv.control.split_trials checks the result. A hot partition first gets a region of its own. A
   queue stays whole, because all its calls use its first or its last keys.
+- Every replica pays for the smaller entries after a split. So a region is not split for one worker while an overloaded
+  worker of another node waits to move its replica.
 - The new regions are measured before they are split again, so there are no unnecessary splits.
 """
 
@@ -95,15 +97,17 @@ def split_by_load(view: ClusterView, settings: ScheduleSection) -> Work[list[Ope
     if not ready or not (settings.balance_workers or settings.balance_leaders) or is_upgrading(view, settings):
         return []
     loads = WorkerLoads(view, settings)
+    sources = [worker for worker in loads.overloaded() if worker in ready]
+    to_move = (yield from _regions_to_move(sources, loads)) if settings.balance_workers else set()
     taken = set[RegionId]()
     plans: list[OperationPlan] = []
-    for source in filter(ready.__contains__, loads.overloaded()):
+    for source in sources:
         if len(plans) >= BATCH:
             break
         yield
         if (yield from _is_relieved_by_moves(source, loads, taken, settings)):
             continue
-        shifts = _shifts_of_parts(source, view, loads, taken, settings)
+        shifts = _shifts_of_parts(source, view, loads, taken | to_move, settings)
         shift = max(shifts, key=lambda one: (loads.gain(one) / one.effort, -one.region.id), default=None)
         if shift is not None:
             ours = format_cores(loads.costs[source])
@@ -114,6 +118,16 @@ def split_by_load(view: ClusterView, settings: ScheduleSection) -> Work[list[Ope
             loads.apply(shift)  # so that later plans do not count on the same spare CPU time of the target
             taken.add(shift.region.id)
     return plans
+
+
+def _regions_to_move(sources: list[Worker], loads: WorkerLoads) -> Work[set[RegionId]]:
+    """The regions whose move within a node would relieve one of these workers."""
+    found = set[RegionId]()
+    for source in sources:
+        for shifts in useful_shifts(source, loads, set()):
+            yield
+            found.update(shift.region.id for shift in shifts if shift.target.store == source.store)
+    return found
 
 
 def _is_relieved_by_moves(

@@ -241,7 +241,7 @@ class SchedulerDriver:
         if (yield from self._can_skip(queue, settings, now_ms)):
             return
         self._next_check_ms = now_ms + max(settings.interval_ms, INTERVAL_MS_PER_REGION * len(self._state.directory))
-        pending = {operation.plan.region_id for operation in queue.pending()}
+        pending = [operation.plan for operation in queue.pending()]
         view = yield from self._history.annotate((yield from self._view(now_ms)), pending, settings, now_ms)
         view = yield from self._trials.annotate(view, settings, now_ms)
         self._skip_until_ms = now_ms + (yield from self._pause_ms(view, settings))

@@ -267,7 +267,7 @@ class Model:
             for id_, store in self.stores.items():
                 if store.last_move_age_ms < INFINITE_MS:
                     self.stores[id_] = msgspec.structs.replace(store, last_move_age_ms=store.last_move_age_ms + TICK_MS)
-            pending = {operation.plan.region_id for operation in queue.pending()}
+            pending = [operation.plan for operation in queue.pending()]
             view = finish(self._history.annotate(self._measured(), pending, settings, self.now_ms))
             for name in names:
                 for wanted in finish(SCHEDULERS[name](finish(queue.expected_view(view)), settings)):

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from nokv.config import MIB, ScheduleSection
 from nokv.control.cluster_view import StoreView
 from nokv.control.load_history import LoadHistory
-from nokv.control.operations import Operation
+from nokv.control.operations import Operation, OperationPlan
 from nokv.control.schedulers import SCHEDULERS, configured_on
 from nokv.control.schedulers.splits import split_by_load
 from nokv.control.steps import MoveToWorker, Replace, Step, TransferLeader, request_for, step_fault
@@ -44,6 +44,19 @@ def test_a_saturated_node_gets_one_region_for_each_worker() -> None:
     run(model, 120, rest=40)
     assert costs(model) == pytest.approx([0.8] * 8)
     assert len(model.regions) == 8
+
+
+def test_a_pending_move_outdates_the_loads_of_its_source_and_target_but_not_those_of_other_nodes() -> None:
+    model = Model(1, stores=3, regions=1, replicas=3, workers=2)
+    model.spots = [(0.0, 1.0, CORE)]
+    view = model.view()
+    (load,) = view.stores[StoreId(2)].loads.values()
+    move = MoveToWorker(StoreId(2), WorkerId(1 - load.worker_id))
+    plan = OperationPlan(OperationKind.MOVE_WORKER, load.region_id, (move,), "balance-workers", "")
+
+    annotated = finish(LoadHistory().annotate(view, [plan], ScheduleSection(), 1000))
+
+    assert annotated.unmeasured == {(2, 0), (2, 1)}
 
 
 def test_a_load_uses_no_more_workers_than_it_keeps_busy() -> None:

@@ -6,11 +6,13 @@ from msgspec.structs import replace
 from nokv.config import MIB, ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView, StoreView, Worker
 from nokv.control.load_history import LoadHistory
+from nokv.control.operations import OperationPlan
 from nokv.control.schedulers.merges import merge_small
 from nokv.control.schedulers.splits import split_by_load
 from nokv.control.split_trials import SplitTrials
+from nokv.control.steps import TransferLeader
 from nokv.proto.ids import RegionId, StoreId, WorkerId
-from nokv.proto.placement.scheduling import RegionLoad
+from nokv.proto.placement.scheduling import OperationKind, RegionLoad
 from tests.server.control.builders import finish, region
 
 STORE, KEY = StoreId(1), b"_table/t/r/5"
@@ -22,7 +24,7 @@ class Node:
     def __init__(self, key: bytes = KEY, workers: int = 4, multi_key_percent: int = 100) -> None:
         self.key, self.workers, self.multi_key_percent = key, workers, multi_key_percent
         self.settings, self.size_bytes = ScheduleSection(), MIB
-        self.multi_partition_percent, self.pending = 100, set[RegionId]()
+        self.multi_partition_percent, self.pending = 100, list[OperationPlan]()
         self.history, self.trials, self.now_ms = LoadHistory(), SplitTrials(), 0
 
     def _view(self, parts: int, cores: float, served: tuple[float, ...]) -> ClusterView:
@@ -112,9 +114,9 @@ def test_a_border_that_no_call_crosses_stays_when_the_load_gets_more_expensive()
 def test_a_split_is_not_judged_while_its_part_is_being_moved() -> None:
     node = Node()
     assert node.plans(1) == SPLIT
-    node.pending = {RegionId(2)}
+    node.pending = [OperationPlan(OperationKind.TRANSFER_LEADER, RegionId(2), (TransferLeader(StoreId(2)),), "", "")]
     assert node.plans(2, minutes=3) == []
-    node.pending = set()
+    node.pending = []
     assert node.plans(2) == MERGE
 
 

@@ -15,6 +15,7 @@ from nokv.config import KIB, MIB
 from nokv.proto.ids import LogIndex
 from nokv.workers.fairness.backpressure import WriteCredit
 from nokv.workers.replica.replica import Replica
+from nokv.workers.replica.states import State
 
 REST_MS_MAX: Final = 250
 """The replica stops when the target can apply the rest in this time. A leader needs about as long for its own part."""
@@ -29,6 +30,8 @@ BURST_BYTES: Final = 256 * KIB
 """A follower's target gains if its backlog shrinks by GAIN_MIN of the applied bytes, apart from a burst of writes."""
 HANGS_MS: Final = 1500
 """Writes do not wait for a target whose answer is overdue by this time, because clients give up after 5 s."""
+STUCK_MS: Final = 10_000
+"""A leader that applies nothing for this time tries to stop anyway. Its move then ends, and other moves can begin."""
 
 
 class CatchUp:
@@ -69,15 +72,16 @@ class CatchUp:
         if self._rest_bytes() > self._first_rest_bytes + BURST_BYTES - GAIN_MIN * self._applied_bytes:
             self.apply_limit = sent
 
-    @property
-    def has_little_left(self) -> bool:
-        """Whether the target can apply the rest within a short pause."""
+    def is_complete(self, now_ms: int) -> bool:
+        """Whether the target can apply the rest within a short pause, or waiting does not make the rest smaller."""
+        if self._applied == self._replica.applied and now_ms - self._answered_ms >= STUCK_MS:
+            return True
         return self._rest_bytes() <= max(REST_BYTES_MIN, REST_MS_MAX * self._bytes_per_ms())
 
     def _rest_bytes(self) -> int:
         """What the target would still have to apply if the replica refused all requests from now on."""
         replica = self._replica
-        if replica.leads:
+        if replica.leads and replica.state is State.RUNNING:  # otherwise a merge or its removal blocks its entries
             return replica.log.bytes_behind(self._applied) + replica.proposals.waiting_bytes
         last = replica.applied if self.apply_limit is None else self.apply_limit
         return replica.log.bytes_between(self._applied, last)

@@ -418,7 +418,7 @@ class WorkerMoves(Job):
         try:
             outgoing.check()
             outgoing.open()
-            if not (outgoing.is_paused or outgoing.may_stop):
+            if not (outgoing.is_paused or outgoing.may_stop(now_ms)):
                 outgoing.help_target(now_ms)
                 return
             if not outgoing.try_stop(now_ms):

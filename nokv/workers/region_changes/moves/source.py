@@ -345,10 +345,9 @@ class OutgoingCopy:
         if self._catch_up is not None:
             self._catch_up.help_target(LogIndex(self._next_entry - 1), now_ms)
 
-    @property
-    def may_stop(self) -> bool:
+    def may_stop(self, now_ms: int) -> bool:
         """Whether little is left to send and to apply, so that the pause will be short."""
-        return self._caught_up and self._catch_up is not None and self._catch_up.has_little_left
+        return self._caught_up and self._catch_up is not None and self._catch_up.is_complete(now_ms)
 
     def try_stop(self, now_ms: int) -> bool:
         """Let the last requests of a leader end. Returns True when the replica may be stopped.

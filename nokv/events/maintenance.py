@@ -57,11 +57,11 @@ OLD_FILES_DELETED: Final = _repair(
     "damaged_files_deleted", "warning", "deleting {path}, because only {free_bytes} bytes are free"
 )
 
+COMPACTION_DUE: Final = _compaction("compaction_due", "info", "a compaction is due: {cause}")
 COMPACTION_BEGUN: Final = _compaction(
     "compaction_begun",
     "info",
     "compacting the data file of {file_mib} MiB; its records need about {records_mib} MiB",
-    details=("cause",),
 )
 COMPACTION_BLOCKED: Final = _compaction(
     "compaction_blocked", "warning", "the data file cannot be compacted yet: {cause}"
@@ -74,5 +74,4 @@ COMPACTION_ENDED: Final = _compaction(
     "compaction_ended",
     "info",
     "compacted the data file from {before_mib} MiB to {after_mib} MiB in {duration_s:.1f} s",
-    details=("duration_ms", "freed_bytes"),
 )

@@ -262,12 +262,12 @@ class Compactor(Job):
         run = self._run = _Run(policy.use, commands.open, now_ms, is_automatic=is_due)
         self._host.meter.compacting = 1
         self._space_deadline_ms = self._next_fill_ms = self._next_warning_ms = 0
+        log_event(log, maintenance.COMPACTION_DUE, cause=self._cause(run))
         log_event(
             log,
             maintenance.COMPACTION_BEGUN,
             file_mib=policy.use.file_bytes // MIB,
             records_mib=policy.copy_bytes // MIB,
-            cause=self._cause(run),
         )
         self._work(run, now_ms)
         return True
@@ -406,16 +406,13 @@ class Compactor(Job):
             return
         self._policy.compacted(took_ms, now_ms)
         meter.compactions += 1
-        freed_bytes = max(run.before.file_bytes - file_bytes, 0)
-        meter.compacted_bytes += freed_bytes
+        meter.compacted_bytes += max(run.before.file_bytes - file_bytes, 0)
         log_event(
             log,
             maintenance.COMPACTION_ENDED,
             before_mib=run.before.file_bytes // MIB,
             after_mib=file_bytes // MIB,
             duration_s=took_ms / 1000,
-            duration_ms=took_ms,
-            freed_bytes=freed_bytes,
         )
 
 

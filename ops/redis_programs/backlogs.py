@@ -1,7 +1,7 @@
 """Lets RQ, BullMQ and single commands clear backlogs on a node with default settings, and times GETs of another key.
 
 Exit code: 0 if all steps have passed and no median GET took more than 5 times as long as on the idle node (25 times
-during a large command on a sorted set), 3 if not, 77 if a tool is missing.
+during a large ZADD), 3 if not, 77 if a tool is missing.
 """
 
 import argparse
@@ -30,8 +30,7 @@ PROGRAMS: Final = {
 }
 """Each takes a port and a number of jobs. It prints the name of a step before the step, and an empty line after it."""
 SLOWDOWN_MAX: Final = 5
-SORTED_SET_STEPS: Final = ("ZADD", "ZUNIONSTORE", "ZREMRANGEBYRANK")
-SORTED_SET_SLOWDOWN_MAX: Final = 25
+ZADD_SLOWDOWN_MAX: Final = 25
 """Guards the delay in docs/performance.md. Giving GETs precedence would make large commands miss their timeouts."""
 PAUSE_S: Final = 0.02
 TIMEOUT_S: Final = 1800
@@ -59,7 +58,7 @@ def run(name: str, jobs: int, port: int) -> bool:
             while not select.select([program.stdout], [], [], 0)[0]:
                 times_ms.append(get_ms(db))
             program.stdout.readline()
-            slowdown_max = SORTED_SET_SLOWDOWN_MAX if step.startswith(SORTED_SET_STEPS) else SLOWDOWN_MAX
+            slowdown_max = ZADD_SLOWDOWN_MAX if step.startswith("ZADD") else SLOWDOWN_MAX
             passed &= len(times_ms) < 10 or median(times_ms) <= slowdown_max * idle_ms  # a few GETs have no median
             gets = f"median {median(times_ms):.2f} ms, longest {max(times_ms):.0f} ms, idle {idle_ms:.2f} ms"
             print(f"{name}: {step}: {time.monotonic() - began_s:.1f} s; GET: {gets}", flush=True)

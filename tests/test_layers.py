@@ -72,7 +72,7 @@ ALLOWED: dict[str, frozenset[str]] = {
     "raft": frozenset({"proto"}),
     "region": frozenset({"proto"}),
     "access": frozenset({"proto", "region.structures", "settings.units"}),
-    "storage": frozenset({"events", "runtime.fault_sites", "runtime.files", "proto", "raft.errors", "raft.storage"}),
+    "storage": frozenset({"events", "runtime.fault_sites", "runtime.files", "proto", "raft.errors", "raft.sizes"}),
     "mvcc": frozenset({"proto", "storage.engine", "storage.keys"}),
     "control": frozenset({"proto", "config", "region", "runtime.backoff", "storage.engine", "storage.keys"}),
     "workers": SERVER,

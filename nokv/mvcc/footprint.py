@@ -10,8 +10,6 @@ from collections.abc import Sequence
 from operator import attrgetter
 from typing import Final, assert_never
 
-from msgspec import Struct
-
 from nokv.mvcc.records import NO_TS
 from nokv.proto import kv
 from nokv.proto.ids import LATEST, Ts, start_of_step
@@ -34,46 +32,62 @@ _op: Final = attrgetter("op")
 _span: Final = attrgetter("key", "end")
 
 
-class Footprint(Struct, gc=False):
+class Footprint:
     """A request, together with the facts that a leader needs before the request is evaluated."""
 
-    request: kv.KvRequest
-    keys: tuple[bytes, ...] = ()
-    """The keys that the request reads or writes."""
-    read_ts: Ts = NO_TS
-    """The timestamp at which the request reads, or 0.
+    def __init__(
+        self,
+        request: kv.KvRequest,
+        keys: tuple[bytes, ...] = (),
+        read_ts: Ts = NO_TS,
+        commit_ts: Ts = NO_TS,
+        bounds: tuple[bytes, bytes] | None = None,
+        *,
+        spans: Sequence[kv.Span] = (),
+        observes: bool = True,
+        has_snapshot: bool = True,
+        calls: int = 1,
+        size: int = 1,
+        page: int = 0,
+        work: int = 1,
+    ) -> None:
+        self.request = request
+        self.keys = keys
+        """The keys that the request reads or writes."""
+        self.read_ts = read_ts
+        """The timestamp at which the request reads, or 0.
 
-    The leader assigns only higher commit timestamps afterwards. Writes have a read timestamp too, because the result of
-    a check or of a delete_range must remain valid at start_ts.
-    """
-    commit_ts: Ts = NO_TS
-    """The commit timestamp in the request, or a lower bound for the commit timestamp. 0 if the request has neither."""
-    bounds: tuple[bytes, bytes] | None = None
-    """The range that the request reads or writes. An empty end means the end of the region."""
-    spans: Sequence[kv.Span] = ()
-    """Further keys and ranges that the request depends on."""
+        The leader assigns only higher commit timestamps afterwards. Writes have a read timestamp too, because the
+        result of a check or of a delete_range must remain valid at start_ts.
+        """
+        self.commit_ts = commit_ts
+        """The commit timestamp in the request, or a lower bound for it. 0 if the request has neither."""
+        self.bounds = bounds
+        """The range that the request reads or writes. An empty end means the end of the region."""
+        self.spans = spans
+        """Further keys and ranges that the request depends on."""
 
-    observes: bool = True
-    """Whether the request depends on the data at `read_ts`.
+        self.observes = observes
+        """Whether the request depends on the data at `read_ts`.
 
-    A write without this dependency, such as a blind put, commits above all existing versions.
-    """
-    has_snapshot: bool = True
-    """Whether the client has read a snapshot at start_ts.
+        A write without this dependency, such as a blind put, commits above all existing versions.
+        """
+        self.has_snapshot = has_snapshot
+        """Whether the client has read a snapshot at start_ts.
 
-    If not, start_ts only identifies the write and does not show how old the write is.
-    """
-    refreshes: bool = False
-    """Whether applying the write also checks that the transaction's reads are unchanged (refresh.py)."""
+        If not, start_ts only identifies the write and does not show how old the write is.
+        """
+        self.refreshes = False
+        """Whether applying the write also checks that the transaction's reads are unchanged (refresh.py)."""
 
-    calls: int = 1
-    """The number of client calls in the request. A client combines the calls of concurrent tasks into one request."""
-    size: int = 1
-    """The number of keys or items that the request names."""
-    page: int = 0
-    """The number of keys that the request may find in its range."""
-    work: int = 1
-    """The cost of applying a write, in keys. A small request can cause much work."""
+        self.calls = calls
+        """The number of client calls in the request. A client combines the calls of concurrent tasks."""
+        self.size = size
+        """The number of keys or items that the request names."""
+        self.page = page
+        """The number of keys that the request may find in its range."""
+        self.work = work
+        """The cost of applying a write, in keys. A small request can cause much work."""
 
     def names(self, key: bytes) -> bool:
         """Whether the request reads or writes a key."""

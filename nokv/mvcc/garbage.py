@@ -173,7 +173,8 @@ def _due_alone(stored: bytes, raw: bytes) -> Ts:
     """The safe point from which a commit record is garbage even if no newer version replaces it."""
     if is_permanent_put(raw):
         return NEVER
-    return Ts(min(max(decode_ts(stored) + 1, ts_of(expiry_of(raw))), NEVER))
+    expire_ms = expiry_of(raw)
+    return Ts(min(max(decode_ts(stored) + 1, ts_of(expire_ms) if expire_ms else 0), NEVER))
 
 
 def _due_of_commits(oldest: list[_Record]) -> Ts:

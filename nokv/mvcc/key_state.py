@@ -99,7 +99,8 @@ def read_key_state(reader: Reader, key: bytes, start_ts: Ts) -> KeyState:
     encoded = encode_key(key)
     raw_lock = reader.get(_LOCK, encoded)
     lock = None if raw_lock is None else decode_lock(raw_lock)
-    newest = seek_commit(reader, encoded, LATEST)
+    found = reader.seek(_WRITE, encoded)
+    newest = found if found is not None and found[0].startswith(encoded) else None
     newest_ts = NO_TS if newest is None else decode_ts(newest[0])
     is_undecided = lock is not None and lock.start_ts == start_ts
     outcome = None if is_undecided else outcome_of(reader, encoded, start_ts, newest_ts)
@@ -117,17 +118,15 @@ def committed_keys(reader: Reader, keys: Sequence[bytes], start_ts: Ts, commit_t
     """
     started = encode_ts(start_ts)
     newer: dict[bytes, bool] = {}
-    seek_key = reader.seek_key
-    get = reader.get
     for key in keys:
-        newest = seek_key(_WRITE, key)
+        newest = reader.seek_key(_WRITE, key)
         own = key + started
         # Newer timestamps sort first. So the newest commit is above start_ts if its key sorts before (key, start_ts).
         if newest is not None and newest.startswith(key):
             is_newer = newer[key] = newest < own
             if is_newer and (decode_ts(newest) >= commit_ts or _first_commit_above(reader, key, start_ts) is not None):
                 return None
-        if get(_LOCK, key) is not None or get(_DEFAULT, own) is not None:
+        if reader.get(_LOCK, key) is not None or reader.get(_DEFAULT, own) is not None:
             return None
     return newer
 

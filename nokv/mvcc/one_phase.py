@@ -32,12 +32,11 @@ from nokv.mvcc.limits import APPLY_LIMITS, ApplyLimits
 from nokv.mvcc.records import (
     NO_TS,
     SHORT_VALUE_BYTES_MAX,
-    CommitRecord,
     WriteKind,
-    encode_commit,
     encode_put,
     encode_raised_record,
     encode_value_record,
+    encode_without_value,
 )
 from nokv.mvcc.refresh import RefreshRefusal, refresh
 from nokv.mvcc.two_phase.commit import expiry_ms
@@ -99,11 +98,12 @@ def one_phase(
     `start_of_step(commit_ts)`.
     """
     assert commit_ts > request.start_ts
-    write = request if isinstance(request, ConditionalWriteRequest) else ConditionalWriteRequest(*astuple(request))
-    start_ts = write.start_ts
-    commit_ts = max(commit_ts, write.min_commit_ts)
-    if are_short_puts(write) and start_ts >= safe_point and commit_short_puts(engine, write, commit_ts, limits):
+    start_ts = request.start_ts
+    commit_ts = max(commit_ts, request.min_commit_ts)
+    if are_short_puts(request) and start_ts >= safe_point and commit_short_puts(engine, request, commit_ts, limits):
         return OnePhaseReply(commit_ts)
+
+    write = request if isinstance(request, ConditionalWriteRequest) else ConditionalWriteRequest(*astuple(request))
     if isinstance(request, ConditionalWriteRequest) and (write.reads or write.conditions):
         # The reads and conditions are known to hold only up to the oracle's next timestamp after commit_ts
         # (proto.ids.TS_STEP). So the commit timestamp may be raised only as long as it stays below that timestamp.
@@ -257,7 +257,7 @@ def write_commit(
         record = encode_put(start_ts, value, raised=raised, expire_ms=expire_ms)
     else:
         last_change = state.last_change if kind is _LOCK else NO_TS
-        record = encode_commit(CommitRecord(kind, start_ts, None, last_change, raised))
+        record = encode_without_value(kind, start_ts, last_change, raised=raised)
     engine.put(_WRITE, state.encoded + encode_ts(commit_ts), record)
     if raised:
         txn_record = encode_raised_record(commit_ts, long_value)
@@ -277,7 +277,7 @@ def are_short_puts(request: OnePhaseRequest) -> bool:
     return True
 
 
-def commit_short_puts(engine: Engine, request: ConditionalWriteRequest, commit_ts: Ts, limits: ApplyLimits) -> bool:
+def commit_short_puts(engine: Engine, request: OnePhaseRequest, commit_ts: Ts, limits: ApplyLimits) -> bool:
     """Commit the puts at `commit_ts`. Returns False if nothing was changed and the general path must check the keys.
 
     REQUIRES: are_short_puts(request), and the keys are distinct.
@@ -288,19 +288,19 @@ def commit_short_puts(engine: Engine, request: ConditionalWriteRequest, commit_t
     newer = committed_keys(engine, keys, start_ts, commit_ts if request.blind else start_ts)
     if newer is None:
         return False
-    if request.conditions:  # a key without a commit or a lock need not be read again
-        new = {mutation.key for key, mutation in zip(keys, mutations, strict=True) if key not in newer}
-        left = [
-            one for one in request.conditions if not (one.end is None and one.key in new and one.holds_for(None, 0))
-        ]
-        request = replace(request, conditions=tuple(left))
-    if _check_dependencies(engine, request, (), commit_ts, commit_ts, limits) != commit_ts:
-        return False
-    put = engine.put
+    if type(request) is not OnePhaseRequest:
+        write = request if isinstance(request, ConditionalWriteRequest) else ConditionalWriteRequest(*astuple(request))
+        if write.conditions:  # a key without a commit or a lock need not be read again
+            new = {mutations[at].key for at, key in enumerate(keys) if key not in newer}
+            left = [one for one in write.conditions if not (one.value is None and one.end is None and one.key in new)]
+            write = replace(write, conditions=tuple(left))
+        if _check_dependencies(engine, write, (), commit_ts, commit_ts, limits) != commit_ts:
+            return False
+
     committed = encode_ts(commit_ts)
-    for key, mutation in zip(keys, mutations, strict=True):
+    for at, key in enumerate(keys):
         raised = newer.get(key, False)
-        put(_WRITE, key + committed, encode_put(start_ts, mutation.value, raised=raised))
+        engine.put(_WRITE, key + committed, encode_put(start_ts, mutations[at].value, raised=raised))
         if raised:
-            put(_DEFAULT, key + encode_ts(start_ts), encode_raised_record(commit_ts, None))
+            engine.put(_DEFAULT, key + encode_ts(start_ts), encode_raised_record(commit_ts, None))
     return True

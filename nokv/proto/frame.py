@@ -332,11 +332,10 @@ def split(message: bytes) -> Iterator[Frame]:
     """
     at = 0
     size = len(message)
-    unpack = HEADER.unpack_from
     while at < size:
         if size - at < HEADER_BYTES:
             raise FrameError(f"the frame header is cut short: {size - at} of {HEADER_BYTES} bytes")
-        magic, version, kind, trace, body_bytes, deadline_ms, request_id, region_id = unpack(message, at)
+        magic, version, kind, trace, body_bytes, deadline_ms, request_id, region_id = HEADER.unpack_from(message, at)
         if magic != MAGIC:
             raise FrameError(f"bad magic {magic!r}: this is not a NoKV frame")
         if version != VERSION:

@@ -54,6 +54,7 @@ The path of a message
     membership.py    when a configuration change may be proposed, and how a node applies it
     reads.py         linearizable reads without a log entry
     log.py           stored and unstable entries as one log. storage.py has the interface to durable state
+    sizes.py         the sizes of entries, for byte limits
     peers/           progress of each peer, quorums, and the rules of configuration changes
 
 The loop of an owner whose storage writes synchronously

@@ -21,7 +21,7 @@ from nokv.raft.log import Log
 from nokv.raft.messages import AFTER_APPEND_TYPES
 from nokv.raft.peers.tracker import Tracker
 from nokv.raft.roles import Follower, Leader, ReadState, Role, RoleState
-from nokv.raft.storage import entries_bytes, payload_bytes
+from nokv.raft.sizes import entries_bytes, payload_bytes
 
 _T = MessageType
 Handler = Callable[["Raft", Message], None]

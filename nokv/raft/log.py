@@ -18,7 +18,8 @@ from nokv.proto.ids import LogIndex, Term
 from nokv.proto.raft import Entry, Snapshot
 from nokv.raft.config import Sink
 from nokv.raft.errors import Compacted, StorageReadError, Unavailable
-from nokv.raft.storage import Storage, entries_bytes, limit_entries
+from nokv.raft.sizes import entries_bytes, limit_entries
+from nokv.raft.storage import Storage
 
 
 class Unstable:

@@ -16,7 +16,7 @@ from nokv.raft import election, membership, reads, snapshot
 from nokv.raft.errors import ProposalDropped, StorageReadError
 from nokv.raft.peers.progress import Flow, Progress
 from nokv.raft.roles import Role
-from nokv.raft.storage import payload_bytes
+from nokv.raft.sizes import payload_bytes
 
 if TYPE_CHECKING:
     from nokv.raft.core import Raft
@@ -50,10 +50,9 @@ def on_proposal(raft: "Raft", message: Message) -> None:
             )
         raise ProposalDropped
     normal = EntryType.NORMAL
-    payloads = [
-        (normal, entry.data) if entry.type is normal else membership.admit(raft, entry, position)
-        for position, entry in enumerate(message.entries)
-    ]
+    payloads: list[Payload] = []
+    for position, entry in enumerate(message.entries):
+        payloads.append((normal, entry.data) if entry.type is normal else membership.admit(raft, entry, position))
     if not append(raft, payloads):
         raise ProposalDropped
     broadcast(raft)
@@ -63,8 +62,13 @@ def append(raft: "Raft", payloads: Sequence[Payload]) -> bool:
     """Append entries in this term. Returns False if too many bytes are uncommitted."""
     term = raft.term
     last = raft.log.last_index()
-    entries = [Entry(term, LogIndex(last + place), kind, data) for place, (kind, data) in enumerate(payloads, 1)]
-    if not _reserve_uncommitted(raft, payload_bytes(entries)):
+    entries: list[Entry] = []
+    size_bytes = 0
+    for kind, data in payloads:
+        last = LogIndex(last + 1)
+        entries.append(Entry(term, last, kind, data))
+        size_bytes += len(data)
+    if not _reserve_uncommitted(raft, size_bytes):
         return False
     # The leader's own copy counts toward the quorum only when it is durable. At that point the leader sends an
     # acknowledgement to itself.

@@ -14,7 +14,7 @@ from typing import Final
 from nokv.proto.ids import LogIndex, RegionId, Term
 from nokv.proto.raft import ConfState, Entry, HardState, Snapshot, SnapshotMetadata
 from nokv.raft.errors import Compacted, SnapshotOutOfDate, SnapshotTemporarilyUnavailable, Unavailable
-from nokv.raft.storage import entry_bytes
+from nokv.raft.sizes import entry_bytes
 from nokv.runtime.fault_sites import site
 from nokv.storage.engine import REJOIN_REMEDY, CorruptionError
 from nokv.storage.wal.log import Wal
@@ -56,13 +56,12 @@ class RaftLog:
         snapshot_source: see SnapshotSource; may be set later.
     """
 
-    __slots__ = ("_append_record", "_group", "_wal", "region_id", "snapshot_source")
+    __slots__ = ("_group", "_wal", "region_id", "snapshot_source")
 
     def __init__(self, wal: Wal, region_id: RegionId, snapshot_source: SnapshotSource = no_snapshot) -> None:
         self.region_id: Final = region_id
         self.snapshot_source = snapshot_source
         self._wal: Final = wal
-        self._append_record: Final = wal.append
         self._group: Final = wal.group(region_id)
 
     # ---- Raft's Storage ----
@@ -110,14 +109,13 @@ class RaftLog:
         if not group.terms:
             raise Unavailable
         assert lo <= hi <= group.base_index + len(group.terms) + 1
-        cached = group.cached.get
-        if hi == lo + 1 and (entry := cached(lo)) is not None:
+        if hi == lo + 1 and (entry := group.cached.get(lo)) is not None:
             return [entry]
         found: list[Entry] = []
         used_bytes = 0
         index = lo
         while index < hi:
-            entry = cached(index)
+            entry = group.cached.get(index)
             if entry is not None:
                 run = [entry]
             elif found and used_bytes + group.place(index).length - ENTRY_OVERHEAD_BYTES >= max_bytes:
@@ -151,21 +149,21 @@ class RaftLog:
             if at != len(group.terms):
                 assert entry is entries[0] or not at, "the entries are not contiguous"
                 group.drop_from(entry.index)
-            group.add(entry.term, self._append_record(_ENTRY_RECORD, self.region_id, encode_entry(entry)))
+            group.add(entry.term, self._wal.append(_ENTRY_RECORD, self.region_id, encode_entry(entry)))
             self._wal.cache.add(group.cached, entry)
 
     def set_hard_state(self, state: HardState) -> None:
         """Save term, vote and commit. Writes no record if they are unchanged."""
         group = self._group
         if state != group.hard_state:
-            place = self._append_record(_HARD_STATE_RECORD, self.region_id, encode_hard_state(state))
+            place = self._wal.append(_HARD_STATE_RECORD, self.region_id, encode_hard_state(state))
             group.set_hard_state(state, place)
 
     def set_conf_state(self, state: ConfState) -> None:
         """Save the membership. Writes no record if it is unchanged."""
         group = self._group
         if state != group.conf_state:
-            place = self._append_record(RecordKind.CONF_STATE, self.region_id, encode_conf_state(state))
+            place = self._wal.append(RecordKind.CONF_STATE, self.region_id, encode_conf_state(state))
             group.set_conf_state(state, place)
 
     def compact(self, index: LogIndex) -> None:
@@ -176,7 +174,7 @@ class RaftLog:
         assert index <= group.last_index
         site("log.compact")
         term = self.term(index)
-        group.drop_to(index, term, self._append_record(RecordKind.COMPACTED, self.region_id, encode_base(index, term)))
+        group.drop_to(index, term, self._wal.append(RecordKind.COMPACTED, self.region_id, encode_base(index, term)))
         self._wal.cache.compact(group.cached, index)
 
     def apply_snapshot(self, metadata: SnapshotMetadata) -> None:
@@ -190,11 +188,11 @@ class RaftLog:
             raise SnapshotOutOfDate
         site("log.snapshot")
         record = encode_snapshot(index, term, state)
-        group.restart(index, term, state, self._append_record(RecordKind.SNAPSHOT, self.region_id, record))
+        group.restart(index, term, state, self._wal.append(RecordKind.SNAPSHOT, self.region_id, record))
 
     def destroy(self) -> None:
         """Forget everything about the group."""
-        self._append_record(RecordKind.DESTROYED, self.region_id, b"")
+        self._wal.append(RecordKind.DESTROYED, self.region_id, b"")
         self._wal.forget(self.region_id)
 
     # ---- sizes and checks ----

@@ -56,7 +56,7 @@ SLOW_ELECTION_FACTOR: Final = 5
 Each vote needs two syncs, one after the other.
 """
 
-_RAFT: Final = Kind.RAFT
+_RAFT: Final = int(Kind.RAFT)
 _APP: Final = MessageType.APP
 _APP_RESP: Final = MessageType.APP_RESP
 _TIMEOUT_NOW: Final = MessageType.TIMEOUT_NOW
@@ -253,7 +253,7 @@ class ReplicaHost:
     def _handle(self, replica: Replica, frame: Frame, now_ms: int) -> bool:
         if frame.kind == _RAFT:
             message = decode_message(frame.body)
-            if frame.request_id and replica.machine.region.peer(message.sender) is None:
+            if frame.request_id and message.sender not in replica.sender.members_of(replica.machine.region):
                 replica.sender.remember_store(message.sender, StoreId(frame.request_id))
             if message.type is _APP_RESP:
                 self.ranking.acknowledged(StoreId(frame.request_id), replica.region_id, message)

@@ -239,7 +239,9 @@ class Worker:
     @property
     def wants_checkpoint(self) -> bool:
         """Whether a checkpoint must begin now, because a drain or a job waits for it."""
-        return (self._drain_until_ms > 0 and self._drain_wants_checkpoint) or self.host.jobs.wants_checkpoint
+        if self._drain_until_ms > 0 and self._drain_wants_checkpoint:
+            return True
+        return bool(self.host.jobs.active) and self.host.jobs.wants_checkpoint
 
     @property
     def checkpoint_blocks_engine(self) -> bool:

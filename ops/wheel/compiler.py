@@ -25,6 +25,8 @@ LIBRARY: Final = "nokv"
 """mypyc writes all compiled code to one library, nokv__mypyc.*.so beside the package. Each compiled module has a small
 library, a shim, that refers to it. nokv/runtime/variant.py looks for this name."""
 MYPY_OPTIONS: Final = (f"--cache-dir={os.devnull}", "--follow-imports=silent")
+C_OPTIONS: Final = ("-fPIC", "-fvisibility=hidden", "-fno-plt")
+"""With hidden symbols, compiled functions call each other directly, and can be inlined."""
 
 
 def compile_modules(files: list[str], directory: Path, build: Path) -> None:
@@ -41,7 +43,7 @@ def compile_modules(files: list[str], directory: Path, build: Path) -> None:
     compiler = [
         *shlex.split(os.environ.get("CC", "cc")),
         *shlex.split(sysconfig.get_config_var("CFLAGS")),
-        "-fPIC",
+        *C_OPTIONS,
         *(f"-I{path}" for path in (*library.include_dirs, sysconfig.get_path("include"))),
         *library.extra_compile_args,
         *shlex.split(os.environ.get("CFLAGS", "")),

@@ -18,6 +18,7 @@ SERVER: Final = (
     "workers",
     "router",
     "runtime.socket_events",
+    "status.buckets",
     "status.registry",
 )
 CLIENT: Final = (
@@ -52,7 +53,6 @@ COLD: Final = (
     "region.presplit",
     "region.split",
     "region.spread",
-    "region.structures",
     "router.allow_lists",
     "router.client_hello",
     "router.refusals",
@@ -71,7 +71,6 @@ COLD: Final = (
     "workers.region_changes.merge_requests",
     "workers.region_changes.merges",
     "workers.region_changes.replica_removal",
-    "workers.region_changes.scheduler_steps",
     "workers.region_changes.splits",
     "workers.replica.conf_changes",
     "workers.replica.startup",

@@ -151,8 +151,13 @@ def encode_commit(record: CommitRecord) -> bytes:
     record.check()
     if record.kind == _PUT:
         return encode_put(record.start_ts, record.value, raised=record.raised, expire_ms=record.expire_ms)
-    head = _COMMIT.pack(record.kind | (_RAISED if record.raised else 0), record.start_ts)
-    return head + _U64.pack(record.last_change) if record.kind == _LOCKED else head
+    return encode_without_value(record.kind, record.start_ts, record.last_change, raised=record.raised)
+
+
+def encode_without_value(kind: WriteKind, start_ts: Ts, last_change: Ts, *, raised: bool) -> bytes:
+    """The bytes of a DELETE or LOCK commit. Only a LOCK stores `last_change`."""
+    head = _COMMIT.pack(kind | (_RAISED if raised else 0), start_ts)
+    return head + _U64.pack(last_change) if kind == _LOCKED else head
 
 
 def decode_commit(raw: bytes) -> CommitRecord:

@@ -189,12 +189,13 @@ class RangeIndex:
                     # is installed, because a snapshot writes the newest record first.
                     self._update_range(found, key)
             return
-        if is_lock(raw):
+        is_deleted = is_deletion(raw)
+        if not is_deleted and is_lock(raw):
             return  # a LOCK changes no value
         key = stored[:-TS_BYTES]
         # This may lower `_now` on purpose, because a scan may have set it far into the future.
         self._now = decode_ts(stored)
-        if not is_deletion(raw) and (found := self.ranges.covering(key)) is not None:
+        if not is_deleted and (found := self.ranges.covering(key)) is not None:
             self._add_expiring(found, stored)
         else:
             self._pending.append(key)
@@ -423,12 +424,13 @@ class RangeIndex:
         """The timestamp from which on a key has no value, according to its newest record. None if the value does not
         expire."""
         stored, raw = newest
-        if is_permanent_put(raw):
+        is_deleted = is_deletion(raw)
+        if not is_deleted and is_permanent_put(raw):
             return None
         commit_ts = decode_ts(stored)
         if commit_ts > self._now:
             self._now = commit_ts
-        if is_deletion(raw):
+        if is_deleted:
             return commit_ts
         version = newest_version(self._engine, stored[:-TS_BYTES], (commit_ts, decode_commit(raw)))
         if version is None:
@@ -447,7 +449,7 @@ class RangeIndex:
             part = dead[at : at + most]
             is_last = at + most >= len(dead)
             part_end = end if is_last else dead[at + most][0]
-            since = max(since for _key, since in part)
+            since = max([since for _key, since in part])
             preceding = self._add_or_extend(
                 start, part_end, since, len(part), preceding, following if is_last else None
             )

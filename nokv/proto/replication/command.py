@@ -46,10 +46,9 @@ class EntryError(ValueError):
 
 def encode_commands(origin: Origin, commands: Sequence[tuple[int, bytes]]) -> bytes:
     """The data of an entry from (commit_ts, frame bytes) pairs."""
-    pack = COMMIT_TS.pack
     parts = [encode_origin(origin)]
     for commit_ts, frame in commands:
-        parts.append(pack(commit_ts))
+        parts.append(COMMIT_TS.pack(commit_ts))
         parts.append(frame)
     return b"".join(parts)
 
@@ -99,13 +98,12 @@ def commands_of(data: bytes) -> Iterator[tuple[Ts, Frame]]:
     """
     at = ORIGIN_BYTES
     size = len(data)
-    unpack = HEADER.unpack_from
     while at < size:
         start = at + COMMAND_OVERHEAD_BYTES
         if size - start < HEADER_BYTES:
             raise EntryError(f"the command at offset {at} is cut short")
         (commit_ts,) = COMMIT_TS.unpack_from(data, at)
-        _magic, _version, kind, trace, body_bytes, deadline_ms, request_id, region_id = unpack(data, start)
+        _magic, _version, kind, trace, body_bytes, deadline_ms, request_id, region_id = HEADER.unpack_from(data, start)
         at = start + HEADER_BYTES + body_bytes
         if at > size:
             raise EntryError(f"the command's body of {body_bytes} bytes is cut short")

@@ -102,6 +102,9 @@ class Tracker:
 
     def committed(self) -> LogIndex:
         """The highest index that a quorum has stored."""
+        if len(self.progress) == len(self.config.incoming) == 1:  # the only member is the quorum
+            (only,) = self.progress.values()
+            return LogIndex(only.match)
         acked = {peer: LogIndex(progress.match) for peer, progress in self.progress.items()}
         return joint_committed(self.config.voters, acked)
 

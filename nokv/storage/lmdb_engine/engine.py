@@ -478,7 +478,7 @@ class LmdbEngine(LmdbReads):
 
     def dirty_bytes(self) -> int:
         """Upper estimate of what the next checkpoint must write."""
-        return self._bound.estimate() * self._page_bytes
+        return (self._bound.known_estimate or self._bound.estimate()) * self._page_bytes
 
     # ---- sizes ----
 

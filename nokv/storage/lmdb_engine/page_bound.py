@@ -47,12 +47,12 @@ class PageBound:
     __slots__ = (
         "_bytes",
         "_changes",
-        "_estimate",
         "_file_pages",
         "_node_max",
         "_page_bytes",
         "_shapes",
         "_whole_pages",
+        "known_estimate",
     )
 
     def __init__(self, shapes: Sequence[TreeShape], *, page_bytes: int, file_pages: int) -> None:
@@ -66,13 +66,13 @@ class PageBound:
         self._bytes = [0] * len(self._shapes)
         self._whole_pages = 0
         """Pages of large values, and pages that the deletion of adjacent keys has freed."""
-        self._estimate: int | None = None
+        self.known_estimate: int | None = None
         """The result of `estimate` until the next change. Each pass of the loop asks for it several times."""
 
     def note(self, tree: int, pair_bytes: int) -> None:
         """Count one change that puts `pair_bytes` of key and value (0: a deletion)."""
         self._changes[tree] += 1
-        self._estimate = None
+        self.known_estimate = None
         if pair_bytes > self._node_max:
             # A large value gets its own pages, and its node keeps only the key. Count an upper bound for both.
             self._whole_pages += (pair_bytes + PAGE_HEADER_BYTES) // self._page_bytes + 1
@@ -91,13 +91,13 @@ class PageBound:
             for size in pair_bytes:
                 self.note(tree, size)
         self._changes[tree] = changes + 2
-        self._estimate = None
+        self.known_estimate = None
 
     def note_deleted_run(self, tree: int, freed_pages: int) -> None:
         """Count the deletion of adjacent keys, after which the tree has `freed_pages` fewer leaves and branches."""
         self._changes[tree] += 2
         self._whole_pages += freed_pages
-        self._estimate = None
+        self.known_estimate = None
 
     def limit(self) -> int:
         """Most pages that a commit can append to the file."""
@@ -112,14 +112,15 @@ class PageBound:
 
     def estimate(self) -> int:
         """Pages that a commit writes for random keys: one leaf for each change, shared branches, new leaves."""
-        if self._estimate is not None:
-            return self._estimate
+        if self.known_estimate is not None:
+            return self.known_estimate
         pages = self._whole_pages
-        for shape, changes, changed_bytes in zip(self._shapes, self._changes, self._bytes, strict=True):
+        for tree, changes in enumerate(self._changes):
             if changes:
+                shape = self._shapes[tree]
                 pages += min(changes, shape.leaf_pages) + min(changes * max(shape.depth - 1, 0), shape.branch_pages)
-                pages += 3 * changed_bytes // (2 * self._page_bytes) + 1
-        self._estimate = pages
+                pages += 3 * self._bytes[tree] // (2 * self._page_bytes) + 1
+        self.known_estimate = pages
         return pages
 
 

@@ -52,6 +52,8 @@ _U64: Final = Layout("<Q")
 _ENTRY: Final = Layout("<QQB")
 _HARD_STATE: Final = Layout("<QQQ")
 _BASE: Final = Layout("<QQ")
+_pack_head: Final = _HEAD.pack
+_pack_u32: Final = _U32.pack
 _CONF_STATE_DECODER: Final = msgspec.msgpack.Decoder(ConfState)
 _MALFORMED: Final = (LayoutError, ValueError, msgspec.DecodeError)
 
@@ -99,9 +101,9 @@ class Head(NamedTuple):
 def encode_record(kind: RecordKind, region_id: RegionId, sequence: int, payload: bytes) -> bytes:
     """The whole record."""
     assert len(payload) <= PAYLOAD_BYTES_MAX
-    head = _HEAD.pack(len(payload), kind, region_id, sequence)
+    head = _pack_head(len(payload), kind, region_id, sequence)
     head_crc = extend(0, head)
-    return b"".join((head, _U32.pack(head_crc), payload, _U32.pack(extend(head_crc, payload))))
+    return b"".join((head, _pack_u32(head_crc), payload, _pack_u32(extend(head_crc, payload))))
 
 
 def decode_head(data: bytes, at: int) -> Head | None:

@@ -10,11 +10,10 @@ If possible, the split key does not lie inside a table, a partition, a queue or 
 from bisect import bisect_left, bisect_right
 from collections import Counter, deque
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from itertools import accumulate, chain, filterfalse, islice
 from operator import itemgetter
 from typing import Final
-
-from msgspec import Struct
 
 from nokv.mvcc.footprint import Footprint
 from nokv.proto import kv
@@ -151,7 +150,8 @@ class KeySamples:
         return [(key, reads, writes) for key, (reads, writes) in shares.items() if reads + writes >= HOT_SHARE_MIN]
 
 
-class CallSamples(Struct, gc=False):
+@dataclass
+class CallSamples:
     """The sampled calls of one region, by the kinds that RegionLoad describes."""
 
     reads: float = 0.0

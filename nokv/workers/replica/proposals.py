@@ -309,7 +309,7 @@ class Proposals:
                 self.gather_deferred()
             batch = self._next_batch()
             if self._stamped:
-                self._stamped = [write for write in self.gathered if write.prefetched]
+                self._stamped = [write for write in self.gathered if write.prefetched] if self.gathered else []
             # The writes of one pass are concurrent, so any order is correct. Sorted by start_ts, each write can commit
             # in the gap after its own start_ts (proto.ids.TS_STEP), and writes of the same key seldom need a later gap.
             batch.sort(key=_start_ts)

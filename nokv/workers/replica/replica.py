@@ -115,6 +115,8 @@ earlier through the control plane."""
 
 _AWAKE: Final = Activity.AWAKE
 _NORMAL_ENTRY: Final = EntryType.NORMAL
+_OK: Final = int(Kind.OK)
+_ERROR: Final = int(Kind.ERROR)
 _APP: Final = MessageType.APP
 _PRE_VOTE: Final = MessageType.PRE_VOTE
 _VOTE: Final = MessageType.VOTE
@@ -320,7 +322,9 @@ class Replica:
     @property
     def accepts_requests(self) -> bool:
         """Whether new requests are accepted. If not, they get the refusal PAUSED."""
-        return self.state in ACCEPTS_REQUESTS and not self.frozen and not self.has_log_conflict
+        return (
+            self.state in ACCEPTS_REQUESTS and self.machine.region.state is not _MERGING and not self.has_log_conflict
+        )
 
     @property
     def awaited_merge(self) -> CommitMerge | None:
@@ -826,19 +830,19 @@ class Replica:
         for state in ready.read_states:
             self.reads.confirm(state.context, state.index)
         logged = False
-        last_index = self.log.last_index()
         for message in ready.messages:
-            if message.to == LOCAL_APPEND_THREAD:
+            to = message.to
+            if to == LOCAL_APPEND_THREAD:
                 logged |= self.pending_sync.append(message)
                 if message.snapshot is not None:
                     self._enter(_RESTORING)
-            elif message.to == LOCAL_APPLY_THREAD:
+            elif to == LOCAL_APPLY_THREAD:
                 self._to_apply.append(message)
             elif message.type is _VOTE:
                 self.pending_sync.send_after_sync(message)
                 logged = True
             else:
-                self.sender.send(message, self.machine.region, last_index, effects)
+                self.sender.send(message, self.machine.region, self.log.last_index(), effects)
         return logged
 
     def may_defer_apply(self) -> bool:
@@ -990,20 +994,21 @@ class Replica:
         assert entry.index == self.applied + 1, f"entry {entry.index} follows {self.applied}"
         if self.before_entry is not None:
             self.before_entry()
+        data = entry.data
         is_normal = entry.type is _NORMAL_ENTRY
         if not is_normal:
             if not self._apply_members(entry):
                 return False
-        elif entry.data:
+        elif data:
             try:
-                if entry.data[0] == command.ADMIN and (merge := self.machine.waits_for(entry.data)) is not None:
+                if data[0] == command.ADMIN and (merge := self.machine.waits_for(data)) is not None:
                     self._enter(_AWAITING_MERGE, merge)
                     self._host.events.append(MergeAwaited(self.region_id))
                     return False
-                self._apply_data(entry.data, entry.index, effects)
+                self._apply_data(data, entry.index, effects)
             except command.EntryError:
                 self.machine.refused += 1  # all replicas refuse the entry in the same way and continue
-        if not is_normal or not entry.data or entry.data[0] != command.COMMANDS:
+        if not is_normal or not data or data[0] != command.COMMANDS:
             self.awaited_commit = max(self.awaited_commit, entry.index)
         if self.leads and entry.term != self.applied_term:
             self.note_status_change()  # the replica now counts as leader (region_reports.py)
@@ -1047,10 +1052,11 @@ class Replica:
             return
         assert len(waiters) == len(results)
         region_id = self.region_id
-        for waiter, (kind, body) in zip(waiters, results, strict=True):
-            if kind == Kind.ERROR and body[1] in CONFLICTS:
+        for at, waiter in enumerate(waiters):
+            kind, body = results[at]
+            if kind == _ERROR and body[1] in CONFLICTS:
                 self.traffic.conflicts += 1
-            elif kind == Kind.OK and isinstance(waiter, PendingWrite) and waiter.on_success is not None:
+            elif kind == _OK and isinstance(waiter, PendingWrite) and waiter.on_success is not None:
                 waiter.on_success(body)
             if waiter.address:
                 effects.reply(waiter.address, waiter.request_id, encode(kind, waiter.request_id, region_id, body))

@@ -1,7 +1,6 @@
 """Estimates how long a log entry takes to apply, as bytes of `limits.apply_turn_bytes`. A worker that catches up must
 serve requests in between, and the size of an entry says little about a command that visits many keys."""
 
-from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -26,6 +25,7 @@ slow writes down.
 
 _GC: Final = int(Kind.KV_GC)
 _DELETE_RANGE: Final = int(Kind.KV_DELETE_RANGE)
+_INVALID: Final = (EntryError, *DECODE_ERRORS)
 _decode_gc: Final = msgspec.msgpack.Decoder(GcRequest).decode
 
 
@@ -34,8 +34,11 @@ def apply_cost_bytes(data: bytes) -> int:
     size_bytes = len(data)
     keys = 0
     if 0 < size_bytes <= PARSED_BYTES_MAX and data[0] == COMMANDS:
-        with suppress(EntryError, *DECODE_ERRORS):  # an invalid entry is refused at once
-            keys = sum([_visited_keys(frame) for _commit_ts, frame in commands_of(data)])
+        try:
+            for _commit_ts, frame in commands_of(data):
+                keys += _visited_keys(frame)
+        except _INVALID:
+            keys = 0  # an invalid entry is refused at once
     return max(size_bytes + keys * VISITED_KEY_BYTES, APPLY_ENTRY_BYTES_MIN)
 
 

@@ -65,8 +65,11 @@ class ClaimReplies:
             return
         marks = request.claim.marks
         ttl_ms = min([mark.ttl_ms for mark in marks if mark.ttl_ms], default=0)
-        size_bytes = OVERHEAD_BYTES + sum([len(mark.value) for mark in marks])
-        size_bytes += sum([OVERHEAD_BYTES + len(item.value) for item in reply.claimed or ()])
+        size_bytes = OVERHEAD_BYTES
+        for mark in marks:
+            size_bytes += len(mark.value)
+        for item in reply.claimed or ():
+            size_bytes += OVERHEAD_BYTES + len(item.value)
         self._kept[request.receipt] = _Kept(request, reply, now_ms + ttl_ms // 2, size_bytes)
         self._size_bytes += size_bytes
         while self._kept:

@@ -208,7 +208,7 @@ class RegionStateMachine:
             return [(_ERROR if type(outcome) in REMEDY else _OK, encode_body(outcome))] if answer else []
         if origin.marker != COMMANDS:
             raise EntryError(f"marker {origin.marker:#x} in the log of region {self.region.id}")
-        stale |= self.frozen or self._findings.is_abandoned(origin)
+        stale |= self.frozen or (bool(self._findings.abandoned) and self._findings.is_abandoned(origin))
         if origin.ts_limit > self.issued_ts:
             self.issued_ts = origin.ts_limit
         results: list[Result] = []

@@ -22,7 +22,7 @@ from nokv.proto.raft import Message, MessageType, encode_message
 from nokv.proto.region import PeerRole, Region
 from nokv.proto.replication.group_heartbeats import GroupMessage, GroupMessageKind
 from nokv.raft import RawNode
-from nokv.raft.storage import payload_bytes
+from nokv.raft.sizes import payload_bytes
 from nokv.workers.base.effects import Effects
 from nokv.workers.transport.large_frame import LargeFrame
 from nokv.workers.transport.store_ranking import StoreRanking
@@ -41,7 +41,7 @@ acceptable delay for heartbeats."""
 UNKNOWN_PEERS_MAX: Final = 64
 """Maximum number of replicas outside the applied membership whose stores are remembered (`remember_store`)."""
 
-_RAFT: Final = Kind.RAFT
+_RAFT: Final = int(Kind.RAFT)
 _APP: Final = MessageType.APP
 _SNAP: Final = MessageType.SNAP
 """Aliases for the code that runs for each log entry, because Python 3.11 looks up the members of an enum slowly."""
@@ -79,6 +79,8 @@ class RaftSender:
         self.is_urgent = False
         """Whether each pass flushes the delayed messages. During a leadership transfer, the region accepts no writes
         before the successor has all entries."""
+        self._region: Region | None = None
+        self._members: dict[PeerId, StoreId] = {}
         self._unknown_peers: dict[PeerId, StoreId] = {}
 
     def remember_store(self, peer_id: PeerId, store_id: StoreId) -> None:
@@ -93,8 +95,14 @@ class RaftSender:
 
     def store_of(self, peer_id: PeerId, region: Region) -> StoreId | None:
         """The store of a replica, or None if it is unknown."""
-        peer = region.peer(peer_id)
-        return self._unknown_peers.get(peer_id) if peer is None else peer.store_id
+        return self.members_of(region).get(peer_id) or self._unknown_peers.get(peer_id)
+
+    def members_of(self, region: Region) -> dict[PeerId, StoreId]:
+        """The store of each member. Each message needs it, so it is kept until the region changes."""
+        if region is not self._region:
+            self._region = region
+            self._members = {peer.id: peer.store_id for peer in region.peers}
+        return self._members
 
     def send(self, message: Message, region: Region, last_index: LogIndex, effects: Effects) -> None:
         """Send a message now or soon. `last_index` is the end of the log."""

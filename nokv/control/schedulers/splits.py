@@ -151,7 +151,7 @@ def _shifts_of_parts(
             continue
         if load.cost_us_per_s < SPLIT_COST_MIN * busy / 2:
             continue
-        if not _may_cut(region, source, view, loads, busy) or _has_busier_part(region, view):
+        if not _may_cut(region, source, view, loads, busy) or _has_busier_part(region, view, loads):
             continue
         # If no worker can take half of the load, the split is still useful if a worker can take a quarter after a
         # second split.
@@ -200,24 +200,31 @@ def _load_keys(region: RegionView) -> tuple[bytes, ...]:
     return ends or ((key,) if _cuts(region, key) else ())
 
 
-def _has_busier_part(region: RegionView, view: ClusterView) -> bool:
-    """Whether another overloaded worker serves far more calls of the region's table, and can be relieved.
+def _has_busier_part(region: RegionView, view: ClusterView, loads: WorkerLoads) -> bool:
+    """Whether another worker serves far more calls of the region's table, and will need the spare workers.
 
     The rates of calls are compared instead of CPU time, because saturated workers all use the same CPU time: the busier
-    worker just puts more calls into each log entry.
+    worker just puts more calls into each log entry. For the same reason, uneven parts stay once all workers have one.
+    So a worker also counts if it is not yet measured, or has been overloaded only briefly.
     """
     cut = structures_cut_by(_load_keys(region)[0])
     if region.load is None or not cut or cut[0].kind is not StructureKind.TABLE:
         return False
+
     calls = defaultdict[Worker, float](float)
     for part in view.between(cut[0].start, cut[0].end):
-        if part.load is not None:
-            worker = Worker(part.leader, part.load.worker_id)
-            keys = _load_keys(part)
-            if worker in view.unmeasured or (keys and view.unsplittable.isdisjoint(structures_cut_by(keys[0]))):
-                calls[worker] += part.requests_per_s
+        if part.load is None:
+            continue
+        worker = Worker(part.leader, part.load.worker_id)
+        keys = _load_keys(part)
+        if worker in view.unmeasured:
+            calls[worker] = max(calls[worker], part.requests_per_s)  # its parts are about to be separated
+        elif keys and view.unsplittable.isdisjoint(structures_cut_by(keys[0])):
+            calls[worker] += part.requests_per_s
+
     own = calls[Worker(region.leader, region.load.worker_id)]
-    return any(calls[worker] > BUSIER_FACTOR * own for worker in view.overloaded)
+    rivals = view.overloaded.union(view.unmeasured, loads.overloaded())
+    return any(calls[worker] > BUSIER_FACTOR * own for worker in rivals)
 
 
 def _may_cut(region: RegionView, source: Worker, view: ClusterView, loads: WorkerLoads, busy: float) -> bool:

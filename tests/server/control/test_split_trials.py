@@ -90,8 +90,7 @@ def test_a_split_is_undone_unless_it_has_helped(cores: float, served: tuple[floa
     assert node.plans(2, cores, served) == plans
 
 
-@pytest.mark.parametrize(("second_per_s", "split"), [(1100, [1, 2]), (2000, [2])])
-def test_of_saturated_workers_the_one_with_far_more_calls_is_split_first(second_per_s: int, split: list[int]) -> None:
+def two_saturated_workers(second_per_s: int) -> ClusterView:
     borders, regions, loads = (b"", KEY, b""), {}, {}
     for at, (key, per_s) in enumerate([(b"_table/t/r/2", 1000), (b"_table/t/r/7", second_per_s)]):
         id_ = RegionId(at + 1)
@@ -99,9 +98,20 @@ def test_of_saturated_workers_the_one_with_far_more_calls_is_split_first(second_
         description = region(id_, borders[at], borders[at + 1], stores=(1,))
         regions[id_] = RegionView(description, STORE, load=loads[id_], peak_us_per_s=1e6)
     busy = frozenset(Worker(STORE, WorkerId(at)) for at in range(2))
-    view = ClusterView({STORE: StoreView(STORE, 0, 8, loads=loads)}, regions, overloaded=busy)
+    return ClusterView({STORE: StoreView(STORE, 0, 8, loads=loads)}, regions, overloaded=busy)
 
+
+@pytest.mark.parametrize(("second_per_s", "split"), [(1100, [1, 2]), (2000, [2])])
+def test_of_saturated_workers_the_one_with_far_more_calls_is_split_first(second_per_s: int, split: list[int]) -> None:
+    view = two_saturated_workers(second_per_s)
     assert [plan.region_id for plan in finish(split_by_load(view, ScheduleSection()))] == split
+
+
+@pytest.mark.parametrize("unmeasured", [[], [Worker(STORE, WorkerId(1))]])
+def test_the_spare_workers_are_kept_for_a_busier_worker_that_has_just_got_its_region(unmeasured: list[Worker]) -> None:
+    overloaded = frozenset({Worker(STORE, WorkerId(0))})
+    view = replace(two_saturated_workers(2000), overloaded=overloaded, unmeasured=frozenset(unmeasured))
+    assert finish(split_by_load(view, ScheduleSection())) == []
 
 
 def test_a_border_that_no_call_crosses_stays_when_the_load_gets_more_expensive() -> None:

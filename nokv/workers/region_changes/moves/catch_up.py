@@ -29,9 +29,12 @@ GAIN_MIN: Final = 0.1
 BURST_BYTES: Final = 256 * KIB
 """A follower's target gains if its backlog shrinks by GAIN_MIN of the applied bytes, apart from a burst of writes."""
 HANGS_MS: Final = 1500
-"""Writes do not wait for a target whose answer is overdue by this time, because clients give up after 5 s."""
+ENTRY_MS_MAX: Final = 1500
+"""Writes do not wait for a target whose answer is overdue by HANGS_MS, because clients give up after 5 s. The answer is
+due after at most ENTRY_MS_MAX, because a target that has had little to apply seems slower than it is."""
 STUCK_MS: Final = 10_000
-"""A leader that applies nothing for this time tries to stop anyway. Its move then ends, and other moves can begin."""
+"""A leader tries to stop anyway this long after its target has first applied as much as the leader. The rest then waits
+for slow or missing followers, and may never shrink."""
 
 
 class CatchUp:
@@ -47,6 +50,8 @@ class CatchUp:
         self._applied_bytes = 0
         self._began_ms: Final = now_ms
         self._answered_ms = now_ms
+        self._caught_up_ms = now_ms if applied == replica.applied else None
+        """Time at which the target had first applied as much as the source."""
         self.apply_limit: LogIndex | None = None
         """The last entry that the target applies before the move ends. None while it applies all entries."""
         self._first_rest_bytes: Final = self._rest_bytes()
@@ -61,6 +66,8 @@ class CatchUp:
         self._applied = last
         self._applied_bytes += size_bytes
         self._answered_ms = now_ms
+        if self._caught_up_ms is None and last == self._replica.applied:
+            self._caught_up_ms = now_ms
         self._credit.size_bytes = min(self._credit.size_bytes + int(CREDIT_SHARE * size_bytes), CREDIT_BYTES_MAX)
 
     def help_target(self, sent: LogIndex, now_ms: int) -> None:
@@ -74,7 +81,8 @@ class CatchUp:
 
     def is_complete(self, now_ms: int) -> bool:
         """Whether the target can apply the rest within a short pause, or waiting does not make the rest smaller."""
-        if self._applied == self._replica.applied and now_ms - self._answered_ms >= STUCK_MS:
+        is_stuck = self._caught_up_ms is not None and now_ms - self._caught_up_ms >= STUCK_MS
+        if is_stuck and self._applied == self._replica.applied:
             return True
         return self._rest_bytes() <= max(REST_BYTES_MIN, REST_MS_MAX * self._bytes_per_ms())
 
@@ -91,5 +99,5 @@ class CatchUp:
 
     def _hangs(self, now_ms: int) -> bool:
         next_bytes = self._replica.log.bytes_between(self._applied, LogIndex(self._applied + 1))
-        expected_ms = next_bytes / self._bytes_per_ms() if self._applied_bytes else 0
-        return now_ms - self._answered_ms > expected_ms + HANGS_MS
+        expected_ms = int(next_bytes / self._bytes_per_ms()) if self._applied_bytes else 0
+        return now_ms - self._answered_ms > min(expected_ms, ENTRY_MS_MAX) + HANGS_MS

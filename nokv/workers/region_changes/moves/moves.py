@@ -307,6 +307,7 @@ class WorkerMoves(Job):
         self._now_ms = now_ms
         outgoing = self._outgoing
         if outgoing is not None:
+            outgoing.help_target(now_ms)  # a blocked engine allows no step, but the limit on writes may have to end
             stage = MoveStage.STOPPED if outgoing.stopped else MoveStage.COPYING
             self._report(outgoing.id, outgoing.region_id, stage, effects, now_ms, copied_bytes=outgoing.copied_bytes)
         for copy in self._incoming.values():

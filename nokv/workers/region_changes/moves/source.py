@@ -342,7 +342,7 @@ class OutgoingCopy:
 
     def help_target(self, now_ms: int) -> None:
         """Make sure that the target catches up (catch_up.py)."""
-        if self._catch_up is not None:
+        if self._catch_up is not None and not self.is_paused:
             self._catch_up.help_target(LogIndex(self._next_entry - 1), now_ms)
 
     def may_stop(self, now_ms: int) -> bool:

@@ -58,3 +58,29 @@ def test_a_leader_does_not_wait_for_ever_for_entries_that_it_cannot_apply(cluste
     assert catch_up.is_complete(STUCK_MS)
     replica.state = State.AWAITING_MERGE
     assert catch_up.is_complete(0)
+
+
+def test_a_large_entry_after_small_ones_does_not_hide_that_the_target_hangs(cluster):
+    replica, credit = cluster.core(cluster.leader()).host.replicas[1], WriteCredit()
+    catch_up = CatchUp(replica, credit, replica.applied, 0)
+    cluster.answer(cluster.put(cluster.leader(), b"small", b""))
+    catch_up.target_wrote(replica.applied, 100)
+    write_much(cluster)
+
+    catch_up.help_target(replica.applied, 4000)
+
+    assert credit.region_id == 0
+
+
+def test_a_leader_with_slow_commits_stops_although_writes_are_always_in_flight(cluster):
+    leader = cluster.leader()
+    replica = cluster.core(leader).host.replicas[1]
+    catch_up = CatchUp(replica, WriteCredit(), replica.applied, 0)
+
+    cluster.answer(cluster.put(leader, b"small", b""))
+    cluster.cut(leader)
+    cluster.put(leader, b"k", bytes(BURST_BYTES))
+    cluster.run(100)
+    catch_up.target_wrote(replica.applied, STUCK_MS)
+
+    assert catch_up.is_complete(STUCK_MS)

@@ -7,7 +7,7 @@ import pytest
 
 from nokv.config import LimitsSection, NodeConfig, RaftSection
 from nokv.proto import raft
-from nokv.proto.errors import ServerIsBusy
+from nokv.proto.errors import NotLeader, ServerIsBusy
 from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.placement.moves import (
@@ -247,6 +247,24 @@ def begin_move(cluster: Cluster, store_id: int) -> list[MoveStage]:
     begin = encode(Kind.MOVE, 0, MOVED, encode_body(StartMove(MOVE, MOVED, WorkerId(1))))
     cluster.stores[StoreId(store_id)].inbox.append((b"M", begin))
     return stages
+
+
+def test_delayed_writes_learn_of_a_new_leader_while_a_checkpoint_of_the_source_hangs() -> None:
+    cluster = Cluster()
+    leader = cluster.leader()
+    host = cluster.core(leader).host
+    credit = host.changes.moves.credit
+    cluster.cut(leader)
+    cluster.put(leader, b"uncommitted", bytes(100_000))
+    begin_move(cluster, leader)
+    cluster.until(lambda: credit.region_id == MOVED)
+    cluster.put(leader, b"uses the credit", bytes(credit.size_bytes))
+    cluster.until(lambda: not credit.allows_write)
+
+    host.begin_checkpoint()
+    cluster.until(lambda: not host.replicas[MOVED].leads)
+
+    assert isinstance(cluster.answer(cluster.put(leader, b"k", b"v")).detail, NotLeader)
 
 
 @pytest.mark.parametrize("stores", [1, 2, 3])

@@ -52,10 +52,10 @@ OTHER_NODE_FACTOR: Final = 3
 """If only other nodes have spare CPU time, a region is split only if its worker uses this many times
 `schedule.worker_busy_min`. The other nodes already apply all writes as followers, so they relieve the worker less than
 another worker of its own node does."""
-BUSIER_FACTOR: Final = 1.4
+BUSIER_FACTOR: Final = 1.2
 """If a worker serves this many times as many calls of a table as another worker, the regions of the busier worker are
-split first. Splits halve the load, so two workers tend to serve either equally many calls or twice as many. The value
-lies between these two ratios."""
+split first. Split keys come from samples, so the parts differ, and the largest part limits the throughput of the table.
+The value lies just above the noise of the rates."""
 TABLE_CUT: Final = 3.0, 2.2
 OTHER_CUT: Final = 4.5, 3.0
 """Parameters for the first split inside a table or a partition (TABLE_CUT), and inside another structure (OTHER_CUT).

@@ -101,7 +101,7 @@ def two_saturated_workers(second_per_s: int) -> ClusterView:
     return ClusterView({STORE: StoreView(STORE, 0, 8, loads=loads)}, regions, overloaded=busy)
 
 
-@pytest.mark.parametrize(("second_per_s", "split"), [(1100, [1, 2]), (2000, [2])])
+@pytest.mark.parametrize(("second_per_s", "split"), [(1100, [1, 2]), (1350, [2]), (2000, [2])])
 def test_of_saturated_workers_the_one_with_far_more_calls_is_split_first(second_per_s: int, split: list[int]) -> None:
     view = two_saturated_workers(second_per_s)
     assert [plan.region_id for plan in finish(split_by_load(view, ScheduleSection()))] == split

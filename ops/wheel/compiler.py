@@ -2,8 +2,8 @@
 
     python -m ops.wheel.compiler DIRECTORY [PACKAGE...]      writes the libraries to DIRECTORY
 
-It calls the C compiler itself, with CC, CFLAGS and LDFLAGS of the environment. setuptools would compile the files of
-one library on one core, and write search paths of this machine into the libraries.
+It calls the C compiler itself, with CC, CFLAGS, CPPFLAGS and LDFLAGS of the environment. setuptools would compile the
+files of one library on one core, and write search paths of this machine into the libraries.
 """
 
 import os
@@ -41,12 +41,13 @@ def compile_modules(files: list[str], directory: Path, build: Path) -> None:
         group_name=LIBRARY,
     )
     compiler = [
-        *shlex.split(os.environ.get("CC", "cc")),
+        *shlex.split(os.environ.get("CC") or sysconfig.get_config_var("CC")),
         *shlex.split(sysconfig.get_config_var("CFLAGS")),
         *C_OPTIONS,
         *(f"-I{path}" for path in (*library.include_dirs, sysconfig.get_path("include"))),
         *library.extra_compile_args,
         *shlex.split(os.environ.get("CFLAGS", "")),
+        *shlex.split(os.environ.get("CPPFLAGS", "")),
     ]
     objects = compile_sources(compiler, [Path(source) for source in library.sources], build)
 
@@ -76,7 +77,8 @@ def compile_sources(compiler: list[str], sources: list[Path], build: Path) -> li
 
 def run_all(activity: str, commands: list[list[str]]) -> None:
     """Run commands on all cores, and print the progress. A failure cancels the commands that have not started."""
-    with ThreadPoolExecutor(os.cpu_count()) as pool:
+    cores = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count()
+    with ThreadPoolExecutor(cores) as pool:
         for done, _ in enumerate(pool.map(subprocess.check_call, commands), 1):
             if done % 10 == 0 or done == len(commands):
                 print(f"{activity}: {done} of {len(commands)} files", flush=True)

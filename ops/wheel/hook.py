@@ -21,7 +21,7 @@ class CompiledModules(BuildHookInterface):
         self._directory = tempfile.TemporaryDirectory(prefix="nokv-wheel-")
         packages = os.environ.get("NOKV_WHEEL_PACKAGES", "").split()
         command = [sys.executable, "-m", "ops.wheel.compiler", self._directory.name, *packages]
-        subprocess.run(command, cwd=self.root, check=True)
+        subprocess.run(command, cwd=self.root, env={**os.environ, "PYTHONSAFEPATH": ""}, check=True)
         libraries = Path(self._directory.name).rglob("*.*")
         build_data["force_include"] |= {str(path): str(path.relative_to(self._directory.name)) for path in libraries}
         build_data["pure_python"] = False

@@ -17,7 +17,7 @@ overloaded, no whole replica can move instead, and another worker has room for a
 - The new regions are measured before they are split again, so there are no unnecessary splits.
 """
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import Final
 
@@ -56,6 +56,9 @@ BUSIER_FACTOR: Final = 1.2
 """If a worker serves this many times as many calls of a table as another worker, the regions of the busier worker are
 split first. Split keys come from samples, so the parts differ, and the largest part limits the throughput of the table.
 The value lies just above the noise of the rates."""
+RIVAL_FACTOR: Final = 2
+"""While replicas move, a worker with this many times `schedule.worker_busy_min` may be saturated: the CPU time of a
+copy is not part of its load."""
 TABLE_CUT: Final = 3.0, 2.2
 OTHER_CUT: Final = 4.5, 3.0
 """Parameters for the first split inside a table or a partition (TABLE_CUT), and inside another structure (OTHER_CUT).
@@ -151,7 +154,9 @@ def _shifts_of_parts(
             continue
         if load.cost_us_per_s < SPLIT_COST_MIN * busy / 2:
             continue
-        if not _may_cut(region, source, view, loads, busy) or _has_busier_part(region, view, loads):
+        if not _may_cut(region, source, view, loads, busy):
+            continue
+        if _has_busier_part(region, view, loads, busy) or _are_spare_workers_taken(region, source, view, loads, busy):
             continue
         # If no worker can take half of the load, the split is still useful if a worker can take a quarter after a
         # second split.
@@ -200,19 +205,43 @@ def _load_keys(region: RegionView) -> tuple[bytes, ...]:
     return ends or ((key,) if _cuts(region, key) else ())
 
 
-def _has_busier_part(region: RegionView, view: ClusterView, loads: WorkerLoads) -> bool:
+def _parts_of_table(region: RegionView, view: ClusterView) -> list[RegionView]:
+    """The regions of the table that a split by load would cut. Empty if the split cuts no table."""
+    cut = structures_cut_by(_load_keys(region)[0])
+    if not cut or cut[0].kind is not StructureKind.TABLE:
+        return []
+    return list(view.between(cut[0].start, cut[0].end))
+
+
+def _are_spare_workers_taken(
+    region: RegionView, source: Worker, view: ClusterView, loads: WorkerLoads, busy: float
+) -> bool:
+    """Whether earlier splits of the region's table need all spare workers of the node.
+
+    The parts of a split move only when they are measured. A later split of a less busy worker could overtake them.
+    """
+    store = view.stores[source.store]
+    parts = Counter[Worker]()
+    for part in _parts_of_table(region, view):
+        if part.id in store.loads:
+            parts[Worker(store.id, store.loads[part.id].worker_id)] += 2 if part.busy else 1  # a pending split
+
+    idle = {worker for worker, cost in loads.costs.items() if worker.store == store.id and cost < busy}
+    spare = idle - parts.keys()
+    waiting = {worker for worker, count in parts.items() if count > 1} - (idle - view.unmeasured) - {source}
+    return not view.is_at_rest and 0 < len(spare) <= len(waiting)
+
+
+def _has_busier_part(region: RegionView, view: ClusterView, loads: WorkerLoads, busy: float) -> bool:
     """Whether another worker serves far more calls of the region's table, and will need the spare workers.
 
     The rates of calls are compared instead of CPU time, because saturated workers all use the same CPU time: the busier
     worker just puts more calls into each log entry. For the same reason, uneven parts stay once all workers have one.
-    So a worker also counts if it is not yet measured, or has been overloaded only briefly.
+    So a worker also counts if it is not yet measured, or if a recent move may hide its overload.
     """
-    cut = structures_cut_by(_load_keys(region)[0])
-    if region.load is None or not cut or cut[0].kind is not StructureKind.TABLE:
-        return False
-
+    assert region.load is not None
     calls = defaultdict[Worker, float](float)
-    for part in view.between(cut[0].start, cut[0].end):
+    for part in _parts_of_table(region, view):
         if part.load is None:
             continue
         worker = Worker(part.leader, part.load.worker_id)
@@ -224,6 +253,8 @@ def _has_busier_part(region: RegionView, view: ClusterView, loads: WorkerLoads) 
 
     own = calls[Worker(region.leader, region.load.worker_id)]
     rivals = view.overloaded.union(view.unmeasured, loads.overloaded())
+    if not view.is_at_rest:
+        rivals |= {worker for worker in calls if loads.costs.get(worker, 0.0) >= RIVAL_FACTOR * busy}
     return any(calls[worker] > BUSIER_FACTOR * own for worker in rivals)
 
 

@@ -5,6 +5,7 @@ is split only if a part of it will be moved. The schedulers that balance counts 
 do not undo the work of these two schedulers.
 
 - A worker is *overloaded* if it uses at least `schedule.worker_busy_min` CPUs, and clearly more than the mean.
+  If its node has an idle worker, less suffices: seven saturated workers of eight are only 14 % above the mean.
 - A shift leaves both workers below the load that the source had. So the sum of the squared loads falls with each
   shift, and the shifts come to an end.
 """
@@ -34,6 +35,8 @@ ABOVE_MEAN_AT_REST: Final = 1.27
 """A worker is overloaded only above ABOVE_MEAN times the mean load of all workers: removing smaller differences would
 need many more regions. The higher factor ABOVE_MEAN_AT_REST applies instead when no load has been moved for a while
 (`ClusterView.is_at_rest`), so that noise starts no new changes."""
+IDLE_SHARE: Final = 0.1
+"""A worker is idle if it has less than this share of the mean load."""
 ERROR_SHARE: Final = 0.05
 """Assumed error of the difference between two loads, as a share of the higher load."""
 COOL_SHARE: Final = 0.02
@@ -92,11 +95,14 @@ class WorkerLoads:
         }
         self._leader_counts: Final = dict(view.leader_counts)
         mean = sum(self.costs.values()) / max(1, len(self.costs))
-        self._limit: Final = max(self._busy, mean * (ABOVE_MEAN_AT_REST if view.is_at_rest else ABOVE_MEAN))
+        limit = mean * (ABOVE_MEAN_AT_REST if view.is_at_rest else ABOVE_MEAN)
+        with_idle = {worker.store for worker, cost in self.costs.items() if cost < IDLE_SHARE * mean}
+        lower = mean * (1 + ERROR_SHARE)
+        self._limits: Final = {id_: max(self._busy, lower if id_ in with_idle else limit) for id_ in self._workers}
 
     def overloaded(self) -> list[Worker]:
         """The overloaded workers, the busiest first."""
-        found = [worker for worker, cost in self.costs.items() if cost >= self._limit]
+        found = [worker for worker, cost in self.costs.items() if cost >= self._limits[worker.store]]
         return sorted(found, key=lambda worker: (-self.costs[worker], worker))
 
     def replicas(self, worker: Worker) -> Iterator[tuple[RegionView, RegionLoad]]:

@@ -9,6 +9,7 @@ from nokv.control.load_history import LoadHistory
 from nokv.control.operations import OperationPlan
 from nokv.control.schedulers.merges import merge_small
 from nokv.control.schedulers.splits import split_by_load
+from nokv.control.schedulers.worker_loads import WorkerLoads
 from nokv.control.split_trials import SplitTrials
 from nokv.control.steps import TransferLeader
 from nokv.proto.ids import RegionId, StoreId, WorkerId
@@ -112,6 +113,22 @@ def test_the_spare_workers_are_kept_for_a_busier_worker_that_has_just_got_its_re
     overloaded = frozenset({Worker(STORE, WorkerId(0))})
     view = replace(two_saturated_workers(2000), overloaded=overloaded, unmeasured=frozenset(unmeasured))
     assert finish(split_by_load(view, ScheduleSection())) == []
+
+
+@pytest.mark.parametrize(("workers", "split"), [(3, []), (4, [1])])
+def test_a_split_does_not_take_the_spare_worker_of_an_earlier_split(workers: int, split: list[int]) -> None:
+    view = two_saturated_workers(1000)
+    regions = {id_: replace(part, busy=id_ == 2) for id_, part in view.regions.items()}
+    stores = {STORE: replace(view.stores[STORE], workers=workers)}
+    view = replace(view, stores=stores, regions=regions, is_at_rest=False)
+    assert [plan.region_id for plan in finish(split_by_load(view, ScheduleSection()))] == split
+
+
+@pytest.mark.parametrize(("workers", "overloaded"), [(7, 0), (8, 7)])
+def test_equally_busy_workers_are_overloaded_while_one_worker_is_idle(workers: int, overloaded: int) -> None:
+    loads = {RegionId(at + 1): RegionLoad(RegionId(at + 1), WorkerId(at), 1e6) for at in range(7)}
+    view = ClusterView({STORE: StoreView(STORE, 0, workers, loads=loads)}, {})
+    assert len(WorkerLoads(view, ScheduleSection()).overloaded()) == overloaded
 
 
 def test_a_border_that_no_call_crosses_stays_when_the_load_gets_more_expensive() -> None:

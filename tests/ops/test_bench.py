@@ -24,7 +24,7 @@ from ops.bench.comparison.plot import plot
 from ops.bench.comparison.results import busiest_thread, compare, median
 from ops.bench.comparison.rounds import Load, Period, Sample, measure_rounds
 from ops.bench.profiles.hot_functions import Function, hottest
-from ops.bench.scaling import many_regions, replicated, workers
+from ops.bench.scaling import many_regions, replicated, schedulers, workers
 from ops.bench.systems import postgres_cluster
 from ops.bench.systems.etcd_load import parse_report
 from ops.bench.systems.nokv_peer import NokvPeer, Version, parse_version
@@ -446,3 +446,12 @@ def test_each_load_of_the_scaling_benchmark_gets_right_answers(load: str, capsys
 def test_the_replicated_benchmark_measures_a_spread_cluster(capsys: pytest.CaptureFixture[str]) -> None:
     replicated.main(["4:2:8", "--load", "put", "--share", "1", "--rounds", "1", "--seconds", "0.5"])
     assert json.loads(capsys.readouterr().out)["per_s"] > 0
+
+
+@pytest.mark.soak
+@pytest.mark.processes
+def test_the_benchmark_of_the_schedulers_reports_each_period(capsys: pytest.CaptureFixture[str]) -> None:
+    schedulers.main(["--workers", "2", "--share", "1", "--seconds", "20"])
+    report = json.loads(capsys.readouterr().out)
+    assert len(report["after_s"]) == len(report["per_s"]) == 2
+    assert report["of_manual"] > 0

@@ -29,8 +29,8 @@ import msgspec
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE
 from ops.bench.comparison.options import argument
 from ops.bench.comparison.rounds import MissingError
-from ops.bench.published import conditions, render, versions, workers
-from ops.bench.published.parts import PARTS, WITH_ETCD, WITH_POSTGRES, WITH_ROOT
+from ops.bench.published import compiled, conditions, render, versions, workers
+from ops.bench.published.parts import PARTS, WITH_COMPILED, WITH_ETCD, WITH_POSTGRES, WITH_ROOT
 from ops.bench.published.run import (
     OTHER_CORES_MAX,
     RESULTS,
@@ -148,8 +148,18 @@ def _check_needs(parts: Collection[str]) -> None:
         PostgresPeer()
     if WITH_ETCD.intersection(parts):
         find_generator("python")
-        if not isinstance(find_generator("generator"), Benchmark):
-            raise MissingError(f"etcd's own load generator is not on the PATH: {BUILD}")
+    if "etcd-1" in parts and not isinstance(find_generator("generator"), Benchmark):
+        raise MissingError(f"etcd's own load generator is not on the PATH: {BUILD}")
+
+
+def _add_compiled(parts: dict[str, str], given: str | None) -> None:
+    """Name the compiled modules in the arguments of the parts that measure them. Builds them unless they are given."""
+    names = parts.keys() & (WITH_COMPILED | WITH_ETCD if given else WITH_COMPILED)
+    if not names:
+        return
+    version = shlex.quote(f"compiled={given or compiled.install()}")
+    for name in names:
+        parts[name] += f" --nokv-python nokv=. --nokv-python {version}"
 
 
 def _installation(path: str) -> str:
@@ -179,7 +189,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         "--compiled",
         type=argument(_installation),
         metavar="PATH",
-        help="also compare this environment or checkout with etcd; it has this commit with compiled modules",
+        help="an installation of this commit with compiled modules, for all comparisons with etcd; saves their build",
     )
     parser.add_argument(
         "--oldest-python",
@@ -205,10 +215,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _check_needs(parts)
         if "versions" in parts:
             parts["versions"] += f" {versions.install(options.oldest_python)}"
+        _add_compiled(parts, options.compiled)
     except MissingError as error:
         parser.error(str(error))
-    for name in WITH_ETCD.intersection(parts) if options.compiled else ():
-        parts[name] += f" --nokv-python nokv=. --nokv-python {shlex.quote(f'compiled={options.compiled}')}"
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # every process of a node would compile all sources again
     for number in (signal.SIGINT, signal.SIGTERM):  # a background job ignores SIGINT, and its children would too
         signal.signal(number, signal.default_int_handler)

@@ -17,12 +17,16 @@ PARTS: Final = {
     # With one size of values, the cases with many keys need no clusters of their own.
     "etcd-8": "ops.bench.compare_etcd --cases '*-16b-8r,put-8c-8r,get-8c-8r,txn-1c-8r,scan,*-many' --value 128 "
     f"--etcd-load python {COMPARISON}",
-    # `measure` adds the versions.
+    # `measure` adds the versions to these three parts.
     "versions": "ops.bench.compare_versions --cases '*-16b-1r,put-8c-1r,get-8c-1r,get-8c-1n,insert-8c-1n,"
     f"get-8b-1n,find-8b-1n,page-8b-1n,insert-8b-1n,update-8b-1n,order-8b-1n,job-8b-1n,lock-8b-1n' {COMPARISON}",
+    "compiled-postgres": "ops.bench.compare_postgres --cases "
+    f"'get-8?-1n,insert-8?-1n,update-8c-1n,job-8c-1n' {COMPARISON}",
+    "compiled-etcd": f"ops.bench.compare_etcd --cases 'put-8c-?r,get-8c-?r' --etcd-load python {COMPARISON}",
     "redis": "ops.bench.compare_redis --json --rounds 3 --seconds 2",
     "workers": "ops.bench.scaling.workers --json --own-clients --between 2 --between 4 --rounds 3 --seconds 3 "
     "owned-get owned-find owned owned-update global jobs owned-job",
+    "schedulers": "ops.bench.scaling.schedulers",
     "replicated": "ops.bench.scaling.replicated --json --rounds 3 --load owned 3:1:3 3:4:12 6:1:6",
     "busy-regions": "ops.bench.scaling.replicated --json --rounds 3 --share 0.35 --load put --load owned 3:1:1 3:1:48",
     "batch-jobs": "ops.bench.neighbours --json --rounds 3",
@@ -39,10 +43,11 @@ PARTS: Final = {
     "watches": "ops.cluster_tests watch-cost --parts puts --rounds 3 --seconds 3",
 }
 """The arguments of `python -m` for each part, in the order of the run."""
-UNRECORDED: Final[dict[str, set[str]]] = {}
+UNRECORDED: Final[dict[str, set[str]]] = {"0.7": {"compiled-postgres", "compiled-etcd", "schedulers"}}
 """The parts that were added after the run of a release. Their blocks keep their text until the next release's run."""
-WITH_ROOT: Final = {"workers", "replicated", "busy-regions"}
+WITH_ROOT: Final = {"workers", "schedulers", "replicated", "busy-regions"}
 """The parts that limit workers by control groups."""
-WITH_POSTGRES: Final = {"application-1", "application-3"}
-WITH_ETCD: Final = {"etcd-1", "etcd-8"}
-"""The parts that need these systems. Those with etcd can also measure compiled modules."""
+WITH_POSTGRES: Final = {"application-1", "application-3", "compiled-postgres"}
+WITH_ETCD: Final = {"etcd-1", "etcd-8", "compiled-etcd"}
+WITH_COMPILED: Final = {"compiled-postgres", "compiled-etcd"}
+"""The parts that need these systems, or compiled modules."""

@@ -1,7 +1,7 @@
 """`python -m ops.bench.published.render`: writes the results in docs/performance.json into the manual.
 
 The program replaces the text between `<!-- results: NAME -->` and `<!-- end -->` with the block of that name, and
-draws the chart. It refuses results that are incomplete, of different commits, of a commit that the branch does not
+draws the charts. It refuses results that are incomplete, of different commits, of a commit that the branch does not
 contain, of a loaded machine, or have fewer than three rounds.
 """
 
@@ -12,11 +12,19 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
-from ops.bench.published import application, regions, sizing, tables, versions, workers
+from ops.bench.published import application, compiled, regions, sizing, tables, versions, workers
 from ops.bench.published.conditions import is_in_history
 from ops.bench.published.run import RESULTS, ROOT, Run, load
 
-BLOCKS: Final = application.BLOCKS | regions.BLOCKS | tables.BLOCKS | sizing.BLOCKS | versions.BLOCKS | workers.BLOCKS
+BLOCKS: Final = (
+    application.BLOCKS
+    | compiled.BLOCKS
+    | regions.BLOCKS
+    | tables.BLOCKS
+    | sizing.BLOCKS
+    | versions.BLOCKS
+    | workers.BLOCKS
+)
 PAGES: Final = (ROOT / "README.md", ROOT / "docs" / "performance.md", ROOT / "docs" / "operate" / "sizing.md")
 MARKED: Final = re.compile(r"^<!-- results: (\S+) -->\n.*?^<!-- end -->$", re.DOTALL | re.MULTILINE)
 
@@ -46,6 +54,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     for page, text in texts.items():
         page.write_text(text, encoding="utf-8")
     workers.draw_chart(run, workers.CHART)
+    if "schedulers" in run.parts:
+        workers.draw_growth(run, workers.GROWTH_CHART)
 
 
 if __name__ == "__main__":

@@ -1,11 +1,15 @@
-"""The tables and the chart that show how the rate of one table grows with the number of workers."""
+"""The tables and the charts that show how the rate of one table grows with the number of workers."""
 
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from ops.bench.published.markdown import Block, number, of_part, table
 from ops.bench.published.run import ROOT, Report, Run
 
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+GROWTH_CHART: Final = ROOT / "docs" / "images" / "schedulers.svg"
 CHART: Final = ROOT / "docs" / "images" / "workers.svg"
 TITLES: Final = {
     "owned-get": "get by key",
@@ -53,20 +57,23 @@ def replicated(report: Report) -> str:
     return table(header, rows)
 
 
-def chart_caption(run: Run) -> str:
-    """The conditions of the chart, which must stay with the picture wherever it is shown."""
-    share = f"{run.parts['workers'].report['share'] * 100:g} % of a core"
+def growth(report: Report) -> str:
+    """The rates at the beginning and the end of the schedulers' work, and with manual cuts."""
+    header = ("", "at first", f"after {report['after_s'][-1]:.0f} s", "with manual cuts", "median ratio to these")
+    per_s = report["per_s"][0], report["last_per_s"], report["manual_per_s"]
+    return table(header, [("inserts per second", *map(number, per_s), f"{report['of_manual']:.2f}")])
+
+
+def chart_caption(run: Run, part: str = "workers") -> str:
+    """The conditions of a chart, which must stay with the picture wherever it is shown."""
+    share = f"{run.parts[part].report['share'] * 100:g} % of a core"
     return f"One table on one node. Each worker is limited to {share}. NoKV {run.release}."
 
 
 def draw_chart(run: Run, path: Path) -> None:
     """Write an SVG file with a line for each call. Reads and writes have their own axes, because reads are faster."""
-    import matplotlib  # only the extra `bench` has it, and the tests render the tables without that extra
-    from matplotlib.figure import Figure
-
     part = run.parts["workers"]
-    figure = Figure(figsize=(9, 3.8), layout="constrained")
-    figure.supxlabel(chart_caption(run), fontsize="small")
+    figure = _figure(chart_caption(run))
     reads, writes = figure.subplots(1, 2)
     loads = part.report["loads"]
     for at, one in enumerate(loads):
@@ -78,13 +85,47 @@ def draw_chart(run: Run, path: Path) -> None:
         axes.spines[["top", "right"]].set_visible(False)
         axes.grid(axis="y", alpha=0.3)
         axes.legend(loc="upper left", fontsize="small", frameon=False)
+    _save(figure, path, part.commit)
+
+
+def draw_growth(run: Run, path: Path) -> None:
+    """Write an SVG file with the rate over time in each round, and the rate with manual cuts."""
+    part = run.parts["schedulers"]
+    figure = _figure(chart_caption(run, "schedulers"))
+    axes = figure.subplots()
+    for report in part.reports:
+        (single,) = axes.plot(report["after_s"], report["per_s"], color="C0", alpha=0.3, linewidth=1)
+    single.set_label("schedulers, single rounds")
+    axes.plot(part.report["after_s"], part.report["per_s"], color="C0", marker="o", label="schedulers, median")
+    axes.axhline(part.report["manual_per_s"], color="C1", linestyle="--", label="manual cuts, median")
+
+    title = f"Inserts per second with {part.report['workers']} workers"
+    axes.set(title=title, xlabel="seconds under load", xlim=(0, None), ylim=(0, None))
+    axes.spines[["top", "right"]].set_visible(False)
+    axes.grid(axis="y", alpha=0.3)
+    axes.legend(loc="lower right", fontsize="small", frameon=False)
+    _save(figure, path, part.commit)
+
+
+def _figure(caption: str) -> "Figure":
+    from matplotlib.figure import Figure  # only the extra `bench` has it, and the tests render the tables without it
+
+    figure = Figure(figsize=(9, 3.8), layout="constrained")
+    figure.supxlabel(caption, fontsize="small")
+    return figure
+
+
+def _save(figure: "Figure", path: Path, commit: str) -> None:
+    import matplotlib
+
     # Without random ids and a date, the same results give the same file.
     with matplotlib.rc_context({"svg.hashsalt": "nokv", "svg.fonttype": "none"}):
-        figure.savefig(path, metadata={"Date": None, "Source": part.commit})
+        figure.savefig(path, metadata={"Date": None, "Source": commit})
 
 
 BLOCKS: Final[dict[str, Block]] = {
     "workers": of_part("workers", rates),
+    "schedulers": of_part("schedulers", growth),
     "replicated": of_part("replicated", replicated),
     "busy-regions": of_part("busy-regions", replicated),
 }

@@ -110,6 +110,7 @@ async def test_the_wait_of_the_next_pipeline_is_limited(failures, monkeypatch):
         await after_long_pipeline(failures, [FAILURE] * 100, ["INCR n", "INCR n"])
 
 
+@pytest.mark.pure_python
 @pytest.mark.parametrize(
     ("earlier", "errors", "is_sent", "expected"),
     [

@@ -98,8 +98,8 @@ class SaturatedWorld(World):
 @pytest.mark.parametrize(
     ("leads", "target_factor"),
     # These writers keep a follower busy for half of the time, so its target stops gaining only at a factor of 2.
-    [(True, 1), (True, 2), (False, 2), (False, 4)],
-    ids=["leader-equal", "leader-slower", "follower-equal", "follower-slower"],
+    [(True, 1), (True, 2), (False, 1), (False, 2), (False, 4)],
+    ids=["leader-equal", "leader-slower", "follower-gaining", "follower-equal", "follower-slower"],
 )
 def test_a_saturated_replica_moves_with_one_short_pause_and_no_failed_call(
     monkeypatch: pytest.MonkeyPatch, leads: bool, target_factor: int

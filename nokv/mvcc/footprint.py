@@ -42,10 +42,10 @@ class Footprint:
         read_ts: Ts = NO_TS,
         commit_ts: Ts = NO_TS,
         bounds: tuple[bytes, bytes] | None = None,
-        *,
         spans: Sequence[kv.Span] = (),
         observes: bool = True,
         has_snapshot: bool = True,
+        refreshes: bool = False,
         calls: int = 1,
         size: int = 1,
         page: int = 0,
@@ -77,7 +77,7 @@ class Footprint:
 
         If not, start_ts only identifies the write and does not show how old the write is.
         """
-        self.refreshes = False
+        self.refreshes = refreshes
         """Whether applying the write also checks that the transaction's reads are unchanged (refresh.py)."""
 
         self.calls = calls

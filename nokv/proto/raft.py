@@ -12,7 +12,6 @@ a window of chunks from the acknowledged number on, and forgets all earlier ones
 chunks, nokv.workers.snapshots sends them.
 """
 
-from collections.abc import Callable
 from enum import IntEnum
 from typing import Annotated, Final
 
@@ -218,8 +217,9 @@ _CONF_CHANGE_DECODER: Final = msgspec.msgpack.Decoder(ConfChange)
 _CONF_CHANGE_V2_DECODER: Final = msgspec.msgpack.Decoder(ConfChangeV2)
 
 
-encode_message: Final[Callable[[Message], bytes]] = _ENCODER.encode
-"""The body of a frame."""
+def encode_message(message: Message) -> bytes:
+    """The body of a frame."""
+    return _ENCODER.encode(message)
 
 
 def decode_message(body: bytes | memoryview) -> Message:

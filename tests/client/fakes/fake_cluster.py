@@ -252,7 +252,7 @@ class FakeCluster:
         if decision is Fault.LOSE_REQUEST:
             return b""
         if decision is None or isinstance(decision, Fault):
-            result = self._serve(received)
+            result = self.serve(received)
             if decision is Fault.LOSE_REPLY:
                 return b""
         else:
@@ -261,7 +261,8 @@ class FakeCluster:
             return encode(Kind.ERROR, frame.request_id, frame.region_id, encode_error(result))  # type: ignore[arg-type]
         return encode(Kind.OK, frame.request_id, frame.region_id, encode_body(result))
 
-    def _serve(self, received: ReceivedRequest) -> object:
+    def serve(self, received: ReceivedRequest) -> object:
+        """Execute a request without asking the rules."""
         match received.kind:
             case Kind.HELLO:
                 return self._hello(received)

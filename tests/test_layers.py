@@ -152,9 +152,9 @@ something."""
 
 ORDER: dict[str, str] = {
     "client": """
-        base errors limits access_arguments key_range results lookup timestamps expiry_clock deadline priority hooks
-        config connections background calls routing batching transactions watching spaces _async _sync transactional
-        tail
+        base errors outcome limits access_arguments key_range results lookup timestamps expiry_clock deadline priority
+        hooks config connections background calls routing batching transactions watching spaces _async _sync
+        transactional tail
     """,
     "recipes": """
         errors queue_layout arguments local_copy leases jobs _async _sync
@@ -212,6 +212,8 @@ PURE_NAMES = frozenset({("random", "Random"), ("zmq.utils", "z85")})
 """Names of those modules that have no side effects: a generator that was handed in, and a text encoding."""
 
 PURE = [
+    "client.outcome",
+    "client.transactions.protocols",
     "events.journal",
     "workers.replica.leadership_log",
     "proto",

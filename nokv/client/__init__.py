@@ -16,6 +16,7 @@ From the lowest to the highest. Each imports only those before it::
 
     base/                resets after a fork, locks that are safe in signal handlers, backoff
     errors.py            the errors that programs see
+    outcome.py           whether a write may have been applied
     limits.py            the limits of the cluster, and the checks of arguments
     access_arguments.py  the checks of users and rights
     key_range.py         ranges of keys
@@ -32,7 +33,7 @@ From the lowest to the highest. Each imports only those before it::
     calls/               the deadline and history of one call, and the queue of new calls
     routing/             the region cache, decisions after a failed attempt, fallbacks for older nodes
     batching/            concurrent single-key calls in shared requests; start timestamps in blocks
-    transactions/        the `Write`, the commit state machine, the write buffer
+    transactions/        the `Write`, the choice of its protocol, the commit state machine, the write buffer
     watching/            sorts and delivers the changes of a key range
     spaces/              codecs for keys and values
     _async/              the client itself: client (the public methods), reads, writes, scan, transactions/, admin/;
@@ -54,6 +55,8 @@ Where to begin
 ::
 
     How does a write reach its regions?           _async/transactions/commits.py
+    Which protocol does a write take?             transactions/protocols.py
+    May a failed write have been applied?         outcome.py
     When is a request sent again?                 routing/retry.py
     Who wins when two transactions want a key?    transactions/precedence.py
 
@@ -81,10 +84,10 @@ Which object holds which state
         ProtectedTimestamps  the snapshots that garbage collection must keep
 
     As long as one operation
-        CallContext          one call: its deadline, its failures, and whether it may have written
+        CallContext          one call: its deadline and its failures
         RetryState           all attempts of a transaction: their count, the backoff and the reserved keys
         AsyncTxn             one attempt of a transaction: its snapshot (`TxnView`), `ReadSet` and `WriteBuffer`
-        Write.progress       one write: its timestamps and its outcome
+        Progress             one write and its call: the timestamps, and whether it may be applied
         CommitMachine        one commit with locks: its phase and its locked keys
         Feed                 the watches of one range: the changes that they have not all taken yet
 
@@ -125,9 +128,9 @@ How a call works
       │ commit(Write([put]))                                   commits           one region: one_phase
       │ start_ts from the current block                        write_ids         without a block: oracle
       ▼
-    RequestSender.call ◄───────────────────────┐               request_sender
+    OnePhaseCommit._send ◄─────────────────────┐               one_phase         other requests: RequestSender.call
       │ find_leader(k) -> route, endpoint      │               region_cache
-      │ net.request(...)                       │ wait
+      │ attempt(...)                           │ wait          request_sender
       ▼                                        │
     outbox of the node's link ── flush ──► one ZeroMQ message  async_net, link, zmq_socket
       :                                        │
@@ -192,6 +195,7 @@ INTERFACE = (
     "key_range",
     "limits",
     "lookup",
+    "outcome",
     "results",
     "spaces",
     "transactions.txn_content",

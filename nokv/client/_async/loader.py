@@ -21,8 +21,9 @@ from nokv.client.calls.call_context import CallContext
 from nokv.client.connections.async_net import current_owner
 from nokv.client.errors import LimitError, NokvError, UsageError, WrongThreadError
 from nokv.client.limits import BATCH_KEYS_MAX, BytesLike, checked_pair
+from nokv.client.outcome import Event, Outcome, Progress
 from nokv.client.priority import low_priority
-from nokv.client.transactions.write import Outcome, Write, chunks_of
+from nokv.client.transactions.write import Write, chunks_of
 from nokv.proto.kv import Mutation, MutationOp
 
 ROUND_PAIRS: Final = 16 * BATCH_KEYS_MAX
@@ -58,7 +59,7 @@ class AsyncLoader:
         """What is left of the current round."""
         self._taken = 0
         """The number of pairs in the current round."""
-        self._has_written = False
+        self._finished_writes = Progress()
         self._owner: object = None
         self._source_failed = False
 
@@ -93,8 +94,9 @@ class AsyncLoader:
                 if on_progress is not None:
                     on_progress(self.written)
         except NokvError as error:
-            if self._has_written or any(write.progress.outcome is Outcome.UNKNOWN for write in self._writes):
-                error.outcome = "unknown"
+            self._finished_writes.add_to(error)
+            for write in self._writes:
+                write.progress.add_to(error)
             raise
         finally:
             self._owner = None
@@ -151,4 +153,5 @@ class AsyncLoader:
             await self._parts.commits.commit_some(ctx, writes)
         finally:
             self._writes = [write for write in writes if not write.progress.commit_ts]
-            self._has_written |= len(self._writes) < len(writes)
+            if len(self._writes) < len(writes):
+                self._finished_writes.note(Event.PART_APPLIED)

@@ -242,6 +242,7 @@ class Lookups:
             stable = query.stable if query.stable < region.start or b"" < region.end <= query.stable else b""
             if cursor.done:
                 return encode_body(LookupRequest(region.epoch, keys, at, stable=stable))
+
             if query.stable and self._coalescer.batches:
                 self._is_spread[query.stable] = query.stable < region.start or region.end.startswith(query.stable)
             page = requested.start, requested.end, min(query.limit, limits.scan_page_keys_max), query.reverse
@@ -252,17 +253,25 @@ class Lookups:
         reply = await self._sender.call(
             ctx, _LOOKUP, locate, at, build, _decode, self._check_refusal, resolve_lock=self._reads.resolve_lock
         )
-        if reply.leased_until:
-            self._note_lease(query.stable, reply)
+
         cursor.done |= len(reply.page.pairs) == query.limit
         if not cursor.done:
             cursor.advance(requested, reply.page)
+        return await self._first_result(ctx, query, ts, reply, asked_for_all=has_keys and cursor.done)
+
+    async def _first_result(
+        self, ctx: CallContext, query: Query, ts: Ts, reply: LookupReply, *, asked_for_all: bool
+    ) -> tuple[Found, bool]:
+        """The result of `_first_step`. A reply without a timestamp is completed by the other workers, if they can."""
+        if reply.leased_until:
+            self._note_lease(query.stable, reply)
         if ts == reply.ts != LATEST and not reply.page.pairs:
             await self._reads.check_history(ctx, ts)
+
         found = Found(reply.ts, pairs_of(reply.page), reply.values, dict(reply.expiries))
         if reply.ts == LATEST and not reply.is_complete and self._may_combine(len(rest := missing_keys(query, found))):
             return found, are_one_snapshot(reply, await self._ask_workers(ctx, rest, found)) and not found.expiries
-        return found, has_keys and reply.is_complete and cursor.done
+        return found, asked_for_all and reply.is_complete
 
     async def _ask_workers(
         self, ctx: CallContext, keys: list[bytes], found: Found, stable: bytes = b""

@@ -27,7 +27,7 @@ from nokv.client.errors import LimitError, SnapshotTooOldError
 from nokv.client.key_range import Cursor, KeyRange, ManyRegionsError
 from nokv.client.lookup import Found
 from nokv.client.routing.fences import Fences, end_if_not_issued
-from nokv.client.routing.retry import OnRefusal, RegionRequest
+from nokv.client.routing.retry import OnRefusal, RegionRequest, failure_of
 from nokv.client.timestamps import refuse_before_origin
 from nokv.proto.errors import KeyIsLocked
 from nokv.proto.frame import Kind, encode_body
@@ -181,11 +181,9 @@ class Reads:
                             expiries[key] = expire_ms
                     continue
                 missing += group
+                failure = failure_of(ctx, Kind.KV_BATCH_GET, route, store_id, answer)
                 try:
-                    wait_s = self.sender.handle_failure(
-                        ctx, Kind.KV_BATCH_GET, route, store_id, answer, self._resolver.resolve_one
-                    )
-                    delay_s = max(delay_s, wait_s)
+                    delay_s = max(delay_s, self.sender.delay_after(ctx, failure, self._resolver.resolve_one))
                 except LimitError:
                     if len(group) == 1:
                         raise

@@ -6,6 +6,7 @@
 All requests of calls pass through this module. The sender owns the connections and the routes, and knows none of the
 parts that use it.
 
+    attempt      one attempt at one region
     call         one request to a region's leader, until it succeeds
     send_all     one attempt at several regions, decoded; `recover` handles the failures
     ask_leaders  the same without decoding, also for requests that wait at the leader
@@ -36,12 +37,23 @@ from nokv.client.routing.discovery import Discovery
 from nokv.client.routing.local_reads import LocalReads
 from nokv.client.routing.older_nodes import OlderNodes
 from nokv.client.routing.region_cache import RegionCache, learn_topology
-from nokv.client.routing.retry import Exchange, NextStep, OnRefusal, RegionRequest, classify, is_temporary
+from nokv.client.routing.retry import (
+    Exchange,
+    Failure,
+    NextStep,
+    OnRefusal,
+    RegionRequest,
+    RetryDecision,
+    classify,
+    failure_of,
+    is_temporary,
+)
 from nokv.proto.control import HelloReply, RegionRoute, RoutesRequest, StoreInfo
 from nokv.proto.errors import KeyIsLocked, NotLeader, OutcomeUnknown, decode_error
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import GROUP_ZERO, RegionId, StoreId
 from nokv.proto.kv import PLAIN_KINDS, REPLY_DECODERS, encode_request
+from nokv.proto.region import Region
 from nokv.proto.waiting.reservations import decode_reserve_reply
 
 T = TypeVar("T")
@@ -50,9 +62,8 @@ Locate = Callable[[bytes], RegionRoute | None]
 """Finds the region of a key in the cache."""
 ResolveLock = Callable[[CallContext, KeyIsLocked], float]
 """Resolves a lock that blocks a request. Returns how long to wait before the next attempt (seconds)."""
-WaitForReserved = Callable[[CallContext, bytes, float], float]
-"""Waits for the reservations of a key. Returns how long to sleep before the next attempt (seconds): 0 if the key has
-become free, otherwise the delay that was passed in."""
+Target = tuple[RegionRoute, StoreId, Endpoint]
+"""The route of a region, the store to ask, and the address of that store."""
 
 LIMITS_S: Final = 1.0
 """Shortest time between two requests for the limits, and the longest wait for the reply."""
@@ -94,19 +105,64 @@ class RequestSender:
         self._local_reads: Final = LocalReads(self.cache, config.zone)
         self._attempt_timeout: Final = AttemptTimeout()
 
+    def attempt(
+        self,
+        ctx: CallContext,
+        kind: int,
+        target: Target,
+        build: BuildBody,
+        renew_timestamp: RenewTimestamp | None = None,
+        *,
+        to_leader: bool = True,
+    ) -> bytes | Failure:
+        """Send a request once. Returns the body of the reply, or the failure, which `ctx.progress` has then recorded.
+
+        Args:
+            build: makes the body at the moment when the request can leave.
+            renew_timestamp: awaited before `build` if the request has waited long for that moment.
+            to_leader: a reply proves that the store leads the region.
+
+        Raises:
+            NokvError: the deadline has passed, the client was closed, or a refusal is malformed.
+        """
+        route, store_id, endpoint = target
+        timeout = self._attempt_timeout
+        sent = self.net.now()
+        due = timeout.due(ctx, sent)
+        ctx.attempts += 1
+        answer = self.net.request(
+            endpoint,
+            kind,
+            route.region,
+            build,
+            due=due,
+            trace=ctx.trace,
+            unbounded=kind == _TSO,
+            slot_due=ctx.deadline,
+            renew_timestamp=renew_timestamp,
+        )
+        if answer[0] != _OK:
+            failure = failure_of(ctx, kind, route, store_id, answer)
+            ctx.progress.note(failure.event)
+            return failure
+
+        if ctx.timeouts or timeout.extended_s:
+            timeout.answered(sent, self.net.now())
+        if to_leader and route.leader_store != store_id:
+            self.cache.leader_answered(route, store_id)
+        return answer[1]
+
     def call(
         self,
         ctx: CallContext,
         kind: int,
         locate: Locate,
         at: bytes,
-        build: BuildBody,
+        build: Callable[[Region], bytes],
         decode: Decode[T],
         on_refusal: OnRefusal | None = None,
         *,
         resolve_lock: ResolveLock | None = None,
-        wait_for_reserved: WaitForReserved | None = None,
-        renew_timestamp: RenewTimestamp | None = None,
         follower_first: bool = False,
     ) -> T:
         """Send a request to the leader of the region that `locate(at)` finds, and return the decoded reply.
@@ -115,54 +171,24 @@ class RequestSender:
             build: makes the body for the region as the cache knows it.
             on_refusal: gets every refusal first. It may raise an exception to end the call.
             resolve_lock: for requests that may meet locks.
-            wait_for_reserved: for writes. Without it, a write of a reserved key is repeated until it is admitted.
-            renew_timestamp: awaited before `build` if time has passed: before a retry, or after a long wait.
             follower_first: send the first attempt to a replica in the client's zone, or else to one that does not lead.
 
         Raises:
             NokvError: a retry cannot help, or the deadline has passed.
         """
-        net = self.net
-        cache = self.cache
-        timeout = self._attempt_timeout
-        is_retry = False
         while True:
-            route, store_id, endpoint = self.find_leader(ctx, locate, at)
-            if is_retry and renew_timestamp is not None:
-                renew_timestamp()  # `find_leader` may take long, so renew the timestamp only now
-            is_retry = True
+            target = self.find_leader(ctx, locate, at)
             if follower_first and not ctx.attempts:
-                if self._local_reads.wants_labels(route, net.now()):
-                    self.routes.refresh(ctx)
-                store_id = self._local_reads.choose(route, ctx.trace, net.now())
-                endpoint = cache.endpoint(store_id) or endpoint
-            sent = net.now()
-            due = timeout.due(ctx, sent)
-            ctx.attempts += 1
-            answer = net.request(
-                endpoint,
-                kind,
-                route.region,
-                build,
-                due=due,
-                trace=ctx.trace,
-                unbounded=kind == _TSO,
-                slot_due=ctx.deadline,
-                renew_timestamp=renew_timestamp,
-            )
-            if answer[0] == _OK:
-                if ctx.timeouts or timeout.extended_s:
-                    timeout.answered(sent, net.now())
-                if route.leader_store != store_id and not follower_first:
-                    cache.leader_answered(route, store_id)
-                return ctx.decode(decode, answer[1])
-            if follower_first and answer[0] not in (_ERROR, BUSY):
-                self._local_reads.unanswered(store_id, net.now())
-            if on_refusal is not None and answer[0] == _ERROR:
-                ctx.region = route.region.id
-                on_refusal(ctx.decode(decode_error, answer[1]))
-            delay_s = self.handle_failure(ctx, kind, route, store_id, answer, resolve_lock, wait_for_reserved)
-            if delay_s:
+                target = self._nearby_replica(ctx, target)
+            result = self.attempt(ctx, kind, target, build, to_leader=not follower_first)
+            if isinstance(result, bytes):
+                return ctx.decode(decode, result)
+
+            if follower_first and result.answer[0] not in (_ERROR, BUSY):
+                self._local_reads.unanswered(result.store_id, self.net.now())
+            if on_refusal is not None and result.refusal is not None:
+                on_refusal(result.refusal)
+            if delay_s := self.delay_after(ctx, result, resolve_lock):
                 self.pause(ctx, delay_s)
 
     def send_all(
@@ -242,7 +268,8 @@ class RequestSender:
         """
         delay_s = 0.0
         for (kind, route, _body, _trace), _result, store_id, answer in failed:
-            delay_s = max(delay_s, self.handle_failure(ctx, kind, route, store_id, answer, resolve_lock))
+            failure = failure_of(ctx, kind, route, store_id, answer)
+            delay_s = max(delay_s, self.delay_after(ctx, failure, resolve_lock))
         if delay_s:
             self.pause(ctx, delay_s)
 
@@ -285,7 +312,7 @@ class RequestSender:
 
     # ---- leaders ----------------------------------------------------------------------------------------------------
 
-    def find_leader(self, ctx: CallContext, locate: Locate, at: bytes) -> tuple[RegionRoute, StoreId, Endpoint]:
+    def find_leader(self, ctx: CallContext, locate: Locate, at: bytes) -> Target:
         """The region of a key, the store that probably leads it, and the address of that store.
 
         Raises:
@@ -309,6 +336,14 @@ class RequestSender:
             self.routes.refresh(ctx)
             if cache.endpoint(store_id) is None:
                 self.pause(ctx, ctx.backoff())
+
+    def _nearby_replica(self, ctx: CallContext, leader: Target) -> Target:
+        """A replica in the client's zone, or else one that does not lead."""
+        route, _store_id, endpoint = leader
+        if self._local_reads.wants_labels(route, self.net.now()):
+            self.routes.refresh(ctx)
+        store_id = self._local_reads.choose(route, ctx.trace, self.net.now())
+        return route, store_id, self.cache.endpoint(store_id) or endpoint
 
     def route_of(self, ctx: CallContext, key: bytes) -> RegionRoute:
         """The route of a key, as the cache knows it. Raises as `find_leader`."""
@@ -356,43 +391,44 @@ class RequestSender:
 
     # ---- failures ---------------------------------------------------------------------------------------------------
 
-    def handle_failure(
-        self,
-        ctx: CallContext,
-        kind: int,
-        route: RegionRoute,
-        store_id: StoreId,
-        answer: Answer,
-        resolve_lock: ResolveLock | None = None,
-        wait_for_reserved: WaitForReserved | None = None,
-    ) -> float:
-        """Handle a failed attempt and update the cache. Returns how long to wait before the next attempt (seconds).
+    def handle_failure(self, ctx: CallContext, failure: Failure) -> RetryDecision:
+        """Update the cache after a failed attempt. Returns what the next attempt has to wait for.
 
         Raises:
             NokvError: a retry cannot help.
         """
-        if answer[0] == BUSY:
-            raise ctx.failed(BusyError(answer[1].decode(), code="max_inflight"))
+        code, reason = failure.answer
+        if code == BUSY:
+            raise ctx.failed(BusyError(reason.decode(), code="max_inflight"))
         try:
-            decision = classify(ctx, self.cache, kind=kind, route=route, store_id=store_id, answer=answer)
+            decision = classify(ctx, self.cache, failure)
         except (LimitError, SnapshotTooOldError):
             # An operator may have lowered a limit or `gc.lifetime_ms`. Fetch the new values for the next call.
             self.refresh_limits(ctx)
             raise
+
         if decision.next_step is NextStep.REFRESH:
             self.routes.refresh(ctx)
             if (refusal := self.routes.sources.key_refusal()) is not None:
                 raise ctx.failed(refusal)
-            latest = self.cache.current(route)
-            if latest is not None and ctx.attempts_in(route.region.id).is_new(latest.region):
-                return 0.0
-        elif decision.lock is not None:
-            if resolve_lock is None:
-                raise ctx.failed(error_of(decision.lock))
-            return resolve_lock(ctx, decision.lock)
-        elif decision.reserved and wait_for_reserved is not None:
-            return wait_for_reserved(ctx, decision.reserved, decision.delay_s)
-        return decision.delay_s
+            latest = self.cache.current(failure.route)
+            if latest is not None and ctx.attempts_in(failure.route.region.id).is_new(latest.region):
+                return RetryDecision(NextStep.RETRY)
+        return decision
+
+    def delay_after(self, ctx: CallContext, failure: Failure, resolve_lock: ResolveLock | None = None) -> float:
+        """Handle a failed attempt, and resolve the lock that it has met. Returns how long to wait before the next
+        attempt (seconds).
+
+        Raises:
+            NokvError: a retry cannot help.
+        """
+        decision = self.handle_failure(ctx, failure)
+        if decision.lock is None:
+            return decision.delay_s
+        if resolve_lock is None:
+            raise ctx.failed(error_of(decision.lock))
+        return resolve_lock(ctx, decision.lock)
 
     def back_off(self, ctx: CallContext, cause: NokvError) -> None:
         """Wait before the next attempt of a call. Raises as `pause`."""

@@ -14,13 +14,16 @@ from typing import Final
 from msgspec.structs import replace
 
 from nokv.client._sync.protected_timestamps import ProtectedTimestamps
+from nokv.client._sync.request_sender import DECODERS
 from nokv.client._sync.transactions.commits import Commits
 from nokv.client._sync.transactions.one_phase import CommitParts, OnePhaseCommit, Reply
 from nokv.client.batching.blocking_coalescer import BlockingCoalescer
 from nokv.client.calls.call_context import CallContext
+from nokv.client.connections.net import BuildBody
 from nokv.client.errors import ConflictError, NokvError
 from nokv.client.key_range import Cursor, KeyRange, ManyRegionsError
-from nokv.client.routing.retry import OnRefusal
+from nokv.client.outcome import Event, Progress
+from nokv.client.routing.retry import OnRefusal, WriteStep
 from nokv.client.transactions.write import Declined, Write
 from nokv.proto.errors import ErrorDetail
 from nokv.proto.frame import Kind, encode_body
@@ -62,7 +65,7 @@ class _BatchCommit(OnePhaseCommit):
         self._pending = pending
         self._on_refusal = on_refusal
 
-    def _build(self, region: Region) -> bytes:
+    def _build(self, region: Region) -> bytes | None:
         last = {}  # an earlier write of a key shares the outcome of the write that replaces it
         for write in self._pending():
             last[write.mutations[0].key] = write.mutations[0]
@@ -70,9 +73,9 @@ class _BatchCommit(OnePhaseCommit):
         self._write = replace(self._write, mutations=list(last.values()))
         return super()._build(region)
 
-    def _check(self, detail: ErrorDetail) -> None:
-        self._on_refusal(detail)
-        super()._check(detail)
+    def _step_after(self, refusal: ErrorDetail) -> WriteStep:
+        self._on_refusal(refusal)
+        return super()._step_after(refusal)
 
     def _primaries(self) -> Iterable[bytes]:
         return [mutation.key for mutation in self._write.mutations]
@@ -146,6 +149,7 @@ class Writes:
         cursor = Cursor(wanted, reverse=False)
         start_ts = Ts(0)
         deleted = 0
+        earlier_pages = Progress()
         try:
             while not cursor.done:
                 with begin("delete_range") as ctx:
@@ -153,9 +157,10 @@ class Writes:
                         start_ts = self._parts.oracle.get_timestamp(ctx)
                         self._protected.protect(cursor, start_ts, "delete_range")
                     deleted += self._delete_page(ctx, cursor, start_ts)
+                if deleted:
+                    earlier_pages.note(Event.PART_APPLIED)
         except NokvError as error:
-            if deleted:
-                error.outcome = "unknown"  # earlier pages have taken effect
+            earlier_pages.add_to(error)
             raise
         finally:
             self._protected.release(cursor)
@@ -193,9 +198,7 @@ class Writes:
 
         while True:
             try:
-                reply: DeleteRangeReply = self._parts.reservations.call_in_turn(
-                    ctx, Kind.KV_DELETE_RANGE, cursor.start, build
-                )
+                reply = self._delete_in_turn(ctx, cursor.start, build)
             except ConflictError as conflict:
                 if not conflict.other_ts:
                     # Our start_ts was rolled back on the key, so a retry cannot succeed. No client normally causes
@@ -210,3 +213,17 @@ class Writes:
             else:
                 cursor.advance(requested, ScanReply((), reply.more, reply.resume))
                 return reply.deleted
+
+    def _delete_in_turn(self, ctx: CallContext, start: bytes, build: BuildBody) -> DeleteRangeReply:
+        """Send the request for one page until it has a reply. It queues for locked and reserved keys."""
+        sender = self._sender
+        try:
+            while True:
+                leader = sender.find_leader(ctx, sender.cache.lookup, start)
+                result = sender.attempt(ctx, Kind.KV_DELETE_RANGE, leader, build)
+                if isinstance(result, bytes):
+                    reply: DeleteRangeReply = ctx.decode(DECODERS[Kind.KV_DELETE_RANGE], result)
+                    return reply
+                self._parts.reservations.wait_for_turn(ctx, result)
+        finally:
+            self._parts.reservations.end_turn(ctx)

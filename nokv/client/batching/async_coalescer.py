@@ -36,6 +36,7 @@ from nokv.client.connections.async_net import AsyncNet, fail, settle
 from nokv.client.connections.link import EXPIRY_SLACK_S
 from nokv.client.errors import ClientClosedError, NokvError
 from nokv.client.key_range import ManyRegionsError
+from nokv.client.outcome import Event, Outcome, Progress
 from nokv.client.routing.region_cache import RegionCache
 from nokv.client.routing.retry import OnRefusal
 from nokv.proto.errors import DiskFull, ErrorDetail, KeyIsLocked, ServerIsBusy, WriteConflict
@@ -121,10 +122,12 @@ class _Batch(Generic[T, R]):
         self.task: asyncio.Task[None] | None = None
         self._refusals = 0
 
-    @property
-    def maybe_applied(self) -> bool:
-        """Whether a request of this batch may have taken effect, or may still do so."""
-        return self.ctx.maybe_applied or self.ctx.attempts > self._refusals
+    def progress_for_leaving(self) -> Progress:
+        """The progress of a write whose call ends now, without waiting for the answers that the batch lacks."""
+        progress = Progress()
+        if self.ctx.progress.outcome is Outcome.UNKNOWN or self.ctx.attempts > self._refusals:
+            progress.note(Event.LOST)
+        return progress
 
     def pending_items(self) -> tuple[T, ...]:
         """The items of the calls that still wait, in the order of the calls.
@@ -145,7 +148,7 @@ class _Batch(Generic[T, R]):
             _SendSeparatelyError: the refusal may not concern all calls.
         """
         self._refusals += 1
-        if self.ctx.maybe_applied:
+        if self.ctx.progress.outcome is Outcome.UNKNOWN:
             return
         if isinstance(detail, KeyIsLocked | WriteConflict | ServerIsBusy) and detail.key:
             raise _KeyRefusedError(detail.key)
@@ -323,7 +326,8 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
         for call in batch.calls:
             if call.ctx.deadline <= now and not call.waiter.done():
                 call.ctx.inherit(batch.ctx)
-                call.ctx.maybe_applied |= self._writes and batch.maybe_applied
+                if self._writes:
+                    call.ctx.progress = batch.progress_for_leaving()
                 call.waiter.set_result(_NoResult.EXPIRED)
         if later := [call.ctx.deadline for call in batch.calls if call.ctx.deadline > now]:
             self._in_flight[batch] = self._net.loop.call_at(min(later), self._expire, batch)
@@ -344,7 +348,8 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
                     return
         except asyncio.CancelledError:
             error = ClientClosedError("the client was closed")
-            error.outcome = "unknown" if self._writes and batch.maybe_applied else "not_applied"
+            if self._writes:
+                batch.progress_for_leaving().add_to(error)
             batch.fail(error)
             raise
         except (ManyRegionsError, _SendSeparatelyError):

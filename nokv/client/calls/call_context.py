@@ -2,8 +2,7 @@
 
 All requests of a call share one deadline, also those for timestamps and locks.
 
-- An error says truthfully whether the call may have changed anything (`maybe_applied`). The flag is set before an
-  unanswered write is given up, and cleared only by an answer that proves that nothing was written.
+- An error says truthfully whether the call may have changed anything (`progress`, see outcome.py).
 - Errors raised through `failed` and `expired` carry the region, the number of attempts and the elapsed time.
 """
 
@@ -26,6 +25,7 @@ from nokv.client.calls.contention import Reservation
 from nokv.client.connections.link import NO_DESCRIPTORS
 from nokv.client.errors import NokvError, ProtocolError, TimeoutError, UnavailableError
 from nokv.client.hooks import Hooks, Observer
+from nokv.client.outcome import MAY_BE_APPLIED, Progress
 from nokv.proto.frame import TRACE_MASK, trace_text
 from nokv.proto.ids import RegionId, StoreId, Ts
 from nokv.proto.region import Region, RegionEpoch
@@ -209,10 +209,10 @@ class CallContext:
         "has_queued_for_keys",
         "is_in_transaction",
         "last",
-        "maybe_applied",
         "met_leader",
         "name",
         "nodes_seen",
+        "progress",
         "read_ts",
         "region",
         "region_attempts",
@@ -258,8 +258,8 @@ class CallContext:
         self.region = 0
         self.read_ts = _NO_TS
         self.last: NokvError | None = None
-        self.maybe_applied = False
-        """Whether a change that this call requested may have been made, at least in part, although the call fails."""
+        self.progress = Progress()
+        """What the call may have changed. A commit replaces this object by the progress of its write."""
         self.met_leader = False
         self.nodes_seen: dict[int, None] = {}
         self.region_attempts: dict[RegionId, RegionAttempts] | None = None
@@ -425,7 +425,7 @@ class CallContext:
             return self.failed(TimeoutError(f"{self._operation}: not sent, because the deadline had already passed"))
         text = f"{self._operation}: no answer within {allowed_s:.3g} s"
         cause = f"; last: {self.last}" if self.last is not None else ""
-        if self.last is not None and not self.maybe_applied and not self.met_leader:
+        if self.last is not None and not self.met_leader and self.progress.outcome not in MAY_BE_APPLIED:
             cause = f": {NO_DESCRIPTORS}" if NO_DESCRIPTORS in cause else f", no leader found{cause}"
             error = UnavailableError(f"{text}{cause}", region=self.region, nodes_seen=tuple(self.nodes_seen))
         else:
@@ -435,8 +435,7 @@ class CallContext:
 
     def failed(self, error: NokvError) -> NokvError:
         """Complete an error with the history of this call, and return it."""
-        if self.maybe_applied:
-            error.outcome = "unknown"
+        self.progress.add_to(error)
         error.region = error.region or self.region
         error.attempts = error.attempts or self.attempts
         error.elapsed = error.elapsed or max(0.0, self._last_now - self._began)

@@ -27,7 +27,7 @@ from nokv.client.base.forks import Forkable, notice_fork, restart_after_fork
 from nokv.client.connections.async_write_window import WINDOW_IS_FULL, LargeWrite, WriteWindow
 from nokv.client.connections.connection import Connection, Dial, Endpoint, Listener
 from nokv.client.connections.link import EXPIRY_SLACK_S, NOT_YET, UNSENT, Answer, Link, LinkState, Session
-from nokv.client.connections.net import BUSY, BuildBody, Links, NetSettings, OnConnect, Request
+from nokv.client.connections.net import BUSY, WITHDRAWN, BuildBody, Links, NetSettings, OnConnect, Request
 from nokv.client.connections.zmq_socket import CurveKey, ZmqConnection
 from nokv.client.errors import ClientClosedError, NokvError, WrongThreadError
 from nokv.client.limits import EXPIRY_TS_AGE_S_MAX
@@ -175,7 +175,9 @@ class AsyncNet(Forkable):
         write waits for its WriteWindow in the same way.
         """
         if unbounded:
-            return await self._exchange_one((endpoint, kind, region.id, build(region), due, trace))
+            if (body := build(region)) is None:
+                return WITHDRAWN
+            return await self._exchange_one((endpoint, kind, region.id, body, due, trace))
         link = self._links.by_address.get(endpoint.address)
         is_full = self._inflight >= self._max_inflight
         began = self.now()
@@ -190,7 +192,8 @@ class AsyncNet(Forkable):
                     return UNSENT, NOT_YET
                 await self._renew_if_old(renew_timestamp, began)
                 due = min(due + self.now() - began, slot_due)
-            body = build(region)
+            if (body := build(region)) is None:
+                return WITHDRAWN
             if kind not in VALUE_KINDS or len(body) < LARGE_BYTES:
                 return await self._exchange_one((endpoint, kind, region.id, body, due, trace))
             window = self._write_windows[endpoint.address]
@@ -204,7 +207,9 @@ class AsyncNet(Forkable):
                 if not body:
                     await self._renew_if_old(renew_timestamp, began)
                 due = min(self.now() + attempt_s, slot_due)
-                answer = await self._exchange_one((endpoint, kind, region.id, body or build(region), due, trace))
+                if (body := body or build(region)) is None:
+                    return WITHDRAWN
+                answer = await self._exchange_one((endpoint, kind, region.id, body, due, trace))
                 window.note_answer(region.id, answer)
                 return answer
             finally:

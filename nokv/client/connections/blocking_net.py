@@ -34,7 +34,7 @@ from nokv.client.base.guard import Guard
 from nokv.client.base.latch import Latch
 from nokv.client.connections.connection import BlockingDial, Dial, DirectConnection, Endpoint
 from nokv.client.connections.link import Answer, Session
-from nokv.client.connections.net import BUSY, BuildBody, Links, NetSettings, OnConnect, Request
+from nokv.client.connections.net import BUSY, WITHDRAWN, BuildBody, Links, NetSettings, OnConnect, Request
 from nokv.client.connections.thread_loop import ThreadLoop
 from nokv.client.connections.zmq_socket import ZmqConnection
 from nokv.client.errors import ClientClosedError, NokvError
@@ -239,7 +239,9 @@ class BlockingNet(Forkable):
         thread = self._local.state
         if unbounded or thread.takes_slot:
             # A signal handler must not wait for the slot of the request that it interrupts.
-            return self.request_many(((endpoint, kind, region.id, build(region), due, trace),))[0]
+            if (body := build(region)) is None:
+                return WITHDRAWN
+            return self.request_many(((endpoint, kind, region.id, body, due, trace),))[0]
         slot: _Slot | None = None
         try:
             thread.takes_slot = True
@@ -252,7 +254,9 @@ class BlockingNet(Forkable):
                 if renew_timestamp is not None and time.monotonic() > began + EXPIRY_TS_AGE_S_MAX:
                     renew_timestamp()
                 due = min(due + time.monotonic() - began, slot_due)
-            return self.request_many(((endpoint, kind, region.id, build(region), due, trace),))[0]
+            if (body := build(region)) is None:
+                return WITHDRAWN
+            return self.request_many(((endpoint, kind, region.id, body, due, trace),))[0]
         except Empty:
             return BUSY, b"max_inflight requests are in flight"
         finally:

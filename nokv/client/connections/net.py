@@ -24,14 +24,16 @@ from nokv.client.errors import NokvError, UsageError
 from nokv.proto.region import Region
 from nokv.runtime.backoff import Backoff
 
-BuildBody = Callable[[Region], bytes]
-"""Makes the body of a request for a region as the cache knows it."""
+BuildBody = Callable[[Region], bytes | None]
+"""Makes the body of a request for a region as the cache knows it. None withdraws the request."""
 
 Request = tuple[Endpoint, int, int, bytes, float, int]
 """(endpoint, kind, region id, body, due, trace) of a request that is sent together with others."""
 
 BUSY: Final = -4
 """Code of an answer like `link.UNSENT`: max_inflight requests were in flight until the deadline."""
+WITHDRAWN: Final = (-5, b"")
+"""The answer if `BuildBody` has returned None. Nothing was sent."""
 
 
 _log: Final = logging.getLogger("nokv.net")

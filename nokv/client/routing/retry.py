@@ -35,6 +35,7 @@ from nokv.client.calls.call_context import CallContext, RegionAttempts, SkipReas
 from nokv.client.calls.contention import note_refusal
 from nokv.client.connections.link import LOST_ANSWER, NO_ANSWER, NOT_YET, UNSENT, Answer
 from nokv.client.errors import ConflictError, ConnectError, NokvError, ProtocolError, TransientError, error_of
+from nokv.client.outcome import Event, Outcome
 from nokv.client.priority import NO_DISK_WAIT_TRACE
 from nokv.client.routing.older_nodes import OlderNodes
 from nokv.client.routing.region_cache import RegionCache
@@ -105,8 +106,40 @@ class Exchange(NamedTuple):
     answer: Answer
 
 
+class Failure(NamedTuple):
+    """An attempt that has brought no reply."""
+
+    kind: int
+    route: RegionRoute
+    store_id: StoreId
+    answer: Answer
+    refusal: ErrorDetail | None
+    """None if the store has not answered."""
+
+    @property
+    def event(self) -> Event:
+        """What the failure means for the outcome of the call."""
+        is_unanswered_write = self.answer[0] in (NO_ANSWER, LOST_ANSWER) and self.kind not in READ_ONLY_KINDS
+        if is_unanswered_write or isinstance(self.refusal, errors.OutcomeUnknown):
+            return Event.LOST
+        if isinstance(self.refusal, errors.KeyIsLocked | errors.CommitTsTooLow):
+            return Event.BLOCKED
+        return Event.UNSENT if self.refusal is None else Event.REFUSED
+
+
+def failure_of(ctx: CallContext, kind: int, route: RegionRoute, store_id: StoreId, answer: Answer) -> Failure:
+    """Decode an answer that is no reply.
+
+    Raises:
+        ProtocolError: the refusal is malformed.
+    """
+    ctx.region = route.region.id
+    refusal = ctx.decode(decode_error, answer[1]) if answer[0] == Kind.ERROR else None
+    return Failure(kind, route, store_id, answer, refusal)
+
+
 class WriteStep(Enum):
-    """What follows after a leader has refused a commit in one request."""
+    """What follows after a failed attempt of a commit in one request."""
 
     USUAL = "`classify` decides"
     PLAIN = "send it with a timestamp of the client, because the leader cannot take one or has no lease"
@@ -119,13 +152,13 @@ class WriteStep(Enum):
 
 
 def after_refused_write(
-    ctx: CallContext, older: OlderNodes, kind: int, detail: ErrorDetail, *, is_blind: bool
+    outcome: Outcome, older: OlderNodes, kind: int, detail: ErrorDetail, *, is_blind: bool
 ) -> WriteStep:
     """Decide how a commit in one request continues."""
     # After a lost answer, the write must keep even a stale start timestamp: the region's refusal does not tell whether
     # the earlier request was applied.
     reason = getattr(detail, "reason", "")
-    needs_new_start = (is_stale(detail) and not ctx.maybe_applied) or reason == OVERTAKEN
+    needs_new_start = (is_stale(detail) and outcome is not Outcome.UNKNOWN) or reason == OVERTAKEN
     if kind in STAMPED_KINDS and (older.learn(kind, detail) or (is_blind and needs_new_start) or reason == NO_LEASE):
         return WriteStep.PLAIN
     match detail:
@@ -169,32 +202,28 @@ def is_failed_update(detail: ErrorDetail) -> bool:
     return is_too_long or isinstance(detail, errors.OutOfBounds | errors.TypeMismatch)
 
 
-def classify(
-    ctx: CallContext, cache: RegionCache, *, kind: int, route: RegionRoute, store_id: StoreId, answer: Answer
-) -> RetryDecision:
-    """Update the cache after a failed attempt at `store_id`, and decide the next step.
+def classify(ctx: CallContext, cache: RegionCache, failure: Failure) -> RetryDecision:
+    """Update the cache after a failed attempt, and decide the next step.
 
     Raises:
         NokvError: a retry cannot help.
     """
-    code, body = answer
-    ctx.region = route.region.id
+    _kind, route, store_id, (code, _body), detail = failure
     ctx.nodes_seen[store_id] = None
     tried = ctx.attempts_in(route.region.id)
     tried.asked(store_id, route.region)
-    if code in (UNSENT, NO_ANSWER, LOST_ANSWER):
-        decision, cause = _after_no_answer(
-            ctx, cache, kind=kind, route=route, store_id=store_id, tried=tried, answer=answer
-        )
-    elif code == Kind.ERROR:
-        detail = ctx.decode(decode_error, body)
+
+    if detail is not None:
         cause = error_of(detail)
         if not isinstance(detail, errors.NotLeader | errors.EpochNotMatch | errors.ShuttingDown):
             ctx.met_leader = True
             tried.disk_full = cause if isinstance(detail, errors.DiskFull) else None
         decision = _after_refusal(ctx, cache, route=route, store_id=store_id, tried=tried, detail=detail, cause=cause)
+    elif code in (UNSENT, NO_ANSWER, LOST_ANSWER):
+        decision, cause = _after_no_answer(ctx, cache, failure, tried)
     else:
         raise ctx.failed(ProtocolError(f"a reply has the unexpected kind {code}"))
+
     if decision.delay_s:
         tried.paused()
     ctx.retrying(cause, decision.delay_s)
@@ -236,26 +265,18 @@ def _learn_refusal(cache: RegionCache, route: RegionRoute, store_id: StoreId, de
 
 
 def _after_no_answer(
-    ctx: CallContext,
-    cache: RegionCache,
-    *,
-    kind: int,
-    route: RegionRoute,
-    store_id: StoreId,
-    tried: RegionAttempts,
-    answer: Answer,
+    ctx: CallContext, cache: RegionCache, failure: Failure, tried: RegionAttempts
 ) -> tuple[RetryDecision, NokvError]:
+    _kind, route, store_id, answer, _refusal = failure
     code, reason = answer
     text = reason.decode(errors="replace")
     # The deadline may cut off the last request of a wait for a reserved key. Keep the conflict in the message, because
     # the conflict is the real cause.
     if isinstance(ctx.last, ConflictError):
         text += f"; before that: {ctx.last}"
-    cause = ConnectError(text)
+    cause = ConnectError(text, outcome="unknown" if failure.event is Event.LOST else "not_applied")
+
     if code != UNSENT:
-        if kind not in READ_ONLY_KINDS:
-            ctx.maybe_applied = True
-            cause.outcome = "unknown"
         ctx.met_leader = True  # the store received the request, so it may lead
     if code == NO_ANSWER:
         ctx.note_timeout()
@@ -299,13 +320,12 @@ def _after_refusal(
             assert isinstance(detail, errors.KeyIsLocked)
             return RetryDecision(NextStep.RESOLVE, lock=detail)
         case Remedy.RETRY_SAME:  # the store has lost its leadership, or the quorum
-            ctx.maybe_applied = True
             cache.leader_unreachable(route, store_id)
             tried.skipped[store_id] = SkipReason.NOT_LEADER
             return _next_store(ctx, cache, route, tried)
         case Remedy.RETRY_TXN:
             # The store has not found this write, and has made sure that it never takes effect.
-            ctx.maybe_applied = False
+            ctx.progress.note(Event.RULED_OUT)
             raise ctx.failed(cause)
         case Remedy.FAIL:
             if isinstance(detail, errors.DeadlineExceeded):

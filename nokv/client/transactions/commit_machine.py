@@ -34,9 +34,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from nokv.client.limits import BATCH_KEYS_MAX, Limits
+from nokv.client.outcome import NEVER_SENT_OR_REFUSED, Outcome
 from nokv.client.routing.retry import RegionRequest, is_failed_update, is_temporary
 from nokv.client.transactions.refresh_progress import RefreshProgress
-from nokv.client.transactions.write import BATCH_BYTES_MAX, WINDOW_BATCHES, Outcome, Write, chunks_of
+from nokv.client.transactions.write import BATCH_BYTES_MAX, WINDOW_BATCHES, Write, chunks_of
 from nokv.proto import errors, kv
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import ErrorDetail
@@ -307,10 +308,7 @@ class CommitMachine:
 
     def give_up(self) -> None:
         """Stop the commit. Its locks are rolled back unless the transaction may be committed."""
-        is_refused = self.phase is Phase.ONE_PHASE and self.write.progress.outcome in (
-            Outcome.NOT_APPLIED,
-            Outcome.BLOCKED,
-        )
+        is_refused = self.phase is Phase.ONE_PHASE and self.write.progress.outcome in NEVER_SENT_OR_REFUSED
         self._move(Event.FAILED if is_refused else Event.STOPPED)
 
     # ---- answers ----------------------------------------------------------------------------------------------------

@@ -10,13 +10,14 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from enum import Enum
 from itertools import takewhile
 from operator import attrgetter
-from typing import Final, Literal, Protocol
+from typing import Final, Protocol
 
 from msgspec import Struct, field
 from msgspec.structs import replace
 
 from nokv.client.errors import LimitError, NokvError, error_of
 from nokv.client.limits import BATCH_KEYS_MAX, Limits
+from nokv.client.outcome import Progress
 from nokv.client.transactions.read_set import NO_READS, ReadSpans
 from nokv.proto import kv
 from nokv.proto.errors import ErrorDetail, ReadConflict
@@ -44,53 +45,6 @@ class ConditionError(NokvError):
     def __init__(self, key: bytes) -> None:
         super().__init__(f"{printable(key)} does not have the expected value", code="condition")
         self.key = key
-
-
-class Outcome(Enum):
-    """What the client knows about the requests that could commit a write.
-
-    Five values say whether a write may be applied. They differ in their scope:
-
-    - `progress.outcome` belongs to the *write*, and outlives errors and cancellation. It becomes UNKNOWN before a
-      request that could commit is sent, so it is also UNKNOWN while that request is merely in flight.
-    - `ctx.maybe_applied` belongs to the *call*. The sender sets it only when an answer is lost or says "outcome
-      unknown". A later refusal clears it only if it proves that no earlier request can take effect.
-    - `OnePhaseCommit._refused_outcome` summarises the *refusals* of a one-phase commit: BLOCKED if a duplicate of a
-      refused request could still commit, otherwise NOT_APPLIED. When that commit raises a NokvError,
-      `progress.outcome` becomes UNKNOWN if `ctx.maybe_applied` is set, and otherwise this value.
-    - `machine.phase` belongs to one run of the *general protocol*, and overwrites the first two values when the run
-      ends. Only Phase.UNKNOWN leaves them UNKNOWN and True, because a lost prewrite cannot commit anything. In
-      Phase.ONE_PHASE, the machine learns from `progress.outcome` whether it may roll back (`CommitMachine.give_up`).
-    - `error.outcome` is what the *program* sees. Both protocols reset it to "not_applied", because the error may come
-      from an inner request. `ctx.failed` then changes it to "unknown" if `ctx.maybe_applied` is set.
-    """
-
-    NOT_APPLIED = "none was sent, or none can commit any more"
-    BLOCKED = "all were refused, but for a reason that may pass, so a duplicate could still commit"
-    UNKNOWN = "one has no answer"
-    COMMITTED = "one has committed"
-
-
-class Progress(Struct, gc=False):
-    """How far the commit of a write has come. It stays valid if the commit raises an error or is cancelled."""
-
-    start_ts: Ts = Ts(0)
-    """Identifies the last attempt, together with the primary. Earlier attempts with another start_ts had no effect."""
-    outcome: Outcome = Outcome.NOT_APPLIED
-    commit_ts: Ts = Ts(0)
-    ttl_ts: Ts = Ts(0)
-    """The timestamp at which expiry times were converted to TTLs for an older data format, or 0 if none were
-    converted."""
-
-    @property
-    def state(self) -> Literal["committed", "rolled_back", "unknown"]:
-        """The outcome as transactions and hooks name it."""
-        return "committed" if self.commit_ts else "unknown" if self.outcome is Outcome.UNKNOWN else "rolled_back"
-
-    def decide(self, commit_ts: Ts) -> None:
-        """Record the final outcome of the attempt. A `commit_ts` of 0 means that the attempt is rolled back."""
-        self.commit_ts = commit_ts
-        self.outcome = Outcome.COMMITTED if commit_ts else Outcome.NOT_APPLIED
 
 
 class Fence(Protocol):
@@ -282,20 +236,31 @@ def joined(writes: Iterable[Write], region: Region) -> tuple[Write, list[Write]]
     parts = []
     named = set[bytes]()
     for write in writes:
-        keys = {one.key for one in write.mutations} | {one.key for one in write.conditions}
-        is_simple = not (write.updates or any(one.end is not None for one in write.conditions))
-        is_fit = is_simple and region.covers(write.mutations[0].key) and named.isdisjoint(keys)
-        if is_fit and (unread := write.without_reads(region)) is not None:
+        keys = {mutation.key for mutation in write.mutations} | {condition.key for condition in write.conditions}
+        is_independent = _names_only_keys(write) and named.isdisjoint(keys)
+        if is_independent and region.covers(write.mutations[0].key) and (part := write.without_reads(region)):
             members.append(write)
-            parts.append(unread)
+            parts.append(part)
             named |= keys
-    stable = list(dict.fromkeys([one for part in parts for one in part.stable]))
-    leased = list(dict.fromkeys([one for part in parts for one in part.leased]))
-    mutations = [one for part in parts for one in part.mutations]
-    conditions = [one for part in parts for one in part.conditions]
-    commit_before = min([part.commit_before for part in parts if part.commit_before], default=Ts(0))
-    whole = Write(mutations, conditions, stable=stable, leased=leased, commit_before=commit_before)
-    return whole, members if named.isdisjoint([one.key for one in (*stable, *leased)]) else []
+
+    whole = _union(parts)
+    changes_stable_key = not named.isdisjoint([condition.key for condition in (*whole.stable, *whole.leased)])
+    return whole, [] if changes_stable_key else members
+
+
+def _names_only_keys(write: Write) -> bool:
+    """Whether the write has neither atomic updates nor conditions on ranges."""
+    return not write.updates and all(condition.end is None for condition in write.conditions)
+
+
+def _union(writes: Sequence[Write]) -> Write:
+    return Write(
+        mutations=[mutation for write in writes for mutation in write.mutations],
+        conditions=[condition for write in writes for condition in write.conditions],
+        stable=list(dict.fromkeys([condition for write in writes for condition in write.stable])),
+        leased=list(dict.fromkeys([condition for write in writes for condition in write.leased])),
+        commit_before=min([write.commit_before for write in writes if write.commit_before], default=Ts(0)),
+    )
 
 
 def chunks_of(
@@ -319,8 +284,10 @@ class Declined(Enum):
     """Why one request cannot commit a write. Nothing was written."""
 
     MANY_REGIONS = "its keys lie in several regions"
+    SPLIT = "its region was split during the commit"
     NOT_STAMPED = "it needs a stamped request or a lease, which the leader does not offer"
     TOO_LARGE = "one log entry cannot check it"
+    TOO_LATE = "it has missed the time limit of its fence"
     TOO_SLOW = "its locks in other regions need heartbeats"
 
 

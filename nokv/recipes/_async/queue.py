@@ -14,6 +14,7 @@ from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import CodecError, LimitError, PermissionDeniedError, UnreachableError, UsageError, no_job_error
 from nokv.client.hooks import observed
 from nokv.client.limits import BytesLike, as_bytes, frozen
+from nokv.client.outcome import Outcome, report
 from nokv.client.spaces.codecs import Codec
 from nokv.proto.kv import CLAIMED_ITEMS_MAX
 from nokv.proto.region import printable
@@ -360,7 +361,7 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
             if was_idle and wanted.tried is not None and wanted.tried.joins:
                 # The unanswered request was meant to join the line of idle workers, and `Waiter` undoes its effects in
                 # the background. So report "not_applied", as for a worker that was already waiting in the line.
-                outage.outcome = "not_applied"
+                report(outage, Outcome.NOT_APPLIED)
             raise
         self._hints.met_repeated = wanted.met_repeated
         if result is None:

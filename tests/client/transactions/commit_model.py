@@ -17,20 +17,22 @@ from nokv.client._sync.transactions.commits import Commits
 from nokv.client._sync.transactions.locks import LockResolver
 from nokv.client._sync.transactions.one_phase import CommitParts
 from nokv.client.calls.call_context import CallContext
+from nokv.client.connections.net import WITHDRAWN
 from nokv.client.errors import NokvError, TimeoutError, error_of
 from nokv.client.limits import Limits
+from nokv.client.outcome import Outcome
 from nokv.client.routing.older_nodes import OlderNodes
-from nokv.client.routing.retry import Exchange, RegionRequest, is_temporary
+from nokv.client.routing.retry import Exchange, Failure, RegionRequest, is_temporary
 from nokv.client.transactions.commit_machine import KeyGroup
 from nokv.client.transactions.read_set import ReadSpans
-from nokv.client.transactions.write import Outcome, Write
+from nokv.client.transactions.write import Write
 from nokv.mvcc.evaluate import evaluate, evaluate_read
 from nokv.mvcc.footprint import footprint_of
 from nokv.mvcc.key_state import outcome_of
 from nokv.proto import kv
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import EpochNotMatch, ErrorDetail, KeyIsLocked, NotLeader, OutcomeUnknown
-from nokv.proto.frame import Kind
+from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import TS_STEP, PeerId, RegionId, StoreId, Ts, ts_of
 from nokv.proto.kv import Mutation, MutationOp
 from nokv.proto.region import Peer, Region, RegionEpoch
@@ -273,7 +275,7 @@ class ModelClient:
     def __init__(self, model: CommitModel, write: Write) -> None:
         self.model, self.write, self.steps, self.finishing, self.decided = model, write, 0, set(), []
         self.net = SimpleNamespace(now=lambda: 0.0, restart_with=lambda _user: None, on_close=lambda _finish: None)
-        self.cache, self.session = SimpleNamespace(lookup=None), SimpleNamespace(limits=Limits())
+        self.cache, self.session = SimpleNamespace(lookup=lambda _key: None), SimpleNamespace(limits=Limits())
         self.write_ids = SimpleNamespace(drop=lambda: None)
         self.older_nodes = OlderNodes(self.net.now)
         self._oracle = self
@@ -299,16 +301,24 @@ class ModelClient:
             on_send(request)
         return [Exchange(request, self.model.send(request), 1, None) for request in requests]
 
-    def call(self, ctx, kind, _locate, key, build, _decode, on_refusal, **_options):
-        while True:
-            self.step()
-            route = self.route_of(ctx, key)
-            body = kv.WRITE_DECODERS[kv.PLAIN_KINDS.get(kind, kind)].decode(build(route.region))
-            if not isinstance(result := self.model.send(RegionRequest(kind, route, body)), ErrorDetail):
-                return result
-            on_refusal(result)
-            assert is_temporary(result), result
-            ctx.maybe_applied |= isinstance(result, OutcomeUnknown)
+    def find_leader(self, ctx, _locate, key):
+        self.step()
+        return self.route_of(ctx, key), 1, None
+
+    def attempt(self, ctx, kind, target, build, _renew_timestamp):
+        route = target[0]
+        if (built := build(route.region)) is None:
+            return Failure(kind, route, 1, WITHDRAWN, None)
+        body = kv.WRITE_DECODERS[kv.PLAIN_KINDS.get(kind, kind)].decode(built)
+        if not isinstance(result := self.model.send(RegionRequest(kind, route, body)), ErrorDetail):
+            return encode_body(result)
+        failure = Failure(kind, route, 1, (Kind.ERROR, b""), result)
+        ctx.progress.note(failure.event)
+        return failure
+
+    def delay_after(self, _ctx, failure) -> float:
+        assert is_temporary(failure.refusal), failure
+        return 0.0
 
     def ask(self, ctx, primary, start_ts, now_ts):
         while True:

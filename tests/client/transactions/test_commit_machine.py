@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from nokv.client.limits import BATCH_KEYS_MAX, Limits
+from nokv.client.outcome import Outcome
 from nokv.client.routing.retry import RegionRequest
 from nokv.client.transactions.commit_machine import (
     LOCK_TTL_MS,
@@ -21,7 +22,7 @@ from nokv.client.transactions.commit_machine import (
     lock_ttl_ms,
 )
 from nokv.client.transactions.precedence import Precedence
-from nokv.client.transactions.write import BATCH_BYTES_MAX, ONE_PHASE_KEYS_MAX, Outcome, Write
+from nokv.client.transactions.write import BATCH_BYTES_MAX, ONE_PHASE_KEYS_MAX, Write
 from nokv.mvcc.footprint import footprint_of
 from nokv.proto import kv
 from nokv.proto.control import RegionRoute

@@ -1,4 +1,4 @@
-"""Brings a `Write` to its regions. `Commits.commit` chooses the protocol; writes.py has the writes that bypass it.
+"""Brings a `Write` to its regions. `choose_protocol` says how; writes.py has the writes that always take one request.
 
 The region cache tells which region has each key, and the sender delivers each request to the leader of that region.
 The first key of a write is its *primary*. A *blind* write has no snapshot, because its caller has read nothing. A write
@@ -24,7 +24,7 @@ Concurrent blind writes with conditions, such as inserts, first try steps b to d
 requests and locks (`python -m ops.bench.scaling`, load `global`). After a refusal, each write continues by itself.
 
 After a conflict, a write that depends on its snapshot fails, so that the caller reads again. The client repeats all
-other writes itself. `Outcome` explains how the client tracks whether a write may be applied.
+other writes itself. outcome.py tracks whether a write may be applied.
 
 A write may have a *fence*: a function that raises an error if the caller no longer wants the write. The commit
 timestamp is at most FENCE_S after the last call of the fence, however long the client pauses. So a delayed write never
@@ -64,16 +64,17 @@ from nokv.client.errors import (
 from nokv.client.hooks import Hooks
 from nokv.client.key_range import KeyRange
 from nokv.client.lookup import Query
+from nokv.client.outcome import Event, Outcome, report
 from nokv.client.routing.retry import OnRefusal, RegionRequest, is_temporary, needs_format
 from nokv.client.transactions.commit_machine import HEARTBEAT_MS, CommitMachine, Phase
 from nokv.client.transactions.precedence import Precedence
+from nokv.client.transactions.protocols import CommitProtocol, choose_protocol
 from nokv.client.transactions.write import (
     BATCH_BYTES_MAX,
     ConditionError,
     Declined,
     Fence,
     LateCommitError,
-    Outcome,
     Write,
     joined,
 )
@@ -143,8 +144,7 @@ class Commits:
                 await self._send(ctx, write)
             else:
                 write.fence(is_late=True)
-                general = self._commit_generally if write.snapshot_ts else self._commit_blindly
-                await general(ctx, write, two_phases=True)
+                await self._send(ctx, write, Declined.TOO_LATE)
         except (ConflictError, LockedError) as conflict:
             if write.yields or not write.has_only_updates:
                 raise
@@ -191,17 +191,23 @@ class Commits:
             route = sender.cache.lookup(write.mutations[0].key)
             progress = write.progress
             if route is not None and write.lies_in(route.region):
-                sent.append((progress, progress.outcome))
                 if progress.outcome is not Outcome.UNKNOWN:
                     progress.start_ts = new_ts
-                    progress.outcome = Outcome.UNKNOWN
+                progress.note(Event.SENT)
                 body = OnePhaseRequest(route.region.epoch, tuple(write.mutations), progress.start_ts, True)
                 requests.append(RegionRequest(Kind.KV_ONE_PHASE, route, body))
-        for (progress, outcome), exchange in zip(sent, await sender.send_all(ctx, requests), strict=True):
-            if isinstance(exchange.result, OnePhaseReply):
-                progress.decide(exchange.result.commit_ts)
-            elif not isinstance(exchange.result, OutcomeUnknown):
-                progress.outcome = outcome
+                sent.append(progress)
+
+        try:
+            for progress, exchange in zip(sent, await sender.send_all(ctx, requests), strict=True):
+                if isinstance(exchange.result, OnePhaseReply):
+                    progress.decide(exchange.result.commit_ts)
+                else:
+                    progress.note(Event.LOST if isinstance(exchange.result, OutcomeUnknown) else Event.REFUSED)
+        finally:
+            for progress in sent:
+                progress.note(Event.ABANDONED)
+
         if not any(write.progress.commit_ts for write in writes):
             await self.commit(ctx, writes[0])
 
@@ -226,7 +232,7 @@ class Commits:
                 raise ConditionError(one.key)
         return found.ts
 
-    # ---- the choice of the protocol ---------------------------------------------------------------------------------
+    # ---- preparations -----------------------------------------------------------------------------------------------
 
     async def _commit_with_ttls(self, ctx: CallContext, write: Write) -> Ts:
         """Commit a write with absolute expiry times in a data format below 5, which supports only TTLs.
@@ -276,39 +282,49 @@ class Commits:
             (inside if region.covers(one.key) else leased).append(one)
         return replace(write, stable=inside, leased=leased, leased_until=min(map(self._lookups.leased_until, leased)))
 
-    async def _send(self, ctx: CallContext, write: Write) -> None:
-        result: object = Declined.TOO_LARGE
-        limits = self._sender.session.limits
-        was_split = False
-        fits_request = len(write.mutations) <= limits.txn_keys_max and write.size_bytes <= limits.txn_bytes_max
-        try:
-            # A blind write without conditions uses one request even if `fits_entry` is False, because locking its keys
-            # would cost more than one large log entry.
-            if fits_request and (not (write.snapshot_ts or write.conditions) or write.fits_entry):
-                request = OnePhaseCommit(self._parts, ctx, write)
-                result = await request.run()
-                was_split = request.began_in_one_region and result is Declined.MANY_REGIONS
-        finally:
-            if write.snapshot_ts and write.progress.outcome is Outcome.BLOCKED:
-                machine = CommitMachine(write, None, limits)
-                machine.give_up()  # roll back, so that a delayed duplicate of the refused request cannot commit
-                self._background.clean_up(machine, ctx.trace)
-        if was_split and write.stable and not write.snapshot_ts:
-            # The region was split during the request. If only the stable keys have moved to another region, leases on
-            # them still allow a commit in one request. Prefer that to two phases, which would put more load on a region
-            # that is already busy.
-            write = await self._with_leases(ctx, write)
-            if not write.stable:
-                await self._send(ctx, write)
+    # ---- one request ------------------------------------------------------------------------------------------------
+
+    async def _send(self, ctx: CallContext, write: Write, declined: Declined | None = None) -> None:
+        """Run the protocol that suits the write. If a commit in one request declines, choose again."""
+        sender = self._sender
+        while True:
+            route = sender.cache.lookup(write.mutations[0].key)
+            # A write that may be applied has to begin with a commit in one request, which finds out its outcome.
+            region = None if route is None or write.progress.outcome is Outcome.UNKNOWN else route.region
+            protocol = choose_protocol(write, region, sender.session.limits, sender.older_nodes, declined)
+            if protocol is not CommitProtocol.ONE_REQUEST:
+                break
+
+            try:
+                result = await OnePhaseCommit(self._parts, ctx, write, region=region).run()
+            finally:
+                if write.snapshot_ts and write.progress.outcome is Outcome.BLOCKED:
+                    self._roll_back(ctx, write)
+            if not isinstance(result, Declined):
                 return
-        if isinstance(result, Declined):
-            general = self._commit_generally if write.snapshot_ts else self._commit_blindly
-            lacks_lease = result is Declined.NOT_STAMPED and bool(write.leased)
-            await general(ctx, write, two_phases=result is Declined.TOO_LARGE or lacks_lease)
+
+            declined = result
+            if declined is Declined.SPLIT and write.stable and not write.snapshot_ts:
+                # If only the stable keys have moved to another region, leases on them still allow a commit in one
+                # request. Locks would put more load on a region that is already busy.
+                write = await self._with_leases(ctx, write)
+                declined = declined if write.stable else None
+
+        if write.snapshot_ts:
+            await self._commit_generally(ctx, write, protocol)
+        else:
+            await self._commit_blindly(ctx, write, protocol)
+
+    def _roll_back(self, ctx: CallContext, write: Write) -> None:
+        """Make sure in the background that a delayed duplicate of a refused request cannot commit."""
+        machine = CommitMachine(write, None, self._sender.session.limits)
+        machine.give_up()
+        self._background.clean_up(machine, ctx.trace)
+        write.progress.note(Event.RULED_OUT)
 
     # ---- the general protocol ---------------------------------------------------------------------------------------
 
-    async def _commit_blindly(self, ctx: CallContext, write: Write, *, two_phases: bool) -> None:
+    async def _commit_blindly(self, ctx: CallContext, write: Write, protocol: CommitProtocol) -> None:
         """Repeat the general protocol with a new snapshot until an attempt has no conflict. After a conflict, the write
         queues for its keys."""
         reservations = self._parts.reservations
@@ -318,7 +334,7 @@ class Commits:
         delay_s = 0.0
         begun_s = self._now()
         try:
-            if write.conditions and not (two_phases or write.stamp_ts or ctx.reservation):
+            if protocol is CommitProtocol.LOCKS_WITHOUT_READS and ctx.reservation is None:
                 await self._try_without_reads(ctx, write)
             while not progress.commit_ts:
                 if not await self._reserve(ctx) and delay_s:
@@ -326,7 +342,7 @@ class Commits:
                 begun_s = self._now()
                 yields = reservations.can_queue(ctx.deadline - ctx.started)
                 try:
-                    await self._commit_generally(ctx, replace(write, yields=yields), two_phases=two_phases)
+                    await self._commit_generally(ctx, replace(write, yields=yields), protocol)
                 except (ConflictError, LockedError) as conflict:
                     ctx.reservation = ctx.reservation or Reservation()
                     ctx.reservation.add_conflict(conflict.key, keys, progress.start_ts, self._now() - begun_s)
@@ -340,8 +356,6 @@ class Commits:
     async def _try_without_reads(self, ctx: CallContext, write: Write) -> None:
         """Try the general protocol without reading the conditions first, which suits an insert. If a region refuses,
         the next attempt reads the conditions and so finds the cause."""
-        if not self._sender.older_nodes.allows(Kind.KV_CONDITIONAL_WRITE):
-            return
         if not self._coalescer.batches:
             await self._try_alone(ctx, write)
             return
@@ -351,9 +365,11 @@ class Commits:
         try:
             await self._coalescer.submit(ctx, write.mutations[0].key, write, weight)
         except NokvError as error:
-            if error.outcome != "unknown" or write.progress.outcome is Outcome.UNKNOWN:
+            ctx.progress = write.progress
+            concerns_other_writes = error.outcome == "unknown" and write.progress.outcome is not Outcome.UNKNOWN
+            if not concerns_other_writes:
+                write.progress.add_to(error)
                 raise
-            ctx.maybe_applied = False  # only other writes of the batch have an unknown outcome
 
     async def _try_alone(self, ctx: CallContext, write: Write) -> None:
         region = (await self._sender.route_of(ctx, write.mutations[0].key)).region
@@ -378,15 +394,15 @@ class Commits:
         whole, members = joined(pending(), region)
         for write in members:
             write.progress.start_ts = ts
-            write.progress.outcome = Outcome.UNKNOWN
+            write.progress.note(Event.LOST)  # its call may end before the batch
         try:
             if members:
                 whole = replace(whole, snapshot_ts=ts, begun_s=begun_s, yields=True)
                 await self._run_machine(ctx, whole, region, is_read=False)
         finally:
-            for write in members:
-                write.progress.outcome = whole.progress.outcome
-                write.progress.commit_ts = whole.progress.commit_ts
+            if whole.progress.state != "unknown":
+                for write in members:
+                    write.progress.decide(whole.progress.commit_ts)
         return dict.fromkeys(keys)
 
     async def _recent_snapshot(self, ctx: CallContext) -> tuple[float, Ts]:
@@ -421,22 +437,24 @@ class Commits:
             await self.check(ctx, write.conditions, write.snapshot_ts)
         return replace(write, conditions=(), stable=(), reads=write.reads.with_keys([one.key for one in write.stable]))
 
-    async def _commit_generally(self, ctx: CallContext, write: Write, *, two_phases: bool) -> None:
+    async def _commit_generally(self, ctx: CallContext, write: Write, protocol: CommitProtocol) -> None:
         """One attempt of the general protocol."""
         write = await self._at_snapshot(ctx, write)
         region = (await self._sender.route_of(ctx, write.mutations[0].key)).region
-        await self._run_machine(ctx, write, region if not two_phases and write.can_end_in(region) else None)
+        ends_in_one_request = protocol is not CommitProtocol.TWO_PHASES and write.can_end_in(region)
+        await self._run_machine(ctx, write, region if ends_in_one_request else None)
 
     async def _run_machine(
         self, ctx: CallContext, write: Write, last_region: Region | None, *, is_read: bool = True
     ) -> None:
         """Lock the keys, commit, and start the cleanup (steps b to d in the module docstring). `is_read` says whether
         the conditions were checked by reads. If they were not, the commit cannot change to two phases."""
-        write.progress.start_ts = write.snapshot_ts
-        write.progress.outcome = Outcome.NOT_APPLIED
+        progress = ctx.progress = write.progress
+        progress.start_ts = write.snapshot_ts
         limits = self._sender.session.limits
         delegates = limits.data_format >= SECONDARIES_FORMAT
         machine = CommitMachine(write, last_region, limits, delegates=delegates)
+
         error = None
         is_queued = False
         try:
@@ -456,20 +474,20 @@ class Commits:
             error = failure
         finally:
             machine.give_up()
-            ctx.maybe_applied = machine.phase is Phase.UNKNOWN
-            if ctx.maybe_applied:
-                write.progress.outcome = Outcome.UNKNOWN
+            if machine.phase is Phase.UNKNOWN:
+                progress.note(Event.LOST)
             else:
-                write.progress.decide(machine.commit_ts)
+                progress.decide(machine.commit_ts)
             is_queued = self._background.clean_up(machine, ctx.trace)
+
         # If the cleanup queue is full, clean up here, so that the caller cannot commit faster than locks are removed.
         if not is_queued:
             await self._background.clean_up_now(ctx, machine)
-        if not write.progress.commit_ts:
+        if not progress.commit_ts:
             error = error or error_of(machine.failure or OutcomeUnknown(RegionId(ctx.region)))
-            if ctx.maybe_applied:
+            report(error, progress.outcome)
+            if progress.outcome is Outcome.UNKNOWN:
                 raise ctx.failed(self._unknown(ctx, write)) from error
-            error.outcome = "not_applied"
             raise ctx.failed(error)
 
     async def _decide(self, ctx: CallContext, machine: CommitMachine, *, is_read: bool) -> None:
@@ -484,8 +502,8 @@ class Commits:
                 machine.write.fence(is_late=False)
             if machine.phase is Phase.ONE_PHASE:
                 last = machine.last_write(await self._sender.group_by_region(ctx, machine.keys()))
-                request = OnePhaseCommit(self._parts, ctx, last, precedence)
-                result = await request.run(until_s)
+                request = OnePhaseCommit(self._parts, ctx, last, precedence=precedence, until_s=until_s)
+                result = await request.run()
                 if isinstance(result, Declined):
                     machine.delayed()
                 else:
@@ -508,8 +526,7 @@ class Commits:
                         raise ConflictError("two phases need the conditions to be read", key=machine.primary)
                     self._background.keep_alive(machine)
                 elif machine.phase is Phase.COMMIT:
-                    # Mark the outcome as unknown before the commit is sent, because an interrupt may follow at once.
-                    machine.write.progress.outcome = Outcome.UNKNOWN
+                    machine.write.progress.note(Event.SENT)
                 await self._run_round(ctx, machine, precedence)
 
     async def _run_round(self, ctx: CallContext, machine: CommitMachine, precedence: Precedence) -> None:

@@ -18,10 +18,10 @@ from collections import deque
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from enum import Enum
-from typing import Any, Final, cast
+from typing import Final, cast
 
 from nokv.client._async.renewals import Renewals
-from nokv.client._async.request_sender import DECODERS, RequestSender
+from nokv.client._async.request_sender import RequestSender
 from nokv.client._async.transactions.locks import LockResolver
 from nokv.client._async.twins.oracle import AsyncOracle
 from nokv.client.background.async_task import AsyncBackgroundTask
@@ -38,10 +38,8 @@ from nokv.client.calls.contention import (
     WaitOutcome,
     is_nested,
 )
-from nokv.client.connections.async_net import RenewTimestamp
-from nokv.client.connections.net import BuildBody
 from nokv.client.errors import RESERVE_HINT, BusyError, ConflictError, NokvError, UnreachableError
-from nokv.client.routing.retry import OnRefusal, RegionRequest, is_temporary, learn
+from nokv.client.routing.retry import Failure, RegionRequest, is_temporary, learn
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import REMEDY, EpochNotMatch, ErrorDetail, KeyIsLocked, Remedy
 from nokv.proto.formats import LONG_TXN_FORMAT
@@ -68,6 +66,11 @@ class FailedRound(Enum):
 
     REPEAT = "the next round may reach the leaders"
     GIVE_UP = "a leader does not answer, or has no queues"
+
+
+def _waits_behind_others(reply: ReserveReply) -> bool:
+    """Whether older reservations, and not a lock, keep a region from granting the keys."""
+    return bool(reply.contended) and not reply.granted and reply.lock is None
 
 
 class Reservations(Forkable):
@@ -165,32 +168,26 @@ class Reservations(Forkable):
 
     # ---- single writes ----------------------------------------------------------------------------------------------
 
-    async def call_in_turn(
-        self,
-        ctx: CallContext,
-        kind: int,
-        key: bytes,
-        build: BuildBody,
-        on_refusal: OnRefusal | None = None,
-        renew_timestamp: RenewTimestamp | None = None,
-    ) -> Any:
-        """Like `RequestSender.call`, for a blind write, which queues for locked and reserved keys."""
-        try:
-            return await self._sender.call(
-                ctx,
-                kind,
-                self._cache.lookup,
-                key,
-                build,
-                DECODERS[kind],
-                on_refusal,
-                resolve_lock=self._wait_for_lock,
-                wait_for_reserved=self._wait_for_reserved,
-                renew_timestamp=renew_timestamp,
-            )
-        finally:
-            if ctx.reservation is not None:
-                self.release(ctx.reservation)
+    async def wait_for_turn(self, ctx: CallContext, failure: Failure) -> None:
+        """Wait until a blind write should be repeated. The write queues for a locked or reserved key, so call
+        `end_turn` afterwards.
+
+        Raises:
+            NokvError: a retry cannot help, or the deadline has passed.
+        """
+        decision = await self._sender.handle_failure(ctx, failure)
+        delay_s = decision.delay_s
+        if decision.lock is not None:
+            delay_s = await self._wait_for_lock(ctx, decision.lock)
+        elif decision.reserved:
+            delay_s = await self._wait_for_reserved(ctx, decision.reserved, delay_s)
+        if delay_s:
+            await self._sender.pause(ctx, delay_s)
+
+    def end_turn(self, ctx: CallContext) -> None:
+        """Release what `wait_for_turn` has reserved."""
+        if ctx.reservation is not None:
+            self.release(ctx.reservation)
 
     async def _wait_for_lock(self, ctx: CallContext, lock: KeyIsLocked) -> float:
         """Handle a lock that a single write has met. Returns how long to wait before the next attempt (seconds).
@@ -238,6 +235,7 @@ class Reservations(Forkable):
         ctx.has_queued_for_keys = True
         own = ctx.child(f"{ctx.name}/reserve", self._net.now())
         own.deadline = until
+
         redirects = 0
         outcome = WaitOutcome.NO_QUEUE
         strict = reservation.strictness is Strictness.STRICT
@@ -252,6 +250,7 @@ class Reservations(Forkable):
                     if not reservation.is_renewed:
                         redirects += 1
                     continue
+
                 reservation.waited_s = self._net.now() - own.started
                 for reply in replies:
                     reservation.contended.update(reply.contended)
@@ -261,7 +260,8 @@ class Reservations(Forkable):
                         reservation.granted(hold_ms)
                         return WaitOutcome.GRANTED
                     self._renewals.add(reservation, Renewal(ctx.deadline, None))
-                if any(reply.contended and not reply.granted and reply.lock is None for reply in replies):
+
+                if any(map(_waits_behind_others, replies)):
                     outcome = WaitOutcome.STILL_QUEUED
                 if locks := [reply.lock for reply in replies if reply.lock is not None]:
                     # The owner of a live lock may have to write a reserved key before it can remove the lock. A strict

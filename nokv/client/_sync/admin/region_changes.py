@@ -23,6 +23,7 @@ from nokv.client.calls.call_context import CallContext
 from nokv.client.connections.link import LOST_ANSWER, NO_ANSWER
 from nokv.client.errors import MembershipError, TimeoutError, TransientError, UsageError, error_of
 from nokv.client.limits import as_bytes
+from nokv.client.outcome import Event, Outcome
 from nokv.client.routing.region_cache import route_among
 from nokv.proto.control import StatusReply, StatusRequest, StoreInfo, TransferLeaderReply, TransferLeaderRequest
 from nokv.proto.errors import EpochNotMatch, ErrorDetail, InvalidArgument, ServerIsBusy, decode_error
@@ -146,7 +147,7 @@ class RegionChanges:
 
                 lookup = self._cache.lookup
                 reply = self._sender.call(ctx, Kind.SPLIT_REGION, lookup, left[0], build, _decode_split)
-                ctx.maybe_applied = True
+                ctx.progress.note(Event.PART_APPLIED)
                 self._cache.learn_changed(reply.regions)
                 parts.update((part.id, part) for part in reply.regions)
                 left = [key for key in left if key not in sent]
@@ -312,7 +313,7 @@ class RegionChanges:
                 tell(f"waiting: {error}")
                 self._sender.pause(ctx, MEMBERSHIP_RETRY_S)
             else:
-                ctx.maybe_applied = True
+                ctx.progress.note(Event.PART_APPLIED)
                 self._cache.learn_changed((reply.region,))
                 if not reply.region.joint:
                     return reply.region
@@ -343,7 +344,7 @@ class RegionChanges:
                 self._sender.call(
                     ctx, Kind.TRANSFER_LEADER, lookup, start, lambda _region: body, _decode_transfer
                 )
-                ctx.maybe_applied = True
+                ctx.progress.note(Event.PART_APPLIED)
                 for _ in range(LEADER_POLLS):
                     self._sender.pause(ctx, LEADER_POLL_S)
                     if route_among((self._routes.load(ctx)).regions, region).leader_store == store:
@@ -376,7 +377,7 @@ class RegionChanges:
         if store is None:
             raise ctx.failed(UsageError(f"there is no store {store_id}"))
         start = True
-        before = ctx.maybe_applied
+        is_first_change = ctx.progress.outcome is Outcome.NOT_APPLIED
         while True:
             request = MoveWorkerRequest(RegionId(region_id), WorkerId(worker_id), start)
             reply = self._request_move(ctx, store, request)
@@ -384,12 +385,13 @@ class RegionChanges:
                 return
             if reply is not None and not reply.state:
                 if not start and reply.failed:
-                    ctx.maybe_applied = before  # the move has had no effect
+                    if is_first_change:
+                        ctx.progress.note(Event.RULED_OUT)
                     raise ctx.failed(TransientError(f"region {region_id} was not moved: {reply.failed}"))
                 start = True  # the manifest process has restarted and has forgotten the move
             elif reply is not None:
                 start = False
-                ctx.maybe_applied = True
+                ctx.progress.note(Event.LOST)  # the move continues, whatever becomes of this call
                 ctx.last = TransientError(f"region {region_id} has not moved yet: {reply.state}")
             self._sender.pause(ctx, MOVE_POLL_S)
 
@@ -403,7 +405,8 @@ class RegionChanges:
         if code == Kind.OK:
             return ctx.decode(_decode_move, body)
         if code != Kind.ERROR:
-            ctx.maybe_applied = ctx.maybe_applied or code in (NO_ANSWER, LOST_ANSWER)
+            if code in (NO_ANSWER, LOST_ANSWER):
+                ctx.progress.note(Event.LOST)
             return None
         detail = ctx.decode(decode_error, body)
         if isinstance(detail, ServerIsBusy):

@@ -11,6 +11,7 @@ take only this step, and the general protocol uses it for its last region.
 - If a request may have been applied but cannot be repeated, the region is asked for its outcome, which is then final.
 """
 
+import math
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
@@ -20,14 +21,15 @@ from nokv.client._sync.request_sender import DECODERS, RequestSender
 from nokv.client._sync.transactions.locks import LockResolver
 from nokv.client._sync.transactions.reservations import Reservations
 from nokv.client._sync.twins.oracle import BlockingOracle
-from nokv.client.calls.call_context import CallContext, Decode
+from nokv.client.calls.call_context import CallContext
+from nokv.client.connections.net import WITHDRAWN
 from nokv.client.errors import LockedError, NokvError, ProtocolError, UnreachableError, UpgradeRequiredError, error_of
-from nokv.client.key_range import ManyRegionsError
-from nokv.client.routing.retry import WriteStep, after_refused_write, is_stale
+from nokv.client.outcome import MAY_COMMIT_LATER, Event, Outcome, report
+from nokv.client.routing.retry import Failure, WriteStep, after_refused_write, is_stale
 from nokv.client.transactions.precedence import Precedence
-from nokv.client.transactions.write import Declined, Outcome, Write
+from nokv.client.transactions.write import Declined, Write
 from nokv.proto import kv
-from nokv.proto.errors import CommitTsTooLow, ErrorDetail, KeyIsLocked, OutcomeUnknown, RolledBack
+from nokv.proto.errors import ErrorDetail, KeyIsLocked, RolledBack
 from nokv.proto.frame import Kind
 from nokv.proto.region import Region
 
@@ -44,36 +46,37 @@ class CommitParts(NamedTuple):
     reservations: Reservations
 
 
-class _Refused(Exception):
-    """Leaves the sender's retry loop after a refusal that `_take_step` has to handle."""
-
-
-class _TooSlowError(Exception):
-    """Leaves the sender's retry loop when the commit's `until_s` has passed."""
-
-
 class OnePhaseCommit:
     """The attempts to commit one write in one request."""
 
     def __init__(
-        self, parts: CommitParts, ctx: CallContext, write: Write, precedence: Precedence | None = None
+        self,
+        parts: CommitParts,
+        ctx: CallContext,
+        write: Write,
+        *,
+        region: Region | None = None,
+        precedence: Precedence | None = None,
+        until_s: float = math.inf,
     ) -> None:
+        """Prepare a commit.
+
+        Args:
+            region: a region that is known to have all keys of the write.
+            until_s: after this time, the commit declines instead of repeating its request, unless an earlier request
+                may still commit.
+        """
         self._parts: Final = parts
         self._ctx: Final = ctx
         self._write = write
         self._progress: Final = write.progress
+        self._region = region
         self._precedence = precedence
+        self._until_s: Final = until_s
         self._stamped_kind, self._plain_kind = write.request_kinds()
         self._kind = self._stamped_kind
         self._min_commit_ts = max(write.min_commit_ts, write.stamp_ts)
-        self._refused_outcome = Outcome.NOT_APPLIED
-        """The outcome to report if every request so far was refused, and no answer was lost."""
         self._has_conflicted = False
-        self._until_s: float | None = None
-        self._region: Region | None = None
-        """The last region that was found to have all keys."""
-        self.began_in_one_region = False
-        """Whether the cache had one region for all keys at the beginning, so that the request was tried."""
 
     @property
     def was_stamped(self) -> bool:
@@ -81,9 +84,8 @@ class OnePhaseCommit:
         request names the secondaries of the write."""
         return self._kind == self._stamped_kind
 
-    def run(self, until_s: float | None = None) -> Reply | Declined:
-        """Send the request until it has a result. After the time `until_s`, return Declined.TOO_SLOW instead of
-        repeating the request, unless an earlier request may still commit.
+    def run(self) -> Reply | Declined:
+        """Send the request until it has a result.
 
         If only a status check shows that the write has committed, the result is a OnePhaseReply with the commit
         timestamp, whatever the kind of the request.
@@ -92,162 +94,195 @@ class OnePhaseCommit:
             NokvError: the write was refused, or the deadline has passed. `outcome` says whether it may be applied.
         """
         ctx = self._ctx
-        progress = self._progress
-        self._until_s = until_s
-        ctx.maybe_applied = progress.outcome is Outcome.UNKNOWN
+        progress = ctx.progress = self._progress
         try:
             result = self._begin() or self._send()
-            if not isinstance(result, Declined):
-                progress.decide(result.commit_ts)
-            elif ctx.maybe_applied or (self._refused_outcome is Outcome.BLOCKED and result is not Declined.TOO_LARGE):
-                result = self._settle() or result
-                # Without a commit, the start timestamp is now rolled back. A blind write can take a new timestamp, but
-                # a write with a snapshot must fail.
-                if not progress.commit_ts and self._write.snapshot_ts:
-                    raise error_of(RolledBack(self._write.mutations[0].key, progress.start_ts))
-            else:
-                progress.outcome = Outcome.NOT_APPLIED
+            if isinstance(result, Declined):
+                return self._decline(result)
+            progress.decide(result.commit_ts)
             return result
         except NokvError as error:
-            # A ProtocolError may mean that the reply was unreadable, so the request in flight may have committed.
-            ctx.maybe_applied |= isinstance(error, ProtocolError) and progress.outcome is Outcome.UNKNOWN
-            progress.outcome = Outcome.UNKNOWN if ctx.maybe_applied else self._refused_outcome
+            # A ProtocolError may mean that the reply was unreadable. Other errors end a request only before it leaves.
+            progress.note(Event.ABANDONED if isinstance(error, ProtocolError) else Event.REFUSED)
             if isinstance(error, UnreachableError):
                 # Drop the prefetched timestamps, so that the next call asks the oracle first. If the oracle is down,
                 # that call fails before it sends its write, and so has a known outcome.
                 self._parts.oracle.write_ids.drop()
-            # The error may come from an inner request, so reset its outcome. `ctx.failed` sets the write's outcome.
-            error.outcome = "not_applied"
+            report(error, progress.outcome)
             ctx.failed(error)
             raise
-
-    # ---- the request ------------------------------------------------------------------------------------------------
-
-    def _primaries(self) -> Iterable[bytes]:
-        """The keys whose status shows the outcome of the request."""
-        return (self._write.mutations[0].key,)
-
-    def _build(self, region: Region) -> bytes:
-        if region is not self._region and not self._write.lies_in(region):
-            raise ManyRegionsError
-        may_commit = self._ctx.maybe_applied or self._refused_outcome is Outcome.BLOCKED
-        if self._until_s and not may_commit and self._parts.sender.net.now() > self._until_s:
-            raise _TooSlowError
-        self._progress.outcome = Outcome.UNKNOWN
-        return kv.encode_request(self._write.request_body(self._kind, region.epoch, self._min_commit_ts))
-
-    # ---- attempts ---------------------------------------------------------------------------------------------------
+        except BaseException:
+            progress.note(Event.ABANDONED)
+            raise
 
     def _begin(self) -> Declined | None:
         """Choose the kind and the timestamps of the first request."""
         sender = self._parts.sender
         write = self._write
         progress = self._progress
-        self._region = (sender.route_of(self._ctx, write.mutations[0].key)).region
-        if not write.lies_in(self._region):
-            return Declined.MANY_REGIONS
-        self.began_in_one_region = True
+        if self._region is None:
+            primary = write.mutations[0].key
+            self._region = (sender.cache.lookup(primary) or sender.route_of(self._ctx, primary)).region
+            if not write.lies_in(self._region):
+                return Declined.MANY_REGIONS
+
         progress.start_ts = write.snapshot_ts or progress.start_ts
         if write.stamp_ts and self._plain_kind:
             self._kind = self._plain_kind
         elif write.stamp_ts or not sender.older_nodes.allows(self._kind):
             return self._change_to_plain()
-        elif not write.snapshot_ts and not self._ctx.maybe_applied:
+        elif not write.snapshot_ts and progress.outcome is not Outcome.UNKNOWN:
             progress.start_ts = self._parts.oracle.write_ids.take()
             if not progress.start_ts:
                 self._start_anew(refill=True)
         return None
 
     def _send(self) -> Reply | Declined:
+        """Make attempts until one has a reply, or a failure ends the commit."""
         sender = self._parts.sender
         ctx = self._ctx
-        renew = self._renew_timestamp
-        while True:
-            kind = self._kind
-            key = self._write.mutations[0].key
-            try:
-                if not self._write.snapshot_ts:
-                    reply: Reply = self._parts.reservations.call_in_turn(
-                        ctx, kind, key, self._build, self._check, renew
-                    )
+        primary = self._write.mutations[0].key
+        step: WriteStep | None = None
+        try:
+            while True:
+                leader = sender.find_leader(ctx, sender.cache.lookup, primary)
+                if step is WriteStep.USUAL:
+                    self._renew_timestamp()  # only now, because `find_leader` may take long
+
+                result = sender.attempt(ctx, self._kind, leader, self._build, self._renew_timestamp)
+                if isinstance(result, bytes):
+                    reply: Reply = ctx.decode(DECODERS[self._kind], result)
                     return reply
-                decode: Decode[Reply] = DECODERS[kind]
-                return sender.call(
-                    ctx, kind, sender.cache.lookup, key, self._build, decode, self._check, renew_timestamp=renew
-                )
-            except ManyRegionsError:
-                return Declined.MANY_REGIONS
-            except _TooSlowError:
-                return Declined.TOO_SLOW
-            except _Refused as refused:
-                step, detail = refused.args
-            if (result := self._take_step(step, detail)) is not None:
-                return result
+                if result.answer == WITHDRAWN:
+                    return Declined.TOO_SLOW if self._write.lies_in(result.route.region) else Declined.SPLIT
 
-    def _check(self, detail: ErrorDetail) -> None:
-        """Record a refusal, and interrupt the sender unless it should repeat the request as usual."""
-        ctx = self._ctx
-        write = self._write
-        if isinstance(detail, KeyIsLocked | CommitTsTooLow):
-            self._refused_outcome = Outcome.BLOCKED
-        if not ctx.maybe_applied and not isinstance(detail, OutcomeUnknown):
-            self._progress.outcome = self._refused_outcome
-        if is_stale(detail):
+                step = WriteStep.USUAL if result.refusal is None else self._step_after(result.refusal)
+                if (end := self._take_step(step, result)) is not None:
+                    return end
+        finally:
+            if ctx.reservation is not None:
+                self._end_turn()
+
+    def _build(self, region: Region) -> bytes | None:
+        """The body of the request that leaves now, or None if the commit has to decline."""
+        if region is not self._region and not self._write.lies_in(region):
+            return None
+        has_time_limit = self._until_s < math.inf and self._progress.outcome not in MAY_COMMIT_LATER
+        if has_time_limit and self._parts.sender.net.now() > self._until_s:
+            return None
+
+        self._progress.note(Event.SENT)
+        return kv.encode_request(self._write.request_body(self._kind, region.epoch, self._min_commit_ts))
+
+    # ---- after a failed attempt -------------------------------------------------------------------------------------
+
+    def _step_after(self, refusal: ErrorDetail) -> WriteStep:
+        """Decide how the commit continues.
+
+        Raises:
+            ConflictError: the commit gives way to a transaction that has reserved a key.
+        """
+        outcome = self._progress.outcome
+        is_blind = not self._write.snapshot_ts
+        if is_stale(refusal):
             self._parts.oracle.write_ids.drop()
-        if write.snapshot_ts and self._rules().yields_to(detail) and not ctx.maybe_applied:
-            raise error_of(detail)
-        step = after_refused_write(
-            ctx, self._parts.sender.older_nodes, self._kind, detail, is_blind=not write.snapshot_ts
-        )
-        if step is not WriteStep.USUAL:
-            ctx.met_leader = True
-            raise _Refused(step, detail)
+        if not is_blind and self._rules().yields_to(refusal) and outcome is not Outcome.UNKNOWN:
+            raise error_of(refusal)
+        return after_refused_write(outcome, self._parts.sender.older_nodes, self._kind, refusal, is_blind=is_blind)
 
-    def _take_step(self, step: WriteStep, detail: ErrorDetail) -> Reply | Declined | None:
+    def _take_step(self, step: WriteStep, failure: Failure) -> Reply | Declined | None:
         """Prepare the next request, or return the result of the commit."""
         sender = self._parts.sender
         ctx = self._ctx
+        refusal = failure.refusal
+        if step is WriteStep.USUAL or refusal is None:
+            self._wait_as_usual(failure)
+            return None
+
+        ctx.met_leader = True
+        self._end_turn()
         match step:
             case WriteStep.PLAIN:
                 return self._change_to_plain()
             case WriteStep.TWO_PHASES:
                 return Declined.TOO_LARGE
-            case WriteStep.RAISE_FORMAT | WriteStep.CONTEND:
-                try:
-                    if isinstance(detail, KeyIsLocked):
-                        self._parts.resolver.wait_for_owners(ctx, self._rules(), [detail])
-                    else:
-                        request_format(sender, ctx, self._kind)
-                except (LockedError, UpgradeRequiredError):
-                    if ctx.maybe_applied and (reply := self._settle()):
-                        return reply
-                    raise
-            case WriteStep.NEW_START | WriteStep.FAIL:
-                ctx.maybe_applied = False
-                self._refused_outcome = Outcome.NOT_APPLIED
+            case WriteStep.NEW_STAMP:
+                self._renew_timestamp(is_needed=True)
+            case WriteStep.CONTEND | WriteStep.RAISE_FORMAT:
+                return self._remove_obstacle(refusal)
+            case WriteStep.NEW_START:
+                self._progress.note(Event.RULED_OUT)
                 self._has_conflicted = True
-                if step is WriteStep.FAIL:
-                    raise self._write.error_for(detail)
-                sender.back_off(ctx, error_of(detail))
+                sender.back_off(ctx, error_of(refusal))
                 self._start_anew()
-                return None
-        self._renew_timestamp(is_needed=step is WriteStep.NEW_STAMP)
+            case WriteStep.FAIL:
+                self._progress.note(Event.RULED_OUT)
+                raise self._write.error_for(refusal)
+        return None
+
+    def _wait_as_usual(self, failure: Failure) -> None:
+        sender = self._parts.sender
+        if not self._write.snapshot_ts:
+            self._parts.reservations.wait_for_turn(self._ctx, failure)
+        elif delay_s := sender.delay_after(self._ctx, failure):
+            sender.pause(self._ctx, delay_s)
+
+    def _end_turn(self) -> None:
+        """A write with a snapshot keeps its reservation, which belongs to the transaction."""
+        if not self._write.snapshot_ts:
+            self._parts.reservations.end_turn(self._ctx)
+
+    def _remove_obstacle(self, refusal: ErrorDetail) -> Reply | None:
+        """Wait for the owner of a lock, or for a higher data format. If the commit gives up instead, it may find that
+        a lost request has committed."""
+        try:
+            if isinstance(refusal, KeyIsLocked):
+                self._parts.resolver.wait_for_owners(self._ctx, self._rules(), [refusal])
+            else:
+                request_format(self._parts.sender, self._ctx, self._kind)
+        except (LockedError, UpgradeRequiredError):
+            if self._progress.outcome is Outcome.UNKNOWN and (reply := self._settle()):
+                return reply
+            raise
+        self._renew_timestamp()
         return None
 
     def _rules(self) -> Precedence:
         self._precedence = self._precedence or Precedence(self._write, frozenset())
         return self._precedence
 
+    # ---- the outcome of earlier requests ----------------------------------------------------------------------------
+
+    def _decline(self, reason: Declined) -> Reply | Declined:
+        """Make sure that no request so far commits while the write takes another protocol. Returns a reply if one has
+        committed already.
+
+        Raises:
+            ConflictError: the start timestamp of a write with a snapshot is now rolled back. A blind write takes a new
+                one instead.
+        """
+        progress = self._progress
+        duplicates_fail_too = reason is Declined.TOO_LARGE and progress.outcome is not Outcome.UNKNOWN
+        if duplicates_fail_too or progress.outcome not in MAY_COMMIT_LATER:
+            progress.note(Event.RULED_OUT)
+            return reason
+
+        if (reply := self._settle()) is not None:
+            return reply
+        if self._write.snapshot_ts:
+            raise error_of(RolledBack(self._write.mutations[0].key, progress.start_ts))
+        return reason
+
     def _settle(self) -> kv.OnePhaseReply | None:
         """Ask the region for the outcome of the requests sent so far. Returns None if the write is now rolled back."""
-        ctx = self._ctx
-        progress = self._progress
         self._kind = Kind.KV_CHECK_TXN_STATUS
-        commit_ts = self._parts.resolver.settle(ctx, self._primaries(), progress.start_ts)
-        ctx.maybe_applied = False
-        self._refused_outcome = Outcome.NOT_APPLIED
-        progress.decide(commit_ts)
+        commit_ts = self._parts.resolver.settle(self._ctx, self._primaries(), self._progress.start_ts)
+        self._progress.decide(commit_ts)
         return kv.OnePhaseReply(commit_ts) if commit_ts else None
+
+    def _primaries(self) -> Iterable[bytes]:
+        """The keys whose status shows the outcome of the request."""
+        return (self._write.mutations[0].key,)
 
     # ---- timestamps -------------------------------------------------------------------------------------------------
 
@@ -263,7 +298,7 @@ class OnePhaseCommit:
         self._kind = self._plain_kind
         # A blind write that may be applied must keep its old start timestamp. To make it commit above a new timestamp
         # anyway, read its region at a new timestamp first.
-        if self._ctx.maybe_applied and not self._write.snapshot_ts:
+        if self._progress.outcome is Outcome.UNKNOWN and not self._write.snapshot_ts:
             self._parts.reads.raise_commit_floor(self._ctx, self._write.mutations[0].key)
         self._renew_timestamp(is_needed=True)
         return None
@@ -277,5 +312,5 @@ class OnePhaseCommit:
         if self._kind == self._plain_kind and (is_needed or self._has_conflicted or self._write.has_ttl):
             if self._write.snapshot_ts:
                 self._min_commit_ts = max(self._min_commit_ts, self._parts.oracle.get_timestamp(self._ctx))
-            elif not self._ctx.maybe_applied:
+            elif self._progress.outcome is not Outcome.UNKNOWN:
                 self._start_anew()

@@ -52,11 +52,12 @@ from nokv.client.limits import (
     checked_value,
 )
 from nokv.client.lookup import Found, Query
+from nokv.client.outcome import Progress
 from nokv.client.routing.scan_range import scan_range
 from nokv.client.transactions.commit_machine import LARGE_TXN_BYTES, lock_ttl_ms
 from nokv.client.transactions.read_set import WRITTEN_READS_MAX, ReadSet, ReadSpans, read_spans
 from nokv.client.transactions.txn_content import Assumption, TxnState
-from nokv.client.transactions.write import WINDOW_KEYS_MAX, ConditionError, Fence, Progress, Write
+from nokv.client.transactions.write import WINDOW_KEYS_MAX, ConditionError, Fence, Write
 from nokv.client.transactions.write_buffer import WriteBuffer, mutations_of, updated, value_of
 from nokv.proto.formats import EXPIRY_FORMAT
 from nokv.proto.ids import physical_ms, repeated_start_ts

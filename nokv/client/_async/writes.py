@@ -219,6 +219,7 @@ class Writes:
                 leader = await sender.find_leader(ctx, sender.cache.lookup, start)
                 result = await sender.attempt(ctx, Kind.KV_DELETE_RANGE, leader, build)
                 if isinstance(result, bytes):
+                    ctx.progress.note(Event.PART_APPLIED)  # also if the reply is unreadable
                     reply: DeleteRangeReply = ctx.decode(DECODERS[Kind.KV_DELETE_RANGE], result)
                     return reply
                 await self._parts.reservations.wait_for_turn(ctx, result)

@@ -7,7 +7,9 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 import nokv
+from nokv.client.transactions.write import Write
 from nokv.proto.frame import Kind
+from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.testing import MemoryClient
 from tests.client.fakes.fake_cluster import FakeCluster, Fault
 from tests.client.fakes.simulation import Simulation
@@ -90,5 +92,44 @@ def test_combined_puts_of_one_key_all_have_an_outcome(fault: Fault) -> None:
 
             assert first == second
             assert (first is not None) == (fault is Fault.LOSE_REPLY)
+
+    sim.run(scenario())
+
+
+def test_an_unreadable_reply_leaves_the_outcome_of_a_range_delete_unknown() -> None:
+    cluster = FakeCluster()
+    cluster.put([(b"k", b"5")])
+    cluster.rule(lambda got: repr(cluster.serve(got)) if got.kind == Kind.KV_DELETE_RANGE else None)
+    sim = Simulation(cluster)
+
+    async def scenario() -> None:
+        async with sim.client() as db:
+            with pytest.raises(nokv.ProtocolError) as caught:
+                await db.delete_range(prefix=b"k")
+            assert (caught.value.outcome, await db.get(b"k")) == ("unknown", None)
+
+    sim.run(scenario())
+
+
+def test_an_insert_that_times_out_before_the_first_request_of_its_batch_may_still_be_applied() -> None:
+    cluster = FakeCluster(cuts=(b"h",))
+    sim = Simulation(cluster)
+
+    def insert(*keys: bytes) -> Write:
+        return Write([Mutation(MutationOp.PUT, key, b"v") for key in keys], [Condition(key) for key in keys])
+
+    async def scenario() -> None:
+        async with sim.client(timeout=20) as db:
+            await db.get(b"z")
+            db._sender.cache.forget(db._sender.cache.lookup(b"z"))
+            until = sim.now() + 4
+            cluster.rule(lambda got: Fault.LOSE_REQUEST if got.kind == Kind.ROUTES and sim.now() < until else None)
+
+            hasty = db.commit(insert(b"a1", b"z1"), timeout=3)
+            error, _ = await asyncio.gather(hasty, db.commit(insert(b"a2", b"z2")), return_exceptions=True)
+
+            assert await db.get(b"a1") == b"v"
+            assert error.outcome == "unknown"
+            assert await db.resolve(error)
 
     sim.run(scenario())

@@ -160,9 +160,9 @@ ORDER: dict[str, str] = {
         errors queue_layout arguments local_copy leases jobs _async _sync
     """,
     "workers": """
-        base environment process_setup transport fairness damage state replica waiting timestamps snapshots hibernation
-        leader_eviction replica_host metrics compaction region_changes region_host gc scrub transactions admission
-        status_report worker compactor loop __main__
+        base environment process_setup transport fairness damage worker_state state replica waiting timestamps snapshots
+        hibernation leader_eviction replica_host metrics compaction region_changes region_host gc scrub transactions
+        policies admission status_report worker compactor loop __main__
     """,
     "gateway": """
         resp arguments command_info metrics progress outcomes notes databases fairness clients request_timer security
@@ -228,6 +228,8 @@ PURE = [
     "runtime.fault_sites",
     "runtime.io_threads",
     "workers.admission",
+    "workers.policies",
+    "workers.worker_state",
     "workers.base.change_tracker",
     "workers.base.checkpoint",
     "workers.compaction.commands",

@@ -13,8 +13,9 @@ The main classes, from the outside to the inside:
           Replica (replica/replica.py)  one member of a Raft group
 
 The loop owns the sockets, clocks and threads. All other classes take the time, messages, an engine and a log, and
-return Effects (base/effects.py). The simulator runs the same objects. Three files have the rules that all parts share:
+return Effects (base/effects.py). The simulator runs the same objects. Four files have the rules that all parts share:
 
+    worker_state.py                     disk space, damage, shutdown and data format of the worker
     replica/states.py                   the states of a replica, and what ends each one
     base/checkpoint.py                  the phases of a checkpoint, and what may run in each one
     region_changes/coordinator.py       which changes of a region exclude each other
@@ -50,6 +51,7 @@ The layers, from the lowest to the highest. Each imports only those before it:
     transport/          which Raft messages leave when, and the connections to routers and other stores
     fairness/           the order in which the requests of several clients are admitted
     damage/             what a worker does when its files fail a check
+    worker_state.py     see above
     state/              the state machine and the stored records of a replica
     replica/            proposals, reads and the lease of one replica
     waiting/            clients that wait for a key or for a change
@@ -65,6 +67,7 @@ The layers, from the lowest to the highest. Each imports only those before it:
     gc/                 garbage collection of old versions and abandoned locks
     scrub/              checks of all files, and comparisons of replicas
     transactions/       commits of secondaries, leases on values, and limits of locks
+    policies/           the rules of admission for disk space, timestamps and contended keys
     admission.py        checks the requests of clients
     status_report.py    collects the state of the worker for its status file
     worker.py           see above

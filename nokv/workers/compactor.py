@@ -105,6 +105,7 @@ class Compactor(Job):
     def __init__(self, worker: Worker, engine: LmdbEngine, turn: Turn, free_bytes: Callable[[], int]) -> None:
         self._worker: Final = worker
         self._host: Final = worker.host
+        self._state: Final = worker.state
         self._commands: Final = worker.compactions
         self._engine: Final = engine
         self._turn: Final = turn
@@ -168,9 +169,9 @@ class Compactor(Job):
     def _check(self, now_ms: int) -> None:
         """Measure the file, begin or supervise a compaction, and truncate idle logs."""
         run = self._run
-        is_busy = run is not None or self._commands.open or self._worker.admission.disk_full
+        is_busy = run is not None or self._commands.open or self._state.is_disk_full
         self._next_check_ms = now_ms + (BUSY_CHECK_MS if is_busy else CHECK_MS)
-        if not self._worker.assigned or (self._worker.findings.is_damaged and run is None and not self._commands.open):
+        if not self._worker.assigned or (self._state.findings.is_damaged and run is None and not self._commands.open):
             return
         self._measure(now_ms)
         if run is not None:
@@ -184,7 +185,6 @@ class Compactor(Job):
     def _measure(self, now_ms: int) -> None:
         engine = self._engine
         meter = self._host.meter
-        admission = self._worker.admission
         version = engine.transaction(), engine.dirty_bytes()
         if version != self._data_version and now_ms >= self._next_sum_ms:
             buckets = buckets_of(engine).items
@@ -193,9 +193,13 @@ class Compactor(Job):
             self._next_sum_ms = now_ms + len(buckets) // BUCKETS_PER_MS
         self._policy.observe(engine.file_use(), self._data_bytes, now_ms)
         meter.file_bytes, meter.reclaimable_bytes = self._policy.use.file_bytes, self._policy.reclaimable_bytes
-        free_bytes = self.free_bytes() if admission.disk_full else 0
-        admission.reusable_bytes = self._policy.unused_bytes
-        admission.refuses_deletes = self._policy.refuses_deletes(free_bytes, disk_full=admission.disk_full)
+
+        is_full = self._state.is_disk_full
+        free_bytes = self.free_bytes() if is_full else 0
+        self._state.note_data_file(
+            reusable_bytes=self._policy.unused_bytes,
+            gc_needs_last_space=self._policy.refuses_deletes(free_bytes, disk_full=is_full),
+        )
 
     def _size_bytes(self) -> int:
         return self._policy.use.file_bytes + self._worker.wal.statistics().log_bytes
@@ -206,18 +210,18 @@ class Compactor(Job):
         The amount is smaller on a full disk: a node that refuses writes needs little space, and only a compaction can
         help it.
         """
-        divisor = 8 if self._worker.admission.disk_full else 2
+        divisor = 8 if self._state.is_disk_full else 2
         return max(self._host.config.storage.free_bytes_min // divisor, KEEP_FREE_BYTES_MIN)
 
     def _lacks_space(self) -> bool:
-        return self._host.log_full or self._host.checkpoint.lacks_space
+        return self._state.is_log_full or self._host.checkpoint.lacks_space
 
     def _sweep_logs(self, now_ms: int) -> bool:
         is_asked = bool(self._commands.open)
-        if now_ms - self._swept_ms < (BUSY_SWEEP_MS if is_asked else SWEEP_MS) or self._host.log_full:
+        if now_ms - self._swept_ms < (BUSY_SWEEP_MS if is_asked else SWEEP_MS) or self._state.is_log_full:
             return False
         self._swept_ms = now_ms
-        self._logs.sweep(now_ms, all_logs=is_asked or self._worker.admission.disk_full)
+        self._logs.sweep(now_ms, all_logs=is_asked or self._state.is_disk_full)
         return True
 
     def _fill_holes(self, now_ms: int) -> bool:
@@ -239,13 +243,13 @@ class Compactor(Job):
     def _begin_if_wanted(self, now_ms: int) -> bool:
         commands = self._commands
         policy = self._policy
-        disk_full = self._worker.admission.disk_full
+        disk_full = self._state.is_disk_full
         is_due = policy.is_due(self._host.config.gc, now_ms, disk_full=disk_full)
         # A replica that arrives or leaves changes the size of the data, so wait for it unless the disk is full.
         is_due &= disk_full or not self._host.copies_data
         if commands.open:
             commands.update(commands.open, CompactionStage.WAITING, self._size_bytes())
-        if not (is_due or commands.open) or self._worker.admission.is_shutting_down or not self._turn.take():
+        if not (is_due or commands.open) or self._state.is_shutting_down or not self._turn.take():
             self._space_deadline_ms = 0
             return False
         free_bytes = self._free_bytes()
@@ -275,7 +279,7 @@ class Compactor(Job):
     def _cause(self, run: _Run) -> str:
         if not run.is_automatic:
             return "an operator has requested it"
-        return "the disk is full" if self._worker.admission.disk_full else "much of the file is unused"
+        return "the disk is full" if self._state.is_disk_full else "much of the file is unused"
 
     def _wait_for_space(self, needed_bytes: int, free_bytes: int, now_ms: int) -> None:
         commands = self._commands

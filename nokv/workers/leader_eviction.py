@@ -9,7 +9,7 @@ region is not served.
 - A checkpoint hangs, or none can be written, and the engine cannot be used: leaderships of regions with entries to
   apply are transferred at once.
 - The disk is nearly full, so writes are refused: leaderships go to stores with space. Damaged files are treated like a
-  full disk (`Worker.set_disk`).
+  full disk.
 - Syncs take much longer than on the other stores, and each write waits for this disk: leaderships go to faster
   stores.
 
@@ -37,6 +37,7 @@ from nokv.proto.ids import LogIndex, RegionId, StoreId
 from nokv.proto.region import PeerRole
 from nokv.proto.vitals import SLOW_SYNC_TICKS, SYNC_US, Speed
 from nokv.workers.replica.replica import Replica
+from nokv.workers.worker_state import WorkerState
 
 BLOCKED_MS: Final = SYNC_US[Speed.LAGGING] // 1000
 """A sync of the log counts as blocked after this time, or after an election timeout if that is longer. On busy disks,
@@ -71,9 +72,14 @@ class LeaderEviction:
     """Observes the log's syncs of one process, and transfers the leaderships of its replicas."""
 
     def __init__(
-        self, raft: RaftSection, replicas: Mapping[RegionId, Replica], touch: Callable[[Replica], None]
+        self,
+        raft: RaftSection,
+        state: WorkerState,
+        replicas: Mapping[RegionId, Replica],
+        touch: Callable[[Replica], None],
     ) -> None:
         """`touch` includes a replica in the next pass of the loop."""
+        self._state: Final = state
         self._replicas: Final = replicas
         self._touch: Final = touch
         self._tick_ms: Final = raft.tick_ms
@@ -82,8 +88,6 @@ class LeaderEviction:
 
         self.unavailable = False
         """Whether this store could serve nothing at the last tick."""
-        self.disk_full = False
-        """Whether the disk is full or the worker's files are damaged. Set by `Worker.set_disk`."""
         self.slow = False
         """Whether the disk is much slower than those of the other stores."""
         self.lossy_network = False
@@ -149,39 +153,46 @@ class LeaderEviction:
         self._durable = position
         self._sync_ticks = 0
 
-    def tick(self, now_ms: int, ticks: int = 1, *, log_full: bool, stuck: bool) -> None:
+    def tick(self, now_ms: int, ticks: int = 1, *, stuck: bool) -> None:
         """Handle `ticks` passed ticks: transfer the leaderships of regions that other stores can serve better.
 
         Args:
-            log_full: whether the log could not be written.
             stuck: whether nothing can be applied, because a checkpoint hangs or the disk has no space for it.
         """
         if self._durable < self._flushed:
             # the sync may have begun during the first of these ticks
             self._sync_ticks += ticks if self._sync_ticks else 1
-        blocked = log_full or self._sync_ticks > self._blocked_ticks
-        self.unavailable = blocked or stuck
+        is_log_blocked = self._state.is_log_full or self._sync_ticks > self._blocked_ticks
+        self.unavailable = is_log_blocked or stuck
         self._compare(now_ms)
-        if not blocked:
+        if not is_log_blocked:
             self._last_indexes.clear()
+
         if self.unavailable:
-            for replica in self._replicas.values():
-                # A hibernating leader transfers its leadership only if the log is full, because then the writes
-                # that would wake it are refused. A slow disk does not affect a hibernating region.
-                successor = (
-                    replica.transfer_target() if replica.leads and (log_full or not replica.hibernating) else None
-                )
-                if successor is None:
-                    continue
-                if (stuck and replica.commit > replica.applied) or (blocked and self._others_commit(replica)):
-                    self._touch(replica)
-                    replica.transfer_leader(successor, "its log is full" if log_full else "its disk is blocked")
-        if self.lossy_network and not self.unavailable:
-            self._leave_lossy_network(ticks)
-        elif (self.disk_full or self.slow or self._degraded) and not self.unavailable:
-            self._transfer_to_better_stores()
-        elif self._transfer_ticks:
+            self._leave_blocked_disk(is_log_blocked=is_log_blocked, is_engine_stuck=stuck)
             self._transfer_ticks.clear()
+        elif self.lossy_network:
+            self._leave_lossy_network(ticks)
+        elif self._state.is_full_or_damaged or self.slow or self._degraded:
+            self._transfer_to_better_stores()
+        else:
+            self._transfer_ticks.clear()
+
+    def _leave_blocked_disk(self, *, is_log_blocked: bool, is_engine_stuck: bool) -> None:
+        """Transfer the leaderships of the regions that wait for this disk."""
+        is_log_full = self._state.is_log_full
+        for replica in self._replicas.values():
+            # A hibernating leader transfers its leadership only if the log is full, because then the writes that would
+            # wake it are refused. A slow disk does not affect a hibernating region.
+            is_affected = replica.leads and (is_log_full or not replica.hibernating)
+            successor = replica.transfer_target() if is_affected else None
+            if successor is None:
+                continue
+
+            waits_for_engine = is_engine_stuck and replica.commit > replica.applied
+            if waits_for_engine or (is_log_blocked and self._others_commit(replica)):
+                self._touch(replica)
+                replica.transfer_leader(successor, "its log is full" if is_log_full else "its disk is blocked")
 
     def _others_commit(self, replica: Replica) -> bool:
         """Whether other replicas have committed a new entry since this disk became blocked.
@@ -237,9 +248,9 @@ class LeaderEviction:
             if not replica.leads:
                 self._transfer_ticks.pop(replica.region_id, None)
                 continue
-            if replica.hibernating and not self.disk_full:
+            if replica.hibernating and not self._state.is_full_or_damaged:
                 continue
-            own_problem = self.disk_full or self.slow
+            own_problem = self._state.is_full_or_damaged or self.slow
             wait = self._transfer_ticks.get(
                 replica.region_id, TRANSFER_TICKS if own_problem else SIBLING_TRANSFER_TICKS
             )
@@ -251,7 +262,7 @@ class LeaderEviction:
             self._transfer_ticks[replica.region_id] = wait - 1
 
     def _problem(self) -> str:
-        if self.disk_full:
+        if self._state.is_full_or_damaged:
             return "its disk is nearly full or its files are damaged"
         return "its disk is slow" if self.slow else "another process of the node reports a bad disk or network"
 

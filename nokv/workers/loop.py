@@ -10,7 +10,7 @@ accesses them through an Environment, so that a simulator can run the same loop.
 - Sending never blocks. Log syncs and checkpoints run on helper threads.
 - The events in the core's journal are logged at the end of their pass (nokv.events).
 - Time is CLOCK_BOOTTIME, which includes suspension.
-- The loop decides when the disk counts as full (`_check_disk`). admission.py decides which writes are then refused.
+- The loop decides when the disk counts as full (`_check_disk`), and policies/space.py which writes it refuses.
 """
 
 import logging
@@ -332,7 +332,7 @@ class Loop:
         if self._stop_requested.fd in ready:
             self._stop_requested.clear()
             core.stop(now_ms)
-        if now_ms >= self._next_early_check_ms and not core.host.log_full:
+        if now_ms >= self._next_early_check_ms and not core.host.state.is_log_full:
             self._check_disk(now_ms, stays_full=self._disk_full)
         if self._link.fd in ready:
             self._receive(now_ms)
@@ -387,9 +387,9 @@ class Loop:
         meter.peer_messages_dropped = self._transport.dropped
         if now_ms >= self._next_disk_check_ms:
             self._next_disk_check_ms = now_ms + DISK_CHECK_MS
-            self._check_disk(now_ms, stays_full=core.host.log_full)
+            self._check_disk(now_ms, stays_full=core.host.state.is_log_full)
             self._publish_usage(now_ms)
-        if self._reclaimer.unfinished and not core.host.log_full and now_ms >= self._next_collect_ms:
+        if self._reclaimer.unfinished and not core.host.state.is_log_full and now_ms >= self._next_collect_ms:
             self._collect()
             ended_ms = self._boot_ms()
             self._next_collect_ms = ended_ms + COLLECT_PAUSE_FACTOR * (ended_ms - now_ms)
@@ -399,7 +399,7 @@ class Loop:
         process. A replica notices that its leader has lost entries only if it knows that they were committed
         (replica/log_conflict.py)."""
         wal = self._core.wal
-        if wal.has_unflushed and not (self._needs_flush or self._syncer.busy or self._core.host.log_full):
+        if wal.has_unflushed and not (self._needs_flush or self._syncer.busy or self._core.host.state.is_log_full):
             with suppress(OutOfSpaceError):  # the records stay in the buffer, and `_flush` reports the full disk
                 wal.flush()
 
@@ -407,18 +407,20 @@ class Loop:
         """Write the log's buffer to its file and request a sync. If the disk is full, the next pass tries to write
         again."""
         core = self._core
+        state = core.host.state
         self._needs_flush = False
         try:
             position = core.wal.flush()
         except OutOfSpaceError as error:
-            if not core.host.log_full:
+            if not state.is_log_full:
                 log_event(log, disks.LOG_UNWRITABLE, cause=error)
-            core.host.log_full = True
+            state.note_log_full()
             self._set_disk(free_bytes=0, full=True)
             # deleting old segments may free the space that the next attempt needs
             self._note_freed(self._reclaimer.drop_reclaimed())
             return
-        core.host.log_full = False
+        if state.is_log_full:
+            state.note_log_written()
         core.host.flushed(position)
         if position <= self._syncer.durable:
             core.host.synced(position)  # release messages without new records, such as granted pre-votes
@@ -429,7 +431,7 @@ class Loop:
         """Write the records if their sync can begin now, and send the messages of half a pass."""
         host = self._core.host
         host.meter.half_done(effects.answered, self._stopwatch_ns() // 1000)
-        self._needs_flush |= logged or host.log_full
+        self._needs_flush |= logged or host.state.is_log_full
         if self._needs_flush and not self._syncer.busy and not (is_first and host.proposes_after_apply):
             self._flush()
         if effects is NO_EFFECTS:
@@ -543,7 +545,6 @@ class Loop:
 
         The disk counts as full when less than `free_bytes_min` is free. `_flush` and `_end_checkpoint` also report a
         full disk when they run out of space. The disk stays full until `free_bytes_resume` is free at a regular check.
-        `Worker.set_disk` passes the result on, and `Admission._accepted_purpose` decides which writes are accepted.
 
         Args:
             stays_full: report a full disk however much is free. This is set while the log cannot be written, and for

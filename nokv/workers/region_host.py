@@ -56,10 +56,11 @@ class RegionHost(ReplicaHost):
         rng: Random,
         findings: Findings | None = None,
     ) -> None:
-        super().__init__(config, engine, incarnation, clock_ms, neighbours=self, group_heartbeats=True)
+        super().__init__(
+            config, engine, incarnation, clock_ms, neighbours=self, group_heartbeats=True, findings=findings
+        )
         self.durable_position = wal.durable_position
-        self.findings: Final = findings or Findings.unrecorded()
-        self._limits = limits
+        self.limits = limits
         self._wal: Final = wal
         self._rng: Final = rng
         self.changes: Final = RegionChanges(config, limits, worker_id, engine, wal, self, self.start_region)
@@ -78,8 +79,8 @@ class RegionHost(ReplicaHost):
         self._led_changes: Final = self.tracker.subscribe(Change.STATUS, Change.STOPPED)
 
     def set_limits(self, limits: Limits) -> None:
-        """Answer reads within other limits from now on."""
-        self._limits = limits
+        """Check and answer requests within other limits from now on."""
+        self.limits = limits
         for replica in self.replicas.values():
             assert isinstance(replica.machine, RegionStateMachine)
             replica.machine.limits = limits
@@ -105,7 +106,7 @@ class RegionHost(ReplicaHost):
         incarnation = Incarnation(self._rng.getrandbits(63))
         rng = Random(self._rng.getrandbits(64))
         machine = RegionStateMachine(
-            self._engine, region, self._limits, self.meter.txns, self, self.undecided, self.findings, incarnation
+            self._engine, region, self.limits, self.meter.txns, self, self.undecided, self.state.findings, incarnation
         )
         replica = self.start(
             machine, log, incarnation, rng, now_ms, fresh=fresh, first_leader=first_leader, activity=activity
@@ -126,7 +127,7 @@ class RegionHost(ReplicaHost):
 
     def begin_snapshot(self, replica: Replica, message: Message) -> bool:
         """See ReplicaHost. Damaged files are not copied."""
-        return not self.findings.is_damaged and super().begin_snapshot(replica, message)
+        return not self.state.findings.is_damaged and super().begin_snapshot(replica, message)
 
     def read_at_once(self, replica: Replica, read: ReadRequest, began_ms: int) -> object:
         """Evaluate a read on arrival, or return None if it must wait (see Replica.read_at_once).

@@ -31,6 +31,7 @@ from nokv.workers.base.effects import NO_EFFECTS, Effects, Pending
 from nokv.workers.base.jobs import Jobs
 from nokv.workers.base.meter import Meter
 from nokv.workers.base.pacing import NOTHING_DUE_MS, Pacer
+from nokv.workers.damage.findings import Findings
 from nokv.workers.fairness.reply_budget import ReplyBudget
 from nokv.workers.leader_eviction import LeaderEviction
 from nokv.workers.replica.events import Event
@@ -41,6 +42,7 @@ from nokv.workers.snapshots.receiver import Neighbours, SnapshotReceiver
 from nokv.workers.snapshots.sender import SnapshotSender
 from nokv.workers.state.state_machine import StateMachine
 from nokv.workers.transport.store_ranking import StoreRanking
+from nokv.workers.worker_state import WorkerState
 
 READS_PASS_MS: Final = 20
 """Time for reads in one pass. The remaining reads wait for the next pass, so that heartbeats are sent in time."""
@@ -90,6 +92,7 @@ class ReplicaHost:
         neighbours: Neighbours,
         *,
         group_heartbeats: bool = False,
+        findings: Findings | None = None,
     ) -> None:
         """With `group_heartbeats`, the heartbeats of all Raft groups for one store are sent in one frame."""
         self._group_heartbeats: Final = group_heartbeats
@@ -98,11 +101,7 @@ class ReplicaHost:
         self._clock_ms: Final = clock_ms
 
         self.replicas: Final[dict[RegionId, Replica]] = {}
-        self.compares_logs = False
-        """Whether a replica stops if its committed log differs from the leader's.
-
-        The check is off below SCRUB_FORMAT, because the repair of such a replica needs that format.
-        """
+        self.state: Final = WorkerState(findings or Findings.unrecorded())
         self.journal: Final = Journal()
         """The events of this process, which the loop logs."""
         self.meter: Final = Meter()
@@ -117,19 +116,20 @@ class ReplicaHost:
             config, engine, incarnation, self.meter, self.pacer, self.jobs, self.journal
         )
         self.snapshot_receiver: Final = SnapshotReceiver(
-            config,
-            engine,
-            self.replicas,
-            neighbours,
-            self.meter,
-            self.pacer,
-            self.jobs,
-            self.checkpoint,
-            self.touch,
-            self.journal,
+            config=config,
+            engine=engine,
+            replicas=self.replicas,
+            neighbours=neighbours,
+            state=self.state,
+            meter=self.meter,
+            pacer=self.pacer,
+            jobs=self.jobs,
+            checkpoint=self.checkpoint,
+            touch=self.touch,
+            journal=self.journal,
         )
         self.reserve: Final = DiskReserve(StoreId(config.node.store_id))
-        self.leader_eviction: Final = LeaderEviction(config.raft, self.replicas, self.touch)
+        self.leader_eviction: Final = LeaderEviction(config.raft, self.state, self.replicas, self.touch)
 
         self._touched: dict[RegionId, Replica] = {}  # replicas to visit in this pass
         self._deferred: dict[RegionId, Replica] = {}  # replicas that were visited while the engine was blocked
@@ -143,9 +143,7 @@ class ReplicaHost:
         self.durable_position = 0
         """The end of the last sync that the loop has reported."""
         self.requests_due_ms = NOTHING_DUE_MS
-        """Time at which a waiting request of a client needs a pass. Set by the owner."""
-        self.log_full = False
-        """Whether the log could not be written because the disk is full. The loop tries again in each pass."""
+        """Time at which a waiting request of a client needs a pass."""
 
         self.pending: Final[Pending] = {}
         """Admitted requests without an answer."""
@@ -262,7 +260,7 @@ class ReplicaHost:
                     # Decline the leadership transfer. The leader picks another successor after an election timeout.
                     return False
                 replica.leadership.campaigns(message.term, f"node {frame.request_id} has transferred the leadership")
-            if self.reserve.is_exhausted and message.type is _APP:
+            if self.state.is_disk_exhausted and message.type is _APP:
                 # A follower protects the last space of its disk by ignoring entries (base/disk_reserve.py).
                 lacks_committed = message.commit > replica.log.last_index()
                 if self.reserve.ignores_entries(replica.region, lacks_committed=lacks_committed):
@@ -279,7 +277,7 @@ class ReplicaHost:
 
     @property
     def _cannot_lead(self) -> bool:
-        return self.leader_eviction.unavailable or self.log_full or self.checkpoint.is_stuck
+        return self.leader_eviction.unavailable or self.state.is_log_full or self.checkpoint.is_stuck
 
     def _step(self, replica: Replica, message: Message, now_ms: int) -> bool:
         return replica.step(message, now_ms)
@@ -298,7 +296,7 @@ class ReplicaHost:
             replica.tick(self.effects, now_ms, holds_election=self._slow_ticks > 0)
             self._touched[replica.region_id] = replica
         hangs = self.checkpoint.blocks_engine and self.meter.checkpoint_running_us >= HUNG_CHECKPOINT_US
-        self.leader_eviction.tick(now_ms, ticks, log_full=self.log_full, stuck=self.checkpoint.is_stuck or hangs)
+        self.leader_eviction.tick(now_ms, ticks, stuck=self.checkpoint.is_stuck or hangs)
         self.snapshot_sender.tick(now_ms)
         self.snapshot_receiver.tick(now_ms)
 
@@ -475,6 +473,11 @@ class ReplicaHost:
             return NO_EFFECTS
         self.effects = Effects(self.pending, group_heartbeats=self._group_heartbeats)
         return effects
+
+    def note_waiting_requests(self, queued: int, due_ms: int) -> None:
+        """Record how many requests wait for their admission, and when a waiting request needs a pass."""
+        self.meter.queued = queued
+        self.requests_due_ms = due_ms
 
     @property
     def due_ms(self) -> int:

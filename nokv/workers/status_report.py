@@ -22,10 +22,11 @@ from nokv.status.process_status import (
 )
 from nokv.storage.engine import Engine
 from nokv.storage.wal.log import Wal
-from nokv.workers.admission import Admission
 from nokv.workers.base.change_tracker import Change
 from nokv.workers.gc.lock_age import LockWatch
+from nokv.workers.gc.old_versions import OldVersions
 from nokv.workers.metrics.load_watch import LoadWatch
+from nokv.workers.metrics.watchers import Watchers
 from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica_host import ReplicaHost
@@ -120,12 +121,14 @@ class WorkerReporter:
 
     def __init__(
         self,
+        *,
         config: NodeConfig,
         worker_id: WorkerId,
         engine: Engine,
         wal: Wal,
         host: RegionHost,
-        admission: Admission,
+        old_versions: OldVersions,
+        watchers: Watchers,
         change_waits: ChangeWaits,
         totals: ReplicaTotals,
         loads: LoadWatch,
@@ -135,7 +138,8 @@ class WorkerReporter:
         self._engine: Final = engine
         self._wal: Final = wal
         self._host: Final = host
-        self._admission: Final = admission
+        self._old_versions: Final = old_versions
+        self._watchers: Final = watchers
         self._change_waits: Final = change_waits
         self._totals: Final = totals
         self._loads: Final = loads
@@ -170,7 +174,7 @@ class WorkerReporter:
             txn=meter.txns.duration.histogram(),
             oldest_lock_ms=self._locks.oldest_ms,
             log=self._log_metrics(),
-            hot=self._loads.hot() + self._admission.old_versions.largest(),
+            hot=self._loads.hot() + self._old_versions.largest(),
             skewed=self._loads.skewed(),
             dials=meter.dials,
         )
@@ -178,7 +182,7 @@ class WorkerReporter:
     def _sample(self) -> None:
         """Update the gauges. The gauges of the engine keep their values during a checkpoint, when it cannot be read."""
         meter = self._host.meter
-        watchers = self._admission.watchers
+        watchers = self._watchers
         if not self._host.checkpoint.blocks_engine:
             engine = self._engine.statistics()
             meter.map_bytes = engine.map_bytes
@@ -186,7 +190,7 @@ class WorkerReporter:
             meter.locks = engine.locks
             meter.readers = engine.readers
         meter.wal_bytes = self._wal.statistics().log_bytes
-        meter.free_bytes = self._admission.free_bytes
+        meter.free_bytes = self._host.state.free_bytes
         meter.apply_backlog = self._totals.totals().apply_backlog
         meter.watches, meter.watchers, meter.watch_lag_ms = len(self._change_waits), len(watchers), watchers.lag_ms
 
@@ -210,10 +214,10 @@ class WorkerReporter:
             checkpoints=sum(meter.checkpoint.counts),
             free_bytes_min=self._host.config.storage.free_bytes_min,
             free_bytes_resume=host.config.storage.free_bytes_resume,
-            disk_exhausted=host.reserve.is_exhausted,
-            snapshot_lacks_space=self._admission.disk_full and host.snapshot_receiver.lacks_space,
-            state="disk_full" if self._admission.disk_full else "up",
-            repair_age_ms=host.findings.repair_age_ms(self._admission.wall_ms),
+            disk_exhausted=host.state.is_disk_exhausted,
+            snapshot_lacks_space=host.state.is_disk_full and host.snapshot_receiver.lacks_space,
+            state="disk_full" if host.state.is_disk_full else "up",
+            repair_age_ms=host.state.findings.repair_age_ms(host.oracle_clock.wall_ms),
             slow_disk=host.leader_eviction.declines,
             lossy_network=host.leader_eviction.lossy_network,
         )

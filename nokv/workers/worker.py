@@ -15,9 +15,7 @@ from random import Random
 from typing import Any, Final
 
 import msgspec
-from msgspec.structs import astuple
 
-from nokv.access.policy import is_enabled
 from nokv.access.shares import LimitedUsers
 from nokv.config import NodeConfig
 from nokv.mvcc.footprint import Footprint, footprint_of
@@ -39,7 +37,7 @@ from nokv.proto.errors import ErrorDetail, MalformedFrame, ProtocolMismatch, Ser
 from nokv.proto.formats import NEWEST_FORMAT, SCRUB_FORMAT
 from nokv.proto.frame import DECODE_ERRORS, VERSION, Frame, FrameError, Kind, encode, encode_body, split
 from nokv.proto.ids import ClusterId, Incarnation, RegionId, StoreId, WorkerId
-from nokv.proto.kv import PLAIN_KINDS, READ_KINDS, REQUEST_DECODERS, CheckedScan, ScanRequest
+from nokv.proto.kv import PLAIN_KINDS, REQUEST_DECODERS
 from nokv.proto.placement.compaction import decode_request
 from nokv.proto.placement.repairs import Action, decode_damage_order
 from nokv.proto.replication import scrub
@@ -71,9 +69,14 @@ from nokv.workers.fairness.costs import REQUEST_KEYS, SMALL_COST_MAX, known_cost
 from nokv.workers.fairness.large_requests import LargeRequests
 from nokv.workers.fairness.write_budget import WriteBudget
 from nokv.workers.gc.collector import GarbageCollector
+from nokv.workers.gc.old_versions import OldVersions
 from nokv.workers.metrics.load_watch import LoadWatch
 from nokv.workers.metrics.region_reports import RegionReports, status_of
 from nokv.workers.metrics.size_watch import SizeWatch
+from nokv.workers.metrics.watchers import Watchers
+from nokv.workers.policies.contention import ContentionPolicy
+from nokv.workers.policies.space import SpacePolicy
+from nokv.workers.policies.timestamps import TimestampPolicy
 from nokv.workers.region_changes.scheduler_steps import request_in, send_outcomes
 from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.replica import Replica
@@ -136,50 +139,56 @@ class Worker:
 
         host = RegionHost(config, limits, worker_id, incarnation, engine, wal, clock_ms, rng, findings)
         self.host: Final = host
-        self.findings: Final = host.findings
+        self.state: Final = host.state
         self._changes: Final = host.changes
         self.users: Final = LimitedUsers()
         self.wait_queues: Final = WaitQueues(engine, host.replicas, self.users)
         self.change_waits: Final = ChangeWaits(engine, host.replicas, host.tracker, incarnation, self.users)
         self._secondaries: Final = Secondaries(host, self.wait_queues, clock_ms)
         self.gc: Final = GarbageCollector(config.gc, self.store_id, engine, host)
-        self._held_leases: Final = HeldLeases(host, self.users, self._admit, self._refuse, incarnation)
+        self._held_leases: Final = HeldLeases(host, self.users, self._admit_with_leases, self._refuse, incarnation)
         self._granted_leases: Final = GrantedLeases(
             host, engine, self.wait_queues.is_reserved, lambda: self.gc.safe_points.safe_point, clock_ms
         )
-        self.admission: Final = Admission(
-            config,
-            limits,
-            self.store_id,
-            host.replicas,
-            host.meter,
-            host.reserve,
-            self.wait_queues,
-            self._secondaries,
-            self._held_leases,
-            self._granted_leases,
-            host.write_timestamps,
-            host.issued,
-            host.undecided,
-            self.users,
-            host.replies,
-            host.changes.refusal_for_missing,
-            host.read_at_once,
+
+        self.old_versions: Final = OldVersions()
+        self._watchers: Final = Watchers()
+        self._contention: Final = ContentionPolicy(host, self.wait_queues, self._held_leases, self._granted_leases)
+        self._admission: Final = Admission(
+            host=host,
+            reader=engine,
+            space=SpacePolicy(host, self.old_versions),
+            timestamps=TimestampPolicy(host, self.users),
+            contention=self._contention,
+            held_leases=self._held_leases,
+            secondaries=self._secondaries,
+            watchers=self._watchers,
         )
-        self._write_budget: Final = WriteBudget(config.node.buffer_bytes, self.users.queue_of)
-        self._arrivals: Final = Arrivals(self._client_frame, self.users.queue_of, self._refuse)
+
+        queue_of = self.users.queue_of
+        self._write_budget: Final = WriteBudget(config.node.buffer_bytes, queue_of)
+        self._arrivals: Final = Arrivals(self._client_frame, queue_of, self._refuse)
         self._backpressure: Final = Backpressure(
-            host.changes.moves.credit, self._admit, self.users.queue_of, self._refuse
+            host.changes.moves.credit, self._admission.admit, queue_of, self._refuse
         )
-        self._large: Final = LargeRequests(self._backpressure.offer, self.users.queue_of, self._refuse, clock_ms)
+        self._large: Final = LargeRequests(self._backpressure.offer, queue_of, self._refuse, clock_ms)
+
         self.compactions: Final = CompactionCommands(worker_id)
         self.scrubber: Final = Scrubber(self.store_id, worker_id, incarnation, host, engine, wal, self.damage_found)
         self._reports: Final = RegionReports(host)
         self.sizes: Final = SizeWatch(host, engine, clock_ms)
         self._loads: Final = LoadWatch(worker_id, host, self.sizes, Random(incarnation), host.changes.copied_bytes)
-        totals = ReplicaTotals(worker_id, host)
         self.metrics: Final = WorkerReporter(
-            config, worker_id, engine, wal, host, self.admission, self.change_waits, totals, self._loads
+            config=config,
+            worker_id=worker_id,
+            engine=engine,
+            wal=wal,
+            host=host,
+            old_versions=self.old_versions,
+            watchers=self._watchers,
+            change_waits=self.change_waits,
+            totals=ReplicaTotals(worker_id, host),
+            loads=self._loads,
         )
 
         self.cluster_id = ClusterId(0)
@@ -192,6 +201,8 @@ class Worker:
         self.offers_files = False
         """Whether the worker has stopped so that the manifest can have its files deleted."""
         self._next_register_ms = self._next_heartbeat_ms = self._drain_until_ms = 0
+        self._pass_cost = 0
+        """The cost of the requests that this pass has handled (fairness/arrivals.py)."""
 
     def apply_settings(self, now: NodeConfig) -> None:
         """Use changed settings of the running node (nokv.node.runtime_settings)."""
@@ -206,12 +217,10 @@ class Worker:
     def _use_settings(self) -> None:
         config = with_overrides(self._config, self._overrides)
         if config.limits != self.host.config.limits:
-            limits = mvcc_limits(config)
-            self.host.set_limits(limits)
-            self.admission.limits = limits
+            self.host.set_limits(mvcc_limits(config))
         self.host.apply_settings(config)
         self.gc.apply_settings(config.gc)
-        self.admission.apply_settings(config)
+        self._contention.apply_settings(config)
 
     # ---- for the loop ------------------------------------------------------------------------------------------------
 
@@ -224,7 +233,7 @@ class Worker:
 
         The check has changed nothing. This method may raise `error`, which ends the process.
         """
-        self.findings.found(error)
+        self.state.findings.found(error)
 
     def hello_to(self, store_id: StoreId) -> bytes:
         """The first frame of each message to another store. The frame identifies the sending store."""
@@ -239,7 +248,7 @@ class Worker:
     @property
     def wants_checkpoint(self) -> bool:
         """Whether a checkpoint must begin now, because a drain or a job waits for it."""
-        if self._drain_until_ms > 0 and self._drain_wants_checkpoint:
+        if self.state.is_shutting_down and self._drain_wants_checkpoint:
             return True
         return bool(self.host.jobs.active) and self.host.jobs.wants_checkpoint
 
@@ -262,50 +271,36 @@ class Worker:
         has_waiting = host.issued.waiting or self._held_leases.waiting or host.meter.queued
         has_requests = has_waiting or self.wait_queues.regions or self._secondaries.deferred
         has_jobs = self._counts_sizes or (host.jobs.active and self._changes.moves.under_way)
-        if has_requests or has_jobs or self._drain_until_ms or not self.assigned:
+        if has_requests or has_jobs or self.state.is_shutting_down or not self.assigned:
             return 1
         return host.hibernation.idle_ticks
 
     @property
     def _drain_wants_checkpoint(self) -> bool:
-        return bool(self._drain_until_ms) and not self._drained and not self._leads_shared_region()
+        return self.state.is_shutting_down and not self._drained and not self._leads_shared_region()
 
     def set_disk(self, *, free_bytes: int, full: bool) -> None:
-        """Pass the result of the loop's check of the disk (`Loop._check_disk`) to the parts of the worker.
-
-        Four parts have a flag named `disk_full`, with two meanings:
-
-        - In Admission, the flag means only that the disk is full, so that writes which add data are refused. Status
-          reports and the compactor read this flag.
-        - In LeaderEviction, SnapshotReceiver and WorkerMoves, the flag means that the disk is full *or* that the
-          worker's files are damaged (damage/findings.py). In both cases, the worker tries to transfer its leaderships,
-          and refuses snapshots and replicas from other workers.
-        """
-        exhausted = full and self._is_exhausted(free_bytes)
-        if exhausted != self.host.reserve.is_exhausted:
-            self.host.reserve.is_exhausted = exhausted
+        """Record the result of the loop's check of the disk (`Loop._check_disk`)."""
+        exhausted = full and self._has_only_reserve_left(free_bytes)
+        if exhausted != self.state.is_disk_exhausted:
             # Report the change at once, because leaders on other stores may have to refuse writes.
             self._next_heartbeat_ms = 0
-        self.admission.set_disk(free_bytes=free_bytes, full=full, log_full=self.host.log_full)
-        # The next three `disk_full` flags are also set for damaged files, however much space is free.
-        is_unfit = full or self.findings.is_damaged
-        self.host.leader_eviction.disk_full = is_unfit
-        self.host.snapshot_receiver.disk_full = self._changes.moves.disk_full = is_unfit
+        self.state.note_disk_check(free_bytes=free_bytes, is_full=full, is_exhausted=exhausted)
 
-    def _is_exhausted(self, free_bytes: int) -> bool:
+    def _has_only_reserve_left(self, free_bytes: int) -> bool:
         """Whether a full disk has only its reserve left (base/disk_reserve.py). A worker keeps a reserve only if its
         store can give up the replicas that fall behind."""
         host = self.host
         schedule = host.config.schedule
-        if self.admission.data_format < SCRUB_FORMAT or not (schedule.repair and schedule.repair_full_disk):
+        if self.state.data_format < SCRUB_FORMAT or not (schedule.repair and schedule.repair_full_disk):
             return False
         if not host.meter.file_bytes:
             return False  # the files are not measured yet
-        if host.log_full or host.checkpoint.lacks_space:
+        if self.state.is_log_full or host.checkpoint.lacks_space:
             return True
         own_bytes = host.meter.file_bytes + host.meter.wal_bytes
         free_bytes_min = host.config.storage.free_bytes_min
-        return is_exhausted(free_bytes, free_bytes_min, own_bytes, was_exhausted=host.reserve.is_exhausted)
+        return is_exhausted(free_bytes, free_bytes_min, own_bytes, was_exhausted=self.state.is_disk_exhausted)
 
     # ---- input -------------------------------------------------------------------------------------------------------
 
@@ -317,8 +312,8 @@ class Worker:
                 for frame in split(message):
                     if frame.end - frame.start >= LARGE_BYTES and not self._write_budget.admits(address, frame, now_ms):
                         self._refuse(address, frame, ServerIsBusy(NO_MEMORY, self._config.router.retry_after_ms))
-                    elif not self._arrivals.holds(address, frame, now_ms):
-                        self._arrivals.pass_cost += self._client_frame(address, frame, now_ms, now_ms)
+                    elif not self._arrivals.holds(address, frame, self._pass_cost, now_ms):
+                        self._pass_cost += self._client_frame(address, frame, now_ms, now_ms)
             elif origin in (FROM_STORE, FROM_ORACLE_LINK):
                 for frame in split(message):
                     self._peer_frame(frame, now_ms)
@@ -332,13 +327,11 @@ class Worker:
                 for frame in split(message):
                     self._router_frame(frame, now_ms)
         except FrameError as error:
-            self.host.meter.bad_input += 1
+            self.host.meter.count_bad_input()
             if origin == FROM_CLIENT:
                 self.host.effects.reply_untracked(address, encode(Kind.ERROR, 0, 0, encode_error(frame_refusal(error))))
         if self.host.issued.confirmed:
-            confirmed = self.host.issued.confirmed
-            self.host.issued.confirmed = []
-            for client, request in confirmed:
+            for client, request in self.host.issued.take_confirmed():
                 self.receive(client, request, now_ms)
 
     def _router_frame(self, frame: Frame, now_ms: int) -> None:
@@ -348,7 +341,7 @@ class Worker:
             self.host.replies.add_report(_unread_decoder.decode(frame.body), now_ms)
         else:
             # The frame is LOCK_MET: a lock has blocked a user who may not resolve it.
-            self.gc.lock_cleanup.hurry(RegionId(frame.region_id), self.admission.data_format)
+            self.gc.lock_cleanup.hurry(RegionId(frame.region_id))
 
     # ---- ticks, passes and checkpoints -------------------------------------------------------------------------------
 
@@ -359,7 +352,6 @@ class Worker:
         meter = self.host.meter
         requests = meter.requests + meter.applied_commands - meter.txns.gc_steps
         self.host.pacer.tick(now_ms, requests=requests, busy_us=meter.loop_busy_us_total)
-        self.admission.wall_ms = wall_ms
         self.host.oracle_clock.tick(wall_ms, now_ms)
         self._arrivals.queue.expire(now_ms)
         self._large.expire(now_ms)
@@ -367,27 +359,27 @@ class Worker:
         self._write_budget.expire(now_ms)
         self._held_leases.tick(now_ms)
         self._granted_leases.tick(now_ms)
-        if not self.findings.is_damaged:
+        if not self.state.findings.is_damaged:
             self.gc.tick()
             self.host.jobs.add_at(self.sizes, self.sizes.next_step_ms)
             self._counts_sizes = self.sizes.counting
         elif self.assigned and not self.host.checkpoint.blocks_engine:
-            self.findings.check_again(self.engine)
+            self.state.findings.check_again(self.engine)
         if not self.assigned:
             self._register(now_ms)
             return
-        if self._drain_until_ms:
+        if self.state.is_shutting_down:
             self._drain(now_ms)
         else:
-            self.scrubber.tick(now_ms, wall_ms, has_format=self.admission.data_format >= SCRUB_FORMAT)
+            self.scrubber.tick(now_ms, wall_ms)
         if now_ms >= self._next_heartbeat_ms or self._reports.urgent:
             self._heartbeat(now_ms)
 
     def propose(self, now_ms: int) -> tuple[Effects, bool]:
         """See Core."""
         if self._arrivals.queue.count:
-            self._arrivals.fill_pass(now_ms)
-        self._arrivals.pass_cost = 0
+            self._arrivals.fill_pass(self._pass_cost, now_ms)
+        self._pass_cost = 0
         if self._large.queue.count and not self.host.checkpoint.blocks_engine:
             self._large.admit_next(now_ms)
         if self._backpressure.queue.count:
@@ -399,7 +391,7 @@ class Worker:
     def wants_apply(self) -> bool:
         """See Core."""
         host = self.host
-        if host.wants_apply or self._drain_until_ms or self.wait_queues.regions or self.change_waits.regions:
+        if host.wants_apply or self.state.is_shutting_down or self.wait_queues.regions or self.change_waits.regions:
             return True
         had_waiting = host.meter.queued or host.requests_due_ms != NOTHING_DUE_MS
         return bool(had_waiting or self._arrivals.queue.count or host.write_timestamps.waiting or self._large.has_work)
@@ -420,9 +412,9 @@ class Worker:
         if self.change_waits.regions or now_ms >= self.change_waits.next_sweep_ms:
             self.change_waits.step(effects, now_ms, may_read=not host.checkpoint.blocks_engine)
         effects = self._take_effects()
-        host.meter.queued = self._arrivals.queue.count + self._large.queue.count + self._backpressure.queue.count
-        has_waiting = host.meter.queued or host.write_timestamps.waiting
-        host.requests_due_ms = self._requests_due_ms(now_ms) if has_waiting else NOTHING_DUE_MS
+        queued = self._arrivals.queue.count + self._large.queue.count + self._backpressure.queue.count
+        has_waiting = queued or host.write_timestamps.waiting
+        host.note_waiting_requests(queued, self._requests_due_ms(now_ms) if has_waiting else NOTHING_DUE_MS)
         return effects, logged
 
     def _follow_events(self, now_ms: int) -> bool:
@@ -452,7 +444,7 @@ class Worker:
                 self.gc.lock_cleanup.send_replies(effects)
             send_outcomes(effects, self.store_id)
         if host.undecided.blocked:
-            self.gc.lock_cleanup.inquire_for_readers(self.admission.data_format, effects, self._clock_ms())
+            self.gc.lock_cleanup.inquire_for_readers(effects, self._clock_ms())
         if host.write_timestamps.waiting:
             host.write_timestamps.ask(effects, self._clock_ms())
         if effects.group_messages or host.hibernation.unsent:
@@ -479,53 +471,28 @@ class Worker:
         try:
             footprint = footprint_of(decoder.decode(frame.body))
         except DECODE_ERRORS as error:
-            self.host.meter.bad_input += 1
+            self.host.meter.count_bad_input()
             self._refuse(address, frame, MalformedFrame(str(error)))
             return REQUEST_KEYS
-        self._loads.countdown -= 1
-        if not self._loads.countdown:
-            self._loads.sample(frame, footprint)
+        self._loads.count(frame, footprint)
         cost = known_cost(footprint, frame.end - frame.start)
         if not self._large.holds(address, frame, footprint, cost, arrived_ms, now_ms):
             backpressure = self._backpressure
             if backpressure.credit.region_id or backpressure.queue.count:
                 backpressure.offer(address, frame, footprint, arrived_ms, now_ms)
             else:
-                self._admit(address, frame, footprint, arrived_ms, now_ms)
+                self._admission.admit(address, frame, footprint, arrived_ms, now_ms)
         # Cap the cost: this pass has only decoded a large request, which is admitted later.
         return REQUEST_KEYS + min(cost, SMALL_COST_MAX)
 
-    def _admit(self, address: bytes, frame: Frame, footprint: Footprint, arrived_ms: int, now_ms: int) -> None:
-        if frame.kind == Kind.KV_LEASED_WRITE:
-            self._held_leases.for_write(address, frame, footprint, arrived_ms, now_ms)
-            return
-        if self.findings.is_damaged and (refusal := self._refusal_for_damage(frame, footprint)) is not None:
-            self._refuse(address, frame, refusal)
-            return
-        if type(footprint.request) is ScanRequest and frame.has_low_priority:
-            footprint.request = CheckedScan(*astuple(footprint.request))
-        host = self.host
-        replica = self.admission.admit(address, frame, footprint, host.effects, arrived_ms, now_ms)
-        if replica is None:
-            return
-        if frame.kind in READ_KINDS or replica.proposals.gathered or replica.hibernating:
-            host.touch(replica)  # otherwise the replica has nothing to do until the timestamp of the write arrives
-
-    def _learn_format(self, data_format: int) -> None:
-        self.admission.learn_format(data_format)
-        self.host.compares_logs = self.admission.data_format >= SCRUB_FORMAT
-
-    def _refusal_for_damage(self, frame: Frame, footprint: Footprint) -> ErrorDetail | None:
-        replica = self.host.replicas.get(RegionId(frame.region_id))
-        if frame.kind in READ_KINDS or replica is None or not replica.leads:
-            return None
-        if self.host.checkpoint.blocks_engine:
-            return ServerIsBusy("checkpoint")
-        keys = (key for key in footprint.keys if len(key) <= self.admission.limits.key_bytes_max)
-        return self.findings.write_refusal(self.engine, keys, replica.region)
+    def _admit_with_leases(
+        self, address: bytes, frame: Frame, footprint: Footprint, arrived_ms: int, now_ms: int
+    ) -> None:
+        """Admit a write that Admission has passed to HeldLeases, and that has got its leases."""
+        self._admission.admit(address, frame, footprint, arrived_ms, now_ms)
 
     def _refuse(self, address: bytes, frame: Frame, detail: ErrorDetail) -> None:
-        self.admission.refuse(address, frame, detail, self.host.effects)
+        self._admission.refuse(address, frame, detail)
 
     def _other_request(self, address: bytes, frame: Frame, now_ms: int) -> None:
         """Handle a request that neither reads nor writes keys."""
@@ -540,9 +507,7 @@ class Worker:
         elif kind in (Kind.KV_RESERVE, Kind.KV_AWAIT_UNLOCK):
             self.wait_queues.request(address, frame, host.effects, now_ms)
         elif kind == Kind.TRANSFER_LEADER:
-            replica = self.admission.transfer_leader(address, frame, host.effects)
-            if replica is not None:
-                host.touch(replica)
+            self._admission.transfer_leader(address, frame)
         elif kind == Kind.SPLIT_REGION:
             self._changes.splits.request(address, frame, host.effects, now_ms, host.meter.now_us)
         elif kind == Kind.MERGE_REGION:
@@ -559,12 +524,12 @@ class Worker:
             answer_replica_hash(self.host, self.engine, address, frame, self.host.effects)
         except CorruptionError as error:
             region = self.host.replicas[RegionId(frame.region_id)].region
-            self._refuse(address, frame, self.findings.refusal(error, region))
+            self._refuse(address, frame, self.state.findings.refusal(error, region))
 
     def _receive_removal(self, frame: Frame) -> bool:
         """Handle PeerRemoved. If the data file is damaged, deleting the replica could destroy records of other
         replicas. Its data then stay until the files are replaced."""
-        return not self.findings.is_damaged and self._changes.removals.receive(frame)
+        return not self.state.findings.is_damaged and self._changes.removals.receive(frame)
 
     def _peer_frame(self, frame: Frame, now_ms: int) -> None:
         if frame.kind == Kind.RAFT or not self._take_for_worker(frame, now_ms):
@@ -593,7 +558,8 @@ class Worker:
             taken = True
         else:
             return False
-        self.host.meter.peer_frames_refused += not taken
+        if not taken:
+            self.host.meter.count_refused_peer_frame()
         return True
 
     def _txn_status(self, frame: Frame, now_ms: int) -> bool:
@@ -621,25 +587,18 @@ class Worker:
         if frame.kind == Kind.ASSIGN:
             self._assign(_assign_decoder.decode(frame.body), now_ms)
         elif frame.kind == Kind.STORES:
-            self.stores = _stores_decoder.decode(frame.body)
-            self.stores_changed = True
-            self._set_overrides(self.stores.settings)
-            self.host.pacer.node_serving = self.stores.serving
-            self._learn_format(self.stores.data_format)
-            self._follow_access()
-            self.host.reserve.stores = self.stores.space
-            self.host.reserve.degraded = self.admission.degraded_disks = self.stores.degraded_disks
-            self.host.leader_eviction.set_degraded_stores(self.stores.degraded_disks, self.store_id)
+            self._follow_stores(_stores_decoder.decode(frame.body))
         elif frame.kind == Kind.SAFE_POINTS:
-            self.gc.safe_points = _safe_points_decoder.decode(frame.body)
-            self.sizes.roles.set_safe_points(self.gc.safe_points)
-            self.admission.old_versions.collect(self.gc.safe_points.collect_ts)
-            self._reports.manifest_heard(self.gc.safe_points.incarnation)
+            self._follow_safe_points(_safe_points_decoder.decode(frame.body))
         elif frame.kind == Kind.PEER_REMOVED:
             self._receive_removal(frame)
         elif frame.kind == Kind.DAMAGE:
             order = decode_damage_order(frame.body)
-            if order.incarnation == self._incarnation and order.action is Action.WAIT and self.findings.is_damaged:
+            if (
+                order.incarnation == self._incarnation
+                and order.action is Action.WAIT
+                and self.state.findings.is_damaged
+            ):
                 # End this process. The next process keeps the damaged files closed (damage/quarantine.py).
                 self.stopped = True
             elif order.incarnation == self._incarnation and order.action is Action.CLOSE:
@@ -649,18 +608,34 @@ class Worker:
             self.host.effects.local.append((TO_MANIFEST, encode(Kind.COMPACTION, 0, 0, encode_body(report))))
         elif frame.kind == Kind.SCRUB:
             self.scrubber.request(scrub.REQUEST_DECODER.decode(frame.body).id, now_ms)
-        elif frame.kind == Kind.DRAIN and not self._drain_until_ms:
+        elif frame.kind == Kind.DRAIN and not self.state.is_shutting_down:
             self._drain_until_ms = now_ms + _drain_decoder.decode(frame.body).budget_ms
-            self.admission.is_shutting_down = self._changes.moves.is_shutting_down = True
+            self.state.begin_shutdown()
             self.scrubber.stop()
         else:
             self._changes.moves.receive(address, frame, now_ms)
+
+    def _follow_stores(self, stores: Stores) -> None:
+        host = self.host
+        self.stores = stores
+        self.stores_changed = True
+        self._set_overrides(stores.settings)
+        self.state.learn_format(stores.data_format)
+        self._follow_access()
+        host.pacer.note_node(is_serving=stores.serving)
+        host.reserve.note_stores(stores.space, stores.degraded_disks)
+        host.leader_eviction.set_degraded_stores(stores.degraded_disks, self.store_id)
+
+    def _follow_safe_points(self, safe_points: SafePoints) -> None:
+        self.gc.set_safe_points(safe_points)
+        self.sizes.roles.set_safe_points(safe_points)
+        self.old_versions.collect(safe_points.collect_ts)
+        self._reports.manifest_heard(safe_points.incarnation)
 
     def _follow_access(self) -> None:
         if self.stores.records.revision != self.users.policy.revision:
             self.users.follow(self.stores.records)
             self.sizes.set_roles(self.users.policy.roles)
-        self.admission.oracle_clock = self.host.oracle_clock if is_enabled(self.stores.records) else None
 
     def _register(self, now_ms: int) -> None:
         if now_ms < self._next_register_ms:
@@ -688,7 +663,7 @@ class Worker:
         self._claim(assign.cluster_id, assign.store_id)
         self.stores = Stores(assign.stores, records=assign.records)
         self.stores_changed = True
-        self._learn_format(assign.data_format)
+        self.state.learn_format(assign.data_format)
         self._set_overrides(assign.settings)
         self._follow_access()
         new = prepare_assigned(self.engine, self.wal, assign, self._config.storage.checkpoint_bytes)
@@ -733,7 +708,7 @@ class Worker:
     def _heartbeat(self, now_ms: int) -> None:
         """Report this worker and its replicas to the manifest."""
         self._next_heartbeat_ms = now_ms + self._config.manifest.heartbeat_ms
-        self.admission.watchers.expire(now_ms)
+        self._watchers.expire(now_ms)
         replicas, tombstones, full = self._reports.take(now_ms)
         heartbeat = WorkerHeartbeat(
             self._worker_id,
@@ -742,11 +717,11 @@ class Worker:
             tuple(map(self._status, replicas)),
             self.metrics.stats(),
             tombstones,
-            () if self.findings.is_damaged else self._loads.changed_loads(now_ms, full=full),
+            () if self.state.findings.is_damaged else self._loads.changed_loads(now_ms, full=full),
             full=full,
             serving=self.host.pacer.serving,
             known_format=NEWEST_FORMAT,
-            is_damaged=self.findings.is_damaged,
+            is_damaged=self.state.findings.is_damaged,
             scrub=self.scrubber.status(),
         )
         self.host.effects.local.append((TO_MANIFEST, encode(Kind.WORKER_HEARTBEAT, 0, 0, encode_body(heartbeat))))

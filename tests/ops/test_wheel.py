@@ -32,6 +32,7 @@ region/route_table router/frames router/guard router/link router/queues router/t
 workers/base/effects workers/base/meter workers/fairness/arrivals workers/fairness/large_requests
 workers/hibernation/hibernation workers/metrics/load_watch workers/region_host workers/replica/lease
 workers/replica/pending_sync workers/replica/reads workers/timestamps/write_timestamps workers/transport/connections
+workers/policies/contention workers/policies/space workers/policies/timestamps workers/worker_state
 workers/transport/raft_sender workers/worker mvcc/footprint raft/sizes status/buckets workers/metrics/key_samples
 """
 """Modules that each request passes through."""

@@ -5,6 +5,6 @@ checkpoint       the phases of a checkpoint
 jobs             when background work takes part in a pass
 pacing           how background work yields to requests
 change_tracker   which replicas a background job must look at
-disk_reserve     the disk space that a follower keeps free, and where the other rules for full disks are
+disk_reserve     the disk space that a follower keeps free
 meter            the counters and histograms of the process
 """

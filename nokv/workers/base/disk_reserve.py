@@ -1,21 +1,15 @@
 """Prevents writes that leaders on other stores accept from using up the last space of a follower's disk.
 
 A worker without any space could not even delete data, so it keeps a *reserve* of free space. A disk is *exhausted* when
-only this reserve is left (`Worker._is_exhausted`).
+only this reserve is left (`WorkerState.is_disk_exhausted`).
 
-This module has only the rule for exhausted followers. The general rule for full disks is decided in three other places:
-
-- `Loop._check_disk` (nokv/workers/loop.py) decides when a disk counts as *full*.
-- `purpose_of` (nokv/access/draining.py) classifies a write by whether it adds or removes data.
-- `Admission._accepted_purpose` (nokv/workers/admission.py) decides which of these classes a full disk still accepts.
-
-The rule for exhausted followers:
+This module has the rule for exhausted followers, and policies/space.py has the general rule for full disks.
 
 - A follower on an exhausted disk ignores new entries as long as the other replicas can commit them
   (`ReplicaHost._handle`). To Raft, the ignored entries look like lost messages. If the disk stays exhausted, the store
   gives the replica up (nokv.manifest.full_workers).
 - If the region needs that follower, the follower stores all entries, and the leader refuses new data instead
-  (`Admission._write_refusal`).
+  (`SpacePolicy.full_disk_refusal`).
 - If the disks of all voters are full, neither of these two cases applies. The leader then refuses new data because its
   own disk is full, and every replica must get the deletes.
 """
@@ -31,16 +25,19 @@ from nokv.region.membership import is_majority
 
 
 class DiskReserve:
-    """What one worker knows about the space of its own disk and of the other stores."""
+    """What one worker knows about the disks of the stores."""
 
     def __init__(self, store_id: StoreId) -> None:
         self._store_id: Final = store_id
-        self.is_exhausted = False
-        """Whether the worker's own disk has only its reserve left."""
         self.stores: Mapping[StoreId, StoreSpace] = {}
         """The disk space of each running store, from the manifest (Stores.space). Empty while no disk is exhausted."""
         self.degraded: tuple[StoreId, ...] = ()
         """The stores that the manifest reports as degraded, for example by a full disk (Stores.degraded_disks)."""
+
+    def note_stores(self, space: Mapping[StoreId, StoreSpace], degraded: tuple[StoreId, ...]) -> None:
+        """Record the manifest's report about the disks of all stores."""
+        self.stores = space
+        self.degraded = degraded
 
     def ignores_entries(self, region: Region, *, lacks_committed: bool) -> bool:
         """Whether a follower on this exhausted disk ignores an append.

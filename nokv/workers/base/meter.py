@@ -201,6 +201,14 @@ class Meter(Registry):
         key = (kind, outcome)
         self.outcomes[key] = self.outcomes.get(key, 0) + 1
 
+    def count_bad_input(self) -> None:
+        """Count a malformed message."""
+        self.bad_input += 1
+
+    def count_refused_peer_frame(self) -> None:
+        """Count a frame of another store that was refused or ignored."""
+        self.peer_frames_refused += 1
+
     def ops(self) -> tuple[OpMetrics, ...]:
         """Outcomes and latencies, ordered by kind of request."""
         by_kind: dict[int, dict[int, int]] = {}

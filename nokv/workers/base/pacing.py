@@ -112,6 +112,10 @@ class Pacer:
 
     # ---- measurements ------------------------------------------------------------------------------------------------
 
+    def note_node(self, *, is_serving: bool) -> None:
+        """Record the manifest's report whether any worker of this node is serving."""
+        self.node_serving = is_serving
+
     def tick(self, now_ms: int, *, requests: int, busy_us: int) -> None:
         """Measure the load.
 

@@ -157,7 +157,7 @@ class CompactionPolicy:
 
         A delete adds a record. If deletes took the last space, no checkpoint could remove the deleted values any more.
         So deletes must leave as much space as the largest checkpoint has needed since the disk became full.
-        `Admission._accepted_purpose` enforces the result.
+        `SpacePolicy` enforces the result.
         """
         work_bytes = min(self.use.work_bytes, RESERVE_BYTES_MAX + self.use.file_bytes // FREE_LIST_SHARE)
         self._reserve_bytes = max(self._reserve_bytes, work_bytes) if disk_full else 0

@@ -33,22 +33,22 @@ class Arrivals:
     def __init__(self, handle: Handle, user_of: UserOf, refuse: Refuse) -> None:
         self._handle: Final = handle
         self.queue: Final[FairQueue[Queued]] = FairQueue(user_of, refuse)
-        self.pass_cost = 0
-        """The cost of the requests that this pass has handled. The worker resets it in each pass."""
 
-    def holds(self, address: bytes, frame: Frame, now_ms: int) -> bool:
-        """Queue a request if the pass is full. Otherwise the caller handles it, and adds its cost to `pass_cost`."""
-        if self.queue.count or self.pass_cost >= PASS_COST_MAX:
+    def holds(self, address: bytes, frame: Frame, pass_cost: int, now_ms: int) -> bool:
+        """Queue a request if the pass is full. `pass_cost` is the cost of the requests that the pass has handled."""
+        if self.queue.count or pass_cost >= PASS_COST_MAX:
             self.queue.add(Queued(address, frame, now_ms), now_ms)
             return True
         return False
 
-    def fill_pass(self, now_ms: int) -> None:
+    def fill_pass(self, pass_cost: int, now_ms: int) -> None:
         """Handle waiting requests up to the limit. Call this after the messages of a pass were received."""
-        while self.queue.count and self.pass_cost < PASS_COST_MAX:
-            self.queue.serve_next(self._serve, now_ms)
 
-    def _serve(self, request: Queued, now_ms: int) -> int:
-        cost = self._handle(request.address, request.frame, request.arrived_ms, now_ms)
-        self.pass_cost += cost
-        return cost
+        def serve(request: Queued, now_ms: int) -> int:
+            nonlocal pass_cost
+            cost = self._handle(request.address, request.frame, request.arrived_ms, now_ms)
+            pass_cost += cost
+            return cost
+
+        while self.queue.count and pass_cost < PASS_COST_MAX:
+            self.queue.serve_next(serve, now_ms)

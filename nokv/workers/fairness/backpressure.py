@@ -2,7 +2,7 @@
 
 - Commits, rollbacks and heartbeats are not delayed, because other transactions wait for their locks. Neither are writes
   that drain data, which include the renewals of leases.
-- A write never passes a waiting write of its connection that has a key in common with it (see nokv.workers.admission).
+- A write never passes a waiting write of its connection that has a key in common with it (policies/contention.py).
 """
 
 from typing import Final

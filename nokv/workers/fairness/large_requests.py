@@ -7,7 +7,7 @@ request, and scans get shorter pages.
 
 - Without such small requests there are no pauses, and enough large requests are in flight to keep the worker busy.
 - A range request is large if it may find many keys, and its connection has lately sent or received many keys.
-- A write never passes a waiting write of its connection that has a key in common with it (see nokv.workers.admission).
+- A write never passes a waiting write of its connection that has a key in common with it (policies/contention.py).
 - A request that waits for other stores does not keep the worker idle: after IDLE_MS_MAX, the request no longer counts
   as in flight.
 """

@@ -101,7 +101,9 @@ class GarbageCollector(Job):
         self._replicas: Final = host.replicas
         self._used: Final = host.tracker.subscribe(Change.VISITED, Change.READ)
         self._garbage: Final = garbage_map_of(engine)
-        self.lock_cleanup: Final = LockCleanup(config, store_id, engine, host.replicas, host.touch, host.undecided)
+        self.lock_cleanup: Final = LockCleanup(
+            config, store_id, engine, host.replicas, host.touch, host.undecided, host.state
+        )
 
         self.safe_points = SafePoints()
         """The decisions of group 0 that this node's manifest knows."""
@@ -127,6 +129,10 @@ class GarbageCollector(Job):
     def apply_settings(self, config: GcSection) -> None:
         """Use other settings from now on."""
         self._config = self.lock_cleanup.config = config
+
+    def set_safe_points(self, safe_points: SafePoints) -> None:
+        """Follow new decisions of group 0."""
+        self.safe_points = safe_points
 
     def tick(self) -> None:
         """Visit the regions as soon as the engine may be used."""

@@ -33,6 +33,7 @@ from nokv.workers.base.effects import Effects, ask_control_plane
 from nokv.workers.replica.proposals import PendingWrite
 from nokv.workers.replica.replica import Replica
 from nokv.workers.state.undecided import OVERDUE_MS, UndecidedTxns
+from nokv.workers.worker_state import WorkerState
 
 QUERIES_MAX: Final = 256
 """Maximum number of pending status queries of one region."""
@@ -140,6 +141,7 @@ class LockCleanup:
         replicas: Mapping[RegionId, Replica],
         touch: Callable[[Replica], None],
         undecided: UndecidedTxns,
+        state: WorkerState,
     ) -> None:
         """`touch` includes a replica in the next pass of the loop."""
         self.config = config
@@ -148,6 +150,7 @@ class LockCleanup:
         self._replicas: Final = replicas
         self._touch: Final = touch
         self._undecided: Final = undecided
+        self._state: Final = state
 
         self._scans: dict[RegionId, _LockScans] = {}
         self.reply_addresses: set[bytes] = set()  # addresses of other regions' inquiries that have no reply yet
@@ -247,20 +250,20 @@ class LockCleanup:
         elif from_start:
             scans.lock_free_index = replica.applied
 
-    def hurry(self, region_id: RegionId, data_format: int) -> None:
+    def hurry(self, region_id: RegionId) -> None:
         """Scan for expired locks at once, without waiting GRACE_MS after their expiry. A lock has blocked a user who
         lacks the right to resolve it. The user's client repeats its request, so this method is called until the lock is
         gone."""
         if region_id in self._replicas:
             scans = self._scans_of(region_id)
             scans.next_expired_scan_ms = scans.grace_ms = 0
-            scans.asks_early = data_format >= SECONDARIES_FORMAT
+            scans.asks_early = self._state.data_format >= SECONDARIES_FORMAT
 
     # ---- inquiries about transactions ------------------------------------------------------------------------------
 
-    def inquire_for_readers(self, data_format: int, effects: Effects, now_ms: int) -> None:
+    def inquire_for_readers(self, effects: Effects, now_ms: int) -> None:
         """Ask the transactions whose locks have refused reads to commit above these reads."""
-        if data_format >= LONG_TXN_FORMAT:
+        if self._state.data_format >= LONG_TXN_FORMAT:
             for region_id, lock, ts in self._undecided.blocked:
                 if (replica := self._replicas.get(region_id)) is not None and replica.leads:
                     (scans := self._scans_of(region_id)).drop_expired_queries(now_ms)

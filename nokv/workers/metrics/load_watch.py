@@ -164,6 +164,12 @@ class LoadWatch:
 
     # ---- requests ----------------------------------------------------------------------------------------------------
 
+    def count(self, frame: Frame, footprint: Footprint) -> None:
+        """Count a request, and sample it if it is its turn."""
+        self.countdown -= 1
+        if not self.countdown:
+            self.sample(frame, footprint)
+
     def sample(self, frame: Frame, footprint: Footprint) -> None:
         """Record keys of a request."""
         self._requests += self._distance

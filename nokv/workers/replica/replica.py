@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from nokv.config import NodeConfig, lease_ms
 from nokv.events.journal import Journal
 from nokv.proto import errors
+from nokv.proto.formats import SCRUB_FORMAT
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, LATEST, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, Ts
 from nokv.proto.kv import UNISSUED_START_TS, GcRequest, LookupRequest, ReadMode
@@ -63,6 +64,7 @@ from nokv.workers.state.state_machine import Result, StateMachine
 from nokv.workers.state.stored_state import commit_up_to, stored_difference, write_applied, write_region
 from nokv.workers.transport.raft_sender import RaftSender
 from nokv.workers.transport.store_ranking import StoreRanking
+from nokv.workers.worker_state import WorkerState
 
 FROM_PEERS: Final = frozenset(
     {
@@ -141,7 +143,7 @@ class Host(Protocol):
     @property
     def replies(self) -> ReplyBudget: ...
     @property
-    def compares_logs(self) -> bool: ...
+    def state(self) -> WorkerState: ...
     @property
     def tracker(self) -> ChangeTracker["Replica"]: ...
     @property
@@ -700,7 +702,8 @@ class Replica:
         A conflict in group 0 is only recorded, because a node cannot work without its replica of group 0.
         """
         is_group_zero = self.region_id == GROUP_ZERO
-        if append.term < self.term or self.state is _RESTORING or not (is_group_zero or self._host.compares_logs):
+        can_be_repaired = self._host.state.data_format >= SCRUB_FORMAT
+        if append.term < self.term or self.state is _RESTORING or not (is_group_zero or can_be_repaired):
             return False
         index = conflicting_index(self.log, self.commit, append)
         if index is None:

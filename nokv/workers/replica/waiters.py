@@ -34,7 +34,7 @@ class PendingWrite(Waiter, gc=False):
     These reads must then stay valid up to every timestamp at which the write may commit.
     """
     prefetched: bool = False
-    """Whether the write waits for a new timestamp (nokv.workers.admission)."""
+    """Whether the write waits for a new timestamp (nokv.workers.policies.timestamps)."""
     keys: tuple[bytes, ...] = ()
     """The keys of a blind prefetched write.
 

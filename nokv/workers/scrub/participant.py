@@ -47,7 +47,7 @@ class Participant:
         """Whether the records in the replica's range are exactly those of its applied index."""
         if replica.state is not State.RUNNING or not replica.applied or replica.frozen or replica.has_log_conflict:
             return False
-        return not self._host.findings.is_damaged and not self._host.fills(replica.region)
+        return not self._host.state.findings.is_damaged and not self._host.fills(replica.region)
 
     def request(self, replica: Replica, request: PageRequest) -> None:
         """Accept a request for the hash of a page. It replaces any earlier request to the same replica."""

@@ -14,6 +14,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from nokv.events import maintenance
+from nokv.proto.formats import SCRUB_FORMAT
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
 from nokv.proto.ids import Incarnation, RegionId, StoreId, WorkerId
 from nokv.proto.replication.scrub import (
@@ -117,7 +118,7 @@ class Scrubber(Job):
 
     def status(self) -> ScrubStatus | None:
         """The state for the manifest, or None if the worker cannot be scrubbed yet and has nothing to report."""
-        if self._record is None and not self._differences and not self._host.findings.is_damaged:
+        if self._record is None and not self._differences and not self._host.state.findings.is_damaged:
             return None
         meter = self._host.meter
         return ScrubStatus(
@@ -126,7 +127,7 @@ class Scrubber(Job):
             running=tuple(self._running),
             finished=tuple(self._finished),
             steps=self._file_steps + meter.scrub_records + meter.scrub_comparisons,
-            is_damaged=self._host.findings.is_damaged,
+            is_damaged=self._host.state.findings.is_damaged,
             differences=tuple(self._differences.values()),
         )
 
@@ -141,17 +142,14 @@ class Scrubber(Job):
             self._running.append(request_id)
             self._begin(now_ms, now_ms, "an operator has requested it")
 
-    def tick(self, now_ms: int, wall_ms: int, *, has_format: bool) -> None:
-        """Begin and end scrubs, and store what has changed.
-
-        `has_format` says whether the cluster has SCRUB_FORMAT, so that all nodes understand the messages of a scrub.
-        """
-        if self._host.checkpoint.blocks_engine or self._host.findings.is_damaged:
+    def tick(self, now_ms: int, wall_ms: int) -> None:
+        """Begin and end scrubs, and store what has changed."""
+        if self._host.checkpoint.blocks_engine or self._host.state.findings.is_damaged:
             return
         if self._changes.changed:
             self._follow_replicas()
-        if not has_format:
-            return
+        if self._host.state.data_format < SCRUB_FORMAT:
+            return  # other nodes may not understand the messages of a scrub
         if now_ms >= self._next_wish_ms and (self._scrub is not None or self._differences):
             self._ask_for_comparisons(now_ms, wall_ms)
         record = self._record or ScrubRecord(wall_ms)
@@ -168,7 +166,7 @@ class Scrubber(Job):
             self._host.jobs.add(self)
 
     def _store(self) -> None:
-        if self._record is not None and self._record != self._stored and not self._host.findings.is_damaged:
+        if self._record is not None and self._record != self._stored and not self._host.state.findings.is_damaged:
             self._engine.put(ColumnFamily.META, SCRUB_KEY, encode_body(self._record))
             self._stored = self._record
 

@@ -16,6 +16,8 @@ nokv.storage.snapshot describes how a crash at any step leaves the old state or 
 - A replica that has never had a state installs each chunk at once, if the snapshot stays within the replica's range.
 - One pass writes at most one chunk. Until then chunks wait in memory: at most one window for each region. A chunk
   is acknowledged when it is written, so the receiver's pace also holds for the sender.
+- While the disk is full or damaged, no chunk is staged or installed: on a full disk, the open transaction could not be
+  made durable and would only grow. No chunk is requested either, so that the sender gives up.
 - After a restart, the transfer continues after the staged chunks, if the sender still exists.
 """
 
@@ -70,6 +72,7 @@ from nokv.workers.base.pacing import NOTHING_DUE_MS, Pace, Pacer
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.states import State
 from nokv.workers.state.merge_entries import absorbed_of, end_absorbed
+from nokv.workers.worker_state import WorkerState
 
 REPEAT_ACK_MS: Final = 1000
 """Time without a chunk after which the receiver requests the next chunk again."""
@@ -140,10 +143,12 @@ class SnapshotReceiver(Job):
 
     def __init__(
         self,
+        *,
         config: NodeConfig,
         engine: Engine,
         replicas: Mapping[RegionId, Replica],
         neighbours: Neighbours,
+        state: WorkerState,
         meter: Meter,
         pacer: Pacer,
         jobs: Jobs,
@@ -158,6 +163,7 @@ class SnapshotReceiver(Job):
         self._checkpoint_bytes: Final = config.storage.checkpoint_bytes
         self._replicas: Final = replicas
         self._neighbours: Final = neighbours
+        self._state: Final = state
         self._meter: Final = meter
         self._attempts: Final = Attempts(journal, SNAPSHOT_RECEIVE)
         self._pacer: Final = pacer
@@ -171,20 +177,13 @@ class SnapshotReceiver(Job):
         self._steps = 0
         self._acks: list[tuple[StoreId, bytes]] = []
         self._obsolete: list[tuple[RegionId, Staged]] = []  # staged chunks to delete when the engine may be written
-
-        self.disk_full = False
-        """Whether the disk is full or the worker's files are damaged. Set by `Worker.set_disk`.
-
-        While the flag is set, no chunk is staged or installed: on a full disk, the open transaction could not be made
-        durable and would only grow. No chunk is requested either, so that the sender gives up.
-        """
         self._postponed: set[RegionId] = set()
-        """The replicas that were sent a chunk since `disk_full` was set."""
+        """The replicas that were sent a chunk while the disk was full or damaged."""
 
     @property
     def lacks_space(self) -> bool:
-        """Whether a full disk or damage (see `disk_full`) keeps a voter from getting its snapshot."""
-        if not self.disk_full:
+        """Whether a full disk or damage keeps a voter from getting its snapshot."""
+        if not self._state.is_full_or_damaged:
             return False
         waiting = (self._replicas[region_id] for region_id in (*self._postponed, *self._incoming))
         return any(one.peer_id in conf_state_of(one.region).voters for one in waiting)
@@ -202,7 +201,7 @@ class SnapshotReceiver(Job):
             return NOTHING_DUE_MS
         if self._obsolete or self._acks:
             return 0
-        if not incoming or self.disk_full or not self._pacer.may_write:
+        if not incoming or self._state.is_full_or_damaged or not self._pacer.may_write:
             return NOTHING_DUE_MS
         return min(self._step_due_ms(snapshot) for snapshot in incoming.values())
 
@@ -268,7 +267,7 @@ class SnapshotReceiver(Job):
         if chunk.to_peer != replica.peer_id:
             return False
         self._jobs.add(self)
-        if self.disk_full:
+        if self._state.is_full_or_damaged:
             self._postponed.add(replica.region_id)
         snapshot = self._incoming.get(replica.region_id)
         if snapshot is None or (snapshot.staged.id, snapshot.staged.sender) != (chunk.id, chunk.sender):
@@ -294,7 +293,7 @@ class SnapshotReceiver(Job):
         if is_next and len(waiting) < SNAPSHOT_WINDOW_MAX:
             waiting.append(chunk)
             snapshot.chunk_bytes = max(snapshot.chunk_bytes, len(chunk.data))
-        elif not self.disk_full:
+        elif not self._state.is_full_or_damaged:
             # Tell the sender again which chunk is needed. A chunk or an acknowledgement was lost, or the sender has
             # repeated chunks that still wait here.
             self._ack_staged(snapshot)
@@ -302,34 +301,28 @@ class SnapshotReceiver(Job):
 
     def _refusal(self, replica: Replica, head: SnapshotHead) -> str:
         """The reason why a snapshot cannot be accepted, or "" if it can."""
-        if self.disk_full:
+        return self._capacity_fault(replica) or _head_fault(replica, head) or self._range_fault(replica, head)
+
+    def _capacity_fault(self, replica: Replica) -> str:
+        """Why this worker can receive no snapshot for a replica now, or ""."""
+        if self._state.is_full_or_damaged:
             return _NO_DISK
         present = self._incoming.get(replica.region_id)
-        if replica.state is State.RESTORING or (present is not None and present.durable and not present.offered):
+        awaits_raft = present is not None and present.durable and not present.offered
+        if replica.state is State.RESTORING or awaits_raft:
             return "another snapshot is being installed"
-        if replica.region_id not in self._incoming and len(self._incoming) >= INCOMING_MAX:
+        if present is None and len(self._incoming) >= INCOMING_MAX:
             return f"this worker already receives {INCOMING_MAX} snapshots"
-        region = head.region
-        try:
-            message = decode_message(head.message)
-        except msgspec.DecodeError:
-            return "the Raft message is malformed"
-        if message.type is not MessageType.SNAP or message.to != replica.peer_id or message.snapshot is None:
-            return "the Raft message has no snapshot for this replica"
-        if (
-            region.id != replica.region_id
-            or region.peer(replica.peer_id) is None
-            or region.epoch < replica.region.epoch
-        ):
-            return "the snapshot is of another region, or older than this replica"
-        if replica.may_differ_from(message.sender):
-            return "this replica differs from the sender, and its data are kept"
-        if records_fault(head.records, region.id):
-            return "the snapshot contains records of other regions"
+        return ""
+
+    def _range_fault(self, replica: Replica, head: SnapshotHead) -> str:
+        """Why the keys of a snapshot are not free in this worker, or ""."""
         try:
             absorbed = absorbed_of(head)
         except CorruptionError:
             return "the snapshot's list of merged regions is malformed"
+
+        region = head.region
         others = (
             other for other in self._replicas.values() if other is not replica and other.region_id not in absorbed
         )
@@ -357,7 +350,7 @@ class SnapshotReceiver(Job):
 
     def _next_due(self, now_ms: int) -> IncomingSnapshot | None:
         """The snapshot that has waited longest, if it may continue now."""
-        if self._obsolete or self.disk_full or not self._pacer.may_write:
+        if self._obsolete or self._state.is_full_or_damaged or not self._pacer.may_write:
             return None
         due = [snapshot for snapshot in self._incoming.values() if self._step_due_ms(snapshot) <= now_ms]
         return min(due, key=lambda one: one.stepped, default=None)
@@ -498,7 +491,8 @@ class SnapshotReceiver(Job):
 
     def tick(self, now_ms: int) -> None:
         """Repeat acknowledgements, and drop refused and stalled snapshots."""
-        if not self.disk_full:
+        is_paused = self._state.is_full_or_damaged
+        if not is_paused:
             self._postponed.clear()
         for snapshot in tuple(self._incoming.values()):
             if snapshot.replica.state is State.RESTORING:
@@ -506,8 +500,8 @@ class SnapshotReceiver(Job):
             if snapshot.offered:
                 self._drop(snapshot, "Raft has not accepted it, because it is outdated")
             elif now_ms - snapshot.received_ms >= ABANDONED_MS:
-                self._drop(snapshot, _NO_DISK if self.disk_full else f"no chunk came for {ABANDONED_MS // 1000} s")
-            elif now_ms - snapshot.received_ms >= REPEAT_ACK_MS and not (snapshot.staged.complete or self.disk_full):
+                self._drop(snapshot, _NO_DISK if is_paused else f"no chunk came for {ABANDONED_MS // 1000} s")
+            elif now_ms - snapshot.received_ms >= REPEAT_ACK_MS and not (snapshot.staged.complete or is_paused):
                 self._ack_staged(snapshot)
 
     def _drop(self, snapshot: IncomingSnapshot, cause: str) -> None:
@@ -538,3 +532,23 @@ class SnapshotReceiver(Job):
         self._acks = []
         for store_id, frame in acks:
             effects.to_store(store_id, frame)
+
+
+def _head_fault(replica: Replica, head: SnapshotHead) -> str:
+    """Why a snapshot is malformed or does not fit a replica, or ""."""
+    try:
+        message = decode_message(head.message)
+    except msgspec.DecodeError:
+        return "the Raft message is malformed"
+    if message.type is not MessageType.SNAP or message.to != replica.peer_id or message.snapshot is None:
+        return "the Raft message has no snapshot for this replica"
+
+    region = head.region
+    has_replica = region.id == replica.region_id and region.peer(replica.peer_id) is not None
+    if not has_replica or region.epoch < replica.region.epoch:
+        return "the snapshot is of another region, or older than this replica"
+    if replica.may_differ_from(message.sender):
+        return "this replica differs from the sender, and its data are kept"
+    if records_fault(head.records, region.id):
+        return "the snapshot contains records of other regions"
+    return ""

@@ -114,6 +114,12 @@ class IssuedTimestamps:
         if is_answer and self.waiting:
             self._ask(effects, now_ms)
 
+    def take_confirmed(self) -> list[tuple[bytes, bytes]]:
+        """Remove and return the requests in `confirmed`."""
+        confirmed = self.confirmed
+        self.confirmed = []
+        return confirmed
+
     def tick(self, effects: Effects, now_ms: int) -> None:
         """Refuse the requests that have waited too long, and repeat the question through another store."""
         waiting = self.waiting

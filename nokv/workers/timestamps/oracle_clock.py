@@ -22,12 +22,15 @@ class OracleClock:
     """The later of this node's wall clock and the oracle's last grant. Times are monotonic milliseconds."""
 
     def __init__(self) -> None:
+        self.wall_ms = 0
+        """This node's wall clock at the last tick."""
         self._wall_offset_ms = 0
         self._granted_ms = 0
         self._granted_at_ms = 0
 
     def tick(self, wall_ms: int, now_ms: int) -> None:
         """Record the wall clock."""
+        self.wall_ms = wall_ms
         self._wall_offset_ms = wall_ms - now_ms
 
     def granted(self, ts: Ts, now_ms: int) -> None:

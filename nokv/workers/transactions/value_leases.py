@@ -183,7 +183,7 @@ class HeldLeases:
         return
 
     def refuse_overtaken(self, address: bytes, later: Footprint) -> None:
-        """Refuse the waiting writes of a connection whose keys a later write names (see nokv.workers.admission)."""
+        """Refuse the waiting writes of a connection whose keys a later write names (policies/contention.py)."""
         if type(later.request) in NEEDS_COMMIT_TS:
             self._refuse_waiting(
                 lambda one: one.queued.address == address and any(map(later.names, one.footprint.keys)),
@@ -330,18 +330,21 @@ class GrantedLeases:
         self._propose(replica, key, grant, duration_ms)
         return
 
-    def note_write(self, write: PendingWrite, footprint: Footprint, now_ms: int) -> None:
-        """Stop renewing the leases on the keys of a client's write. Renewals resume when the write has committed."""
+    def pause_renewals(self, footprint: Footprint, now_ms: int) -> Callable[[bytes], object] | None:
+        """Stop renewing the leases on the keys of a client's write. If the write commits a leased key, returns the
+        function that resumes the renewals after the commit."""
         request = footprint.request
         if type(request) is PrewriteRequest and not request.txn_size:
-            return  # a client of version 0.4 or 0.5 takes a lease itself
+            return None  # a client of version 0.4 or 0.5 takes a lease itself
         written = filter(footprint.names, self.grants) if footprint.bounds else self.grants.keys() & footprint.keys
-        for key in written:
-            grant = self.grants[key]
-            if write.assign_ts:
+        grants = [self.grants[key] for key in written]
+
+        if type(request) in NEEDS_COMMIT_TS:
+            for grant in grants:
                 grant.writer_until_ms = max(grant.ends_ms, now_ms) + LEASE_MS
-            if write.on_success is None and isinstance(request, OnePhaseRequest | CommitRequest):
-                write.on_success = partial(_end_pause, grant)
+        if grants and isinstance(request, OnePhaseRequest | CommitRequest):
+            return partial(_end_pause, grants[0])
+        return None
 
     def tick(self, now_ms: int) -> None:
         """Forget the definitions that no worker asks for. Their last locks expire like those of a dead client."""

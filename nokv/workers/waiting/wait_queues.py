@@ -126,6 +126,15 @@ class _Reservation:
     lock: tuple[bytes, int] | None = None
     """The last key that was found locked, and the time at which the request first met a lock."""
 
+    def excludes(self, trace: int, began_ts: Ts, *, is_exempt: bool) -> bool:
+        """Whether this reservation refuses a write of the call `trace`, which began at `began_ts`."""
+        return self.trace != trace and self.priority < began_ts and (self.strict or not is_exempt)
+
+    def ends_with(self, kind: int) -> bool:
+        """Whether the answer to a write of its own call ends this reservation."""
+        refreshes_later = bool(self.ranges) and kind in _PREWRITES
+        return self.request is None and not self.outlasts_writes and not refreshes_later
+
     def first_read(self, keys: tuple[bytes, ...]) -> bytes:
         """The first of the keys that lies in one of the ranges, or b""."""
         for key in keys:
@@ -253,37 +262,55 @@ class _RegionQueues:
 
     def blocked_key(self, address: bytes, frame: Frame, keys: tuple[bytes, ...], start_ts: Ts, now_ms: int) -> bytes:
         """The reserved key because of which a write must be refused, or b"" if the write is admitted."""
-        own: _Reservation | None = None
-        is_repeated = (keys[:1], len(keys)) in self._refused.get((address, frame.trace), ())
+        trace = frame.trace
+        is_repeated = (keys[:1], len(keys)) in self._refused.get((address, trace), ())
         is_exempt = is_repeated or now_ms < self._exempt_until_ms.get(address, 0)
+        # A call that has queued is as old as its priority for readers, even if this attempt has a later start_ts.
+        began_ts = min(start_ts, self.priority_of(address, frame))
+
+        blocked = self._key_of_older_writer(keys, trace, start_ts, is_exempt=is_exempt)
+        blocked = blocked or self._key_of_older_reader(keys, trace, began_ts, is_exempt=is_exempt)
+        if blocked:
+            self._note_refusal(address, trace, keys)
+            return blocked
+
+        own = self._own_reservation(address, trace, keys)
+        if own is not None and own.ends_with(frame.kind):
+            self._writes[address, frame.request_id] = own
+        if is_repeated and address not in self._queuing:
+            self._exempt_until_ms[address] = now_ms + EXEMPT_MS
+        return b""
+
+    def _key_of_older_writer(self, keys: tuple[bytes, ...], trace: int, began_ts: Ts, *, is_exempt: bool) -> bytes:
+        for key in keys:
+            queue = self._queues.get(key)
+            if queue is not None and self._reservations[queue[0]].excludes(trace, began_ts, is_exempt=is_exempt):
+                return key
+        return b""
+
+    def _key_of_older_reader(self, keys: tuple[bytes, ...], trace: int, began_ts: Ts, *, is_exempt: bool) -> bytes:
+        for reader in self._readers.values():
+            if reader.excludes(trace, began_ts, is_exempt=is_exempt) and (key := reader.first_read(keys)):
+                return key
+        return b""
+
+    def _own_reservation(self, address: bytes, trace: int, keys: tuple[bytes, ...]) -> _Reservation | None:
+        """The reservation that the call of a write has for the write's keys."""
+        has_queued = (address, trace) in self._priorities
+        own: _Reservation | None = None
         for key in keys:
             queue = self._queues.get(key)
             if queue is None:
                 continue
             oldest = self._reservations[queue[0]]
-            if oldest.trace == frame.trace:
+            if oldest.trace == trace:
                 own = oldest
-            elif oldest.priority < start_ts and (oldest.strict or not is_exempt):
-                self._note_refusal(address, frame.trace, keys)
-                return key
-            elif own is None and (address, frame.trace) in self._priorities:
-                # This call has queued, but an older reservation is now first. Find the call's own reservation further
-                # back, so that the write ends it. Otherwise that reservation would delay other calls.
+            elif own is None and has_queued:
+                # An older reservation is now first. Find the call's own reservation further back, so that the write
+                # ends it. Otherwise that reservation would delay other calls.
                 reservations = (self._reservations[place] for place in queue)
-                own = next((one for one in reservations if one.trace == frame.trace), None)
-        # Only the ranges of older readers may block this write. A call that has queued is as old as its priority, even
-        # if this attempt has a later start_ts.
-        began_ts = min(start_ts, self.priority_of(address, frame))
-        for reader in self._readers.values():
-            may_refuse = reader.priority < began_ts and reader.trace != frame.trace and (reader.strict or not is_exempt)
-            if may_refuse and (key := reader.first_read(keys)):
-                self._note_refusal(address, frame.trace, keys)
-                return key
-        if own and own.request is None and not (own.outlasts_writes or (own.ranges and frame.kind in _PREWRITES)):
-            self._writes[address, frame.request_id] = own
-        if is_repeated and address not in self._queuing:
-            self._exempt_until_ms[address] = now_ms + EXEMPT_MS
-        return b""
+                own = next((reservation for reservation in reservations if reservation.trace == trace), None)
+        return own
 
     def forget_write(self, address: bytes, frame: Frame) -> None:
         """Forget a write that `blocked_key` has admitted, so that its answer ends no reservation."""

@@ -218,7 +218,7 @@ class Cluster:
             ticking.shorten(now_ms)
         for half in (core.propose, core.apply):
             effects, logged = half(now_ms)
-            if logged or core.host.log_full:
+            if logged or core.state.is_log_full:
                 self._flush(store)
             self._send(store, effects)
             if not core.wants_apply:
@@ -234,10 +234,10 @@ class Cluster:
         try:
             position = core.wal.flush()
         except OutOfSpaceError:
-            core.host.log_full = True
+            core.state.note_log_full()
             core.set_disk(free_bytes=0, full=True)
             return
-        core.host.log_full = False
+        core.state.note_log_written()
         core.host.flushed(position)
         if store.sync_at_ms < 0:
             store.sync_at_ms = self.now_ms + self.sync_delay_ms + store.slow_ms

@@ -9,8 +9,8 @@ from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import Ts, physical_ms, ts_of
 from nokv.proto.region import FIRST_EPOCH
 from nokv.proto.updates import Add, Assign, encode_steps
-from nokv.workers.admission import KeyThrottle
 from nokv.workers.gc import old_versions
+from nokv.workers.policies.contention import KeyThrottle
 from tests.server.workers.cluster import Answer, Cluster
 
 
@@ -43,11 +43,11 @@ def test_a_nearly_full_disk_refuses_only_the_key_whose_old_versions_fill_it(monk
 
     core.set_disk(free_bytes=needed_bytes + 19_000, full=False)
     assert not put(b"bits").refused, "the guard is an option"
-    core.admission.apply_settings(NodeConfig(limits=LimitsSection(guard_old_versions=True)))
+    core.apply_settings(replace(core.host.config, limits=LimitsSection(guard_old_versions=True)))
     assert 'old versions of the key "bits"' in str(put(b"bits").detail)
     assert not any(answer.refused for answer in (put(b"other"), put(b"other"), put(b"bits", 1)))
 
-    core.admission.old_versions.collect(ts_of(physical_ms(cluster.timestamp()) + old_versions.PERIOD_MS))
+    core.old_versions.collect(ts_of(physical_ms(cluster.timestamp()) + old_versions.PERIOD_MS))
     assert not put(b"bits").refused
 
 

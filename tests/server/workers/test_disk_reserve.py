@@ -24,7 +24,7 @@ class Disks:
         self.store_ids = sorted(self.cluster.stores, key=lambda store_id: store_id != self.leader)
         self.cores = [self.cluster.core(store_id) for store_id in self.store_ids]
         for core in self.cores:
-            core.admission.data_format = data_format
+            core.state.data_format = data_format
             core.host.meter.file_bytes = 1000 * MIB
 
     def set(self, *levels: Space) -> None:

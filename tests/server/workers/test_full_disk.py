@@ -58,7 +58,7 @@ def test_deletes_are_refused_if_garbage_collection_needs_the_space_but_a_begun_o
     cluster.core(leader).set_disk(free_bytes=1, full=True)
     prewrite = kv.PrewriteRequest(FIRST_EPOCH, (kv.Mutation(kv.MutationOp.DELETE, b"k"),), b"k", start_ts, 3000)
     assert not cluster.answer(cluster.send(leader, Kind.KV_PREWRITE, prewrite)).refused
-    cluster.core(leader).admission.refuses_deletes = True
+    cluster.core(leader).state.note_data_file(reusable_bytes=0, gc_needs_last_space=True)
     commit = kv.CommitRequest(FIRST_EPOCH, (b"k",), start_ts, cluster.timestamp())
     assert not cluster.answer(cluster.send(leader, Kind.KV_COMMIT, commit)).refused
     delete = kv.DeleteRangeRequest(FIRST_EPOCH, b"a", b"z", cluster.timestamp(), 10)

@@ -192,10 +192,10 @@ def test_the_core_knows_while_its_log_cannot_be_written() -> None:
     RaftLog(core.wal, RegionId(1)).set_hard_state(HardState(Term(1), PeerId(0), LogIndex(0)))
     loop._flush()
     loop.run_once(())
-    assert core.host.log_full
+    assert core.host.state.is_log_full
     disk.capacity_bytes = None
     loop.run_once(())
-    assert not core.host.log_full
+    assert not core.host.state.is_log_full
 
 
 @pytest.mark.pure_python
@@ -231,9 +231,9 @@ def test_an_unneeded_log_file_is_removed_if_the_log_cannot_be_written() -> None:
     disk.capacity_bytes = sum(map(disk.size, disk.names()))
     log.append(entries(31, 32, size=3000))
     loop._flush()
-    assert core.host.log_full
+    assert core.host.state.is_log_full
     loop.run_once(())
-    assert not core.host.log_full
+    assert not core.host.state.is_log_full
 
 
 @pytest.mark.parametrize(

@@ -1,8 +1,9 @@
 """A worker accepts the timestamps that its wall clock or the oracle's last grant makes plausible."""
 
 from nokv.proto import kv
+from nokv.proto.access import AccessPolicy
 from nokv.proto.frame import Kind
-from nokv.proto.ids import physical_ms, ts_of
+from nokv.proto.ids import ts_of
 from nokv.proto.region import FIRST_EPOCH
 from nokv.workers.timestamps.oracle_clock import EXTRAPOLATED_MS_MAX, TOLERANCE_MS, OracleClock
 from tests.server.workers.cluster import Cluster
@@ -28,9 +29,8 @@ def test_an_oracle_that_is_ahead_is_followed_for_a_limited_time_after_each_grant
 
 def test_with_access_rights_a_lock_cannot_outlive_its_client_for_long() -> None:
     cluster = Cluster()
-    leader, start_ts, clock = cluster.leader(), cluster.timestamp(), OracleClock()
-    clock.tick(physical_ms(start_ts), cluster.now_ms)
-    cluster.core(leader).admission.oracle_clock = clock
+    leader, start_ts = cluster.leader(), cluster.timestamp()
+    cluster.core(leader).users.policy = AccessPolicy(enabled=True)
     put = (kv.Mutation(kv.MutationOp.PUT, b"k", b"v"),)
     for ttl_ms, is_refused in ((3_600_000, True), (20_000, False)):
         prewrite = kv.PrewriteRequest(FIRST_EPOCH, put, b"k", start_ts, ttl_ms)

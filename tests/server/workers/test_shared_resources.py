@@ -102,7 +102,7 @@ def test_progress_extends_the_life_of_locks_that_readers_can_pass(
     is_pushable: bool, closes: bool, locked_keys: int, is_refused: bool
 ) -> None:
     cluster, leader = with_users()
-    cluster.core(leader).admission.learn_format(LONG_TXN_FORMAT)
+    cluster.core(leader).state.learn_format(LONG_TXN_FORMAT)
     ts = cluster.timestamp()
     prewrite = kv.PrewriteRequest(FIRST_EPOCH, PUT, b"k", ts, 20_000, Ts((ts + 1) * is_pushable))
     first = kv.TxnHeartbeatRequest(FIRST_EPOCH, b"k", ts, 20_000, 1, closes)

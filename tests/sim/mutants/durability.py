@@ -23,7 +23,7 @@ def acknowledgement_before_sync() -> Patches:
 
     def patched(self: Loop) -> None:
         flush(self)
-        if not self._core.host.log_full:
+        if not self._core.host.state.is_log_full:
             self._core.host.synced(self._core.wal.position)
 
     return [patch.object(Loop, "_flush", patched)]

@@ -91,7 +91,11 @@ class _Deletion:
 
 
 class WorkerMoves(Job):
-    """Moves of replicas to and from one worker. Times are monotonic milliseconds."""
+    """Moves of replicas to and from one worker. Times are monotonic milliseconds.
+
+    While the disk is full or damaged, no incoming copy begins, and only a copy that is already durable grows. On a full
+    disk, the open transaction could not be made durable and would only grow.
+    """
 
     def __init__(
         self,
@@ -115,6 +119,7 @@ class WorkerMoves(Job):
         self._engine: Final = engine
         self._wal: Final = wal
         self._host: Final = host
+        self._state: Final = host.state
         self._worker_id: Final = worker_id
         self._obstacle: Final = obstacle
         self._start_replica: Final = start_replica
@@ -143,14 +148,6 @@ class WorkerMoves(Job):
         self._reported: dict[RegionId, tuple[MoveStage, int]] = {}
         """The last progress report for each region, and when it was sent."""
         self._now_ms = 0
-        self.is_shutting_down = False
-        """Whether the node is shutting down, so that no move may begin."""
-        self.disk_full = False
-        """Whether the disk is full or the worker's files are damaged. Set by `Worker.set_disk`.
-
-        While the flag is set, no incoming copy begins, and only a copy that is already durable grows. On a full disk,
-        the open transaction could not be made durable and would only grow.
-        """
 
     # ---- state for the owner ---------------------------------------------------------------------------------------
 
@@ -179,7 +176,7 @@ class WorkerMoves(Job):
     @property
     def _chunk_due_ms(self) -> int:
         """Time at which the oldest received chunk may be written."""
-        if not self._chunks[0][1].data or self.disk_full:
+        if not self._chunks[0][1].data or self._state.is_full_or_damaged:
             return 0
         return self._write_pace.due_ms if self._host.pacer.may_write else NOTHING_DUE_MS
 
@@ -323,7 +320,7 @@ class WorkerMoves(Job):
         try:
             if self._refusal is not None:
                 raise self._refusal
-            if self.is_shutting_down and not outgoing.stopped:
+            if self._state.is_shutting_down and not outgoing.stopped:
                 raise MoveFailed(STOPPING)
             for chunk in outgoing.chunks(now_ms):
                 effects.local.append((worker_address(outgoing.target), _frame(chunk.region_id, chunk)))
@@ -383,9 +380,9 @@ class WorkerMoves(Job):
             fault = self._obstacle(replica)
         if not fault and not message.for_merge and self._waits_for_snapshot(message.region_id, now_ms):
             fault = SENDS_SNAPSHOT
-        if replica is None or fault or self.is_shutting_down:
+        if replica is None or fault or self._state.is_shutting_down:
             self._awaits_new_replica |= replica is not None and replica.activity is Activity.NEW
-            failure = MoveFailed(STOPPING) if self.is_shutting_down else MoveFailed(fault, temporary=True)
+            failure = MoveFailed(STOPPING) if self._state.is_shutting_down else MoveFailed(fault, temporary=True)
             self._report_failure(message.id, message.region_id, failure, effects)
             return
         self._outgoing = OutgoingCopy(
@@ -459,7 +456,7 @@ class WorkerMoves(Job):
                 self._incoming[chunk.region_id] = copy
                 logged = True
                 site("move.begin")
-            elif chunk.number == copy.next_chunk and (copy.durable or not self.disk_full):
+            elif chunk.number == copy.next_chunk and (copy.durable or not self._state.is_full_or_damaged):
                 # A durable copy continues even on a full disk, because the source may already have stopped the replica.
                 # Little data is left then, and the region is paused until this data is written.
                 logged |= copy.write(chunk)
@@ -473,9 +470,9 @@ class WorkerMoves(Job):
 
     def _arrival_fault(self, region: Region) -> MoveFailed | None:
         """The reason why this worker cannot receive a copy of a region. None if this worker can receive the copy."""
-        if self.is_shutting_down:
+        if self._state.is_shutting_down:
             return MoveFailed(STOPPING)
-        if self.disk_full:
+        if self._state.is_full_or_damaged:
             return MoveFailed(DISK_FULL)
         other = self._incoming.get(region.id)
         if other is not None and not other.ready:
@@ -565,7 +562,9 @@ class WorkerMoves(Job):
         return all(self._delete_run(records) for records in self._delete_pace.runs(DELETED_RECORDS_MAX))
 
     def _may_delete_more(self) -> bool:
-        has_space = not self.disk_full and self._engine.dirty_bytes() < self._config.storage.checkpoint_bytes
+        has_space = (
+            not self._state.is_full_or_damaged and self._engine.dirty_bytes() < self._config.storage.checkpoint_bytes
+        )
         return has_space and self._delete_pace.has_time_left()
 
     def _delete_run(self, records: int) -> bool:
@@ -587,7 +586,7 @@ class WorkerMoves(Job):
         """Report the progress of an incoming copy to the source and the manifest."""
         # Refuse an unfinished copy if the disk is full. The source ignores the refusal if it has already stopped the
         # replica.
-        refused = DISK_FULL if self.disk_full and not copy.ready else ""
+        refused = DISK_FULL if self._state.is_full_or_damaged and not copy.ready else ""
         ack = CopyAck(copy.id, copy.region_id, copy.next_chunk, copy.durable, refused)
         effects.local.append((copy.source, _frame(copy.region_id, ack)))
         stage = MoveStage.READY if copy.ready else MoveStage.COPYING

@@ -24,9 +24,9 @@ from nokv.workers.compactor import Compactor
 
 def worker_on_a_full_disk() -> MagicMock:
     worker = MagicMock(compactions=CompactionCommands(WorkerId(0)))
-    worker.admission.configure_mock(disk_full=True, is_shutting_down=False)
+    worker.state.configure_mock(is_disk_full=True, is_log_full=False, is_shutting_down=False)
     worker.wal.statistics().configure_mock(log_bytes=0, live_bytes=0)
-    worker.host.configure_mock(checkpoint=Checkpoint(), log_full=False)
+    worker.host.configure_mock(checkpoint=Checkpoint())
     worker.host.config.configure_mock(gc=GcSection(), storage=StorageSection(preallocate_bytes=MIB))
     worker.host.pacer.configure_mock(clock_ms=lambda: 0, copy_share=lambda: 1.0)
     return worker

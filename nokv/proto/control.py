@@ -403,17 +403,7 @@ class PeerTsoGrant(Struct, array_like=True, frozen=True):
 
 
 class PeerTxnStatusRequest(Struct, array_like=True, frozen=True):
-    """A region's leader has found a lock below the safe point and asks for the outcome of its transaction.
-
-    `region_id` is the region of the sender. With a `current_ts` of 0, the request never rolls the transaction back, and
-    needs data format 5.
-
-    With `lease_ms`, the leader asks for a lease of this duration on the key `primary`, and `start_ts` only numbers the
-    request. Older nodes ignore the field, and reply without a lease.
-
-    With `read_ts`, the sender asks that a live transaction commits above this timestamp, if that is possible. Older
-    nodes ignore this field too.
-    """
+    """The bytes of a StatusInquiry or a LeaseRequest (replication/txn_messages.py)."""
 
     store_id: StoreId
     region_id: RegionId
@@ -425,14 +415,7 @@ class PeerTxnStatusRequest(Struct, array_like=True, frozen=True):
 
 
 class PeerTxnStatusReply(Struct, array_like=True, frozen=True):
-    """The outcome of a transaction.
-
-    With commit_ts > 0, the transaction is committed. With commit_ts 0, the transaction was rolled back, unless it is
-    `alive`. `primary` is copied from the request, because transactions of different users may have the same start_ts.
-
-    A message with `keys` answers no request. It reports that the transaction has just committed and still has locks on
-    these keys (kv.Secondaries).
-    """
+    """The bytes of a TxnStatus, a CommitNotice or a LeaseReply (replication/txn_messages.py)."""
 
     start_ts: Ts
     commit_ts: Ts
@@ -442,9 +425,7 @@ class PeerTxnStatusReply(Struct, array_like=True, frozen=True):
     is_forwarded: bool = False
     lease: ValueLease | None = None
     lease_ms: int = 0
-    """About how long the lease still lasts."""
     min_commit_ts: Ts = Ts(0)
-    """The min_commit_ts of the lock on the primary, if the transaction is alive."""
 
 
 class StoreHeartbeat(Struct, array_like=True, frozen=True):

@@ -25,8 +25,6 @@ from nokv.proto.control import (
     Drain,
     Drained,
     PeerHello,
-    PeerTxnStatusReply,
-    PeerTxnStatusRequest,
     RegionStatus,
     Register,
     SafePoints,
@@ -51,6 +49,14 @@ from nokv.proto.replication.link import (
     TO_MANIFEST,
 )
 from nokv.proto.replication.memory import LARGE_BYTES, NO_MEMORY, UnreadReplies
+from nokv.proto.replication.txn_messages import (
+    CommitNotice,
+    LeaseReply,
+    LeaseRequest,
+    StatusInquiry,
+    TxnStatus,
+    decode_txn_message,
+)
 from nokv.proto.stores import StoreStart
 from nokv.proto.vitals import is_exhausted
 from nokv.runtime.fault_sites import site
@@ -97,10 +103,6 @@ _stores_decoder: Final = msgspec.msgpack.Decoder(Stores)
 _safe_points_decoder: Final = msgspec.msgpack.Decoder(SafePoints)
 _unread_decoder: Final = msgspec.msgpack.Decoder(UnreadReplies)
 _drain_decoder: Final = msgspec.msgpack.Decoder(Drain)
-_status_decoders: Final[dict[int, msgspec.msgpack.Decoder[PeerTxnStatusRequest | PeerTxnStatusReply]]] = {
-    Kind.PEER_TXN_STATUS: msgspec.msgpack.Decoder(PeerTxnStatusRequest),
-    Kind.PEER_TXN_STATUS_REPLY: msgspec.msgpack.Decoder(PeerTxnStatusReply),
-}
 
 
 class Worker:
@@ -539,7 +541,7 @@ class Worker:
         """Handle a frame of another store. Returns False if it is addressed to a replica instead."""
         effects = self.host.effects
         if frame.kind in (Kind.PEER_TXN_STATUS, Kind.PEER_TXN_STATUS_REPLY):
-            taken = self._txn_status(frame, now_ms)
+            taken = self._txn_message(frame, now_ms)
         elif frame.kind == Kind.PEER_MERGE:
             taken = self._changes.merges.requests.receive(frame)
         elif frame.kind == Kind.PEER_SCRUB:
@@ -562,23 +564,28 @@ class Worker:
             self.host.meter.count_refused_peer_frame()
         return True
 
-    def _txn_status(self, frame: Frame, now_ms: int) -> bool:
-        """Handle a question or a report of another region's leader about a lock. Returns False if it is ignored."""
-        replica = self.host.replicas.get(RegionId(frame.region_id))
+    def _txn_message(self, frame: Frame, now_ms: int) -> bool:
+        """Handle a message of another region's leader about a lock or a lease. Returns False if it is ignored."""
         try:
-            message = _status_decoders[frame.kind].decode(frame.body)
+            message = decode_txn_message(frame)
         except DECODE_ERRORS:
             return False
-        if isinstance(message, PeerTxnStatusReply) and self._held_leases.receive(message, now_ms):
+        if isinstance(message, TxnStatus) and self._held_leases.awaits(message.primary, message.start_ts):
+            message = LeaseReply(message.primary, message.start_ts, lease=None)
+        if isinstance(message, LeaseReply):
+            self._held_leases.receive(message, now_ms)
             return True
+
+        replica = self.host.replicas.get(RegionId(frame.region_id))
         if replica is None:
             return False
-        if isinstance(message, PeerTxnStatusReply) and message.keys:
-            self._secondaries.receive(replica, message)
-        elif isinstance(message, PeerTxnStatusRequest) and message.lease_ms:
-            self._granted_leases.request(replica, message, now_ms)
-        else:
-            return self.gc.lock_cleanup.receive(replica, message, now_ms)
+        match message:
+            case CommitNotice():
+                self._secondaries.receive(replica, message)
+            case LeaseRequest():
+                self._granted_leases.request(replica, message, now_ms)
+            case StatusInquiry() | TxnStatus():
+                return self.gc.lock_cleanup.receive(replica, message, now_ms)
         return True
 
     # ---- manifest ----------------------------------------------------------------------------------------------------

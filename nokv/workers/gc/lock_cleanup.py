@@ -20,13 +20,17 @@ import msgspec
 from nokv.config import GcSection
 from nokv.mvcc.records import NO_TS, LockRecord, WriteKind, decode_lock
 from nokv.proto import errors
-from nokv.proto.control import PeerTxnStatusReply, PeerTxnStatusRequest
 from nokv.proto.formats import LONG_TXN_FORMAT, SECONDARIES_FORMAT
 from nokv.proto.frame import Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, RegionId, StoreId, Ts, physical_ms
 from nokv.proto.kv import CheckTxnStatusReply, CheckTxnStatusRequest, ResolveLockRequest, WriteRequest
 from nokv.proto.region import Region, RegionEpoch
 from nokv.proto.replication.link import TO_OWN_STORE
+from nokv.proto.replication.txn_messages import (
+    StatusInquiry,
+    TxnStatus,
+    encode_txn_message,
+)
 from nokv.storage.engine import ColumnFamily, Reader
 from nokv.storage.keys import decode_key, encode_bounds
 from nokv.workers.base.effects import Effects, ask_control_plane
@@ -292,13 +296,18 @@ class LockCleanup:
         scans.queries[lock.start_ts, lock.primary] = _TxnQuery(now_ms + RETRY_MS, {key: lock})
         self.queries_sent += 1
         current_ts = Ts(0) if is_live else max(scans.old_ts, replica.proposals.max_known_ts)
-        body = PeerTxnStatusRequest(
-            self._store_id, replica.region_id, lock.primary, lock.start_ts, current_ts, 0, read_ts
+        inquiry = StatusInquiry(
+            store_id=self._store_id,
+            region_id=replica.region_id,
+            primary=lock.primary,
+            start_ts=lock.start_ts,
+            current_ts=current_ts,
+            read_ts=read_ts,
         )
-        frame = encode(Kind.PEER_TXN_STATUS, 0, GROUP_ZERO, encode_body(body))
+        frame = encode_txn_message(inquiry, GROUP_ZERO)
         ask_control_plane(frame, replica.region, self._store_id, scans.unanswered, effects)
 
-    def _resolve(self, replica: Replica, status: PeerTxnStatusReply, now_ms: int) -> None:
+    def _resolve(self, replica: Replica, status: TxnStatus, now_ms: int) -> None:
         """Propose to resolve the locks of a transaction whose outcome is known."""
         scans = self._scans.get(replica.region_id)
         if scans is None:
@@ -307,7 +316,7 @@ class LockCleanup:
         scans.unanswered = 0
         if status.min_commit_ts:
             self._undecided.learn(status.start_ts, status.primary, status.min_commit_ts)
-        if query is None or status.alive:
+        if query is None or status.is_alive:
             return
         scans.has_backlog |= len(query.locks) > QUERIES_MAX
         # Clients must commit at or above the min_commit_ts of each of their locks. If a client has committed lower, the
@@ -324,17 +333,17 @@ class LockCleanup:
             if propose_command(replica, Kind.KV_RESOLVE_LOCK, request, now_ms):
                 self._touch(replica)
 
-    def receive(self, replica: Replica, message: PeerTxnStatusRequest | PeerTxnStatusReply, now_ms: int) -> bool:
+    def receive(self, replica: Replica, message: StatusInquiry | TxnStatus, now_ms: int) -> bool:
         """Handle an inquiry of another region's leader, or the status of a transaction. Returns False if the
         message is ignored. The sender repeats an ignored inquiry."""
         if not replica.serves_reads or not replica.has_timestamp_floor:
             return False
-        if isinstance(message, PeerTxnStatusRequest):
+        if isinstance(message, StatusInquiry):
             return self._check_status(replica, message, now_ms)
         self._resolve(replica, message, now_ms)
         return True
 
-    def _check_status(self, replica: Replica, request: PeerTxnStatusRequest, now_ms: int) -> bool:
+    def _check_status(self, replica: Replica, request: StatusInquiry, now_ms: int) -> bool:
         """Determine the status of a transaction whose primary key is in this region. Determining the status needs a
         log entry, because an expired transaction is rolled back."""
         if not request.primary or not request.start_ts or not replica.region.covers(request.primary):
@@ -367,14 +376,14 @@ class LockCleanup:
                 status = status_in(frame, Ts(start_ts), address[REPLY_ADDRESS.size :])
                 if status is None:
                     continue
-                message = encode(Kind.PEER_TXN_STATUS_REPLY, 0, region_id, encode_body(status))
+                message = encode_txn_message(status, region_id)
                 if store_id == self._store_id:
                     effects.local.append((TO_OWN_STORE, message))
                 else:
                     effects.to_store(StoreId(store_id), message)
 
 
-def status_in(frame: Frame, start_ts: Ts, primary: bytes) -> PeerTxnStatusReply | None:
+def status_in(frame: Frame, start_ts: Ts, primary: bytes) -> TxnStatus | None:
     """Extract the transaction's status from the result of a CheckTxnStatus request. Returns None if the result has no
     status, in which case the inquiry is repeated.
 
@@ -388,10 +397,10 @@ def status_in(frame: Frame, start_ts: Ts, primary: bytes) -> PeerTxnStatusReply 
     if frame.kind == Kind.OK:
         reply = _check_reply.decode(frame.body)
         is_alive = bool(reply.lock_ttl_ms)
-        return PeerTxnStatusReply(start_ts, reply.commit_ts, is_alive, primary, min_commit_ts=reply.min_commit_ts)
+        return TxnStatus(start_ts, primary, reply.commit_ts, is_alive, reply.min_commit_ts)
     detail = errors.decode_error(frame.body)
     names_other_primary = isinstance(detail, errors.KeyIsLocked) and detail.start_ts == start_ts
     if names_other_primary or isinstance(detail, errors.SnapshotTooOld):
-        return PeerTxnStatusReply(start_ts, Ts(0), primary=primary)
+        return TxnStatus(start_ts, primary, is_alive=False)
     is_undecided = isinstance(detail, errors.TxnNotFound | errors.KeyIsLocked)
-    return PeerTxnStatusReply(start_ts, Ts(0), alive=True, primary=primary) if is_undecided else None
+    return TxnStatus(start_ts, primary, is_alive=True) if is_undecided else None

@@ -17,10 +17,13 @@ from typing import Final
 
 import msgspec
 
-from nokv.proto.control import PeerTxnStatusReply
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import RegionId, StoreId, Ts
 from nokv.proto.kv import SECONDARIES_MAX, DecidingRequest, OnePhaseReply, ResolveLockRequest
+from nokv.proto.replication.txn_messages import (
+    CommitNotice,
+    encode_txn_message,
+)
 from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.waiters import PendingWrite
@@ -50,25 +53,25 @@ class Secondaries:
         """
         commit_ts = _decode_reply(reply).commit_ts
         for store_id, region_id, keys in request.secondaries:
-            status = PeerTxnStatusReply(request.start_ts, commit_ts, keys=keys)
+            notice = CommitNotice(request.start_ts, commit_ts, keys)
             replica = self._host.replicas.get(region_id)
             if replica is not None and replica.leads:
-                self.receive(replica, status)
+                self.receive(replica, notice)
             else:
-                self._send(store_id, region_id, status)
+                self._send(store_id, region_id, notice)
 
-    def receive(self, replica: Replica, status: PeerTxnStatusReply) -> None:
-        """Commit the locks on `status.keys`. The region may have been split or have a new leader since they were
+    def receive(self, replica: Replica, notice: CommitNotice) -> None:
+        """Commit the locks on `notice.keys`. The region may have been split or have a new leader since they were
         written."""
         for region_id in (replica.region_id, *replica.split_off):
             part = self._host.replicas.get(region_id)
-            if part is None or not (keys := tuple(filter(part.machine.region.covers, status.keys))):
+            if part is None or not (keys := tuple(filter(part.machine.region.covers, notice.keys))):
                 continue
             if part.leads:
-                self._defer(part, ResolveLockRequest(part.region.epoch, status.start_ts, status.commit_ts, keys))
-            elif not status.is_forwarded and (leader := part.region.peer(part.leader)) is not None:
-                self._send(leader.store_id, region_id, msgspec.structs.replace(status, keys=keys, is_forwarded=True))
-            if len(keys) == len(status.keys):
+                self._defer(part, ResolveLockRequest(part.region.epoch, notice.start_ts, notice.commit_ts, keys))
+            elif not notice.is_forwarded and (leader := part.region.peer(part.leader)) is not None:
+                self._send(leader.store_id, region_id, msgspec.structs.replace(notice, keys=keys, is_forwarded=True))
+            if len(keys) == len(notice.keys):
                 return
 
     def hurry(self, region_id: RegionId) -> None:
@@ -89,10 +92,11 @@ class Secondaries:
             self.hurry(region_id)
             if not decided or not is_here or not (len(replica.proposals) or len(replica.pipeline)):
                 del self.deferred[region_id]
-                dropped = [one for one in decided.values() if not replica.leads or one.epoch != replica.region.epoch]
+                epoch = replica.region.epoch
+                dropped = [commit for commit in decided.values() if not replica.leads or commit.epoch != epoch]
                 decided.clear()
-                for one in dropped:
-                    self.receive(replica, PeerTxnStatusReply(one.start_ts, one.commit_ts, keys=one.keys))
+                for commit in dropped:
+                    self.receive(replica, CommitNotice(commit.start_ts, commit.commit_ts, commit.keys))
 
     def _defer(self, replica: Replica, request: ResolveLockRequest) -> None:
         region_id = replica.region_id
@@ -112,8 +116,8 @@ class Secondaries:
         if self._wait_queues.note_decision(region_id) or machine.recent is not None:
             self.hurry(region_id)
 
-    def _send(self, store_id: StoreId, region_id: RegionId, status: PeerTxnStatusReply) -> None:
-        self._host.effects.to_store(store_id, encode(Kind.PEER_TXN_STATUS_REPLY, 0, region_id, encode_body(status)))
+    def _send(self, store_id: StoreId, region_id: RegionId, notice: CommitNotice) -> None:
+        self._host.effects.to_store(store_id, encode_txn_message(notice, region_id))
 
 
 def _decided_in(replica: Replica) -> dict[Ts, ResolveLockRequest]:

@@ -26,7 +26,6 @@ from nokv.mvcc.evaluate import NEEDS_COMMIT_TS
 from nokv.mvcc.footprint import Footprint, footprint_of
 from nokv.mvcc.key_state import read_lock
 from nokv.mvcc.reader import get
-from nokv.proto.control import PeerTxnStatusReply, PeerTxnStatusRequest
 from nokv.proto.errors import ErrorDetail, KeyIsLocked, ServerIsBusy
 from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, LATEST, RegionId, StoreId, Ts, physical_ms, ts_of
@@ -43,6 +42,11 @@ from nokv.proto.kv import (
     OnePhaseRequest,
     PrewriteRequest,
     ValueLease,
+)
+from nokv.proto.replication.txn_messages import (
+    LeaseReply,
+    LeaseRequest,
+    encode_txn_message,
 )
 from nokv.region.structures import defines_table
 from nokv.storage.engine import Reader
@@ -190,23 +194,28 @@ class HeldLeases:
                 ServerIsBusy(OVERTAKEN),
             )
 
-    def receive(self, reply: PeerTxnStatusReply, now_ms: int) -> bool:
-        """Handle the answer to a request for a lease. Returns False if the reply concerns something else."""
-        holding = self.holdings.get(reply.primary)
-        if holding is None or holding.question != reply.start_ts or not holding.question:
-            return reply.lease is not None
+    def awaits(self, key: bytes, number: int) -> bool:
+        """Whether the request with this number for a lease on a key has no answer yet."""
+        holding = self.holdings.get(key)
+        return holding is not None and holding.question == number and number != 0
+
+    def receive(self, reply: LeaseReply, now_ms: int) -> None:
+        """Handle the answer to a request for a lease, and continue the writes that have waited for it."""
+        if not self.awaits(reply.key, reply.number):
+            return
+        holding = self.holdings[reply.key]
         holding.question = holding.unanswered = 0
         holding.duration_ms = min(max(LEASE_MS, ROUND_TRIPS * (now_ms - holding.asked_ms)), LEASE_MS_MAX)
         if reply.lease is not None:
-            holding.lease = self._host.value_leases[reply.primary] = reply.lease
-            holding.ends_ms = holding.asked_ms + reply.lease_ms
+            holding.lease = self._host.value_leases[reply.key] = reply.lease
+            holding.ends_ms = holding.asked_ms + reply.left_ms
         holding.next_question_ms = now_ms + (0 if reply.lease is not None else DECLINED_MS)
+
         waiting = holding.waiting
         holding.waiting = []
         for write in waiting:
             self._count(write, -1)
             self.for_write(write.queued.address, write.queued.frame, write.footprint, write.queued.arrived_ms, now_ms)
-        return True
 
     def tick(self, now_ms: int) -> None:
         """Give up the requests without an answer, and forget the definitions that are out of use."""
@@ -243,8 +252,14 @@ class HeldLeases:
         holding.used_ms = now_ms
         holding.reads = 0
         store_id = StoreId(self._host.config.node.store_id)
-        body = PeerTxnStatusRequest(store_id, replica.region_id, key, Ts(self._question), Ts(0), holding.duration_ms)
-        frame = encode(Kind.PEER_TXN_STATUS, 0, GROUP_ZERO, encode_body(body))
+        request = LeaseRequest(
+            store_id=store_id,
+            region_id=replica.region_id,
+            key=key,
+            number=self._question,
+            duration_ms=holding.duration_ms,
+        )
+        frame = encode_txn_message(request, GROUP_ZERO)
         ask_control_plane(frame, replica.region, store_id, holding.unanswered, self._host.effects)
 
     def _wait(self, holding: _Holding, queued: Queued, footprint: Footprint) -> None:
@@ -278,7 +293,7 @@ class _Grant:
     asked_ms: int
     lease: ValueLease | None = None
     ends_ms: int = 0
-    askers: list[PeerTxnStatusRequest] = field(default_factory=list)
+    askers: list[LeaseRequest] = field(default_factory=list)
     """The requests that wait for the lock."""
     proposed_ms: int = 0
     writer_until_ms: int = 0
@@ -304,9 +319,9 @@ class GrantedLeases:
         self._clock_ms: Final = clock_ms
         self.grants: Final[dict[bytes, _Grant]] = {}
 
-    def request(self, replica: Replica, request: PeerTxnStatusRequest, now_ms: int) -> None:
+    def request(self, replica: Replica, request: LeaseRequest, now_ms: int) -> None:
         """Answer a worker with the present lease if most of it is left, or else with the next lease."""
-        key = request.primary
+        key = request.key
         if not replica.region.covers(key) or not defines_table(key):
             return
         if key not in self.grants and len(self.grants) >= KEYS_MAX:
@@ -314,7 +329,7 @@ class GrantedLeases:
             return
         grant = self.grants.setdefault(key, _Grant(now_ms))
         grant.asked_ms = now_ms
-        duration_ms = min(request.lease_ms, LEASE_MS_MAX)
+        duration_ms = min(request.duration_ms, LEASE_MS_MAX)
         is_over = grant.lease is None or grant.lease.until <= self._host.issued.limit_ts
         if not is_over and 4 * (grant.ends_ms - now_ms) >= 3 * duration_ms:
             self._answer(request, grant.lease, grant.ends_ms - now_ms)
@@ -393,10 +408,9 @@ class GrantedLeases:
         for request in askers:
             self._answer(request, lease, grant.ends_ms - self._clock_ms())
 
-    def _answer(self, request: PeerTxnStatusRequest, lease: ValueLease | None, left_ms: int) -> None:
-        reply = PeerTxnStatusReply(request.start_ts, Ts(0), True, request.primary, lease=lease, lease_ms=left_ms)
-        frame = encode(Kind.PEER_TXN_STATUS_REPLY, 0, request.region_id, encode_body(reply))
-        self._host.effects.to_store(request.store_id, frame)
+    def _answer(self, request: LeaseRequest, lease: ValueLease | None, left_ms: int) -> None:
+        reply = LeaseReply(request.key, request.number, lease, left_ms)
+        self._host.effects.to_store(request.store_id, encode_txn_message(reply, request.region_id))
 
 
 def is_lease(lock: KeyIsLocked) -> bool:

@@ -43,8 +43,8 @@ def secondaries_committed_below_the_primary() -> Patches:
     """The secondaries are committed just above the start timestamp, so that snapshots show a part of a transaction."""
     receive = Secondaries.receive
 
-    def patched(self: Secondaries, replica: Replica, status: Any) -> None:
-        receive(self, replica, replace(status, commit_ts=status.start_ts + 1))
+    def patched(self: Secondaries, replica: Replica, notice: Any) -> None:
+        receive(self, replica, replace(notice, commit_ts=notice.start_ts + 1))
 
     return [patch.object(Secondaries, "receive", patched)]
 

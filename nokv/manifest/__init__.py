@@ -28,7 +28,7 @@ Start of the process:
   `bootstrap`        Founds, joins or reopens the store; `identity` records the store's ids and number of workers.
 Dispatch:
   `core`             Passes each message and each tick to the responsible part, and returns the messages to send.
-  `client_requests`  Answers the requests of clients.
+  `client_requests`  Passes each request of a client to the handler that a service offers (`client_handlers`).
 This node:
   `processes`        Communicates with workers and routers; `compaction` passes on an operator's compaction requests.
   `catalog`          The replicas on this store; `reconciliation` compares them with the directory.

@@ -6,6 +6,7 @@ must get the request too, because it may have the largest file.
 
 from typing import Final
 
+from nokv.manifest.client_handlers import Handler, Handlers
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import WorkerId
 from nokv.proto.placement.compaction import COMMANDS_MAX, CompactionReport, CompactReply, CompactRequest
@@ -19,6 +20,10 @@ class CompactionRelay:
     def __init__(self, workers: int) -> None:
         self._workers: Final = workers
         self._reports: Final[dict[int, dict[WorkerId, CompactionReport]]] = {}
+
+    def client_handlers(self) -> Handlers:
+        """See Service."""
+        return {Kind.COMPACT: Handler(CompactRequest, lambda call, request: self.request(request, call.effects))}
 
     def request(self, request: CompactRequest, effects: Effects) -> CompactReply:
         """Send the request to all workers, and return what they have reported since the previous request with this

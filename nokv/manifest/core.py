@@ -16,10 +16,12 @@ import msgspec
 from nokv.config import NodeConfig
 from nokv.control.change_detector import ChangeDetector
 from nokv.control.heartbeats import HeartbeatDelta, Heartbeats, RoundTrips
-from nokv.manifest.bootstrap import Founding, Started
+from nokv.manifest.bootstrap import Started
+from nokv.manifest.client_handlers import ClientCall, Handler, Handlers
 from nokv.manifest.client_requests import ClientReplies, ClientRequests
 from nokv.manifest.compaction import CompactionRelay
 from nokv.manifest.group_zero.access import AccessDriver
+from nokv.manifest.group_zero.client_grants import ClientGrants
 from nokv.manifest.group_zero.clock_mark import ClockMark
 from nokv.manifest.group_zero.data_format import FormatDriver, RaiseDirectory
 from nokv.manifest.group_zero.grants import ANSWERS, Grants, Relays
@@ -45,6 +47,7 @@ from nokv.manifest.stores.runs import Runs
 from nokv.proto import control, errors, stores
 from nokv.proto.frame import DECODE_ERRORS, VERSION, Frame, FrameError, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, Incarnation, StoreId
+from nokv.proto.notes import NoteRequest, NoteStore
 from nokv.proto.placement import compaction, moves
 from nokv.proto.placement.repairs import decode_damage_report
 from nokv.proto.replication.link import (
@@ -92,6 +95,9 @@ class ManifestCore:
        access rights, repairs and quotas. Every node has these parts, but only the leader proposes commands.
     5. Parts that use all of the above: they build the status, exchange store heartbeats, and answer clients.
 
+    A part offers its own handlers for requests of clients (`client_handlers`), and adds its own fields to the store
+    heartbeat (`add_to_heartbeat`).
+
     The loop (`nokv.workers.loop.Core`) calls four main methods. `receive` dispatches each frame by its sender, and
     `tick` does the periodic work. `propose` then writes new entries to the log, and `apply` applies committed entries.
 
@@ -129,7 +135,9 @@ class ManifestCore:
             found: the stores that have replied at the addresses of `--join`.
             origins: returns where the values of `config` come from.
         """
-        self._settings: Final = SettingsDriver(config, machine.state, host.journal, origins)
+        self.heartbeats: Final = Heartbeats()
+        self._labels: Final = StoreLabels(machine.state, self.heartbeats)
+        self._settings: Final = SettingsDriver(config, machine.state, host.journal, origins, self._labels.zones)
         config = self._settings.current.config
         self._clock_ms: Final = clock_ms
         self._stopwatch_us: Final = stopwatch_us or (lambda: clock_ms() * 1000)
@@ -161,13 +169,20 @@ class ManifestCore:
         self._compactions: Final = CompactionRelay(workers)
 
         # 3. Other stores
-        self.heartbeats: Final = Heartbeats()
-        self._labels: Final = StoreLabels(state, self.heartbeats)
         self._round_trips: Final = RoundTrips(self.store_id, self._stopwatch_us())
-        self._addresses: Final = Addresses(self.store_id, founding.stores, started.stores)
+        bound = None if founding.bound is None else StoreLocation(founding.bound, founding.start)
+        self._addresses: Final = Addresses(self.store_id, founding.stores, started.stores, bound=bound, found=found)
         self._runs: Final = Runs(state.runs(), clock_ms())
         self._store_lifecycle: Final = StoreLifecycle(
-            config, self.cluster_id, state, replica, self.heartbeats, host.journal, now_ms=clock_ms(), may_join=may_join
+            config,
+            self.cluster_id,
+            state,
+            replica,
+            self.heartbeats,
+            self._runs,
+            host.journal,
+            now_ms=clock_ms(),
+            may_join=may_join,
         )
         awaited = founding.awaited(identity.store_id, started.stores)
         has_founded = started.first_start and not started.joins
@@ -196,7 +211,7 @@ class ManifestCore:
             config, state, replica, self.heartbeats, self.moves, host.journal, self._stopwatch_us
         )
         self._safe_point: Final = SafePointDriver(
-            config.gc, self.store_id, incarnation, state, machine.oracle, workers=workers
+            config.gc, self.store_id, incarnation, state, machine.oracle, replica, workers=workers
         )
         self._format: Final = FormatDriver(
             state,
@@ -208,22 +223,24 @@ class ManifestCore:
             clock_ms(),
             holds=config.node.hold_data_format,
         )
+        self._usage: Final = UsageBoard(state, self.heartbeats)
         self._access: Final = AccessDriver(
             state,
             replica,
             self.heartbeats,
             host.journal,
+            role_usage=lambda: self._usage.roles,
             has_curve=bool(config.curve.dir),
             is_allowed_client=is_allowed_client,
         )
         self.repairs: Final = Repairs(config, state, replica, catalog, self.heartbeats, host.journal, clock_ms())
-        self._usage: Final = UsageBoard(state, self.heartbeats)
+        self._notes: Final = NoteStore()
 
         # 5. Status, store heartbeats and requests of clients
         self._exchange: Final = StatusExchange() if exchange is None else exchange
         self._has_status_thread: Final = exchange is not None
         self._reporter: Final = self._new_reporter()
-        self._heartbeat_sender, self._heartbeat_receiver = self._new_heartbeat_exchange(incarnation, founding, found)
+        self._heartbeat_sender, self._heartbeat_receiver = self._new_heartbeat_exchange(incarnation)
         self._clients: Final = self._new_client_requests()
 
         # Attributes that the loop reads
@@ -261,43 +278,19 @@ class ManifestCore:
             cluster_id=self.cluster_id,
         )
 
-    def _new_heartbeat_exchange(
-        self, incarnation: Incarnation, founding: Founding, found: Callable[[], Sequence[control.StoreInfo]]
-    ) -> tuple[HeartbeatSender, HeartbeatReceiver]:
+    def _new_heartbeat_exchange(self, incarnation: Incarnation) -> tuple[HeartbeatSender, HeartbeatReceiver]:
         delta = HeartbeatDelta(self.heartbeats)
         recorder = HeartbeatRecorder(
             host=self.host,
             state=self.machine.state,
             processes=self.processes,
+            status=self._status,
             heartbeats=self.heartbeats,
             safe_point=self._safe_point,
             usage=self._usage,
             store_lifecycle=self._store_lifecycle,
             update_usage=self._update_usage,
             proposals=self._proposals,
-        )
-        sender = HeartbeatSender(
-            host=self.host,
-            machine=self.machine,
-            processes=self.processes,
-            status=self._status,
-            heartbeats=self.heartbeats,
-            round_trips=self._round_trips,
-            scheduler=self._scheduler,
-            access=self._access,
-            usage=self._usage,
-            exchange=self._exchange,
-            incarnation=incarnation,
-            stopwatch_us=self._stopwatch_us,
-            addresses=self._addresses,
-            founders=self.founders,
-            repairs=self.repairs,
-            reporter=self._reporter,
-            delta=delta,
-            recorder=recorder,
-            logs=OwnLogs(self.wal, self.processes),
-            found_stores=found,
-            bound_address=() if founding.bound is None else (StoreLocation(founding.bound, founding.start),),
         )
         receiver = HeartbeatReceiver(
             host=self.host,
@@ -316,30 +309,53 @@ class ManifestCore:
             runs=self._runs,
             update_connections=self._update_connections,
         )
+        sender = HeartbeatSender(
+            host=self.host,
+            incarnation=incarnation,
+            processes=self.processes,
+            addresses=self._addresses,
+            reporter=self._reporter,
+            sources=(
+                receiver,
+                self.processes,
+                self._oracle_driver,
+                self._addresses,
+                OwnLogs(self.wal, self.processes),
+                self._scheduler,
+                self._settings,
+                self._access,
+                self._store_membership,
+                self._usage,
+                self.repairs,
+            ),
+            delta=delta,
+            recorder=recorder,
+        )
         return sender, receiver
 
     def _new_client_requests(self) -> ClientRequests:
+        replies = ClientReplies(self.host, self._access)
         return ClientRequests(
             host=self.host,
-            machine=self.machine,
-            processes=self.processes,
-            labels=self._labels,
-            scheduler=self._scheduler,
-            safe_point=self._safe_point,
-            data_format=self._format,
+            state=self.machine.state,
+            replies=replies,
             access=self._access,
-            usage=self._usage,
-            cluster_id=self.cluster_id,
-            clock_ms=self._clock_ms,
-            reporter=self._reporter,
-            store_lifecycle=self._store_lifecycle,
-            runs=self._runs,
-            update_connections=self._update_connections,
-            replies=ClientReplies(self.host, self._access),
-            grants=self._grants,
+            data_format=self._format,
             settings=self._settings,
-            moves=self.moves,
-            compactions=self._compactions,
+            services=(
+                self,
+                ClientGrants(self.host, self.machine.oracle, replies, self._grants, self._clock_ms),
+                self._reporter,
+                self._safe_point,
+                self._access,
+                self._settings,
+                self._format,
+                self._store_lifecycle,
+                self._scheduler,
+                self.processes,
+                self.moves,
+                self._compactions,
+            ),
         )
 
     # ---- interface of the loop -------------------------------------------------------------------------------------
@@ -642,6 +658,28 @@ class ManifestCore:
         self._deferred_heartbeats = []
         for heartbeat in deferred:
             self._worker_heartbeat(heartbeat, self._clock_ms())
+
+    # ---- clients ---------------------------------------------------------------------------------------------------
+
+    def client_handlers(self) -> Handlers:
+        """See Service."""
+        return {
+            Kind.TRANSFER_LEADER: Handler(control.TransferLeaderRequest, self._transfer_leader),
+            Kind.CHAOS: Handler(control.ChaosRequest, self._block_stores),
+            Kind.NOTE: Handler(NoteRequest, lambda call, request: self._notes.answer(request, call.now_ms)),
+        }
+
+    def _transfer_leader(
+        self, _call: ClientCall, request: control.TransferLeaderRequest
+    ) -> control.TransferLeaderReply | errors.ErrorDetail:
+        refusal = self._replica.transfer_leader(request.to_store)
+        self.host.touch(self._replica)
+        return refusal or control.TransferLeaderReply()
+
+    def _block_stores(self, call: ClientCall, request: control.ChaosRequest) -> control.ChaosReply | errors.ErrorDetail:
+        outcome = self.processes.block_for_test(request, call.effects)
+        self._update_connections()
+        return outcome
 
     # ---- other stores ----------------------------------------------------------------------------------------------
 

@@ -13,15 +13,17 @@ from collections.abc import Sequence
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from nokv.config import advertised_limits
 from nokv.control.change_detector import ChangeDetector
 from nokv.control.directory import Directory
 from nokv.manifest.catalog import Catalog, CatalogError
+from nokv.manifest.client_handlers import ClientCall, Handler, Handlers
 from nokv.manifest.identity import StoreIdentity
 from nokv.manifest.reconciliation import merged_replicas, missing_replicas, place_replicas, removed_replicas
 from nokv.manifest.status import NodeStatusBoard
-from nokv.proto import control
+from nokv.proto import control, errors
 from nokv.proto.access import Freshness, RoleUsage
 from nokv.proto.formats import FIRST_FORMAT
 from nokv.proto.frame import Kind, encode, encode_body
@@ -29,6 +31,7 @@ from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.replication.cluster_records import ClusterRecords
 from nokv.proto.replication.link import TO_ROUTER, worker_address
 from nokv.proto.replication.region_changes import PeerRemoved
+from nokv.proto.replication.scrub import ScrubReply, ScrubRequest
 from nokv.proto.stores import StoreStart
 from nokv.proto.vitals import StoreSpace
 from nokv.region.membership import without_peers
@@ -93,6 +96,19 @@ class Processes:
         self._drain_until_ms = 0
         self._drained: set[WorkerId] = set()
 
+    def add_to_heartbeat(self, heartbeat: control.StoreHeartbeat, now_ms: int) -> control.StoreHeartbeat:
+        """See HeartbeatSource."""
+        return replace(heartbeat, nonce=self.nonce, start=self.start)
+
+    def client_handlers(self) -> Handlers:
+        """See Service."""
+        return {Kind.SCRUB: Handler(ScrubRequest, self._begin_scrub)}
+
+    def _begin_scrub(self, call: ClientCall, _request: ScrubRequest) -> ScrubReply:
+        for worker in range(self._config.node.workers):
+            call.effects.local.append((worker_address(worker), call.frame.whole))
+        return ScrubReply()
+
     # ---- pushes ----------------------------------------------------------------------------------------------------
 
     def tick(self, effects: Effects, now_ms: int) -> None:
@@ -124,6 +140,20 @@ class Processes:
             usage=self._usage,
         )
         effects.local.append((TO_ROUTER, encode(Kind.ROUTING, 0, 0, encode_body(routing))))
+
+    def block_for_test(
+        self, request: control.ChaosRequest, effects: Effects
+    ) -> control.ChaosReply | errors.ErrorDetail:
+        """Cut the connections to other stores at a client's request, if `chaos.enabled` is set."""
+        if not self._config.chaos.enabled:
+            return errors.InvalidArgument("chaos", "this node was not started with chaos.enabled")
+        known = {store.id for store in self.stores}
+        if unknown := set(request.blocked_stores) - known:
+            reason = f"store {min(unknown)} is none of the stores {sorted(known)}"
+            return errors.InvalidArgument("blocked_stores", reason)
+
+        self.block(tuple(sorted(set(request.blocked_stores))), effects)
+        return control.ChaosReply(self.blocked)
 
     def block(self, stores: tuple[StoreId, ...], effects: Effects) -> None:
         """Drop all messages from and to these stores, for tests. With an empty tuple of stores, all messages pass

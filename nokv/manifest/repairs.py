@@ -38,7 +38,7 @@ from nokv.events import maintenance
 from nokv.events.journal import Journal
 from nokv.manifest.catalog import Catalog
 from nokv.manifest.full_workers import FullWorkers
-from nokv.proto.control import WorkerHeartbeat
+from nokv.proto.control import StoreHeartbeat, WorkerHeartbeat
 from nokv.proto.formats import SCRUB_FORMAT
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import Incarnation, PeerId, RegionId, StoreId, WorkerId
@@ -175,6 +175,10 @@ class Repairs:
             self._damaged.pop(heartbeat.worker_id, None)
         return heartbeat.stats.disk_exhausted and not lacked_space
 
+    def add_to_heartbeat(self, heartbeat: StoreHeartbeat, now_ms: int) -> StoreHeartbeat:
+        """See HeartbeatSource."""
+        return replace(heartbeat, repairs=self.needs)
+
     def decide(self, directory_format: int, effects: Effects, now_ms: int) -> bool:
         """Send each damaged or full worker its order. Returns whether `needs` has changed.
 
@@ -185,32 +189,46 @@ class Repairs:
             return False
         self._next_ms = now_ms + DECIDE_MS
         self.problems = []
+
         damaged: dict[RegionId, PeerId] = {}
         given_up = self._free_space(effects, now_ms)
-        for worker_id, worker in sorted(self._damaged.items()):
+        for worker_id in sorted(self._damaged):
             regions = self._regions_of(worker_id)
             damaged |= self._own_peers(regions)
-            obstacle = self._lasting_obstacle(directory_format) or self._obstacle(regions, now_ms)
-            action = Action.WAIT if obstacle is None else obstacle.action
-            if obstacle is None and not worker.serves:
-                self._log.runs(worker_id, len(regions), "its files are damaged", now_ms)
-                given_up |= self._own_peers(regions)
-                self._remember(regions)
-                self._lacked_space = False
-                if self.is_dispensable(worker_id):
-                    action = self._write_tombstones(worker_id)
-            elif obstacle is not None and action is not Action.WAIT:
-                self._log.waits(worker_id, obstacle.cause)
-            self._order(worker_id, action, effects)
-            self.problems.append(self._problem(worker_id, obstacle))
-        wanted = () if self._damaged or given_up else self._update_wanted()
-        if not (self._damaged or given_up or self._former):
+            given_up |= self._repair_worker(worker_id, regions, directory_format, effects, now_ms)
+
+        is_giving_up = bool(self._damaged or given_up)
+        wanted = () if is_giving_up else self._update_wanted()
+        if not is_giving_up and not self._former:
             self._log.all_ended(now_ms)
         if wanted:
             self.problems.append(self._lack_of(len(wanted)))
+
         before = self.needs
         self.needs = RepairNeeds(tuple(sorted(self._damaged)), damaged, given_up, wanted)
         return self.needs != before
+
+    def _repair_worker(
+        self, worker_id: WorkerId, regions: list[Region], directory_format: int, effects: Effects, now_ms: int
+    ) -> dict[RegionId, PeerId]:
+        """Send a damaged worker its order, and report its problem. Returns the replicas that the worker gives up."""
+        obstacle = self._lasting_obstacle(directory_format) or self._obstacle(regions, now_ms)
+        action = Action.WAIT if obstacle is None else obstacle.action
+        given_up: dict[RegionId, PeerId] = {}
+
+        if obstacle is None and not self._damaged[worker_id].serves:
+            self._log.runs(worker_id, len(regions), "its files are damaged", now_ms)
+            given_up = self._own_peers(regions)
+            self._remember(regions)
+            self._lacked_space = False
+            if self.is_dispensable(worker_id):
+                action = self._write_tombstones(worker_id)
+        elif obstacle is not None and action is not Action.WAIT:
+            self._log.waits(worker_id, obstacle.cause)
+
+        self._order(worker_id, action, effects)
+        self.problems.append(self._problem(worker_id, obstacle))
+        return given_up
 
     def _lack_of(self, replicas: int) -> Problem:
         if self._lacked_space:

@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from nokv.control.heartbeats import Heartbeats, RoundTrips
+from nokv.manifest.client_handlers import ClientCall, Handler, Handlers
 from nokv.manifest.group_zero.access import AccessDriver
 from nokv.manifest.group_zero.data_format import FormatDriver
 from nokv.manifest.group_zero.safe_point import SafePointDriver
@@ -18,8 +19,9 @@ from nokv.manifest.processes import Processes
 from nokv.manifest.role_usage import UsageBoard
 from nokv.manifest.status import GroupZeroStatus, NodeStatusBoard
 from nokv.manifest.stores.labels import StoreLabels
-from nokv.proto import control
-from nokv.proto.ids import GROUP_ZERO, ClusterId, StoreId, physical_ms
+from nokv.proto import control, errors
+from nokv.proto.frame import Kind
+from nokv.proto.ids import GROUP_ZERO, ClusterId, Incarnation, StoreId, physical_ms
 from nokv.proto.labels import Layout
 from nokv.proto.stats import NodeStatus
 from nokv.status.cluster_state import REGIONS_MAX, ClusterState, PeerNode, StatusExchange
@@ -70,10 +72,38 @@ class StatusReporter:
         """The status of this node, which other stores get in heartbeats."""
         return self._status.node(now_ms, self._group_zero_status())
 
-    def reply(self, request: control.StatusRequest, now_ms: int) -> control.StatusReply:
+    def new_heartbeat(self, own: control.StoreInfo, incarnation: Incarnation, now_ms: int) -> control.StoreHeartbeat:
+        """A store heartbeat with the status, the leaders and the loads of this node."""
+        return control.StoreHeartbeat(
+            store=own,
+            incarnation=incarnation,
+            node=self.node_status(now_ms),
+            summary=self._exchange.summary,
+            leads=self._status.leads(now_ms),
+            loads=self._status.loads(now_ms),
+        )
+
+    def client_handlers(self) -> Handlers:
+        """See Service."""
+        return {
+            Kind.STATUS: Handler(control.StatusRequest, self._show_status),
+            Kind.ROUTES: Handler(control.RoutesRequest, self._show_routes),
+        }
+
+    def _show_status(self, call: ClientCall, request: control.StatusRequest) -> control.StatusReply:
         """The status of this node, which is available even if no worker runs."""
-        reply = self._own_status(now_ms, regions=request.regions)
+        reply = self._own_status(call.now_ms, regions=request.regions)
         return msgspec.structs.replace(reply, summary=self._exchange.summary) if request.summary else reply
+
+    def _show_routes(
+        self, call: ClientCall, request: control.RoutesRequest
+    ) -> control.RoutesReply | errors.ErrorDetail:
+        """A page of the directory, with the leaders that this node knows."""
+        if request.limit < 1:
+            return errors.InvalidArgument("limit", f"{request.limit} is below 1")
+        limit = min(request.limit, self._host.config.limits.routes_page_max)
+        routes, more = self._access.routes(call.address, request.start, limit)
+        return control.RoutesReply(self._cluster_id, self._processes.stores, routes, more, self._labels.all())
 
     def metrics(self) -> ManifestMetrics:
         """The counters of this process, for its status file."""

@@ -7,6 +7,7 @@ the messages to these rules, and turns the results into commands for the log of 
 `proposals`      Proposes commands, and keeps the commands that the log does not accept at once.
 `oracle`         Runs the timestamp oracle; `clock_mark` records the oracle's time for a recovery.
 `grants`         Gives timestamps and ids to region leaders, or forwards their requests to the leader of group 0.
+`client_grants`  Gives timestamps and ids to clients.
 `safe_point`     Advances the timestamp below which old versions may be collected.
 `scheduling`     Runs the schedulers that split, merge and move regions; `bulk_loads` prepares regions for imports.
 `data_format`    Raises the data format after an upgrade.

@@ -20,6 +20,7 @@ from nokv.control.safe_point import HOLDERS_MAX
 from nokv.control.state import ControlState
 from nokv.events import administration
 from nokv.events.journal import Journal
+from nokv.manifest.client_handlers import ClientCall, Handler, Handlers, RecordChange
 from nokv.proto import errors
 from nokv.proto.access import (
     AccessChange,
@@ -27,15 +28,17 @@ from nokv.proto.access import (
     AccessReply,
     AccessRequest,
     AddUser,
+    ChangeAccessRequest,
     ChangeUser,
     Freshness,
     LastChange,
     RoleUsage,
     SwitchAccess,
     denial,
+    format_of,
     is_diagnosis,
 )
-from nokv.proto.control import HoldSafePointRequest, RegionRoute, StatusReply
+from nokv.proto.control import HoldSafePointRequest, RegionRoute, StatusReply, StoreHeartbeat
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import physical_ms
 from nokv.proto.placement.scheduling import OperationsReply
@@ -67,6 +70,7 @@ class AccessDriver:
         heartbeats: Heartbeats,
         journal: Journal,
         *,
+        role_usage: Callable[[], Mapping[str, RoleUsage]],
         has_curve: bool,
         is_allowed_client: Callable[[str], bool] | None = None,
     ) -> None:
@@ -74,6 +78,7 @@ class AccessDriver:
         self._journal: Final = journal
         self._replica: Final = replica
         self._heartbeats: Final = heartbeats
+        self._role_usage: Final = role_usage
         self._has_curve: Final = has_curve
         self._is_allowed_client: Final = is_allowed_client
 
@@ -126,7 +131,18 @@ class AccessDriver:
         if self._replica.serves_reads or (leader is not None and self._replica.applied_term == self._replica.term):
             self.freshness = Freshness.CURRENT
 
+    def add_to_heartbeat(self, heartbeat: StoreHeartbeat, now_ms: int) -> StoreHeartbeat:
+        """See HeartbeatSource."""
+        return replace(heartbeat, access_revision=self.revision)
+
     # ---- requests ---------------------------------------------------------------------------------------------------
+
+    def client_handlers(self) -> Handlers:
+        """See Service."""
+        return {
+            Kind.ACCESS: Handler(AccessRequest, self._show_policy),
+            Kind.CHANGE_ACCESS: Handler(ChangeAccessRequest, self._change_policy),
+        }
 
     def _key(self, address: bytes) -> tuple[str, bool]:
         """The public key of a client, and whether the key belongs to a node."""
@@ -149,22 +165,25 @@ class AccessDriver:
     def _knows_rights(self, address: bytes) -> bool:
         return self.freshness is Freshness.CURRENT or self._key(address)[1]
 
-    def answer(
-        self, address: bytes, request: AccessRequest, usage: Mapping[str, RoleUsage]
-    ) -> AccessReply | errors.ErrorDetail:
+    def _show_policy(self, call: ClientCall, request: AccessRequest) -> AccessReply | errors.ErrorDetail:
         """The policy and the usage of its roles, as far as the client may see them."""
         if not request.any_store and not self._replica.serves_reads:
             is_new = self._replica.leads
             return errors.ServerIsBusy("the control plane has a new leader") if is_new else self._replica.not_leader()
-        caller = self.caller(address)
+
+        caller = call.caller
         policy = self._callers.policy
         if not caller.rights.gateway:
             users = tuple(replace(user, password_hash="") for user in policy.users if user.name == caller.user)
             roles = tuple(role for role in policy.roles if any(role.name in user.roles for user in users))
             policy = AccessPolicy(policy.enabled, users, roles, policy.revision)
-        return AccessReply(
-            policy, caller.user, {one.name: usage[one.name] for one in policy.roles if one.name in usage}
-        )
+
+        usage = self._role_usage()
+        shown_usage = {role.name: usage[role.name] for role in policy.roles if role.name in usage}
+        return AccessReply(policy, caller.user, shown_usage)
+
+    def _change_policy(self, call: ClientCall, request: ChangeAccessRequest) -> RecordChange:
+        return RecordChange(self.changes(call.address, request.change), format_of(request.change))
 
     def changes(self, address: bytes, change: AccessChange) -> dict[str, bytes | None] | errors.ErrorDetail:
         """The changes of the cluster records for a client's request, or its refusal."""
@@ -220,29 +239,6 @@ class AccessDriver:
             )
             raise PolicyError("change", reason)
 
-    def limited_user(self, address: bytes) -> Caller | None:
-        """The sender of a request, or None if it is an administrator, to whom the limits for users do not apply."""
-        caller = self.caller(address)
-        return None if caller.rights.admin else caller
-
-    def own_hold(self, address: bytes, request: HoldSafePointRequest) -> HoldSafePointRequest | errors.ErrorDetail:
-        """Check a request to hold the safe point against the limits for users, and rename the hold so that no other
-        user can renew or release it."""
-        caller = self.caller(address)
-        if caller.rights.admin:
-            return request
-        prefix = hold_prefix(caller.user)
-        name = prefix + _digest(request.name)
-        holders = self._state.safe_point.holders
-        own = [one.name for one in holders if one.name.startswith(prefix)]
-        holds_max = min(HOLDS_MAX, HOLDERS_MAX - len(holders))
-        if request.ts and name not in own and len(own) >= holds_max:
-            return errors.LimitExceeded("holds_of_user_max", holds_max, len(own) + 1)
-        age_ms = physical_ms(self._state.tso_ahead) - physical_ms(request.ts)
-        if request.ts >= self._state.safe_point.ts and request.ts and age_ms > HOLD_AGE_MS_MAX:
-            return errors.LimitExceeded("hold_age_ms_max", HOLD_AGE_MS_MAX, age_ms)
-        return replace(request, name=name)
-
     # ---- replies ----------------------------------------------------------------------------------------------------
 
     def routes(self, address: bytes, start: bytes, limit: int) -> tuple[tuple[RegionRoute, ...], bool]:
@@ -261,6 +257,28 @@ class AccessDriver:
             return reply
         readable = (self.caller(address).rights if self._knows_rights(address) else NO_RIGHTS).read
         return reply if readable.is_everything else shown_report(reply, readable)
+
+
+def own_hold(
+    state: ControlState, caller: Caller, request: HoldSafePointRequest
+) -> HoldSafePointRequest | errors.ErrorDetail:
+    """Check a request to hold the safe point against the limits for users, and rename the hold so that no other
+    user can renew or release it."""
+    if caller.rights.admin:
+        return request
+
+    prefix = hold_prefix(caller.user)
+    name = prefix + _digest(request.name)
+    holders = state.safe_point.holders
+    own = [hold.name for hold in holders if hold.name.startswith(prefix)]
+    holds_max = min(HOLDS_MAX, HOLDERS_MAX - len(holders))
+    if request.ts and name not in own and len(own) >= holds_max:
+        return errors.LimitExceeded("holds_of_user_max", holds_max, len(own) + 1)
+
+    age_ms = physical_ms(state.tso_ahead) - physical_ms(request.ts)
+    if request.ts >= state.safe_point.ts and request.ts and age_ms > HOLD_AGE_MS_MAX:
+        return errors.LimitExceeded("hold_age_ms_max", HOLD_AGE_MS_MAX, age_ms)
+    return replace(request, name=name)
 
 
 def hold_prefix(user: str) -> str:

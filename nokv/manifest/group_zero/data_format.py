@@ -15,8 +15,17 @@ from nokv.control.heartbeats import Heartbeats
 from nokv.control.state import ControlState
 from nokv.events import administration
 from nokv.events.journal import Journal
+from nokv.manifest.client_handlers import ClientCall, Handler, Handlers
 from nokv.proto import errors
-from nokv.proto.formats import FIRST_FORMAT, NEWEST_FORMAT, NodeFormats, RaiseFormat, RaiseFormatReply
+from nokv.proto.formats import (
+    FIRST_FORMAT,
+    NEWEST_FORMAT,
+    NodeFormats,
+    RaiseFormat,
+    RaiseFormatReply,
+    RaiseFormatRequest,
+)
+from nokv.proto.frame import Kind
 from nokv.proto.ids import StoreId
 from nokv.workers.replica.replica import Replica
 
@@ -74,6 +83,13 @@ class FormatDriver:
     @property
     def _known(self) -> int:
         return min(NEWEST_FORMAT, self._format_of_workers())
+
+    def client_handlers(self) -> Handlers:
+        """See Service."""
+        return {Kind.RAISE_FORMAT: Handler(RaiseFormatRequest, self._raise_for_client)}
+
+    def _raise_for_client(self, call: ClientCall, request: RaiseFormatRequest) -> RaiseFormatReply | errors.ErrorDetail:
+        return self.request(request.data_format, call.caller.title, call.now_ms, by_operator=request.by_operator)
 
     def request(
         self, data_format: int, sender: str, now_ms: int, *, by_operator: bool = False

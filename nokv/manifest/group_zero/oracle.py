@@ -15,9 +15,12 @@ voters.
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from msgspec.structs import replace
+
 from nokv.control.heartbeats import Heartbeats
 from nokv.manifest.group_zero.state_machine import ControlMachine
 from nokv.proto import control
+from nokv.proto.control import StoreHeartbeat
 from nokv.proto.frame import encode_body
 from nokv.proto.ids import StoreId, Term, ts_of
 from nokv.proto.region import PeerRole
@@ -69,6 +72,10 @@ class OracleDriver:
         median_clock_ms = self._median_clock_ms(wall_ms, now_ms)
         self._oracle.correction_ms = None if median_clock_ms is None else median_clock_ms - wall_ms
         self.update(now_ms)
+
+    def add_to_heartbeat(self, heartbeat: StoreHeartbeat, now_ms: int) -> StoreHeartbeat:
+        """See HeartbeatSource."""
+        return replace(heartbeat, wall_ms=self._machine.wall_ms())
 
     def finish(self, now_ms: int) -> bool:
         """Stop the oracle for ever and release its window. Returns whether the process may end."""

@@ -17,6 +17,8 @@ from nokv.config import GcSection
 from nokv.control.safe_point import NAME_BYTES_MAX, SafePoint, SafePointSchedule, hold_refusal
 from nokv.control.state import ControlState
 from nokv.control.tso import Oracle
+from nokv.manifest.client_handlers import ClientCall, Handler, Handlers, Proposal
+from nokv.manifest.group_zero.access import own_hold
 from nokv.proto import control, errors
 from nokv.proto.formats import HOLD_OWNER_FORMAT
 from nokv.proto.frame import Kind, encode, encode_body
@@ -24,6 +26,7 @@ from nokv.proto.ids import Incarnation, StoreId, Ts, physical_ms
 from nokv.proto.replication.link import TO_OWN_STORE, worker_address
 from nokv.proto.stats import HOLDS_SHOWN_MAX, GcStats
 from nokv.workers.base.effects import Effects
+from nokv.workers.replica.replica import Replica
 
 PUSH_MS: Final = 1000
 """Interval in which the safe point is repeated to the workers."""
@@ -39,6 +42,7 @@ class SafePointDriver:
         incarnation: Incarnation,
         state: ControlState,
         oracle: Oracle,
+        replica: Replica,
         *,
         workers: int,
     ) -> None:
@@ -47,6 +51,7 @@ class SafePointDriver:
         self._store_id: Final = store_id
         self._state: Final = state
         self._oracle: Final = oracle
+        self._replica: Final = replica
         self._workers: Final = workers
         self._incarnation: Final = incarnation
 
@@ -85,6 +90,22 @@ class SafePointDriver:
         body = encode_body(control.SafePoints(safe_point.ts, safe_point.collect_ts, self._incarnation, of_roles))
         for worker in range(self._workers):
             effects.local.append((worker_address(worker), encode(Kind.SAFE_POINTS, 0, 0, body)))
+
+    def client_handlers(self) -> Handlers:
+        """See Service."""
+        return {Kind.HOLD_SAFE_POINT: Handler(control.HoldSafePointRequest, self._hold_for_client)}
+
+    def _hold_for_client(
+        self, call: ClientCall, request: control.HoldSafePointRequest
+    ) -> Proposal | errors.ErrorDetail:
+        if not self._replica.leads:
+            return self._replica.not_leader()
+        caller = call.caller
+        own = own_hold(self._state, caller, request)
+        if not isinstance(own, control.HoldSafePointRequest):
+            return own
+        command = self.hold(own, caller.user)
+        return Proposal(command) if isinstance(command, control.HoldSafePoint) else command
 
     def hold(self, request: control.HoldSafePointRequest, user: str) -> control.HoldSafePoint | errors.ErrorDetail:
         """Validate a request to hold or release the safe point. Return the command to propose, or an error. REQUIRES:

@@ -57,10 +57,12 @@ from nokv.control.work import Work, select
 from nokv.events.attempts import without_counts
 from nokv.events.journal import EventType, Journal
 from nokv.events.regions import OPERATION_DONE, OPERATION_FAILED, OPERATION_PLANNED, OPERATION_STEP_FAILED
+from nokv.manifest.client_handlers import ClientCall, Handler, Handlers, Outcome
 from nokv.manifest.group_zero.bulk_loads import BulkLoads
 from nokv.manifest.moves.worker_moves import WorkerMoves
 from nokv.manifest.stores.labels import StoreLabels
 from nokv.proto import errors
+from nokv.proto.control import StoreHeartbeat
 from nokv.proto.formats import DISK_SHARES_FORMAT
 from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import RegionId, StoreId, Term
@@ -195,6 +197,10 @@ class SchedulerDriver:
         there = (info for info in self._state.stores() if info.id in voters and self._labels.of(info.id).zone == zone)
         return next((info.id for info in there if takes_preferred_leaders(self._store_view(info, now_ms))), wanted)
 
+    def add_to_heartbeat(self, heartbeat: StoreHeartbeat, now_ms: int) -> StoreHeartbeat:
+        """See HeartbeatSource."""
+        return replace(heartbeat, added_learners=self.learners.all())
+
     # ---- time -------------------------------------------------------------------------------------------------------
 
     def tick(self, effects: Effects, now_ms: int) -> None:
@@ -310,22 +316,31 @@ class SchedulerDriver:
         stores = self._state.stores()
         last_heartbeats = (self._heartbeats.store(info.id) for info in stores)
         fresh = [seen.heartbeat for seen in last_heartbeats if seen is not None and seen.seen_ms > lately_ms]
+
+        is_unchanged = self._is_cluster_unchanged(fresh)
+        new_loads = [report.loads for report in fresh if not self._changes.unchanged(report.store.id, report.loads)]
+        if not is_unchanged or now_ms >= self._skip_until_ms or queue.pending():
+            return False
+
+        are_stores_healthy = (
+            len(fresh) == len(stores) and not any(map(_needs_help, fresh)) and all(map(self._is_up, stores))
+        )
+        if not are_stores_healthy:
+            return False
+        return not (yield from select(new_loads, lambda loads: needs_attention(loads, settings)))
+
+    def _is_cluster_unchanged(self, fresh: list[StoreHeartbeat]) -> bool:
+        """Whether regions, replicas, workers, labels and settings are the same as in the last call."""
         counts = (count for heartbeat in fresh for count in (len(heartbeat.loads), len(heartbeat.node.workers)))
         changes = self._state.directory.changes
-        same = self._changes.unchanged("cluster", changes, self._term, self._applied_settings, *counts)
-        labels = self._seen_labels
-        self._seen_labels = [one.labels for one in fresh]
-        same &= labels == self._seen_labels
-        new = [one.loads for one in fresh if not self._changes.unchanged(one.store.id, one.loads)]
-        if not same or now_ms >= self._skip_until_ms or queue.pending() or len(fresh) < len(stores):
-            return False
-        if any(one.repairs.given_up or one.repairs.wanted for one in fresh):
-            return False
-        if any(worker.state == "disk_full" for one in fresh for worker in one.node.workers):
-            return False
-        records = (self._state.store_record(info.id) for info in stores)
-        are_up = all(one is None or (one.state is StoreState.UP and not one.disk_reverted) for one in records)
-        return are_up and not (yield from select(new, lambda loads: needs_attention(loads, settings)))
+        is_same = self._changes.unchanged("cluster", changes, self._term, self._applied_settings, *counts)
+        labels_before = self._seen_labels
+        self._seen_labels = [heartbeat.labels for heartbeat in fresh]
+        return is_same and labels_before == self._seen_labels
+
+    def _is_up(self, store: StoreInfo) -> bool:
+        record = self._state.store_record(store.id)
+        return record is None or (record.state is StoreState.UP and not record.disk_reverted)
 
     def _begin(self, now_ms: int) -> None:
         settings = self.settings
@@ -593,6 +608,20 @@ class SchedulerDriver:
 
     # ---- administrators ---------------------------------------------------------------------------------------------
 
+    def client_handlers(self) -> Handlers:
+        """See Service."""
+        return {
+            Kind.OPERATIONS: Handler(OperationsRequest, self._answer_client),
+            Kind.SCHEDULERS: Handler(SchedulersRequest, self._answer_client),
+            Kind.PREPARE_LOAD: Handler(PrepareLoadRequest, self._answer_client),
+        }
+
+    def _answer_client(
+        self, call: ClientCall, request: OperationsRequest | SchedulersRequest | PrepareLoadRequest
+    ) -> Outcome:
+        caller = call.caller
+        return self.answer(request, call.now_ms, user=None if caller.rights.admin else caller)
+
     def answer(
         self,
         request: OperationsRequest | SchedulersRequest | PrepareLoadRequest,
@@ -646,3 +675,10 @@ def describe_refusal(detail: errors.ErrorDetail) -> str:
     reason = getattr(detail, "reason", "") or ""
     name = type(detail).__name__
     return f"{name}: {reason}" if reason else name
+
+
+def _needs_help(heartbeat: StoreHeartbeat) -> bool:
+    """Whether a store has a full disk, or replicas that must be repaired."""
+    repairs = heartbeat.repairs
+    has_full_disk = any(worker.state == "disk_full" for worker in heartbeat.node.workers)
+    return bool(repairs.given_up or repairs.wanted) or has_full_disk

@@ -8,12 +8,17 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from nokv.config import ConfigError, NodeConfig
+from msgspec.structs import replace
+
+from nokv.config import ConfigError, NodeConfig, labels_of
 from nokv.control.state import ControlState
 from nokv.events import administration
 from nokv.events.journal import Journal
+from nokv.manifest.client_handlers import ClientCall, Handler, Handlers, RecordChange
+from nokv.proto.control import StoreHeartbeat
 from nokv.proto.errors import InvalidArgument
-from nokv.proto.settings import ChangeSettingsRequest, SettingsReply
+from nokv.proto.frame import Kind
+from nokv.proto.settings import ChangeSettingsRequest, SettingsReply, SettingsRequest
 from nokv.proto.stats import Problem
 from nokv.settings.cluster import effective, record_changes, settings_in
 from nokv.settings.values import flatten
@@ -28,12 +33,18 @@ class SettingsDriver:
     """The settings of this node."""
 
     def __init__(
-        self, own: NodeConfig, state: ControlState, journal: Journal, origins: Callable[[], Mapping[str, str]]
+        self,
+        own: NodeConfig,
+        state: ControlState,
+        journal: Journal,
+        origins: Callable[[], Mapping[str, str]],
+        zones: Callable[[], Sequence[str]],
     ) -> None:
-        """`origins` returns where the node's own values come from."""
+        """`origins` returns where the node's own values come from, and `zones` the zones that have a store."""
         self._state: Final = state
         self._journal: Final = journal
         self._read_origins: Final = origins
+        self._zones: Final = zones
         self._own = own
         self._origins = origins()
         self._records = state.records
@@ -87,15 +98,27 @@ class SettingsDriver:
         remedy = "remove the node's own setting, or change that of the cluster: nokv-node config show --cluster"
         return [Problem(SETTINGS_IGNORED, f"on node {store_id}, {text}", remedy) for text in self.current.conflicts]
 
-    def reply(self) -> SettingsReply:
-        """Answer a SettingsRequest."""
+    def add_to_heartbeat(self, heartbeat: StoreHeartbeat, now_ms: int) -> StoreHeartbeat:
+        """See HeartbeatSource."""
+        return replace(heartbeat, labels=labels_of(self.current.config))
+
+    def client_handlers(self) -> Handlers:
+        """See Service."""
+        return {
+            Kind.SETTINGS: Handler(SettingsRequest, self._show),
+            Kind.CHANGE_SETTINGS: Handler(ChangeSettingsRequest, self._change),
+        }
+
+    def _show(self, _call: ClientCall, _request: SettingsRequest) -> SettingsReply:
         now = self.current
         return SettingsReply(self._records.revision, self._cluster, flatten(now.config), now.origins, now.conflicts)
 
-    def changes(
-        self, request: ChangeSettingsRequest, zones: Sequence[str]
-    ) -> dict[str, bytes | None] | InvalidArgument:
-        """The cluster records that a request changes, or its refusal. `zones` lists the zones that have a store."""
+    def _change(self, _call: ClientCall, request: ChangeSettingsRequest) -> RecordChange:
+        return RecordChange(self._changed_records(request))
+
+    def _changed_records(self, request: ChangeSettingsRequest) -> dict[str, bytes | None] | InvalidArgument:
+        """The cluster records that a request changes, or its refusal."""
+        zones = self._zones()
         zone = request.changes.get("schedule.leader_zone")
         if zone and zone not in zones:
             known = f"the zones are {', '.join(zones)}" if zones else "start the nodes with --label zone=NAME"

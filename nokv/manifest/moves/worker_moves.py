@@ -25,6 +25,7 @@ from nokv.events.attempts import Attempt, Attempts
 from nokv.events.journal import Journal
 from nokv.events.regions import MOVE, MOVE_ABANDONED
 from nokv.manifest.catalog import Catalog
+from nokv.manifest.client_handlers import Handler, Handlers
 from nokv.proto import errors
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import Incarnation, RegionId, WorkerId
@@ -119,6 +120,10 @@ class WorkerMoves:
         return self._waits_for_entry or (self._current is not None and self._current.deciding)
 
     # ---- requests --------------------------------------------------------------------------------------------------
+
+    def client_handlers(self) -> Handlers:
+        """See Service."""
+        return {Kind.MOVE_WORKER: Handler(MoveWorkerRequest, lambda call, request: self.request(request, call.now_ms))}
 
     def request(
         self, request: MoveWorkerRequest, now_ms: int, *, by_worker: bool = False, cause: str = "a client has asked"

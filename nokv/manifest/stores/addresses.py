@@ -18,10 +18,12 @@ uses all addresses that it knows, the most reliable first:
 - This module only chooses addresses. An address never decides which stores belong to the cluster.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from nokv.proto.control import StoreInfo
+from msgspec.structs import replace
+
+from nokv.proto.control import StoreHeartbeat, StoreInfo
 from nokv.proto.ids import StoreId
 from nokv.proto.stores import StoreLocation, StoreStart
 
@@ -62,9 +64,25 @@ class _Entry:
 class Addresses:
     """The addresses of all other stores. Times are monotonic milliseconds."""
 
-    def __init__(self, own: StoreId, listed: Iterable[StoreInfo], members: Iterable[StoreInfo]) -> None:
-        """`listed` has the stores in the settings and the topology file of this start. `members` has the stores in the
-        registry."""
+    def __init__(
+        self,
+        own: StoreId,
+        listed: Iterable[StoreInfo],
+        members: Iterable[StoreInfo],
+        *,
+        bound: StoreLocation | None = None,
+        found: Callable[[], Sequence[StoreInfo]] = tuple,
+    ) -> None:
+        """Begin with the addresses that are known at the start.
+
+        Args:
+            listed: the stores in the settings and the topology file of this start.
+            members: the stores in the registry.
+            bound: where this store listens, if the topology lists other addresses for it.
+            found: returns the stores that have replied at the addresses of `--join`.
+        """
+        self._bound: Final = () if bound is None else (bound,)
+        self._found: Final = found
         self._own: Final = own
         self._listed: Final = {store.id: store for store in listed}
         self._members = {store.id: store for store in members}
@@ -102,6 +120,10 @@ class Addresses:
             if is_newer or (is_first and not entry.confirmed_ms):
                 entry.use(at.store, now_ms)
 
+    def add_found(self, now_ms: int) -> None:
+        """Add the addresses of the stores that have replied at the addresses of `--join`."""
+        self.add_hints(map(StoreLocation, self._found()), now_ms)
+
     def choose(self, members: Sequence[StoreInfo], now_ms: int) -> tuple[StoreInfo, ...]:
         """The members with the addresses to use now."""
         before = self._members
@@ -130,6 +152,10 @@ class Addresses:
             for store_id, entry in sorted(self._entries.items())
             if entry.announced is not None and entry.announced != self._members.get(store_id, entry.announced)
         )
+
+    def add_to_heartbeat(self, heartbeat: StoreHeartbeat, now_ms: int) -> StoreHeartbeat:
+        """See HeartbeatSource."""
+        return replace(heartbeat, locations=(*self._bound, *self.unregistered()))
 
     def _entry(self, store: StoreInfo, now_ms: int) -> _Entry:
         """The known addresses of a store. A new entry begins with the most reliable address, or with `store`."""

@@ -1,29 +1,25 @@
 """The exchange of store heartbeats, from which each node learns the addresses, leaders and loads of all other stores.
 
-- `HeartbeatSender` decides when this store sends a heartbeat, and builds the heartbeat.
+- `HeartbeatSender` decides when this store sends a heartbeat. Each `HeartbeatSource` adds its own fields to it.
 - `HeartbeatReceiver` decides whether a received heartbeat comes from a valid process of a member of the cluster.
 - `HeartbeatRecorder` acts on each valid heartbeat, including the heartbeats of this store.
 
 The last heartbeat of each store is kept in `nokv.control.heartbeats`. Times are monotonic milliseconds.
 """
 
-from collections.abc import Callable, Sequence
-from typing import Final
+from collections.abc import Callable, Iterable
+from typing import Final, Protocol
 
 import msgspec
+from msgspec.structs import replace
 
-from nokv.config import labels_of
 from nokv.control.change_detector import ChangeDetector
 from nokv.control.heartbeats import HeartbeatDelta, Heartbeats, RoundTrips
 from nokv.control.state import ControlState
-from nokv.manifest.group_zero.access import AccessDriver
 from nokv.manifest.group_zero.data_format import FormatDriver
 from nokv.manifest.group_zero.proposals import ControlProposals
 from nokv.manifest.group_zero.safe_point import SafePointDriver
-from nokv.manifest.group_zero.scheduling import SchedulerDriver
-from nokv.manifest.group_zero.state_machine import ControlMachine
 from nokv.manifest.processes import Processes
-from nokv.manifest.repairs import Repairs
 from nokv.manifest.role_usage import UsageBoard
 from nokv.manifest.status import NodeStatusBoard
 from nokv.manifest.status_reporter import StatusReporter
@@ -35,9 +31,6 @@ from nokv.manifest.stores.runs import Runs, RunStatus
 from nokv.proto import control, stores
 from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, Incarnation, StoreId, WorkerId
-from nokv.proto.stats import NodeStatus
-from nokv.proto.stores import StoreLocation
-from nokv.status.cluster_state import StatusExchange
 from nokv.storage.wal.log import Wal
 from nokv.workers.replica_host import ReplicaHost
 
@@ -45,6 +38,14 @@ _store_heartbeat: Final = msgspec.msgpack.Decoder(control.StoreHeartbeat)
 
 HEARTBEAT_MS_MIN: Final = 20
 """Shortest time between two store heartbeats, even if regions are split faster. Each heartbeat may list all regions."""
+
+
+class HeartbeatSource(Protocol):
+    """A part of the manifest that has something to report to other stores."""
+
+    def add_to_heartbeat(self, heartbeat: control.StoreHeartbeat, now_ms: int) -> control.StoreHeartbeat:
+        """Return a heartbeat of this store with the fields of this part."""
+        ...
 
 
 class HeartbeatRecorder:
@@ -56,6 +57,7 @@ class HeartbeatRecorder:
         host: ReplicaHost,
         state: ControlState,
         processes: Processes,
+        status: NodeStatusBoard,
         heartbeats: Heartbeats,
         safe_point: SafePointDriver,
         usage: UsageBoard,
@@ -68,6 +70,7 @@ class HeartbeatRecorder:
         self._host: Final = host
         self._state: Final = state
         self._processes: Final = processes
+        self._status: Final = status
         self._heartbeats: Final = heartbeats
         self._safe_point: Final = safe_point
         self._usage: Final = usage
@@ -77,6 +80,19 @@ class HeartbeatRecorder:
         self._store_id: Final = StoreId(host.config.node.store_id)
         self._replica: Final = host.replicas[GROUP_ZERO]
         self._changes: Final = ChangeDetector()
+
+    def record_leaders_seen(self, now_ms: int) -> None:
+        """Tell the directory the leaders that the replicas on this node know."""
+        directory = self._state.directory
+        leaders_seen = self._status.leaders_seen(now_ms)
+        if not self._changes.unchanged("leaders", leaders_seen, directory.changes):
+            for seen in leaders_seen:
+                directory.note_leader(seen.region_id, seen.leader_store, seen.term)
+
+    def record_own(self, heartbeat: control.StoreHeartbeat, now_ms: int) -> None:
+        """Record a heartbeat that this store has sent, and forget what the directory has made obsolete."""
+        self.record(heartbeat, now_ms)
+        self._heartbeats.prune(self._state.directory)
 
     def record(self, heartbeat: control.StoreHeartbeat, now_ms: int) -> None:
         """Record a complete heartbeat. The leader of group 0 also proposes the new information in the heartbeat."""
@@ -119,13 +135,14 @@ class OwnLogs:
         self._processes: Final = processes
         self._log_opened: Final = wal.durable_position
 
-    def positions(self, node: NodeStatus) -> tuple[stores.LogExtent, ...]:
-        """The ends of the logs of this process and of the workers. Other stores compare these log positions to detect
-        a disk that was restored from an older image."""
+    def add_to_heartbeat(self, heartbeat: control.StoreHeartbeat, now_ms: int) -> control.StoreHeartbeat:
+        """Add the ends of the logs of this process and of the workers. Other stores compare these log positions to
+        detect a disk that was restored from an older image."""
         own = stores.LogExtent(self._log_opened, self._wal.durable_position)
-        reported = {worker.worker_id: worker.stats.wal_position for worker in node.workers}
+        reported = {worker.worker_id: worker.stats.wal_position for worker in heartbeat.node.workers}
         opened = enumerate(self._processes.logs_opened)
-        return own, *(stores.LogExtent(at, reported.get(WorkerId(worker), 0)) for worker, at in opened)
+        of_workers = (stores.LogExtent(at, reported.get(WorkerId(worker), 0)) for worker, at in opened)
+        return replace(heartbeat, logs=(own, *of_workers))
 
 
 class HeartbeatSender:
@@ -135,57 +152,26 @@ class HeartbeatSender:
         self,
         *,
         host: ReplicaHost,
-        machine: ControlMachine,
-        processes: Processes,
-        status: NodeStatusBoard,
-        heartbeats: Heartbeats,
-        round_trips: RoundTrips,
-        scheduler: SchedulerDriver,
-        access: AccessDriver,
-        usage: UsageBoard,
-        exchange: StatusExchange,
         incarnation: Incarnation,
-        stopwatch_us: Callable[[], int],
+        processes: Processes,
         addresses: Addresses,
-        founders: Founders,
-        repairs: Repairs,
         reporter: StatusReporter,
+        sources: Iterable[HeartbeatSource],
         delta: HeartbeatDelta,
         recorder: HeartbeatRecorder,
-        logs: OwnLogs,
-        found_stores: Callable[[], Sequence[control.StoreInfo]],
-        bound_address: tuple[StoreLocation, ...],
     ) -> None:
-        """Create the sender. The first heartbeat is due at once.
-
-        Args:
-            found_stores: returns the stores that have replied at the addresses of `--join`.
-            bound_address: where this store listens, if the topology lists other addresses for it; otherwise empty.
-        """
+        """Create the sender. The first heartbeat is due at once."""
         self._host: Final = host
-        self._machine: Final = machine
-        self._processes: Final = processes
-        self._status: Final = status
-        self._heartbeats: Final = heartbeats
-        self._round_trips: Final = round_trips
-        self._scheduler: Final = scheduler
-        self._access: Final = access
-        self._usage: Final = usage
-        self._exchange: Final = exchange
         self._incarnation: Final = incarnation
-        self._stopwatch_us: Final = stopwatch_us
+        self._processes: Final = processes
         self._addresses: Final = addresses
-        self._founders: Final = founders
-        self._repairs: Final = repairs
         self._reporter: Final = reporter
+        self._sources: Final = tuple(sources)
         self._delta: Final = delta
         self._recorder: Final = recorder
-        self._logs: Final = logs
-        self._found_stores: Final = found_stores
-        self._bound_address: Final = bound_address
         self._store_id: Final = StoreId(host.config.node.store_id)
         self._replica: Final = host.replicas[GROUP_ZERO]
-        self._changes: Final = ChangeDetector()
+
         self.has_news = False
         self._sent_ms = 0
         self._due_ms = 0
@@ -217,52 +203,24 @@ class HeartbeatSender:
 
     def _send(self, now_ms: int) -> None:
         """Send a store heartbeat to all other stores, and record it in this process as well."""
-        if not self._replica.not_leader().leader_store:
-            self._addresses.add_hints(map(StoreLocation, self._found_stores()), now_ms)
         self._sent_ms = now_ms
         self.has_news = False
-        directory = self._machine.state.directory
-        leaders_seen = self._status.leaders_seen(now_ms)
-        if not self._changes.unchanged("leaders", leaders_seen, directory.changes):
-            for seen in leaders_seen:
-                directory.note_leader(seen.region_id, seen.leader_store, seen.term)
-        own = next((info for info in self._processes.stores if info.id == self._store_id), None)
+        if not self._replica.not_leader().leader_store:
+            self._addresses.add_found(now_ms)
+        self._recorder.record_leaders_seen(now_ms)
+
+        own = next((store for store in self._processes.stores if store.id == self._store_id), None)
         if own is None:
             return
-        heartbeat = self._build(own, now_ms)
-        body = encode_body(self._delta.outgoing(heartbeat, now_ms))
-        frame = encode(Kind.STORE_HEARTBEAT, 0, GROUP_ZERO, body)
-        for info in self._processes.stores:
-            if info.id != self._store_id:
-                self._host.effects.to_store(info.id, frame)
-        self._recorder.record(heartbeat, now_ms)
-        self._heartbeats.prune(directory)
+        heartbeat = self._reporter.new_heartbeat(own, self._incarnation, now_ms)
+        for source in self._sources:
+            heartbeat = source.add_to_heartbeat(heartbeat, now_ms)
 
-    def _build(self, own: control.StoreInfo, now_ms: int) -> control.StoreHeartbeat:
-        node = self._reporter.node_status(now_ms)
-        sent_us = self._stopwatch_us()
-        return control.StoreHeartbeat(
-            own,
-            self._incarnation,
-            self._status.leads(now_ms),
-            node,
-            self._exchange.summary,
-            sent_us,
-            self._round_trips.echoes(sent_us),
-            self._round_trips.measured_us(),
-            self._status.loads(now_ms),
-            nonce=self._processes.nonce,
-            wall_ms=self._machine.wall_ms(),
-            start=self._processes.start,
-            locations=(*self._bound_address, *self._addresses.unregistered()),
-            logs=self._logs.positions(node),
-            added_learners=self._scheduler.learners.all(),
-            labels=labels_of(self._host.config),
-            access_revision=self._access.revision,
-            founding=self._founders.report(self._processes.stores, now_ms),
-            role_rates=self._usage.own_rates(now_ms),
-            repairs=self._repairs.needs,
-        )
+        frame = encode(Kind.STORE_HEARTBEAT, 0, GROUP_ZERO, encode_body(self._delta.outgoing(heartbeat, now_ms)))
+        for store in self._processes.stores:
+            if store.id != self._store_id:
+                self._host.effects.to_store(store.id, frame)
+        self._recorder.record_own(heartbeat, now_ms)
 
 
 class HeartbeatReceiver:
@@ -308,6 +266,12 @@ class HeartbeatReceiver:
         self._update_connections: Final = update_connections
         self._store_id: Final = StoreId(host.config.node.store_id)
 
+    def add_to_heartbeat(self, heartbeat: control.StoreHeartbeat, now_ms: int) -> control.StoreHeartbeat:
+        """Echo the received heartbeats, so that their senders can measure round trips, and report the own results."""
+        sent_us = self._stopwatch_us()
+        round_trips = self._round_trips
+        return replace(heartbeat, sent_us=sent_us, echoes=round_trips.echoes(sent_us), rtt_us=round_trips.measured_us())
+
     def receive(self, frame: Frame, key: bytes, now_ms: int) -> None:
         """Handle a heartbeat that the router has accepted."""
         heartbeat = self._decode(frame, key)
@@ -322,7 +286,7 @@ class HeartbeatReceiver:
         if status is RunStatus.REFUSED:
             return
         if status is not RunStatus.ACCEPTED and registered is not None:
-            heartbeat = msgspec.structs.replace(heartbeat, store=registered, start=stores.StoreStart())
+            heartbeat = replace(heartbeat, store=registered, start=stores.StoreStart())
         if self._store_membership.received_from(heartbeat.store, self._host.effects, now_ms):
             self._update_connections()
         if self._store_lifecycle.is_gone(heartbeat.store.id):
@@ -352,7 +316,7 @@ class HeartbeatReceiver:
         the announced ones."""
         heartbeat = _store_heartbeat.decode(frame.body)
         store = authenticated(heartbeat.store, key.decode(), self._state.stores())
-        return heartbeat if store is heartbeat.store else msgspec.structs.replace(heartbeat, store=store)
+        return heartbeat if store is heartbeat.store else replace(heartbeat, store=store)
 
     def _observe_run(self, heartbeat: control.StoreHeartbeat, now_ms: int) -> RunStatus:
         """Decide whether the sender is the valid process of its store, and not a copy. Use the addresses of a valid

@@ -27,10 +27,12 @@ from nokv.control.voters import GroupZeroMembers, cause_of, next_steps, spread_v
 from nokv.events.attempts import Attempt, Attempts
 from nokv.events.journal import Journal
 from nokv.events.regions import MEMBERS
+from nokv.manifest.client_handlers import ClientCall, Handler, Handlers, Proposal
 from nokv.manifest.stores.labels import StoreLabels
 from nokv.manifest.stores.runs import Runs
 from nokv.proto import errors
 from nokv.proto.control import ControlCommand, PutStore, StoreHeartbeat
+from nokv.proto.frame import Kind
 from nokv.proto.ids import ClusterId, StoreId
 from nokv.proto.region import PeerRole, Region
 from nokv.proto.replication.region_changes import PeerChange
@@ -82,6 +84,7 @@ class StoreLifecycle:
         state: ControlState,
         replica: Replica,
         heartbeats: Heartbeats,
+        runs: Runs,
         journal: Journal,
         *,
         now_ms: int,
@@ -96,6 +99,7 @@ class StoreLifecycle:
         self._state: Final = state
         self._replica: Final = replica
         self._heartbeats: Final = heartbeats
+        self._runs: Final = runs
         self._labels: Final = StoreLabels(state, heartbeats)
         self._since_ms: Final = now_ms
         self._may_join: Final = may_join
@@ -108,14 +112,18 @@ class StoreLifecycle:
 
     # ---- requests --------------------------------------------------------------------------------------------------
 
-    def command(
-        self, request: JoinRequest | DecommissionRequest, now_ms: int
-    ) -> RegisterStore | ChangeStore | errors.ErrorDetail:
-        """Validate a request. Return the command to propose, or an error."""
+    def client_handlers(self) -> Handlers:
+        """See Service."""
+        return {
+            Kind.JOIN: Handler(JoinRequest, self._join),
+            Kind.DECOMMISSION: Handler(DecommissionRequest, self._decommission),
+            Kind.READMIT_STORE: Handler(ReadmitRequest, self._readmit),
+            Kind.STORE_LIST: Handler(StoresRequest, self._list_stores),
+        }
+
+    def _join(self, _call: ClientCall, request: JoinRequest) -> Proposal | errors.ErrorDetail:
         if not self._replica.leads:
             return self._replica.not_leader()
-        if isinstance(request, DecommissionRequest):
-            return self._decommission(request, now_ms)
         if request.cluster_id not in (0, self._cluster_id):
             return errors.ClusterMismatch(ours=self._cluster_id, theirs=request.cluster_id)
         if request.store.id > STORE_ID_MAX:
@@ -128,20 +136,23 @@ class StoreLifecycle:
             return errors.StoreRefused(
                 request.store.id, StoreRefusalReason.KEY_NOT_LISTED, KEY_NOT_LISTED.format(key=key)
             )
-        return RegisterStore(request.store, request.nonce, request.known_format)
+        return Proposal(RegisterStore(request.store, request.nonce, request.known_format))
 
     def _known_formats(self) -> dict[StoreId, int]:
         seen = {info.id: self._heartbeats.store(info.id) for info in self._state.stores()}
         return {store_id: one.heartbeat.node.formats.highest for store_id, one in seen.items() if one is not None}
 
-    def _decommission(self, request: DecommissionRequest, now_ms: int) -> ChangeStore | errors.ErrorDetail:
+    def _decommission(self, call: ClientCall, request: DecommissionRequest) -> Proposal | errors.ErrorDetail:
+        if not self._replica.leads:
+            return self._replica.not_leader()
         store_id = request.store_id
         record = self._state.store_record(request.store_id)
         if request.cancel:
-            return ChangeStore(store_id, StoreEvent.CANCEL)
+            return Proposal(ChangeStore(store_id, StoreEvent.CANCEL))
+
         if record is not None and record.state is StoreState.UP and not request.forced:
             others = [info.id for info in self._state.stores() if info.id != store_id]
-            alive = frozenset(other for other in others if self._is_alive(other, now_ms))
+            alive = frozenset(other for other in others if self._is_alive(other, call.now_ms))
             receivers = frozenset(other for other in alive if self._state_of(other) is StoreState.UP)
             leaving = frozenset(other for other in others if self._state_of(other) is not StoreState.UP)
             directory = tuple(self._state.directory)
@@ -150,7 +161,7 @@ class StoreLifecycle:
             refused = decommission_fault(store_id, directory, group_zero, context)
             if refused is not None and not self._only_surplus_is_lost(refused, len(receivers)):
                 return refused
-        return ChangeStore(store_id, StoreEvent.DECOMMISSION, request.forced)
+        return Proposal(ChangeStore(store_id, StoreEvent.DECOMMISSION, request.forced))
 
     def _only_surplus_is_lost(self, refused: errors.StoreRefused, receivers: int) -> bool:
         """Whether a store may leave despite the refusal TOO_FEW_STORES, because enough stores remain for
@@ -158,8 +169,8 @@ class StoreLifecycle:
         wanted = self.settings.replicas
         return refused.code == StoreRefusalReason.TOO_FEW_STORES and 0 < wanted <= receivers
 
-    def readmit(
-        self, request: ReadmitRequest, runs: Runs, now_ms: int
+    def _readmit(
+        self, call: ClientCall, request: ReadmitRequest
     ) -> ReadmitReply | errors.NotLeader | errors.StoreRefused:
         """Whether a store whose disk was rolled back may start again: only when no Raft group relies on its old votes
         any more."""
@@ -176,7 +187,7 @@ class StoreLifecycle:
         outdated = outdated_fault(store_id, known=request.known_format, cluster=self._state.data_format)
         if outdated is not None:
             return outdated
-        is_copy = runs.is_copy(store_id, request.token, now_ms)
+        is_copy = self._runs.is_copy(store_id, request.token, call.now_ms)
         if is_copy is None:
             return ReadmitReply(record.start.count, "another node may run with the same data")
         if is_copy:
@@ -197,7 +208,7 @@ class StoreLifecycle:
         in_group_zero = self._replica.region.peer_on(store_id)
         return "the store's replica of the control plane must be removed" if in_group_zero else ""
 
-    def list_stores(self, request: StoresRequest, now_ms: int) -> StoresReply | errors.ErrorDetail:
+    def _list_stores(self, call: ClientCall, request: StoresRequest) -> StoresReply | errors.ErrorDetail:
         """List all stores as this leader sees them. A follower answers only if the request allows it."""
         if not self._replica.leads and not request.any_store:
             return self._replica.not_leader()
@@ -206,7 +217,7 @@ class StoreLifecycle:
             for store_id, record in self._state.store_records().items()
             if request.include_removed or record.state is not StoreState.TOMBSTONE
         ]
-        return StoresReply(tuple(self._view(store_id, now_ms) for store_id in shown))
+        return StoresReply(tuple(self._view(store_id, call.now_ms) for store_id in shown))
 
     def _view(self, store_id: StoreId, now_ms: int) -> StoreView:
         info = self._state.store(store_id) or StoreInfo(store_id, "", "")
@@ -244,23 +255,34 @@ class StoreLifecycle:
             return f"the disk was rolled back: {self._replicas_in_use(store_id) or 'the node may start again'}"
         if state not in (StoreState.LEAVING, StoreState.OFFLINE):
             return ""
-        if not here and state is StoreState.LEAVING:
+        if here:
+            return self._moves_waiting_reason(here, now_ms)
+        if state is StoreState.LEAVING:
             return "the control plane is recording that the store is empty"
-        if not here:
-            return "the end of the node's process" if self._is_alive(store_id, now_ms) else "removal from the registry"
-        alive = {other.id for other in self._state.stores() if self._is_alive(other.id, now_ms)}
-        if stuck := sum(not has_quorum(region, alive) for region in here):
+        return "the end of the node's process" if self._is_alive(store_id, now_ms) else "removal from the registry"
+
+    def _moves_waiting_reason(self, regions: list[Region], now_ms: int) -> str:
+        """Why these regions still have replicas on a leaving store."""
+        alive = {store.id for store in self._state.stores() if self._is_alive(store.id, now_ms)}
+        if stuck := sum(not has_quorum(region, alive) for region in regions):
             return f"{stuck} regions have no majority: start their nodes; if they are lost for good: {RECOVER_REMEDY}"
-        regions = ", ".join(str(region.id) for region in here[:3]) + (", ..." if len(here) > 3 else "")
-        text = f"{len(here)} replicas must be moved (regions {regions})"
+
+        examples = ", ".join(str(region.id) for region in regions[:3]) + (", ..." if len(regions) > 3 else "")
+        text = f"{len(regions)} replicas must be moved (regions {examples})"
         if not self.settings.repair:
             return f"{text}; schedule.repair is off, so move the replicas by hand"
-        receivers = [other.id for other in self._state.stores() if self._state_of(other.id) is StoreState.UP]
-        reports = filter(None, map(self._heartbeats.store, receivers))
-        kept_bytes = kept_bytes_of(one.stats for seen in reports for one in seen.heartbeat.node.workers)
-        if receivers and all(0 <= self._free_bytes(receiver) < kept_bytes for receiver in receivers):
-            return f"{text}, and no other store has {kept_bytes >> 20:,} MiB of free disk space"
+        if (needed_bytes := self._space_that_no_receiver_has()) is not None:
+            return f"{text}, and no other store has {needed_bytes >> 20:,} MiB of free disk space"
         return text
+
+    def _space_that_no_receiver_has(self) -> int | None:
+        """The free bytes that a store needs to receive replicas, if all stores that stay have less. Otherwise None."""
+        receivers = [store.id for store in self._state.stores() if self._state_of(store.id) is StoreState.UP]
+        reports = filter(None, map(self._heartbeats.store, receivers))
+        needed_bytes = kept_bytes_of(worker.stats for seen in reports for worker in seen.heartbeat.node.workers)
+        if receivers and all(0 <= self._free_bytes(receiver) < needed_bytes for receiver in receivers):
+            return needed_bytes
+        return None
 
     # ---- steps of the leader ---------------------------------------------------------------------------------------
 

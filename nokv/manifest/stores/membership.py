@@ -14,6 +14,7 @@ runs.py).
 from typing import Final
 
 from msgspec import structs
+from msgspec.structs import replace
 
 from nokv.control.state import ControlState
 from nokv.manifest.identity import LostDataError, OutdatedDataError, retire
@@ -104,6 +105,10 @@ class StoreMembership:
         stores = self._processes.stores
         extra_stores = tuple(info for _id, (info, _until) in sorted(self._extra_stores.items()))
         return Stores((*stores, *extra_stores), self._processes.blocked)
+
+    def add_to_heartbeat(self, heartbeat: StoreHeartbeat, now_ms: int) -> StoreHeartbeat:
+        """See HeartbeatSource."""
+        return replace(heartbeat, founding=self._founders.report(self._processes.stores, now_ms))
 
     def received_from(self, store: StoreInfo, effects: Effects, now_ms: int) -> bool:
         """Handle a heartbeat of a store. Returns whether a new connection is needed to answer it.

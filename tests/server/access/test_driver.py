@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from nokv.access.policy import record_changes
 from nokv.control.safe_point import SafePoint
 from nokv.events.journal import Journal
-from nokv.manifest.group_zero.access import BEHIND_MS, HOLD_AGE_MS_MAX, HOLDS_MAX, AccessDriver
+from nokv.manifest.group_zero.access import BEHIND_MS, HOLD_AGE_MS_MAX, HOLDS_MAX, AccessDriver, own_hold
 from nokv.proto.access import AccessChange, AddRole, AddUser, Freshness, Role, SwitchAccess, User
 from nokv.proto.control import HoldSafePointRequest, StatusReply
 from nokv.proto.errors import InvalidArgument, LimitExceeded, NotLeader
@@ -49,7 +49,13 @@ class Follower:
         )
         heartbeats: Any = SimpleNamespace(store=self._seen)
         self.driver = AccessDriver(
-            self.state, self.replica, heartbeats, Journal(), has_curve=has_curve, is_allowed_client=allowed.__contains__
+            self.state,
+            self.replica,
+            heartbeats,
+            Journal(),
+            role_usage=dict,
+            has_curve=has_curve,
+            is_allowed_client=allowed.__contains__,
         )
 
     def _seen(self, _store_id: StoreId) -> object:
@@ -135,7 +141,7 @@ def test_a_user_holds_neither_very_old_timestamps_nor_all_holds() -> None:
     node = Follower(*SETUP, SwitchAccess(True))
 
     def hold(key: str, name: str, ts: int) -> Any:
-        return node.driver.own_hold(address_of(key), HoldSafePointRequest(name, Ts(ts), 1000))
+        return own_hold(node.state, node.driver.caller(address_of(key)), HoldSafePointRequest(name, Ts(ts), 1000))
 
     too_old = NOW - ts_of(HOLD_AGE_MS_MAX + 1)
     assert isinstance(hold(APP, "old", too_old), LimitExceeded)

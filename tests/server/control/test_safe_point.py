@@ -270,7 +270,7 @@ def test_the_safe_point_for_the_quota_of_a_role_passes_only_the_holds_of_others(
 @pytest.mark.parametrize(("data_format", "owner"), [(4, ("", "")), (5, ("ada", "export"))])
 def test_a_hold_gets_its_owner_only_if_all_replicas_store_it(data_format: int, owner: tuple[str, str]) -> None:
     state, oracle = SimpleNamespace(data_format=data_format, tso_ahead=9), SimpleNamespace(leading=True, clock_ms=0)
-    driver = SafePointDriver(GcSection(), 1, 1, state, oracle, workers=1)
+    driver = SafePointDriver(GcSection(), 1, 1, state, oracle, SimpleNamespace(leads=True), workers=1)
 
     safe_point, _reply = SafePoint().held(driver.hold(HoldSafePointRequest("a", 5, 1000, "export"), "ada"))
 

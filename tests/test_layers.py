@@ -237,6 +237,7 @@ PURE = [
     "workers.compaction.policy",
     "workers.base.disk_reserve",
     "workers.base.effects",
+    "workers.base.pending_request",
     "workers.fairness",
     "workers.gc.collector",
     "workers.state.garbage_map",

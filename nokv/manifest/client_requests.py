@@ -22,6 +22,7 @@ from nokv.proto.access import RIGHTS_UNKNOWN
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO
 from nokv.proto.replication.cluster_records import RECORDS_FORMAT, ChangeRecords, RecordsChanged
+from nokv.workers.base.pending_request import PendingRequest
 from nokv.workers.replica.proposals import Waiter
 from nokv.workers.replica_host import ReplicaHost
 
@@ -60,7 +61,7 @@ class ClientReplies:
 
     def track(self, address: bytes, frame: Frame) -> None:
         """Record that an admitted request waits for its reply."""
-        self._host.pending[address, frame.request_id] = (frame.kind, self._host.meter.now_us, frame.trace, 1)
+        self._host.pending[address, frame.request_id] = PendingRequest(frame.kind, self._host.meter.now_us, frame.trace)
 
     def propose(self, address: bytes, frame: Frame, command: control.ControlCommand, now_ms: int) -> bool:
         """Propose a command whose result is the reply to a request. Returns False if the request was refused instead.

@@ -53,6 +53,7 @@ from nokv.proto.kv import (
 from nokv.proto.region import KEY_BYTES_MAX, Region
 from nokv.proto.replication import memory
 from nokv.storage.engine import Reader
+from nokv.workers.base.pending_request import PendingRequest
 from nokv.workers.fairness.costs import SMALL_COST_MAX
 from nokv.workers.fairness.reply_budget import Allowance
 from nokv.workers.gc.lock_cleanup import sparing_large_commits
@@ -251,7 +252,7 @@ class Admission:
             return refusal
 
         calls = footprint.calls
-        host.pending[address, frame.request_id] = (frame.kind, arrived_us, frame.trace, calls)
+        host.pending[address, frame.request_id] = PendingRequest(frame.kind, arrived_us, frame.trace, calls)
         self._meter.requests += calls
         self._meter.reads += calls
         replica.traffic.reads += calls
@@ -351,7 +352,7 @@ class Admission:
             self._timestamps.request_timestamps(replica)
 
         calls = write.footprint.calls
-        self._host.pending[write.address, frame.request_id] = (frame.kind, arrived_us, frame.trace, calls)
+        self._host.pending[write.address, frame.request_id] = PendingRequest(frame.kind, arrived_us, frame.trace, calls)
         self._meter.requests += calls
         self._meter.writes += calls
         replica.traffic.writes += calls

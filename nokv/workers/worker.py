@@ -37,7 +37,7 @@ from nokv.proto.frame import DECODE_ERRORS, VERSION, Frame, FrameError, Kind, en
 from nokv.proto.ids import ClusterId, Incarnation, RegionId, StoreId, WorkerId
 from nokv.proto.kv import PLAIN_KINDS, REQUEST_DECODERS
 from nokv.proto.placement.compaction import decode_request
-from nokv.proto.placement.repairs import Action, decode_damage_order
+from nokv.proto.placement.repairs import Action, DamageOrder, decode_damage_order
 from nokv.proto.replication import scrub
 from nokv.proto.replication.link import (
     FROM_CLIENT,
@@ -600,16 +600,7 @@ class Worker:
         elif frame.kind == Kind.PEER_REMOVED:
             self._receive_removal(frame)
         elif frame.kind == Kind.DAMAGE:
-            order = decode_damage_order(frame.body)
-            if (
-                order.incarnation == self._incarnation
-                and order.action is Action.WAIT
-                and self.state.findings.is_damaged
-            ):
-                # End this process. The next process keeps the damaged files closed (damage/quarantine.py).
-                self.stopped = True
-            elif order.incarnation == self._incarnation and order.action is Action.CLOSE:
-                self.stopped = self.offers_files = True
+            self._follow_damage_order(decode_damage_order(frame.body))
         elif frame.kind == Kind.COMPACTION:
             report = self.compactions.receive(decode_request(frame.body))
             self.host.effects.local.append((TO_MANIFEST, encode(Kind.COMPACTION, 0, 0, encode_body(report))))
@@ -638,6 +629,15 @@ class Worker:
         self.sizes.roles.set_safe_points(safe_points)
         self.old_versions.collect(safe_points.collect_ts)
         self._reports.manifest_heard(safe_points.incarnation)
+
+    def _follow_damage_order(self, order: DamageOrder) -> None:
+        if order.incarnation != self._incarnation:
+            return
+        if order.action is Action.WAIT and self.state.findings.is_damaged:
+            # End this process. The next process keeps the damaged files closed (damage/quarantine.py).
+            self.stopped = True
+        elif order.action is Action.CLOSE:
+            self.stopped = self.offers_files = True
 
     def _follow_access(self) -> None:
         if self.stores.records.revision != self.users.policy.revision:

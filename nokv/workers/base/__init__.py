@@ -1,6 +1,7 @@
 """What all parts of a worker use. These modules know nothing about replicas.
 
 effects          the messages and replies that a pass returns to the loop
+pending_request  the record of a request that has no reply yet
 checkpoint       the phases of a checkpoint
 jobs             when background work takes part in a pass
 pacing           how background work yields to requests

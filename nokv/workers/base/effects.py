@@ -13,13 +13,10 @@ from nokv.proto.region import Region
 from nokv.proto.replication.group_heartbeats import GroupMessage
 from nokv.proto.replication.link import TO_MANIFEST
 from nokv.workers.base.meter import Ended, outcome_of
+from nokv.workers.base.pending_request import PendingRequest
 
-Pending = dict[tuple[bytes, int], tuple[int, int, int, int]]
-"""The admitted requests without a reply, by client address and request id.
-
-Each value has the kind of the request, its time of arrival (`Meter.now_us`), its trace id, and the number of calls that
-the client has combined in the request.
-"""
+Pending = dict[tuple[bytes, int], PendingRequest]
+"""The admitted requests without a reply, by client address and request id."""
 
 
 class Effects:
@@ -47,9 +44,9 @@ class Effects:
         """Send the only reply to an admitted request. An empty address means that the client already has a reply."""
         if not address:
             return
-        began = self.pending.pop((address, request_id), None)
-        if began is not None:
-            self.answered.append((began, outcome_of(frame), request_id, address))
+        request = self.pending.pop((address, request_id), None)
+        if request is not None:
+            self.answered.append((request, outcome_of(frame), request_id, address))
         frames = self.replies.get(address)
         if frames is None:
             self.replies[address] = [frame]

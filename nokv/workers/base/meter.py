@@ -35,6 +35,7 @@ from nokv.status.process_status import OK_OUTCOME, DialMetrics, OpMetrics
 from nokv.status.registry import Registry
 from nokv.storage.engine import ColumnFamily, Engine
 from nokv.storage.keys import encode_key
+from nokv.workers.base.pending_request import PendingRequest
 
 KIND_AT: Final = 3
 """Position of the kind in a frame (see nokv.proto.frame)."""
@@ -43,8 +44,8 @@ TAG_AT: Final = HEADER_BYTES + 1
 one byte."""
 _ERROR: Final = int(Kind.ERROR)
 
-Ended = tuple[tuple[int, int, int, int], int, int, bytes]
-"""An answered request: its value from `effects.Pending`, its outcome, its id and the address of its client."""
+Ended = tuple[PendingRequest, int, int, bytes]
+"""An answered request, its outcome, its id and the address of its client."""
 
 SLOW_KEPT_MAX: Final = 16
 """Maximum number of slow requests that are logged per second. Further slow requests are only counted, because logging
@@ -175,7 +176,10 @@ class Meter(Registry):
         outcomes = self.outcomes
         latencies = self.latencies
         slow_us = self.slow_us
-        for (kind, arrived_us, trace, calls), outcome, request_id, client in ended:
+        for request, outcome, request_id, client in ended:
+            kind = request.kind
+            calls = request.calls
+            arrived_us = request.arrived_us
             latency = latencies.get(kind)
             if latency is None:
                 latency = latencies[kind] = Latency()
@@ -187,7 +191,7 @@ class Meter(Registry):
             if us >= slow_us and kind != Kind.CHANGE_PEERS:  # that request waits for a new replica to catch up
                 self.slow += 1
                 if len(self._slow_ones) < SLOW_KEPT_MAX:
-                    self._slow_ones.append(SlowRequest(kind, outcome, us, request_id, client, trace))
+                    self._slow_ones.append(SlowRequest(kind, outcome, us, request_id, client, request.trace))
 
     def take_slow(self) -> "list[SlowRequest]":
         """Return the slow requests since the last call, at most SLOW_KEPT_MAX."""

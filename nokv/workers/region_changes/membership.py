@@ -50,6 +50,7 @@ from nokv.raft.peers.progress import Flow
 from nokv.region.membership import Fault, change_fault, quorum_fault, remaining_changes, takes_vote_of, with_changes
 from nokv.workers.base.disk_reserve import DiskReserve
 from nokv.workers.base.effects import Effects, ask_control_plane
+from nokv.workers.base.pending_request import PendingRequest
 from nokv.workers.region_changes.causes import (
     describe_changes,
     describe_members,
@@ -185,7 +186,7 @@ class MembershipChanges:
         if not remaining_changes(replica.region, request.changes) and (request.changes or not replica.region.joint):
             effects.reply_untracked(address, reply_frame(ChangePeersReply(replica.region), frame.request_id, region_id))
             return
-        effects.pending[address, frame.request_id] = (frame.kind, now_us, frame.trace, 1)
+        effects.pending[address, frame.request_id] = PendingRequest(frame.kind, now_us, frame.trace)
         waiter = Waiter(address, frame.request_id, now_ms + min(frame.deadline_ms, WAIT_MS_MAX + OUTCOME_MS_MAX))
         propose_until_ms = min(now_ms + WAIT_MS_MAX, waiter.deadline_ms)
         attempt = self._begin(address, region_id, request, now_ms)

@@ -34,6 +34,7 @@ from nokv.proto.replication.region_changes import (
 from nokv.region.merge import fault_passes, merge_fault
 from nokv.workers.base.effects import Effects
 from nokv.workers.base.jobs import Job
+from nokv.workers.base.pending_request import PendingRequest
 from nokv.workers.region_changes.causes import is_redirect, refusal_cause, request_cause
 from nokv.workers.replica.proposals import Waiter
 from nokv.workers.replica.reads import reply_frame
@@ -156,7 +157,7 @@ class MergeRequests(Job):
             refuse(address, frame, refusal, effects)
             return
         assert source is not None
-        effects.pending[address, frame.request_id] = (frame.kind, now_us, frame.trace, 1)
+        effects.pending[address, frame.request_id] = PendingRequest(frame.kind, now_us, frame.trace)
         waiter = Waiter(address, frame.request_id, now_ms + min(frame.deadline_ms, MERGE_MS_MAX))
         self._rounds += 1
         attempt = self._begin(address, region_id, request, now_ms)

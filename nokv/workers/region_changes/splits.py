@@ -34,6 +34,7 @@ from nokv.proto.replication.region_changes import (
 from nokv.region.split import ids_needed, split_fault
 from nokv.workers.base.effects import Effects, ask_control_plane
 from nokv.workers.base.jobs import Job, Jobs
+from nokv.workers.base.pending_request import PendingRequest
 from nokv.workers.region_changes.causes import describe_keys, is_redirect, refusal_cause, request_cause
 from nokv.workers.replica.proposals import Waiter
 from nokv.workers.replica.reads import reply_frame
@@ -103,7 +104,7 @@ class Splits(Job):
         if not new_borders(request, replica.region) and not fixes_start(request, replica.region):
             effects.reply_untracked(address, reply_frame(SplitReply((replica.region,)), frame.request_id, region_id))
             return
-        effects.pending[address, frame.request_id] = (frame.kind, now_us, frame.trace, 1)
+        effects.pending[address, frame.request_id] = PendingRequest(frame.kind, now_us, frame.trace)
         deadline_ms = now_ms + min(frame.deadline_ms, replica.config.limits.command_timeout_ms)
         waiter = Waiter(address, frame.request_id, deadline_ms)
         pending = _PendingSplit(waiter, request, replica, self._begin(address, region_id, request, now_ms))

@@ -222,7 +222,7 @@ class _RegionQueues:
         reservation.outlasts_writes = body.outlasts_writes
         self._readers.pop(place, None)
         pending = effects.pending.items() if body.strict else ()
-        reservation.earlier = [write for write, (kind, *_) in pending if kind in _PREWRITES]
+        reservation.earlier = [write for write, admitted in pending if admitted.kind in _PREWRITES]
         reservation.earlier_until_ms = now_ms + LOCK_REPORT_MS
 
     def _withdraw(self, reservation: _Reservation, effects: Effects) -> None:

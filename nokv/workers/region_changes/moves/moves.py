@@ -562,9 +562,9 @@ class WorkerMoves(Job):
         return all(self._delete_run(records) for records in self._delete_pace.runs(DELETED_RECORDS_MAX))
 
     def _may_delete_more(self) -> bool:
-        has_space = (
-            not self._state.is_full_or_damaged and self._engine.dirty_bytes() < self._config.storage.checkpoint_bytes
-        )
+        if self._state.is_full_or_damaged:
+            return False
+        has_space = self._engine.dirty_bytes() < self._config.storage.checkpoint_bytes
         return has_space and self._delete_pace.has_time_left()
 
     def _delete_run(self, records: int) -> bool:

@@ -7,6 +7,7 @@ from nokv.proto.ids import RegionId
 from nokv.status.process_status import OUTCOMES
 from nokv.workers.base.effects import Effects
 from nokv.workers.base.meter import CONFLICTS, SLOW_KEPT_MAX, Meter, outcome_of
+from nokv.workers.base.pending_request import PendingRequest
 
 
 def test_the_outcome_is_read_from_the_reply_frame() -> None:
@@ -30,7 +31,9 @@ def test_each_outcome_has_its_own_name() -> None:
 
 def test_a_request_is_counted_once_with_the_time_it_took() -> None:
     meter = Meter()
-    effects = Effects({(b"Cx", 1): (Kind.KV_GET, 1000, 0, 1), (b"Cx", 2): (Kind.KV_GET, 3000, 0, 1)})
+    effects = Effects(
+        {(b"Cx", 1): PendingRequest(Kind.KV_GET, 1000, 0, 1), (b"Cx", 2): PendingRequest(Kind.KV_GET, 3000, 0, 1)}
+    )
     reply = encode(Kind.OK, 1, 1)
     effects.reply(b"Cx", 1, reply)
     effects.reply(b"Cx", 1, reply)
@@ -43,7 +46,7 @@ def test_a_request_is_counted_once_with_the_time_it_took() -> None:
 
 def test_a_request_with_several_calls_counts_as_that_many() -> None:
     meter = Meter()
-    meter.half_done([((Kind.KV_ONE_PHASE, 1000, 0, 64), 0, 1, b"Cx")], 5000)
+    meter.half_done([(PendingRequest(Kind.KV_ONE_PHASE, 1000, 0, 64), 0, 1, b"Cx")], 5000)
     (op,) = meter.ops()
     assert (op.outcomes, op.latency.sum_us, op.latency.count) == ({0: 64}, 64 * 4000, 64)
 
@@ -70,9 +73,11 @@ def test_apply_time_includes_only_passes_that_applied_entries() -> None:
 def test_slow_requests_are_recorded_up_to_a_limit_and_counted_beyond_it() -> None:
     meter = Meter()
     meter.slow_us = 1000
-    meter.half_done([((Kind.KV_GET, 0, 50 + at, 1), 0, at, b"Cx") for at in range(SLOW_KEPT_MAX + 5)], 1000)
-    meter.half_done([((Kind.KV_GET, 1000, 1, 1), 0, 99, b"Cx")], 1999)
-    meter.half_done([((Kind.CHANGE_PEERS, 0, 1, 1), 0, 99, b"Cx")], 1999)  # it is expected to wait
+    meter.half_done(
+        [(PendingRequest(Kind.KV_GET, 0, 50 + at, 1), 0, at, b"Cx") for at in range(SLOW_KEPT_MAX + 5)], 1000
+    )
+    meter.half_done([(PendingRequest(Kind.KV_GET, 1000, 1, 1), 0, 99, b"Cx")], 1999)
+    meter.half_done([(PendingRequest(Kind.CHANGE_PEERS, 0, 1, 1), 0, 99, b"Cx")], 1999)  # it is expected to wait
     assert meter.slow == SLOW_KEPT_MAX + 5
     told = meter.take_slow()
     assert len(told) == SLOW_KEPT_MAX

@@ -223,6 +223,55 @@ def liveness_of(stores: Sequence[StoreInfo], answers: Answers) -> Liveness:
     return Liveness(tuple(replies), frozenset(alive), is_certain and bool(alive))
 
 
+class _Facts(Struct, frozen=True):
+    """The observations from which the state, the sentence and the problems of a cluster follow."""
+
+    rows: tuple[NodeRow, ...]
+    liveness: Liveness
+    routes: Sequence[RegionRoute]
+    unhealthy: UnhealthyRegions
+    reports: Sequence[ProblemRow]
+
+    @property
+    def nodes_down(self) -> int:
+        return sum(row.state == DOWN for row in self.rows)
+
+    @property
+    def nodes_unknown(self) -> int:
+        return sum(row.state == UNKNOWN for row in self.rows)
+
+    @property
+    def full_stores(self) -> list[int]:
+        return [row.store_id for row in self.rows if DISK_FULL in row.worker_states]
+
+    @property
+    def degraded_stores(self) -> list[int]:
+        """The stores that answer but lack a process, except those with a full disk."""
+        full = self.full_stores
+        return [row.store_id for row in self.rows if row.state in ("degraded", "starting") and row.store_id not in full]
+
+    @property
+    def lacks_control_leader(self) -> bool:
+        alive = self.liveness.alive
+        named = {row.store_id: row.control_leader for row in self.rows if row.answers or row.store_id not in alive}
+        return not has_control_leader(named)
+
+    @property
+    def lacks_majority(self) -> bool:
+        """Whether a region or the control plane has lost the majority of its voters."""
+        if self.unhealthy.without_quorum:
+            return True
+        return self.lacks_control_leader and self.nodes_down >= len(self.liveness.alive)
+
+    @property
+    def is_certain(self) -> bool:
+        """Whether a remedy may suggest removing nodes as lost."""
+        return self.liveness.is_certain and bool(self.routes)
+
+    def is_reported(self, *kinds: str) -> bool:
+        return any(problem.kind in kinds for problem in self.reports)
+
+
 def assess_health(
     stores: Sequence[StoreInfo],
     answers: Answers,
@@ -232,35 +281,63 @@ def assess_health(
     """Assess the health of the cluster of `stores`."""
     liveness = liveness_of(stores, answers)
     statuses = [reply for reply in liveness.replies if isinstance(reply, StatusReply)]
+    nodes = [status.node for status in statuses]
     layout = _newest_layout(statuses)
+    rows = _labelled_rows(stores, liveness, layout)
+    unhealthy = count(routes, liveness.alive)
+    reported = _reports(stores, answers)
+    reports = combine_reports(reported, {row.store_id: row.up_ms for row in rows if row.answers})
+    facts = _Facts(rows, liveness, routes, unhealthy, reports)
+
+    writing = _writing_stores(rows, reported)
+    survives = None
+    if layout is not None and routes:
+        voting = _voting_stores(writing, reported)
+        lossy = _lossy_stores(nodes)
+        survives = assess_survival(layout, unhealthy.placements, (store.id for store in stores), voting, lossy)
+
+    state = _state(facts)
+    is_raising = bool(routes) and is_being_raised([node.formats for node in nodes])
+    return ClusterHealth(
+        state=state,
+        sentence=_sentence(state, facts, survives),
+        nodes=rows,
+        regions=len(routes),
+        regions_without_quorum=unhealthy.without_quorum,
+        regions_without_leader=unhealthy.without_leader,
+        under_replicated=0 if state is HealthState.HEALTHY else unhealthy.under_replicated,
+        problems=_problems(state, facts),
+        ready=_serves_all_requests(facts) and len(writing) == len(rows) and not is_raising,
+        survives=survives,
+        data_format=format_state(nodes),
+        holds=tuple(map(described, blocking_holds(node.gc for node in nodes))),
+        scrub=scrub_age(nodes),
+        repairs=_recent_repairs(nodes),
+    )
+
+
+def _labelled_rows(stores: Sequence[StoreInfo], liveness: Liveness, layout: Layout | None) -> tuple[NodeRow, ...]:
     labels = {} if layout is None else layout.labels
-    rows = tuple(
+    return tuple(
         structs.replace(_row(store, reply), labels=labels.get(store.id, NO_LABELS).given())
         for store, reply in zip(stores, liveness.replies, strict=True)
     )
-    found = count(routes, liveness.alive)
-    reported = _reports(stores, answers)
+
+
+def _writing_stores(rows: Sequence[NodeRow], reported: Sequence[tuple[int, Problem]]) -> list[StoreId]:
+    """The stores that acknowledge writes."""
     impaired = {problem.store_id for _by, problem in reported if problem.kind in PREVENTS_WRITES}
-    writing = [StoreId(row.store_id) for row in rows if row.state == "up" and row.store_id not in impaired]
-    survives = None
-    if layout is not None and routes:
-        stopped = {problem.store_id for _by, problem in reported if problem.kind == LOGS_DIFFER}
-        voting = [store_id for store_id in writing if store_id not in stopped]
-        lossy = [
-            reply.node.store_id for reply in statuses if any(one.stats.lossy_network for one in reply.node.workers)
-        ]
-        survives = assess_survival(layout, found.placements, (store.id for store in stores), voting, lossy)
-    health = _assess(rows, liveness, reported, routes, found, survives)
-    is_raising = bool(routes) and is_being_raised([reply.node.formats for reply in statuses])
-    return structs.replace(
-        health,
-        ready=health.ready and len(writing) == len(rows) and not is_raising,
-        survives=survives,
-        scrub=scrub_age(reply.node for reply in statuses),
-        repairs=_recent_repairs(reply.node for reply in statuses),
-        data_format=format_state([reply.node for reply in statuses]),
-        holds=tuple(map(described, blocking_holds(reply.node.gc for reply in statuses))),
-    )
+    return [StoreId(row.store_id) for row in rows if row.state == "up" and row.store_id not in impaired]
+
+
+def _voting_stores(writing: Sequence[StoreId], reported: Sequence[tuple[int, Problem]]) -> list[StoreId]:
+    """The writing stores that have not stopped a replica because its log differs."""
+    stopped = {problem.store_id for _by, problem in reported if problem.kind == LOGS_DIFFER}
+    return [store_id for store_id in writing if store_id not in stopped]
+
+
+def _lossy_stores(nodes: Iterable[NodeStatus]) -> list[StoreId]:
+    return [node.store_id for node in nodes if any(worker.stats.lossy_network for worker in node.workers)]
 
 
 def _recent_repairs(nodes: Iterable[NodeStatus]) -> tuple[RecentRepair, ...]:
@@ -283,76 +360,120 @@ def _newest_layout(replies: Iterable[StatusReply]) -> Layout | None:
     return structs.replace(layouts[-1], labels=labels) if layouts else None
 
 
-def _assess(
-    rows: tuple[NodeRow, ...],
-    liveness: Liveness,
-    reported: Sequence[tuple[int, Problem]],
-    routes: Sequence[RegionRoute],
-    found: UnhealthyRegions,
-    survives: Survival | None,
-) -> ClusterHealth:
-    alive = liveness.alive
-    is_certain = liveness.is_certain and bool(routes)
-    no_quorum = found.without_quorum
-    leaderless = found.without_leader
-    under = found.under_replicated
-    down, unknown = (sum(row.state == state for row in rows) for state in (DOWN, UNKNOWN))
-    named = {row.store_id: row.control_leader for row in rows if row.answers or row.store_id not in alive}
-    no_control_leader = not has_control_leader(named)
-    lacks_majority = no_quorum > 0 or (no_control_leader and down >= len(alive))
-    problems = [
-        _node_unasked(row, reply)
-        if isinstance(reply, Unasked)
-        else _node_down(row, is_certain=is_certain, lacks_majority=lacks_majority)
-        for row, reply in zip(rows, liveness.replies, strict=True)
-        if not row.answers
-    ]
-    counted = rows, len(routes), no_quorum, leaderless, under
-    if not alive:
-        verb = "could be asked" if unknown else "answers"
-        sentence = f"none of {len(rows)} nodes {verb}" if rows else "no node is known"
-        return ClusterHealth(HealthState.UNAVAILABLE, sentence, *counted, tuple(problems))
-    full = [row.store_id for row in rows if DISK_FULL in row.worker_states]
-    degraded = [row.store_id for row in rows if row.state in ("degraded", "starting") and row.store_id not in full]
+# ---- decisions ------------------------------------------------------------------------------------------------------
+
+
+def _state(facts: _Facts) -> HealthState:
+    if not facts.liveness.alive:
+        return HealthState.UNAVAILABLE
+    if _faults(facts) or facts.reports:
+        return HealthState.DEGRADED
+    return HealthState.HEALTHY
+
+
+def _serves_all_requests(facts: _Facts) -> bool:
+    return bool(facts.liveness.alive) and not _faults(facts) and not facts.is_reported(GATEWAY_DOWN, LOGS_DIFFER)
+
+
+def _some_writes_fail(facts: _Facts, *, has_majorities: bool) -> bool:
+    """`has_majorities` says that the nodes that acknowledge writes are a majority of every group."""
+    # `without_leader` includes the regions without a quorum.
+    if facts.lacks_control_leader or facts.unhealthy.without_leader:
+        return True
+
+    if facts.degraded_stores:
+        sound = facts.liveness.alive & {row.store_id for row in facts.rows if row.state in ("up", UNKNOWN)}
+        if count_unhealthy(facts.routes, sound).without_quorum:
+            return True
+
+    some_refuse = bool(facts.full_stores) or facts.is_reported(LOGS_DIFFER)
+    return some_refuse and not has_majorities
+
+
+def _problems(state: HealthState, facts: _Facts) -> tuple[ProblemRow, ...]:
+    silent = _silent_nodes(facts)
+    if state is HealthState.UNAVAILABLE:
+        return tuple(silent)
+
+    unhealthy = facts.unhealthy
+    degraded = facts.degraded_stores
+    inferred = silent + [_degraded_node(row) for row in facts.rows if row.store_id in degraded]
+    inferred += [_disk_full(store_id) for store_id in facts.full_stores]
+    if facts.lacks_control_leader:
+        inferred.append(_no_control_leader(is_certain=facts.is_certain and facts.nodes_down > 0))
+    if unhealthy.without_leader:
+        inferred.append(_leaderless(unhealthy.without_leader, unhealthy.without_quorum, is_certain=facts.is_certain))
+
+    unexplained = [problem for problem in inferred if not _has_reported_cause(problem, facts.reports)]
+    return (*facts.reports, *unexplained)
+
+
+def _silent_nodes(facts: _Facts) -> list[ProblemRow]:
+    """A problem for each node that has sent no status."""
+    problems = []
+    for row, reply in zip(facts.rows, facts.liveness.replies, strict=True):
+        if isinstance(reply, Unasked):
+            problems.append(_node_unasked(row, reply))
+        elif not row.answers:
+            problems.append(_node_down(row, is_certain=facts.is_certain, lacks_majority=facts.lacks_majority))
+    return problems
+
+
+# ---- the sentence ---------------------------------------------------------------------------------------------------
+
+
+def _sentence(state: HealthState, facts: _Facts, survives: Survival | None) -> str:
+    nodes = len(facts.rows)
+    if not nodes:
+        return "no node is known"
+    if state is HealthState.UNAVAILABLE:
+        return f"none of {nodes} nodes {'could be asked' if facts.nodes_unknown else 'answers'}"
+    if state is HealthState.HEALTHY:
+        return f"{_counted(nodes, 'node')} up, {_counted(len(facts.routes), 'region')}, all with a leader"
+    return "; ".join([*_faults(facts), *_first_causes(facts.reports), _effect_on_writes(facts, survives)])
+
+
+def _faults(facts: _Facts) -> list[str]:
+    """The faults that follow from the states of the nodes and regions, without the reported problems."""
     faults = []
-    if down:
-        faults.append(f"{down} of {len(rows)} nodes down")
-    if unknown:
-        faults.append(f"{unknown} of {len(rows)} nodes could not be asked")
-    if degraded:
-        faults.append(f"node {', '.join(map(str, degraded))} without all of its processes")
-        problems += [_degraded_node(row) for row in rows if row.store_id in degraded]
-    if full:
-        faults.append(f"node {', '.join(map(str, full))} takes no writes: its disk is full")
-        problems += [_disk_full(store_id) for store_id in full]
-    if no_control_leader:
+    if facts.nodes_down:
+        faults.append(f"{facts.nodes_down} of {len(facts.rows)} nodes down")
+    if facts.nodes_unknown:
+        faults.append(f"{facts.nodes_unknown} of {len(facts.rows)} nodes could not be asked")
+    if facts.degraded_stores:
+        faults.append(f"node {', '.join(map(str, facts.degraded_stores))} without all of its processes")
+    if facts.full_stores:
+        faults.append(f"node {', '.join(map(str, facts.full_stores))} takes no writes: its disk is full")
+    if facts.lacks_control_leader:
         faults.append("the control plane has no leader")
-        problems.append(_no_control_leader(is_certain=is_certain and down > 0))
-    if no_quorum or down:
-        counts = f"{no_quorum} regions without quorum, {under} under-replicated"
-        faults.append(counts if routes else "the state of the regions is unknown")
-    if leaderless and not no_quorum:
-        faults.append(f"{leaderless} regions without a leader")
-    if leaderless:
-        problems.append(_leaderless(leaderless, no_quorum, is_certain=is_certain))
-    ready = not faults and not any(problem.kind in (GATEWAY_DOWN, LOGS_DIFFER) for _by, problem in reported)
-    reports = combine_reports(reported, {row.store_id: row.up_ms for row in rows if row.answers})
-    faults += [problem.cause for problem in reports[:REPORTS_MAX]]
+
+    unhealthy = facts.unhealthy
+    if unhealthy.without_quorum or facts.nodes_down:
+        counts = f"{unhealthy.without_quorum} regions without quorum, {unhealthy.under_replicated} under-replicated"
+        faults.append(counts if facts.routes else "the state of the regions is unknown")
+    if unhealthy.without_leader and not unhealthy.without_quorum:
+        faults.append(f"{unhealthy.without_leader} regions without a leader")
+    return faults
+
+
+def _first_causes(reports: Sequence[ProblemRow]) -> list[str]:
+    causes = [problem.cause for problem in reports[:REPORTS_MAX]]
     if len(reports) > REPORTS_MAX:
-        faults.append(f"{len(reports) - REPORTS_MAX} further problem{'s' if len(reports) - REPORTS_MAX > 1 else ''}")
-    if not faults:
-        regions = f"{len(routes)} region{'s' if len(routes) != 1 else ''}"
-        sentence = f"{len(rows)} node{'s' if len(rows) != 1 else ''} up, {regions}, all with a leader"
-        return ClusterHealth(HealthState.HEALTHY, sentence, rows, len(routes), 0, 0, 0, ready=True)
-    sound = alive & {row.store_id for row in rows if row.state in ("up", UNKNOWN)}
-    # `leaderless` includes the regions without a quorum.
-    fail = no_control_leader or leaderless or (degraded and count_unhealthy(routes, sound).without_quorum)
-    others_write = survives is not None and survives.has_majorities
-    fail = fail or ((full or any(one.kind == LOGS_DIFFER for one in reports)) and not others_write)
-    is_slow = any(one.kind == DISK_SLOW for one in reports) and not others_write
-    faults.append("some writes fail" if fail else "writes are slow or fail" if is_slow else "writes OK")
-    inferred = (problem for problem in problems if not _has_reported_cause(problem, reports))
-    return ClusterHealth(HealthState.DEGRADED, "; ".join(faults), *counted, (*reports, *inferred), ready=ready)
+        causes.append(_counted(len(reports) - REPORTS_MAX, "further problem"))
+    return causes
+
+
+def _effect_on_writes(facts: _Facts, survives: Survival | None) -> str:
+    has_majorities = survives is not None and survives.has_majorities
+    if _some_writes_fail(facts, has_majorities=has_majorities):
+        return "some writes fail"
+    if facts.is_reported(DISK_SLOW) and not has_majorities:
+        return "writes are slow or fail"
+    return "writes OK"
+
+
+def _counted(number: int, noun: str) -> str:
+    return f"{number} {noun}{'' if number == 1 else 's'}"
 
 
 def problem_lines(health: ClusterHealth) -> list[str]:
@@ -360,6 +481,9 @@ def problem_lines(health: ClusterHealth) -> list[str]:
     return [
         line for problem in health.problems for line in (f"problem: {problem.sentence}", f"  remedy: {problem.remedy}")
     ]
+
+
+# ---- problems that nodes report -------------------------------------------------------------------------------------
 
 
 def combine_reports(reports: Iterable[tuple[int, Problem]], up_ms: Mapping[int, int]) -> list[ProblemRow]:

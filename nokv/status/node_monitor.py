@@ -9,7 +9,7 @@ process that has stopped writing its status file.
 """
 
 from collections import Counter
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from heapq import nlargest
 from itertools import chain, starmap
 from operator import attrgetter
@@ -27,6 +27,7 @@ from nokv.proto.stats import (
     Event,
     GatewaySummary,
     Histogram,
+    HotKey,
     NodeSummary,
     RegionTraffic,
     UserLoad,
@@ -92,6 +93,10 @@ class StatusInterval(Struct, frozen=True):
     def rate(self, gained: float) -> float:
         """The rate per second of a counter that has increased by `gained`."""
         return max(0.0, gained) / self.seconds if self.seconds else 0.0
+
+    @property
+    def cpu_us_per_s(self) -> float:
+        return self.rate(self.new.cpu_us - self.old.cpu_us)
 
 
 class NodeMonitor:
@@ -202,7 +207,7 @@ class NodeMonitor:
             writes_per_s=round(interval.rate(stats.writes - was.writes), 1),
             refusals_per_s=round(interval.rate(stats.refusals - was.refusals), 1),
             loop=round(loop, 3),
-            cpu=round(interval.rate(interval.new.cpu_us - interval.old.cpu_us) / 1e6, 3) if live else 0.0,
+            cpu=round(interval.cpu_us_per_s / 1e6, 3) if live else 0.0,
             queue=self.queued(index),
             in_flight=new.raft.in_flight,
             sync_us=max(round(mean_us(sync), 1), _running_sync_us(interval.new)),
@@ -249,43 +254,40 @@ class NodeMonitor:
         `events` must be ordered by number.
         """
         workers = tuple(self.worker(index) for index in range(self._workers))
-        live = [interval for name in self._worker_names if (interval := self._live(name)) is not None]
-        pairs = [(one, *pair) for one in live if (pair := _worker_metrics(one)) is not None]
-        raft_pairs = [(old.raft, new.raft) for _interval, old, new in pairs]
         metrics = self._metrics(self._worker_names, WorkerMetrics)
-        commit = mean_us(merge(difference(new.commit, old.commit) for old, new in raft_pairs))
-        sync = mean_us(merge(difference(new.sync, old.sync) for old, new in raft_pairs))
-        oldest = [worker.oldest_lock_ms for worker in metrics if worker.oldest_lock_ms]
-        routers = [interval for name in self.router_names if (interval := self._live(name)) is not None]
-        keys = [one for worker in metrics for one in worker.hot]
-        hot = nlargest(SUMMARY_HOT_MAX, (one for one in keys if not one.old_bytes), key=attrgetter("requests_per_s"))
-        hot += nlargest(SUMMARY_HOT_MAX, (one for one in keys if one.old_bytes), key=attrgetter("old_bytes"))
-        all_live = [interval for name in self.names if (interval := self._live(name)) is not None]
+        live_workers = self._all_live(self._worker_names)
+        live_routers = self._all_live(self.router_names)
+
+        pairs = [(interval, *pair) for interval in live_workers if (pair := _worker_metrics(interval)) is not None]
+        raft_pairs = [(old.raft, new.raft) for _interval, old, new in pairs]
+        commit_us = _recent_mean_us(raft_pairs, lambda raft: raft.commit)
+        sync_us = _recent_mean_us(raft_pairs, lambda raft: raft.sync)
+
         return NodeSummary(
             wall_ms=self.wall_ms,
             workers=workers,
             children=self.children(),
             reads=_last_second(raft_pairs, READ_KINDS),
             writes=_last_second(raft_pairs, WRITE_KINDS),
-            queue_us=mean_us(merge(difference(new.queue, old.queue) for old, new in raft_pairs)),
-            propose_us=max(0.0, commit - sync),
-            sync_us=max([sync, *(_running_sync_us(interval.new) for interval in live)]),
-            apply_us=mean_us(merge(difference(new.apply, old.apply) for old, new in raft_pairs)),
+            queue_us=_recent_mean_us(raft_pairs, lambda raft: raft.queue),
+            propose_us=max(0.0, commit_us - sync_us),
+            sync_us=max([sync_us, *(_running_sync_us(interval.new) for interval in live_workers)]),
+            apply_us=_recent_mean_us(raft_pairs, lambda raft: raft.apply),
             traffic=_busiest(chain.from_iterable(starmap(_traffic_rates, pairs))),
             txns=total_txns(metrics),
             locks=sum(worker.locks for worker in metrics),
-            oldest_lock_ms=min(oldest, default=0),
-            router_forwarded_per_s=sum((one.rate(_forwarded(one.new) - _forwarded(one.old)) for one in routers), 0.0),
-            router_dropped=sum(one.stats.dropped_peer + one.stats.dropped_reply for one in self._router_metrics()),
-            cpu=sum(interval.rate(interval.new.cpu_us - interval.old.cpu_us) for interval in all_live) / 1e6,
+            oldest_lock_ms=_lowest_nonzero(worker.oldest_lock_ms for worker in metrics),
+            router_forwarded_per_s=sum(map(_forwarded_per_s, live_routers), 0.0),
+            router_dropped=sum(map(_dropped, self._router_metrics())),
+            cpu=sum(interval.cpu_us_per_s for interval in self._all_live(self.names)) / 1e6,
             rss_bytes=sum(status.rss_bytes for name in self.names if (status := self.status(name)) is not None),
-            disk_free_bytes=min((worker.stats.free_bytes for worker in metrics if worker.stats.free_bytes), default=0),
+            disk_free_bytes=_lowest_nonzero(worker.stats.free_bytes for worker in metrics),
             events=tuple(events)[-SUMMARY_EVENTS_MAX:],
             http_addr=self._http_addr,
-            hot=tuple(hot),
-            skewed=tuple(one for worker in metrics for one in worker.skewed),
+            hot=_hottest_keys(metrics),
+            skewed=tuple(chain.from_iterable(worker.skewed for worker in metrics)),
             disk_total_bytes=disk_total_bytes,
-            users=_busiest_users(load for interval in routers for load in _user_rates(interval)),
+            users=_busiest_users(load for interval in live_routers for load in _user_rates(interval)),
             gateway=self._gateway() if self._redis_addr else None,
         )
 
@@ -301,8 +303,8 @@ class NodeMonitor:
         assert isinstance(new, RedisMetrics)
         assert isinstance(old, RedisMetrics)
         per_s = interval.rate(new.commands - old.commands)
-        cpu_us = interval.rate(interval.new.cpu_us - interval.old.cpu_us)
-        return replace(idle, clients=new.clients, commands_per_s=round(per_s, 1), cpu=round(cpu_us / 1e6, 3))
+        cpu = interval.cpu_us_per_s / 1e6
+        return replace(idle, clients=new.clients, commands_per_s=round(per_s, 1), cpu=round(cpu, 3))
 
     def _metrics(self, names: Iterable[str], kind: type[_Metrics]) -> list[_Metrics]:
         """The newest metrics of the named processes. Processes that have written no status are left out."""
@@ -330,6 +332,9 @@ class NodeMonitor:
         if interval is None or not interval.seconds or self._is_silent(name) or self._child(name).state != RUNNING:
             return None
         return interval
+
+    def _all_live(self, names: Iterable[str]) -> list[StatusInterval]:
+        return [interval for name in names if (interval := self._live(name)) is not None]
 
 
 # ---- sums and rates -------------------------------------------------------------------------------------------------
@@ -375,6 +380,23 @@ def _last_second(raft_pairs: Iterable[RaftPair], kinds: Container[int]) -> Histo
     return merge(one for pair in raft_pairs for kind, one in _new_latencies(*pair).items() if kind in kinds)
 
 
+def _recent_mean_us(raft_pairs: Iterable[RaftPair], latencies_of: Callable[[RaftMetrics], Histogram]) -> float:
+    """The mean of the latencies that all workers have counted between their last two statuses."""
+    return mean_us(merge(difference(latencies_of(new), latencies_of(old)) for old, new in raft_pairs))
+
+
+def _lowest_nonzero(numbers: Iterable[int]) -> int:
+    return min(filter(None, numbers), default=0)
+
+
+def _hottest_keys(metrics: Iterable[WorkerMetrics]) -> tuple[HotKey, ...]:
+    """The keys with the most requests, followed by those with the most bytes of old versions."""
+    keys = [key for worker in metrics for key in worker.hot]
+    busiest = nlargest(SUMMARY_HOT_MAX, (key for key in keys if not key.old_bytes), key=attrgetter("requests_per_s"))
+    largest = nlargest(SUMMARY_HOT_MAX, (key for key in keys if key.old_bytes), key=attrgetter("old_bytes"))
+    return (*busiest, *largest)
+
+
 def _worker_metrics(interval: StatusInterval) -> tuple[WorkerMetrics, WorkerMetrics] | None:
     old = interval.old.metrics
     new = interval.new.metrics
@@ -413,6 +435,14 @@ def _user_rates(interval: StatusInterval) -> Iterable[UserLoad]:
 def _busiest_users(loads: Iterable[UserLoad]) -> tuple[UserLoad, ...]:
     totals = total_user_loads(loads)
     return tuple(nlargest(SUMMARY_USERS_MAX, totals, key=lambda one: one.reads + one.writes + one.throttled))
+
+
+def _dropped(router: RouterMetrics) -> int:
+    return router.stats.dropped_peer + router.stats.dropped_reply
+
+
+def _forwarded_per_s(interval: StatusInterval) -> float:
+    return interval.rate(_forwarded(interval.new) - _forwarded(interval.old))
 
 
 def _forwarded(status: ProcessStatus) -> int:

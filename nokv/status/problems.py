@@ -23,7 +23,7 @@ from nokv.proto.vitals import UNHEARD_MS, why_hung
 from nokv.status.cluster_state import ClusterState
 from nokv.status.memory import memory_problem
 from nokv.status.node_monitor import NodeMonitor
-from nokv.status.process_status import DialFault, ProcessStatus
+from nokv.status.process_status import DialFault, DialMetrics, ProcessStatus
 from nokv.status.scrub import control_log_problem
 
 UNREACHABLE: Final = "unreachable"
@@ -79,21 +79,16 @@ class ProblemDetector:
     def _problems(self, monitor: NodeMonitor, cluster: ClusterState) -> Iterator[Problem]:
         """The current problems, at most one of each kind for each store."""
         serving = {name: status for name, status in monitor.statuses().items() if monitor.state_of(name)[0] in SERVING}
+        dials = [status.dials for status in serving.values()]
+        stores = {info.id: info for info in cluster.stores}
+
         if cluster.control_log_differs:
             yield control_log_problem(cluster.store_id)
         yield from _slow_disks(cluster.store_id, serving)
-        dials = [status.dials for status in serving.values()]
-        stores = {info.id: info for info in cluster.stores}
-        for store_id, info in sorted(stores.items()):
-            faults = [one.reasons[store_id] for one in dials if store_id in one.reasons]
-            if faults:
-                yield _unreachable(info, min(faults, key=tuple(DialFault).index))
-        silent = self._silent_stores(monitor, cluster)
-        if silent:
+        yield from _unreachable_stores(stores, dials)
+        if silent := self._silent_stores(monitor, cluster):
             yield _unheard(stores[cluster.store_id], silent)
-        for store_id in sorted({lag.store_id for one in dials for lag in one.lags}):
-            lags = [lag for one in dials for lag in one.lags if lag.store_id == store_id]
-            yield _lagging(store_id, sum(lag.replicas for lag in lags), max(lag.entries_max for lag in lags))
+        yield from _lagging_stores(dials)
         if (killed := memory_problem(cluster.store_id, monitor.memory(), monitor.now_ms)) is not None:
             yield killed
         if cluster.missing:
@@ -111,6 +106,20 @@ class ProblemDetector:
                 since_ms[store_id] = max(since_ms[store_id], peer.seen_ms)
         self._silent_since_ms = since_ms
         return sorted(store_id for store_id, at_ms in since_ms.items() if now_ms - at_ms >= UNHEARD_MS)
+
+
+def _unreachable_stores(stores: Mapping[StoreId, StoreInfo], dials: Sequence[DialMetrics]) -> Iterator[Problem]:
+    for store_id, info in sorted(stores.items()):
+        faults = [dial.reasons[store_id] for dial in dials if store_id in dial.reasons]
+        if faults:
+            yield _unreachable(info, min(faults, key=tuple(DialFault).index))
+
+
+def _lagging_stores(dials: Sequence[DialMetrics]) -> Iterator[Problem]:
+    all_lags = [lag for dial in dials for lag in dial.lags]
+    for store_id in sorted({lag.store_id for lag in all_lags}):
+        lags = [lag for lag in all_lags if lag.store_id == store_id]
+        yield _lagging(store_id, sum(lag.replicas for lag in lags), max(lag.entries_max for lag in lags))
 
 
 # ---- messages -------------------------------------------------------------------------------------------------------

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from nokv.proto.control import StatusReply, StoreInfo
+from nokv.proto.control import RegionStatus, StatusReply, StoreInfo
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
 from nokv.proto.stats import Histogram, NodeStatus, NodeSummary, RegionTraffic, WorkerSummary
@@ -224,17 +224,16 @@ def workers_document(view: ClusterView) -> Json:
 def regions_document(view: ClusterView) -> Json:
     """One row for each region in key order, with its traffic of the last second."""
     alive = view.alive
-    traffic = {one.region_id: one for one in view.traffic()}
+    traffic_of = {traffic.region_id: traffic for traffic in view.traffic()}
     loads = {load.region_id: load for load in view.loads()}
-    terms = {status.region.id: status for status in view.cluster.own.regions}
+    own_replicas = {status.region.id: status for status in view.cluster.own.regions}
+
     regions = []
     for route in view.cluster.routes:
         region = route.region
-        seen = traffic.get(route.region.id)
-        here = terms.get(region.id)
-        load = loads.get(region.id)
-        led_here = route.leader_store == view.cluster.store_id
-        counted = load is not None and load.size_bytes != UNKNOWN_BYTES
+        traffic = traffic_of.get(region.id)
+        replica = own_replicas.get(region.id)
+        leader = traffic or (replica if route.leader_store == view.cluster.store_id else None)
         regions.append(
             {
                 "region_id": region.id,
@@ -243,23 +242,41 @@ def regions_document(view: ClusterView) -> Json:
                 "version": region.epoch.version,
                 "conf_ver": region.epoch.conf_ver,
                 "leader_store": route.leader_store if route.leader_store in alive else 0,
-                "worker_id": seen.worker_id if seen else (here.worker_id if here and led_here else None),
+                "worker_id": leader.worker_id if leader else None,
                 "stores": [peer.store_id for peer in region.peers],
                 "replicas_up": sum(peer.store_id in alive for peer in region.peers),
                 "quorum": has_quorum(region, alive),
-                "term": here.term if here else None,
-                "applied": here.applied if here else None,
-                "log_entries": here.last_index - here.first_index + 1 if here else None,
-                "reads_per_s": seen.reads if seen else 0,
-                "writes_per_s": seen.writes if seen else 0,
-                "bytes_per_s": seen.bytes if seen else 0,
-                "conflicts_per_s": seen.conflicts if seen else 0,
-                "size_bytes": load.size_bytes if load and counted else None,
-                "keys": load.keys if load and counted else None,
-                "cost_us_per_s": round(load.cost_us_per_s) if load else 0,
+                **_log_fields(replica),
+                **_traffic_fields(traffic),
+                **_load_fields(loads.get(region.id)),
             }
         )
     return {"schema": "nokv.regions.v1", "wall_ms": view.wall_ms, "regions": regions}
+
+
+def _log_fields(replica: RegionStatus | None) -> Json:
+    if replica is None:
+        return {"term": None, "applied": None, "log_entries": None}
+    entries = replica.last_index - replica.first_index + 1
+    return {"term": replica.term, "applied": replica.applied, "log_entries": entries}
+
+
+def _traffic_fields(traffic: RegionTraffic | None) -> Json:
+    if traffic is None:
+        return {"reads_per_s": 0, "writes_per_s": 0, "bytes_per_s": 0, "conflicts_per_s": 0}
+    return {
+        "reads_per_s": traffic.reads,
+        "writes_per_s": traffic.writes,
+        "bytes_per_s": traffic.bytes,
+        "conflicts_per_s": traffic.conflicts,
+    }
+
+
+def _load_fields(load: RegionLoad | None) -> Json:
+    cost = 0 if load is None else round(load.cost_us_per_s)
+    if load is None or load.size_bytes == UNKNOWN_BYTES:
+        return {"size_bytes": None, "keys": None, "cost_us_per_s": cost}
+    return {"size_bytes": load.size_bytes, "keys": load.keys, "cost_us_per_s": cost}
 
 
 def txns_document(view: ClusterView) -> Json:

@@ -130,49 +130,75 @@ def step_fault(step: Step, region_id: RegionId, view: ClusterView) -> str:
     given_up = view.given_up(region)
     if given_up and not isinstance(step, RemovePeer):
         return f"the replica on store {given_up[0]} must be removed first"
+
     match step:
         case TransferLeader():
-            if step.to_store not in region.voters:
-                return f"store {step.to_store} has no voter of the region"
-            if _is_silent(step.to_store, view):
-                return f"store {step.to_store} sends no heartbeats"
+            return _transfer_fault(step, region, view)
         case SplitAt():
-            outside = [key for key in step.keys if not region.description.covers(key) and not view.has_border(key)]
-            if outside:
-                return f"{printable(outside[0])} is not inside the region any more"
+            return _split_fault(step, region, view)
         case AddLearner():
-            if _leaves(step.store, view):
-                return f"store {step.store} is leaving and accepts no replicas"
+            return f"store {step.store} is leaving and accepts no replicas" if _leaves(step.store, view) else ""
         case Replace() | GiveVotes():
-            for store_id in new_voters(step):
-                peer = region.description.peer_on(store_id)
-                if peer is None:
-                    return f"the replica on store {store_id} is gone"
-                if peer.role is PeerRole.LEARNER and _leaves(store_id, view):
-                    return f"store {store_id} is leaving, so its replica cannot become a voter"
-                if peer.role is PeerRole.LEARNER and view.is_too_small(store_id):
-                    return f"the disk of store {store_id} has become full"
+            return _promotion_fault(step, region, view)
         case RemovePeer():
-            if step.on_request and step.store not in given_up:
-                return f"store {step.store} keeps its replica"
+            is_withdrawn = step.on_request and step.store not in given_up
+            return f"store {step.store} keeps its replica" if is_withdrawn else ""
         case MergeInto():
-            if step.target not in view.regions:
-                return f"region {step.target} is gone"
-            right = max(region, view.regions[step.target], key=lambda one: one.description.start)
-            if not (right.automatic_start or step.even_if_fixed):
-                return f"the border at {printable(right.description.start)} is fixed"
-            # Cancel the merge if a leaving store cannot take part. A waiting merge would keep the region busy, so
-            # `repair` could not move that store's replica.
-            for store_id in region.stores:
-                if _leaves(store_id, view) and (_is_silent(store_id, view) or view.stores[store_id].disk_full):
-                    return f"store {store_id} is leaving and cannot take part in the merge"
+            return _merge_fault(step, region, view)
         case MoveToWorker():
-            if step.store not in region.stores:
-                return f"store {step.store} has no replica any more"
-            if _is_silent(step.store, view):
-                return f"store {step.store} sends no heartbeats"
+            return _move_fault(step, region, view)
         case _:
             assert_never(step)
+
+
+def _transfer_fault(step: TransferLeader, region: RegionView, view: ClusterView) -> str:
+    if step.to_store not in region.voters:
+        return f"store {step.to_store} has no voter of the region"
+    if _is_silent(step.to_store, view):
+        return f"store {step.to_store} sends no heartbeats"
+    return ""
+
+
+def _split_fault(step: SplitAt, region: RegionView, view: ClusterView) -> str:
+    for key in step.keys:
+        if not region.description.covers(key) and not view.has_border(key):
+            return f"{printable(key)} is not inside the region any more"
+    return ""
+
+
+def _promotion_fault(step: Replace | GiveVotes, region: RegionView, view: ClusterView) -> str:
+    for store_id in new_voters(step):
+        peer = region.description.peer_on(store_id)
+        if peer is None:
+            return f"the replica on store {store_id} is gone"
+        if peer.role is PeerRole.LEARNER and _leaves(store_id, view):
+            return f"store {store_id} is leaving, so its replica cannot become a voter"
+        if peer.role is PeerRole.LEARNER and view.is_too_small(store_id):
+            return f"the disk of store {store_id} has become full"
+    return ""
+
+
+def _merge_fault(step: MergeInto, region: RegionView, view: ClusterView) -> str:
+    if step.target not in view.regions:
+        return f"region {step.target} is gone"
+
+    right = max(region, view.regions[step.target], key=lambda side: side.description.start)
+    if not (right.automatic_start or step.even_if_fixed):
+        return f"the border at {printable(right.description.start)} is fixed"
+
+    # Cancel the merge if a leaving store cannot take part. A waiting merge would keep the region busy, so `repair`
+    # could not move that store's replica.
+    for store_id in region.stores:
+        if _leaves(store_id, view) and (_is_silent(store_id, view) or view.stores[store_id].disk_full):
+            return f"store {store_id} is leaving and cannot take part in the merge"
+    return ""
+
+
+def _move_fault(step: MoveToWorker, region: RegionView, view: ClusterView) -> str:
+    if step.store not in region.stores:
+        return f"store {step.store} has no replica any more"
+    if _is_silent(step.store, view):
+        return f"store {step.store} sends no heartbeats"
     return ""
 
 
@@ -180,6 +206,7 @@ def request_for(step: Step, region: RegionView, view: ClusterView) -> StepReques
     """The request that must be sent now, or a text that says what the step waits for."""
     if not region.leader and not isinstance(step, MoveToWorker):
         return "the region has no known leader"
+
     match step:
         case TransferLeader():
             body = encode_body(control.TransferLeaderRequest(step.to_store))
@@ -191,14 +218,7 @@ def request_for(step: Step, region: RegionView, view: ClusterView) -> StepReques
         case AddLearner():
             return _change(region, PeerChange(PeerChangeKind.ADD_LEARNER, step.store))
         case Replace():
-            silent = [id_ for id_ in region.voters if id_ != step.gone and _is_silent(id_, view)]
-            if silent and not (_is_silent(step.gone, view) or _leaves(step.gone, view)):
-                return f"a healthy replica is not removed while store {silent[0]} sends no heartbeats"
-            promote = () if step.new in region.voters else (PeerChange(PeerChangeKind.PROMOTE, step.new),)
-            remove = (PeerChange(PeerChangeKind.REMOVE, step.gone),) if step.gone in region.stores else ()
-            if promote and region.voters == (step.gone,):
-                remove = ()  # the only voter is the leader, which can be removed only when another voter can lead
-            return _change(region, *promote, *remove)
+            return _replacement_request(step, region, view)
         case GiveVotes():
             missing = (store_id for store_id in step.stores if store_id not in region.voters)
             return _change(region, *(PeerChange(PeerChangeKind.PROMOTE, store_id) for store_id in missing))
@@ -212,6 +232,23 @@ def request_for(step: Step, region: RegionView, view: ClusterView) -> StepReques
             return StepRequest(step.store, GROUP_ZERO, Kind.MOVE_WORKER, encode_body(wanted))
         case _:
             assert_never(step)
+
+
+def _replacement_request(step: Replace, region: RegionView, view: ClusterView) -> StepRequest | str:
+    silent = [store_id for store_id in region.voters if store_id != step.gone and _is_silent(store_id, view)]
+    removes_healthy = not _is_silent(step.gone, view) and not _leaves(step.gone, view)
+    if silent and removes_healthy:
+        return f"a healthy replica is not removed while store {silent[0]} sends no heartbeats"
+
+    changes = []
+    if step.new not in region.voters:
+        changes.append(PeerChange(PeerChangeKind.PROMOTE, step.new))
+        if region.voters == (step.gone,):
+            # The only voter is the leader, which can be removed only when another voter can lead.
+            return _change(region, *changes)
+    if step.gone in region.stores:
+        changes.append(PeerChange(PeerChangeKind.REMOVE, step.gone))
+    return _change(region, *changes)
 
 
 def view_after(step: Step, region_id: RegionId, view: ClusterView) -> ClusterView:

@@ -61,6 +61,10 @@ class GroupZeroMembers(Struct, frozen=True):
     labels: Mapping[StoreId, Labels] = {}
     leader_zone: str = ""
 
+    def is_in_cluster(self, store_id: StoreId) -> bool:
+        """Whether a store is UP or LEAVING."""
+        return self.states.get(store_id) in (StoreState.UP, StoreState.LEAVING)
+
     def is_alive(self, store_id: StoreId) -> bool:
         """Whether a store has sent a heartbeat lately."""
         return store_id == self.own or 0 <= self.silent_ms.get(store_id, -1) < ABSENT_MS
@@ -87,36 +91,61 @@ def next_steps(members: GroupZeroMembers, *, voters_max: int, gone_ms: int) -> I
 
     REQUIRES: the region is not joint.
     """
-    peers = members.region.peers
-    voters = [peer for peer in peers if peer.role is PeerRole.VOTER]
-    ready = [peer for peer in peers if peer.role is PeerRole.LEARNER and members.can_vote(peer)]
-    gone = [peer for peer in voters if members.is_gone(peer.store_id, gone_ms)]
-    staying = [peer for peer in voters if members.states.get(peer.store_id) in (StoreState.UP, StoreState.LEAVING)]
-    living = sum(peer not in gone for peer in staying)
-    nobody_stays = not any(members.states.get(peer.store_id) is StoreState.UP for peer in voters)
-    wanted_voters = spread_voters(members, voters_max=voters_max, gone_ms=gone_ms)
-    if wanted_voters:
-        yield from (_change(PeerChangeKind.PROMOTE, id_) for id_ in wanted_voters if id_ not in members.voters)
-    elif ready and (living < _odd(min(living + len(ready), voters_max)) or nobody_stays):
-        yield _change(PeerChangeKind.PROMOTE, ready[0].store_id)
-    for peer in peers:
-        state = members.states.get(peer.store_id, StoreState.TOMBSTONE)
-        if state in (StoreState.UP, StoreState.LEAVING) or peer.store_id == members.own:
+    voters = [peer.store_id for peer in members.region.peers if peer.role is PeerRole.VOTER]
+    gone = [store_id for store_id in voters if members.is_gone(store_id, gone_ms)]
+    wanted = spread_voters(members, voters_max=voters_max, gone_ms=gone_ms)
+
+    if wanted:
+        yield from (_change(PeerChangeKind.PROMOTE, store_id) for store_id in wanted if store_id not in members.voters)
+    else:
+        yield from _promote_ready_learner(members, gone, voters_max)
+    yield from _retire_departed_stores(members)
+    yield from _add_missing_learners(members)
+    yield from _demote_silent_voter(members, gone)
+    yield from _demote_surplus_voters(members, wanted)
+
+
+def _promote_ready_learner(members: GroupZeroMembers, gone: Sequence[StoreId], voters_max: int) -> Iterator[PeerChange]:
+    """Rules 1 and 2."""
+    ready = [peer.store_id for peer in members.region.peers if peer.role is PeerRole.LEARNER and members.can_vote(peer)]
+    living = sum(members.is_in_cluster(store_id) and store_id not in gone for store_id in members.voters)
+
+    reaches_higher_odd = living < _odd(min(living + len(ready), voters_max))
+    nobody_stays = not any(members.states.get(store_id) is StoreState.UP for store_id in members.voters)
+    if ready and (reaches_higher_odd or nobody_stays):
+        yield _change(PeerChangeKind.PROMOTE, ready[0])
+
+
+def _retire_departed_stores(members: GroupZeroMembers) -> Iterator[PeerChange]:
+    """Rule 3."""
+    for peer in members.region.peers:
+        if members.is_in_cluster(peer.store_id) or peer.store_id == members.own:
             continue
-        if peer.role is PeerRole.VOTER and len(voters) > 1:
+        if peer.role is PeerRole.VOTER and len(members.voters) > 1:
             yield _change(PeerChangeKind.DEMOTE, peer.store_id)
         if peer.role is PeerRole.LEARNER and not members.is_alive(peer.store_id):
             yield _change(PeerChangeKind.REMOVE, peer.store_id)
-    for store_id, state in sorted(members.states.items()):
-        wanted = state in (StoreState.UP, StoreState.LEAVING) and members.is_alive(store_id)
-        if wanted and members.region.peer_on(store_id) is None:
-            yield PeerChange(PeerChangeKind.ADD_LEARNER, store_id, PeerId(store_id))
-    if gone and (len(voters) - len(gone)) // 2 < len(voters) // 2:
-        yield _change(PeerChangeKind.DEMOTE, gone[0].store_id)
-    surplus = sorted(
-        surplus_voters(members, wanted_voters) - {members.own}, key=lambda id_: (members.is_alive(id_), id_)
-    )
-    yield from (_change(PeerChangeKind.DEMOTE, store_id) for store_id in surplus)
+
+
+def _add_missing_learners(members: GroupZeroMembers) -> Iterator[PeerChange]:
+    """Rule 4."""
+    for store_id in sorted(members.states):
+        if members.is_in_cluster(store_id) and members.is_alive(store_id) and members.region.peer_on(store_id) is None:
+            yield _change(PeerChangeKind.ADD_LEARNER, store_id)
+
+
+def _demote_silent_voter(members: GroupZeroMembers, gone: Sequence[StoreId]) -> Iterator[PeerChange]:
+    """Rule 5."""
+    voters = len(members.voters)
+    shrinks_quorum = (voters - len(gone)) // 2 < voters // 2
+    if shrinks_quorum:
+        yield _change(PeerChangeKind.DEMOTE, gone[0])
+
+
+def _demote_surplus_voters(members: GroupZeroMembers, wanted: Sequence[StoreId]) -> Iterator[PeerChange]:
+    surplus = surplus_voters(members, wanted) - {members.own}
+    for store_id in sorted(surplus, key=lambda store_id: (members.is_alive(store_id), store_id)):
+        yield _change(PeerChangeKind.DEMOTE, store_id)
 
 
 def cause_of(step: PeerChange, members: GroupZeroMembers, gone_ms: int) -> str:
@@ -125,7 +154,7 @@ def cause_of(step: PeerChange, members: GroupZeroMembers, gone_ms: int) -> str:
         return "every node has a replica of the control plane"
     if step.kind is PeerChangeKind.PROMOTE:
         return "the node has caught up, and the control plane needs its vote"
-    if members.states.get(step.store_id) not in (StoreState.UP, StoreState.LEAVING):
+    if not members.is_in_cluster(step.store_id):
         return "the node leaves the cluster, or its disk was rolled back"
     if members.is_gone(step.store_id, gone_ms):
         return "the node has been silent for schedule.store_gone_s"

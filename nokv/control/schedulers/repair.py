@@ -192,20 +192,33 @@ def _learner_plan(
 ) -> OperationPlan | None:
     """Remove a learner that is lost or useless, or let it replace a lost voter."""
     learners = [peer.store_id for peer in region.description.peers if peer.role is PeerRole.LEARNER]
-    why_bad = {store_id: "is unknown" for store_id in region.stores if store_id not in stores} | bad
-    lost = [store_id for store_id in region.voters if store_id in why_bad]
-    if lost:  # a learner on a full disk cannot replace the voter, but a learner on another store can
-        why_bad = {id_: "is full" for id_ in learners if id_ in stores and stores[id_].disk_full} | why_bad
+    why_bad = _why_unusable(region, learners, bad, stores)
     dead = [store_id for store_id in learners if store_id in why_bad]
     if dead:
         why = f"store {dead[0]}, which has a learner, {why_bad[dead[0]]}"
         return OperationPlan(OperationKind.REMOVE_PEER, region.id, (RemovePeer(dead[0]),), "repair", why)
+
+    lost = [store_id for store_id in region.voters if store_id in why_bad]
     if not learners or not lost or region.epoch_age_ms < ABANDONED_MS:
         return None
-    made = [id_ for id_ in learners if has_replica(stores[id_], region.id)]
-    new = (made or learners)[0]
-    if not made and had_copy_timeout(stores[new]) and possible_stores(region, bad, stores):
+
+    created = [store_id for store_id in learners if has_replica(stores[store_id], region.id)]
+    new = (created or learners)[0]
+    if not created and had_copy_timeout(stores[new]) and possible_stores(region, bad, stores):
         why = f"store {new} has not created its learner"
         return OperationPlan(OperationKind.REMOVE_PEER, region.id, (RemovePeer(new),), "repair", why)
     why = f"store {lost[0]} {why_bad[lost[0]]}, and store {new} has a learner"
     return OperationPlan(OperationKind.REPLACE_PEER, region.id, (Replace(new, lost[0]),), "repair", why)
+
+
+def _why_unusable(
+    region: RegionView, learners: list[StoreId], bad: dict[StoreId, str], stores: Mapping[StoreId, StoreView]
+) -> dict[StoreId, str]:
+    """The stores whose replicas are of no use to a region, each with the reason."""
+    why_bad = {store_id: "is unknown" for store_id in region.stores if store_id not in stores} | bad
+    if why_bad.keys().isdisjoint(region.voters):
+        return why_bad
+
+    # A voter is lost. A learner on a full disk cannot replace it, but a learner on another store can.
+    full = [store_id for store_id in learners if store_id in stores and stores[store_id].disk_full]
+    return dict.fromkeys(full, "is full") | why_bad

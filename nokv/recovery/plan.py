@@ -123,24 +123,22 @@ def make_plan(surveys: Sequence[Survey], *, above: Ts, secret: bytes, needs_loss
     """
     surveys = sorted(surveys, key=lambda survey: survey.store_id)
     _check_survivors(surveys)
+    survivors = [survey.store_id for survey in surveys]
     source, control = _best_control(surveys)
     state = control_plane.load_state(control.records)
+    lost = tuple(store for store in state.stores() if store.id not in survivors)
+
     trusted = _trusted_stores(surveys, state)
     choices = choose_replicas({survey.store_id: survey.replicas for survey in surveys}, trusted)
-    has_control = has_majority(control.memberships, {one.store_id for one in surveys if one.control} & trusted)
-    nonces = {one.store_id: sha256(b"%b %d" % (secret, one.store_id)).digest()[:NONCE_BYTES] for one in surveys}
-    lost = tuple(store for store in state.stores() if store.id not in nonces)
+    with_control = {survey.store_id for survey in surveys if survey.control}
+    has_control = has_majority(control.memberships, with_control & trusted)
     if needs_loss and has_control and all(choice.is_complete for choice in choices):
-        remedy = f", and remove each lost node with nokv-node decommission {lost[0].id} --force" if lost else ""
-        raise RecoveryRefusedError(
-            f"no recovery is needed: these nodes are a majority of the control plane and of every region; start them"
-            f"{remedy}"
-        )
+        raise _needless_recovery(lost)
 
-    known = [*state.directory, *(replica.region for survey in surveys for replica in survey.replicas)]
-    ids = count(max([state.next_id, *(peer.id for region in known for peer in region.peers)]) + ID_GAP)
-    epoch = RegionEpoch(max((region.epoch.version for region in known), default=0) + COUNTER_GAP, 1)
-    ranges = tuple(_plan_range(choice, state, list(nonces), ids, epoch) for choice in choices)
+    ids, epoch = _unused_ids_and_epoch(state, surveys)
+    ranges = tuple(_plan_range(choice, state, survivors, ids, epoch) for choice in choices)
+
+    nonces = {store_id: sha256(b"%b %d" % (secret, store_id)).digest()[:NONCE_BYTES] for store_id in survivors}
     origin = control_plane.first_timestamp(surveys, above)
     records = control_plane.new_records(
         control,
@@ -153,23 +151,22 @@ def make_plan(surveys: Sequence[Survey], *, above: Ts, secret: bytes, needs_loss
         data_format=min(survey.facts.data_format for survey in surveys),
     )
     term, index = control.last
-    # With only one range, no committed transaction can be incomplete. All its writes precede its commit in the same
-    # log, so a replica that has the commit also has the writes.
-    partial = [one for one in ranges if one.loss is not Loss.NONE] if len(ranges) > 1 else []
-    complete_until = min((one.complete_until for one in partial), default=LATEST)
+    planned_control = PlannedControl(
+        source=source,
+        loss=Loss.NONE if has_control else Loss.RECENT,
+        complete_until=_with_slack(control.tso_ahead),
+        region=control_plane.new_group_zero(control.memberships[-1], sorted(survivors, key=lambda id_: id_ != source)),
+        position=(Term(term + COUNTER_GAP), LogIndex(index + ID_GAP)),
+        records=records,
+    )
+
+    complete_until = _transactions_complete_until(ranges)
     listed_after = counted_after(choices, surveys)
     return Plan(
         cluster_id=surveys[0].cluster_id,
-        survivors=tuple(Survivor(one.store_id, one.fingerprint, nonces[one.store_id]) for one in surveys),
+        survivors=tuple(Survivor(survey.store_id, survey.fingerprint, nonces[survey.store_id]) for survey in surveys),
         lost=lost,
-        control=PlannedControl(
-            source,
-            Loss.NONE if has_control else Loss.RECENT,
-            _with_slack(control.tso_ahead),
-            control_plane.new_group_zero(control.memberships[-1], sorted(nonces, key=lambda id_: id_ != source)),
-            (Term(term + COUNTER_GAP), LogIndex(index + ID_GAP)),
-            records,
-        ),
+        control=planned_control,
         ranges=ranges,
         transactions=examine_transactions(choices, surveys, complete_until),
         unlisted_until=listed_after if listed_after > complete_until else Ts(0),
@@ -224,6 +221,29 @@ def _trusted_stores(surveys: Sequence[Survey], state: ControlState) -> set[Store
         if is_current and not survey.is_retired and record.nonce in (b"", survey.nonce):
             trusted.add(survey.store_id)
     return trusted
+
+
+def _needless_recovery(lost: Sequence[StoreInfo]) -> RecoveryRefusedError:
+    text = "no recovery is needed: these nodes are a majority of the control plane and of every region; start them"
+    if lost:
+        text += f", and remove each lost node with nokv-node decommission {lost[0].id} --force"
+    return RecoveryRefusedError(text)
+
+
+def _unused_ids_and_epoch(state: ControlState, surveys: Sequence[Survey]) -> tuple[Iterator[int], RegionEpoch]:
+    """Ids and an epoch far above all that the survivors know."""
+    known = [*state.directory, *(replica.region for survey in surveys for replica in survey.replicas)]
+    highest_id = max([state.next_id, *(peer.id for region in known for peer in region.peers)])
+    highest_version = max((region.epoch.version for region in known), default=0)
+    return count(highest_id + ID_GAP), RegionEpoch(highest_version + COUNTER_GAP, 1)
+
+
+def _transactions_complete_until(ranges: Sequence[PlannedRange]) -> Ts:
+    # With only one range, no committed transaction can be incomplete. All its writes precede its commit in the same
+    # log, so a replica that has the commit also has the writes.
+    if len(ranges) == 1:
+        return LATEST
+    return min((planned.complete_until for planned in ranges if planned.loss is not Loss.NONE), default=LATEST)
 
 
 def _plan_range(

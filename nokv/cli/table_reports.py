@@ -46,6 +46,7 @@ from nokv.tables.definition import (
     checked_name,
 )
 from nokv.tables.errors import subject
+from nokv.tables.placement import Place
 from nokv.tables.records.versions import Versions
 
 CHUNK: Final = 256
@@ -190,34 +191,53 @@ def print_records(
     """Print the records whose first fields in `index` have the values `texts`. Without an index, `texts` is the primary
     key. Raises CommandError if no record matches."""
     layout = Layout(name)
-    count = 0
     definition = stored_definition(snapshot, layout)
-    if index is not None:
-        checked_name("an index", index)
-    order = IndexDefinition(definition.key, True, 0, "ready") if index is None else definition.indexes.get(index)
-    if order is None or order.state != "ready" or definition.state != "ready":
-        fault = "does not exist" if order is None else "is not ready"
-        raise CommandError(f"{subject(name, index)} {fault}: see nokv table show {name}", EXIT_DEGRADED)
+    order = _ready_order(name, definition, index)
     place = layout.place(index, order)
-    rows = [b""]
-    for at, text in enumerate(texts):
-        columns = sorted({values.inverted(one) if at in order.descending else one for one in _columns(text)})
-        longer = [row + one for row in rows for one in columns if len(place.key(row + one)) <= KEY_BYTES_MAX]
-        rows = [row for row in longer if list(snapshot.scan(prefix=place.key(row), limit=1, keys_only=True))]
-    prefixes = list(map(place.key, rows))
-    walks = (Walk(snapshot, place, KeyRange(one, prefix_end(one)), keys_only=index is None) for one in prefixes)
-    pairs = chain.from_iterable(walks)
+
+    prefixes = _stored_prefixes(snapshot, place, order, texts)
+    ranges = (KeyRange(prefix, prefix_end(prefix)) for prefix in prefixes)
+    pairs = chain.from_iterable(Walk(snapshot, place, keys, keys_only=index is None) for keys in ranges)
     found = (key if index is None else layout.records + value[1:] for key, value in pairs)
-    keys = islice(prefixes if index is None and texts else found, limit)
-    while not unread() and (chunk := list(islice(keys, CHUNK))):
+    record_keys = islice(prefixes if index is None and texts else found, limit)
+
+    count = 0
+    while not unread() and (chunk := list(islice(record_keys, CHUNK))):
         stored = snapshot.get_many(chunk)
         for raw in (stored[key] for key in chunk if key in stored):
             _print_record(raw, definition.codec, as_json=as_json)
             count += 1
+
     if not count:
         has_other_fields = texts and not order.has_function and len(order.fields) != len(texts)
         hint = f": the fields are {list(order.fields)}" if has_other_fields else ""
         raise CommandError(f"not found{hint}", EXIT_DEGRADED)
+
+
+def _ready_order(name: str, definition: Definition, index: str | None) -> IndexDefinition:
+    """The definition of an index, or of the primary key if `index` is None. Raises CommandError unless it is ready."""
+    order: IndexDefinition | None
+    if index is None:
+        order = IndexDefinition(definition.key, True, 0, "ready")
+    else:
+        order = definition.indexes.get(checked_name("an index", index))
+
+    if order is None or order.state != "ready" or definition.state != "ready":
+        fault = "does not exist" if order is None else "is not ready"
+        raise CommandError(f"{subject(name, index)} {fault}: see nokv table show {name}", EXIT_DEGRADED)
+    return order
+
+
+def _stored_prefixes(
+    snapshot: nokv.Snapshot, place: Place, order: IndexDefinition, texts: Sequence[str]
+) -> list[bytes]:
+    """The key prefixes that `texts` can stand for, and with which a stored key begins."""
+    rows = [b""]
+    for at, text in enumerate(texts):
+        columns = sorted({values.inverted(column) if at in order.descending else column for column in _columns(text)})
+        longer = [row + column for row in rows for column in columns if len(place.key(row + column)) <= KEY_BYTES_MAX]
+        rows = [row for row in longer if list(snapshot.scan(prefix=place.key(row), limit=1, keys_only=True))]
+    return list(map(place.key, rows))
 
 
 def _columns(text: str) -> Iterator[bytes]:

@@ -4,7 +4,7 @@ This helps to find the cause if replicas differ or a key has a wrong value. Noth
 decoded are shown as bytes with the reason.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
@@ -24,6 +24,7 @@ from nokv.proto.kv import (
     CommitRequest,
     DeleteRangeRequest,
     KvRequest,
+    Mutation,
     MutationOp,
     OnePhaseRequest,
     PrewriteRequest,
@@ -288,10 +289,7 @@ def _effect(request: KvRequest, key: bytes) -> str:
     """Describe the effect of a request on a key. Returns "" if the request does not concern the key."""
     match request:
         case OnePhaseRequest() | PrewriteRequest():
-            own = next((one for one in request.mutations if one.key == key), None)
-            if own is not None and own.op is MutationOp.UPDATE:
-                return "UPDATE " + ", ".join(f"{step!r:.80}" for step in decode_steps(own.value))
-            return "" if own is None else f"{own.op.name}{f' value {_shown(own.value)}' if own.value else ''}"
+            return _mutation_effect(request.mutations, key)
         case AtomicRequest():
             operand = _shown(request.operand) if request.operand is not None else "nothing"
             return f"{request.op.name} {operand}" if request.key == key else ""
@@ -307,6 +305,15 @@ def _effect(request: KvRequest, key: bytes) -> str:
             return "DELETE, if it had a value," if inside else ""
         case _:
             return ""
+
+
+def _mutation_effect(mutations: Iterable[Mutation], key: bytes) -> str:
+    mutation = next((mutation for mutation in mutations if mutation.key == key), None)
+    if mutation is None:
+        return ""
+    if mutation.op is MutationOp.UPDATE:
+        return "UPDATE " + ", ".join(f"{step!r:.80}" for step in decode_steps(mutation.value))
+    return f"{mutation.op.name} value {_shown(mutation.value)}" if mutation.value else mutation.op.name
 
 
 # ---- versions of a key ----------------------------------------------------------------------------------------------

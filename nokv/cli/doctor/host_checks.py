@@ -60,20 +60,32 @@ def _affinity(facts: HostFacts) -> list[Finding]:
         return []
     if unread := sorted({process.store_id for process in workers if not process.has_settings}):
         return [unknown("affinity", f"the settings of node {unread[0]} cannot be read")]
-    wrong = [process for process in workers if _is_misplaced(process)]
-    if wrong:
-        names = "; ".join(f"{p.name} runs on CPU {_cpu_list(p.cpus)} instead of {p.wanted_cpu}" for p in wrong)
-        return [fail("affinity", names, *(f"taskset -apc {process.wanted_cpu} {process.pid}" for process in wrong))]
-    shared = _sharing(workers)
-    if shared and len(facts.cpus) >= len(workers):
-        names = " and ".join(process.name for process in shared)
-        free = sorted(set(facts.cpus) - {cpu for p in workers for cpu in p.cpus if len(p.cpus) == 1})
-        fixes = [f"taskset -apc {cpu} {process.pid}" for cpu, process in zip(free, shared[1:], strict=False)]
-        return [fail("affinity", f"{names} share CPU {_cpu_list(shared[0].cpus)} while others are free", *fixes)]
+
+    if misplaced := [process for process in workers if _is_misplaced(process)]:
+        return [_misplaced_workers(misplaced)]
+    sharing = _sharing(workers)
+    if sharing and len(facts.cpus) >= len(workers):
+        taken = {process.cpus[0] for process in workers if len(process.cpus) == 1}
+        return [_shared_cpu(sharing, free_cpus=sorted(set(facts.cpus) - taken))]
+
     pinned = sum(process.wanted_cpu is not None for process in workers)
     if not pinned:
         return [ok("affinity", "workers are not pinned: their settings ask for no CPUs of their own")]
     return [ok("affinity", f"{pinned} of {len(workers)} workers are pinned, as configured")]
+
+
+def _misplaced_workers(workers: list[ProcessFacts]) -> Finding:
+    faults = [
+        f"{worker.name} runs on CPU {_cpu_list(worker.cpus)} instead of {worker.wanted_cpu}" for worker in workers
+    ]
+    fixes = [f"taskset -apc {worker.wanted_cpu} {worker.pid}" for worker in workers]
+    return fail("affinity", "; ".join(faults), *fixes)
+
+
+def _shared_cpu(workers: list[ProcessFacts], free_cpus: list[int]) -> Finding:
+    names = " and ".join(worker.name for worker in workers)
+    fixes = [f"taskset -apc {cpu} {worker.pid}" for cpu, worker in zip(free_cpus, workers[1:], strict=False)]
+    return fail("affinity", f"{names} share CPU {_cpu_list(workers[0].cpus)} while others are free", *fixes)
 
 
 def _is_misplaced(process: ProcessFacts) -> bool:

@@ -55,33 +55,28 @@ def host_facts(own: Settings, cluster: ClusterFacts | None, data_dirs: Sequence[
         data_dirs: if not empty, the disks of these directories are checked instead of the nodes' disks.
         probe: whether to measure synced writes to a temporary file on each disk.
     """
-    config = own.config
-    values = flatten(own.config)
     answers, replies = (cluster.answers, cluster.settings) if cluster else ({}, {})
     nodes = [(node, settings_of(node, replies.get(at))) for at in answers for node in find_local({at: answers[at]})]
     processes = tuple(found for node, settings in nodes for found in _processes(node, settings))
     workers = sum(process.kind == "worker" for process in processes)
     cpus = _cpus([node for node, _ in nodes])
-    disks = [_disk(path, values, probe=probe) for path in data_dirs]
-    if not disks:
+
+    if data_dirs:
+        disks = [_disk(path, flatten(own.config), probe=probe) for path in data_dirs]
+    else:
         disks = [_disk_of(node, settings, probe=probe) for node, settings in nodes]
         disks += [_unknown_disk(f"the node at {at} does not answer", probe=probe) for at in silent_local(answers)]
-        is_meant = own.origins["node.data_dir"] != "default" or not (disks or (cluster and cluster.replies))
-        if is_meant and all(disk.path != str(Path(config.node.data_dir).absolute()) for disk in disks):
-            disks.append(_disk(Path(config.node.data_dir), values, probe=probe))
-    if not disks:
-        why = "no node of the cluster runs on this machine"
-        if probe:
-            disks.append(_disk(Path(config.node.data_dir), values, probe=True))
-            why += f"; the probe is for a new node in {config.node.data_dir}"
-        disks.append(_unknown_disk(why, probe=False))
+        if _means_own_data_dir(own, cluster, disks):
+            disks.append(_own_disk(own, probe=probe))
+        disks = disks or _disks_without_node(own, probe=probe)
+
     return HostFacts(
         python=platform.python_version(),
         libraries={name: _library(name, module) for name, module in LIBRARIES.items()},
         cpus=cpus.numbers,
         usable_cpus=cpus.usable,
         quota_cpus=cpus.quota,
-        workers=workers or config.node.workers,
+        workers=workers or own.config.node.workers,
         governor=read_kernel_file(f"/sys/devices/system/cpu/cpu{cpus.numbers[0]}/cpufreq/scaling_governor"),
         steal_share=_steal_share(),
         swap_used_bytes=psutil.swap_memory().used,
@@ -143,7 +138,16 @@ def _processes(node: LocalNodeProcess, settings: Values | None) -> Iterator[Proc
         cpus = tuple(sorted({cpu for allowed in pinning.read_affinity(process.pid).values() for cpu in allowed}))
         cpu = plan.cpu_of[index] if plan is not None and kind == "worker" else None
         files_max = int(files[1]) if files[1].isdigit() else 1 << 30
-        yield ProcessFacts(node.store_id, kind, index, process.pid, cpus, files_max, cpu, plan is not None)
+        yield ProcessFacts(
+            store_id=node.store_id,
+            kind=kind,
+            index=index,
+            pid=process.pid,
+            cpus=cpus,
+            open_files_max=files_max,
+            wanted_cpu=cpu,
+            has_settings=plan is not None,
+        )
 
 
 def _cpus(nodes: Sequence[LocalNodeProcess]) -> pinning.Cpus:
@@ -195,6 +199,27 @@ def _clock_synchronised() -> bool | None:
 
 
 # ---- disks ----------------------------------------------------------------------------------------------------------
+
+
+def _means_own_data_dir(own: Settings, cluster: ClusterFacts | None, disks: Sequence[DiskFacts]) -> bool:
+    """Whether the data directory of the settings is to be checked besides `disks`, which are those of local nodes."""
+    is_chosen = own.origins["node.data_dir"] != "default"
+    knows_nodes = bool(disks or (cluster and cluster.replies))
+    if knows_nodes and not is_chosen:
+        return False
+    return all(disk.path != str(Path(own.config.node.data_dir).absolute()) for disk in disks)
+
+
+def _disks_without_node(own: Settings, *, probe: bool) -> list[DiskFacts]:
+    why = "no node of the cluster runs on this machine"
+    if not probe:
+        return [_unknown_disk(why, probe=False)]
+    why += f"; the probe is for a new node in {own.config.node.data_dir}"
+    return [_own_disk(own, probe=True), _unknown_disk(why, probe=False)]
+
+
+def _own_disk(own: Settings, *, probe: bool) -> DiskFacts:
+    return _disk(Path(own.config.node.data_dir), flatten(own.config), probe=probe)
 
 
 def _disk_of(node: LocalNodeProcess, settings: Values | None, *, probe: bool) -> DiskFacts:

@@ -86,6 +86,7 @@ def doctor(
         warn_of_ignored("without --data-dir", "--deep")
     elif not url and not topology:
         warn_of_ignored("with --data-dir, unless you add --url", "--replicas", "--collections")
+
     cluster: ClusterFacts | None = None
     if url or topology or not data_dirs:
         url = url or f"nokv://{config.listen.client}"
@@ -98,6 +99,7 @@ def doctor(
                 replicas=replicas,
                 tso_window_ms=config.manifest.tso_window_ms,
             )
+
     findings = basic_findings(own, cluster, data_dirs, probe=probe_disk)
     if cluster is not None and collections:
         from nokv.cli.doctor.collection_checks import check_collections  # imported late, because it loads the gateway
@@ -106,13 +108,21 @@ def doctor(
         findings += asyncio.run(check_collections(db))
     if data_dirs:
         findings += check_data([data_facts(path, deep=deep) for path in data_dirs])
+    findings = _with_complete_fixes(findings, config)
+
+    code = show(findings, as_json=as_json, fix_script=fix_script)
+    unchecked = {finding.check for finding in findings if finding.level is Level.UNKNOWN}
+    if not replicas:
+        unchecked.discard("replicas")
+    return EXIT_DEGRADED if PROBE in unchecked or (strict and unchecked) else code
+
+
+def _with_complete_fixes(findings: Sequence[Finding], config: NodeConfig) -> list[Finding]:
+    """Add the options to each suggested command with which it reaches the same cluster."""
     place = given_place()
     if not place and not os.environ.get("NOKV_URL") and config.listen.client != DEFAULT_CLIENT:
         place = f"--url nokv://{config.listen.client}"
-    findings = [replace(one, fix=tuple(complete(command, place) for command in one.fix)) for one in findings]
-    unchecked = {one.check for one in findings if one.level is Level.UNKNOWN} - (set() if replicas else {"replicas"})
-    code = show(findings, as_json=as_json, fix_script=fix_script)
-    return EXIT_DEGRADED if PROBE in unchecked or (strict and unchecked) else code
+    return [replace(finding, fix=tuple(complete(command, place) for command in finding.fix)) for finding in findings]
 
 
 def basic_findings(own: Settings, cluster: ClusterFacts | None, dirs: Sequence[Path], *, probe: bool) -> list[Finding]:

@@ -78,20 +78,34 @@ class Peers:
         if not (is_needed and self._users.reaches_quorum):
             self._known = {run_id: (peer, 0) for run_id, (peer, _) in self._known.items() if is_needed}
             return
+
         await self._write(has_stopped=False)
         peers = [msgspec.msgpack.decode(note, type=Peer) for note in await self._notes.read(SUBJECT)]
-        known = {run_id: (peer, missed + 1) for run_id, (peer, missed) in self._known.items()}
-        known |= {peer.run_id: (peer, 0) for peer in peers}
-        self._known = {
-            run_id: one for run_id, one in known.items() if one[1] < SILENT_ROUNDS and not one[0].has_stopped
-        }
-        listed = set(identity.replicas)
+        silent = self._count_misses(peers)
+
         serving = {peer.address for peer in peers if not peer.has_stopped}
+        listed_before = set(identity.replicas)
         identity.replicas[:] = [address for address in identity.sentinels if address in serving]
-        silent = [peer for peer, missed in known.values() if missed == SILENT_ROUNDS]
+        added = set(identity.replicas) - listed_before
         down = {peer.address for peer in silent if peer.address in identity.sentinels} - serving
-        for name in identity.sentinel_names:  # node-redis updates its replicas after +slave and +sdown
-            for channel, addresses in (b"+slave", set(identity.replicas) - listed), (b"+sdown", down):
+        await self._announce_changes(added, down, silent)
+
+    def _count_misses(self, seen: list[Peer]) -> list[Peer]:
+        """Record a read of the notes. Returns the gateways that have just become silent, and forgets them."""
+        known = {run_id: (peer, missed + 1) for run_id, (peer, missed) in self._known.items()}
+        known |= {peer.run_id: (peer, 0) for peer in seen}
+        self._known = {
+            run_id: (peer, missed)
+            for run_id, (peer, missed) in known.items()
+            if missed < SILENT_ROUNDS and not peer.has_stopped
+        }
+        return [peer for peer, missed in known.values() if missed == SILENT_ROUNDS]
+
+    async def _announce_changes(
+        self, added: set[tuple[str, int]], down: set[tuple[str, int]], silent: list[Peer]
+    ) -> None:
+        for name in self._identity.sentinel_names:  # node-redis updates its replicas after +slave and +sdown
+            for channel, addresses in (b"+slave", added), (b"+sdown", down):
                 for host, port in addresses:
                     await self._announce(channel, f"slave {host}:{port} {host} {port} @ {name}")
             for host, port in {peer.address for peer in silent if name in peer.names}:

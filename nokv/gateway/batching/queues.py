@@ -152,11 +152,14 @@ class Queues:
     async def _run(self, batches: list[_Batch]) -> None:
         jobs = [job for batch in batches for job in batch.jobs]
         tenant.set(jobs[0].user)
+        loop = asyncio.get_running_loop()
+        task = asyncio.current_task()
         timer: asyncio.TimerHandle
 
         def end_patience() -> None:
             nonlocal timer
-            timer, first = asyncio.get_running_loop().call_later(PATIENCE_S, end_patience), batches[0]
+            timer = loop.call_later(PATIENCE_S, end_patience)
+            first = batches[0]
             if is_large := any(job.is_large for job in jobs):
                 for job in first.waiting:
                     job.session.extend_time()
@@ -168,18 +171,12 @@ class Queues:
             if task is not None and all(job.result.done() or not job.session.presence.may_commit() for job in jobs):
                 task.cancel()
 
-        timer, task = asyncio.get_running_loop().call_later(PATIENCE_S, end_patience), asyncio.current_task()
+        timer = loop.call_later(PATIENCE_S, end_patience)
         for job in jobs:
             job.session.presence.on_change.append(cancel_if_abandoned)
+
         try:
-            if len(batches) == 1:
-                for job in await self._transactions.execute(jobs):
-                    asyncio.get_running_loop().call_later(DISK_RETRY_S, self.submit, job)
-                if len(jobs) > 1:
-                    await _await_next_requests(batches[0])
-            elif not await self._transactions.try_unrelated(jobs):
-                while batches:
-                    self._start([batches.pop()])
+            await self._execute(batches, jobs)
         except BaseException as error:  # a bug ends the connections that wait for the result
             for job in jobs:
                 job.fail(error if isinstance(error, Exception) else ConnectionError("the client has disconnected"))
@@ -189,6 +186,18 @@ class Queues:
                 job.session.presence.on_change.remove(cancel_if_abandoned)
             timer.cancel()
             self._release(batches)
+
+    async def _execute(self, batches: list[_Batch], jobs: list[Job]) -> None:
+        """Execute the jobs of the batches. If several batches cannot share a transaction, they leave the list and start
+        separately."""
+        if len(batches) == 1:
+            for job in await self._transactions.execute(jobs):
+                asyncio.get_running_loop().call_later(DISK_RETRY_S, self.submit, job)
+            if len(jobs) > 1:
+                await _await_next_requests(batches[0])
+        elif not await self._transactions.try_unrelated(jobs):
+            while batches:
+                self._start([batches.pop()])
 
 
 async def _await_next_requests(batch: _Batch) -> None:

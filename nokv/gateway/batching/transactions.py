@@ -105,28 +105,37 @@ class Transactions:
             except _SeparateError:
                 continue
             except nokv.NokvError as error:
-                is_full = is_disk_full(error) or isinstance(error, nokv.QuotaExceededError)
-                if is_full and not drains and (draining := [job for job in jobs if job.drains(self._worker_keys)]):
-                    postponed += await self.execute(draining, drains=True)
-                    continue
-                if is_full and drains and len(jobs) == 1 and any(map(records_popped_task, jobs[0].requests)):
-                    jobs[0].session.extend_time()  # the worker pops no further task while it waits
-                    return postponed + jobs
-                if is_disk_full(error) and len(jobs) == 1:
-                    return postponed + self._postpone(jobs[0], error)
-                if len(jobs) > 1 and not error.retryable:
-                    for half in jobs[: len(jobs) // 2], jobs[len(jobs) // 2 :]:
-                        postponed += await self.execute(half, drains=drains)
-                    continue
-                ended_s = max(2 * EXECUTION_S, min(job.session.timer.left_s() for job in jobs))
-                for job in jobs:
-                    if not error.retryable or (
-                        job.session.timer.left_s() <= ended_s and not job.session.timer.may_wait
-                    ):
-                        job.fail(error)
-                if not all(job.result.done() for job in jobs):
-                    await asyncio.sleep(RETRY_S)
+                postponed += await self._handle_failure(jobs, error, drains=drains)
         return postponed
+
+    async def _handle_failure(self, jobs: list[Job], error: nokv.NokvError, *, drains: bool) -> list[Job]:
+        """Handle a transaction that has failed without an effect.
+
+        Returns the jobs to postpone. The other jobs have ended, or `execute` runs them again.
+        """
+        is_alone = len(jobs) == 1
+        if is_disk_full(error) or isinstance(error, nokv.QuotaExceededError):
+            if not drains and (draining := [job for job in jobs if job.drains(self._worker_keys)]):
+                return await self.execute(draining, drains=True)
+            if drains and is_alone and any(map(records_popped_task, jobs[0].requests)):
+                jobs[0].session.extend_time()  # the worker pops no further task while it waits
+                return jobs
+            if is_alone and is_disk_full(error):
+                return self._postpone(jobs[0], error)
+
+        if error.retryable:
+            _fail_expiring(jobs, error)
+            if not all(job.result.done() for job in jobs):
+                await asyncio.sleep(RETRY_S)
+            return []
+
+        if is_alone:
+            jobs[0].fail(error)
+            return []
+
+        middle = len(jobs) // 2
+        postponed = await self.execute(jobs[:middle], drains=drains)
+        return postponed + await self.execute(jobs[middle:], drains=drains)
 
     def _postpone(self, job: Job, error: nokv.NokvError) -> list[Job]:
         """Return a job that a full disk has refused, or end it if it has waited long enough."""
@@ -186,6 +195,14 @@ class Transactions:
         return await _Transaction(
             self._shared, db, jobs, keys, access, are_unrelated=are_unrelated, drains=drains
         ).run()
+
+
+def _fail_expiring(jobs: list[Job], error: nokv.NokvError) -> None:
+    """End the jobs with the least time left, and those with too little for another attempt, unless they may wait."""
+    ended_s = max(2 * EXECUTION_S, min(job.session.timer.left_s() for job in jobs))
+    for job in jobs:
+        if job.session.timer.left_s() <= ended_s and not job.session.timer.may_wait:
+            job.fail(error)
 
 
 async def _get_strings(db: AsyncClient, jobs: list[Job], keys: list[bytes], *, are_unrelated: bool) -> _Results | None:

@@ -377,29 +377,45 @@ async def sentinel(call: Call, request: Request) -> Reply:
     is_up = call.session.login.users.reaches_quorum
     if is_up and len(identity.sentinel_hosts) < SENTINEL_HOSTS_MAX:
         identity.sentinel_hosts.add(call.session.client_host)
-    host, port = identity.address_for(call.session)
+
+    address = identity.address_for(call.session)
     # Without other gateways, this gateway lists itself as a replica, because some clients never read from a master.
-    replicas = (identity.replicas or [(host, port)]) if is_up else []
-    # The nodes are reported as sentinels, because they form the quorum.
-    nodes = len(call.services.channels.db.cluster.known_nodes())
-    fields = {"ip": host, "port": port, "runid": identity.run_id, "flags": "master" if is_up else "s_down,master"}
-    fields |= {"num-slaves": len(replicas), "num-other-sentinels": max(0, nodes - 1), "quorum": nodes // 2 + 1}
-    state = {name.encode(): str(value).encode() for name, value in fields.items()}
+    replicas = (identity.replicas or [address]) if is_up else []
+    state = _master_state(call, address, len(replicas), is_up=is_up)
     masters: dict[bytes, Reply] = {name: {b"name": name, **state} for name in map(str.encode, identity.sentinel_names)}
+
     match request[1].upper(), request[2:]:
         case b"MASTERS", []:
             return list(masters.values())
         case b"GET-MASTER-ADDR-BY-NAME", [name]:
             return [state[b"ip"], state[b"port"]] if is_up and name in masters else NO_LIST
-        case b"MASTER" | b"REPLICAS" | b"SLAVES" | b"SENTINELS" as subcommand, [name]:
-            if name not in masters:
-                raise CommandError("ERR No such master with that name")
-            if subcommand == b"SENTINELS":
-                return [_instance(*other, b"sentinel") for other in identity.sentinels if other != (host, port)]
-            if subcommand == b"MASTER" and not is_up:  # node-redis asks its next address only after an error
+        case b"MASTER" | b"REPLICAS" | b"SLAVES" | b"SENTINELS", [name] if name not in masters:
+            raise CommandError("ERR No such master with that name")
+        case b"MASTER", [name]:
+            if not is_up:  # node-redis asks its next address only after an error
                 raise CommandError("CLUSTERDOWN the gateway reaches no quorum: ask another gateway")
-            return masters[name] if subcommand == b"MASTER" else [_instance(*one, b"slave") for one in replicas]
+            return masters[name]
+        case b"REPLICAS" | b"SLAVES", [_]:
+            return [_instance(*replica, b"slave") for replica in replicas]
+        case b"SENTINELS", [_]:
+            return [_instance(*other, b"sentinel") for other in identity.sentinels if other != address]
     return _help(request, b"SLAVES")
+
+
+def _master_state(call: Call, address: tuple[str, int], replicas: int, *, is_up: bool) -> dict[bytes, bytes]:
+    host, port = address
+    # The nodes are reported as sentinels, because they form the quorum.
+    nodes = len(call.services.channels.db.cluster.known_nodes())
+    fields = {
+        "ip": host,
+        "port": port,
+        "runid": call.services.identity.run_id,
+        "flags": "master" if is_up else "s_down,master",
+        "num-slaves": replicas,
+        "num-other-sentinels": max(0, nodes - 1),
+        "quorum": nodes // 2 + 1,
+    }
+    return {name.encode(): str(value).encode() for name, value in fields.items()}
 
 
 def _instance(host: str, port: int, flags: bytes) -> Reply:

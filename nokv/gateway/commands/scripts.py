@@ -18,6 +18,7 @@ from nokv.gateway.command_info import COMMAND_INFO
 from nokv.gateway.commands.read_ahead import ReadAhead
 from nokv.gateway.databases import database_of
 from nokv.gateway.lua.cache import TRACE_BYTES_MAX, Script, sha_of
+from nokv.gateway.lua.pool import Answer
 from nokv.gateway.requests import with_prefix
 from nokv.gateway.resp import OBJECT_BYTES, OK, ErrorReply, Reply, Status
 from nokv.gateway.security.commands import PermissionRefusedError
@@ -170,7 +171,7 @@ class _Run:
             await store.load_ahead(key for one in permitted for key in COMMAND_INFO[one[0]].keys_of(one))
             await self._call.services.prefetch(store, permitted)
 
-    async def _answer(self, question: bytes, words: Request) -> tuple[Reply, int]:
+    async def _answer(self, question: bytes, words: Request) -> Answer:
         session = self._call.session
         protocol = 3 if question == b"call3" else 2
         if not session.timer.left_s():
@@ -184,13 +185,13 @@ class _Run:
             self._call.session.protocol = protocol
         try:
             if question == b"check":
-                return self._is_permitted(request), protocol
-            return await self._execute(request, words[0]), protocol
+                return Answer(self._is_permitted(request), protocol)
+            return Answer(await self._execute(request, words[0]), protocol)
         except PermissionRefusedError as error:
             session.login.log(request[0], error)
-            return ErrorReply(error), protocol
+            return Answer(ErrorReply(error), protocol)
         except CommandError as error:
-            return ErrorReply(error), protocol
+            return Answer(ErrorReply(error), protocol)
 
     def _is_permitted(self, request: Request) -> int:
         if request[0] not in COMMAND_INFO:

@@ -9,7 +9,7 @@ guess becomes a condition of the NoKV client's `Write`, so a wrong guess makes t
 """
 
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -66,12 +66,28 @@ class Guesses:
         """Record what a transaction has read and committed."""
         if len(mutations) > MUTATIONS_MAX:
             return
-        entries = self._entries
-        streaks = dict[bytes, _Streak]()
+
         values = read.values
-        if is_large := len(mutations) > ELEMENTS_MAX:
+        is_large = len(mutations) > ELEMENTS_MAX
+        if is_large:
             values = {key: value for key, value in values.items() if key.endswith(MARK) or MARK not in key}
-            mutations = [one for one in mutations if one.key in values]
+            mutations = [mutation for mutation in mutations if mutation.key in values]
+        streaks = self._advance_streaks(values, forgets_elements=is_large)
+
+        entries = self._entries
+        expiring = {*read.expiries, *[mutation.key for mutation in mutations if mutation.ttl_ms]}
+        for key, value in (values | _written_values(mutations)).items():
+            entries.pop(key, None)
+            streak = streaks.get(key.partition(MARK)[0])
+            if streak and key not in expiring and _is_guessable(key, value, with_strings=with_strings):
+                entries[key] = streak, value
+
+        while len(entries) > KEYS_MAX:
+            entries.popitem(last=False)
+
+    def _advance_streaks(self, values: Mapping[bytes, bytes | None], *, forgets_elements: bool) -> dict[bytes, _Streak]:
+        """Compare the values that were read with their guesses. Returns the streak of each name from now on."""
+        streaks = dict[bytes, _Streak]()
         for key, value in values.items():
             name = key.partition(MARK)[0]
             entry = self._valid(key)
@@ -80,27 +96,33 @@ class Guesses:
             elif key == name + MARK and name not in streaks:
                 streak = entry[0] if entry else _Streak(HITS_NEEDED_AT_FIRST + 1)
                 streak.hits_needed -= 1
-                streaks[name] = _Streak(streak.hits_needed) if is_large else streak
-        expiring = {*read.expiries, *[one.key for one in mutations if one.ttl_ms]}
-        written = [one for one in mutations if one.op is not MutationOp.LOCK]
-        values = values | {one.key: one.value if one.op is MutationOp.PUT else None for one in written}
-        for key, value in values.items():
-            entries.pop(key, None)
-            name, mark, element = key.partition(MARK)
-            if name not in streaks or key in expiring or len(value or b"") > VALUE_BYTES_MAX:
-                continue
-            if value is None or element:
-                is_kept = value is not None or not element
-            elif mark:
-                is_kept = not ((metadata := decode_metadata(value)).expire_ms or metadata.has_chunks)
-            else:
-                is_kept = with_strings
-            if is_kept:
-                entries[key] = streaks[name], value
-        while len(entries) > KEYS_MAX:
-            entries.popitem(last=False)
+                streaks[name] = _Streak(streak.hits_needed) if forgets_elements else streak
+        return streaks
 
     def _valid(self, key: bytes) -> tuple[_Streak, bytes | None] | None:
         entry = self._entries.get(key)
         metadata = self._entries.get(key.partition(MARK)[0] + MARK)
         return entry if entry and metadata and entry[0] is metadata[0] else None
+
+
+def _written_values(mutations: Sequence[Mutation]) -> dict[bytes, bytes | None]:
+    return {
+        mutation.key: mutation.value if mutation.op is MutationOp.PUT else None
+        for mutation in mutations
+        if mutation.op is not MutationOp.LOCK
+    }
+
+
+def _is_guessable(key: bytes, value: bytes | None, *, with_strings: bool) -> bool:
+    """Whether to remember the value of a string, of the metadata of a collection, or of an element."""
+    _name, mark, element = key.partition(MARK)
+    if value is None:
+        return not element
+    if len(value) > VALUE_BYTES_MAX:
+        return False
+    if not mark:
+        return with_strings
+    if element:
+        return True
+    metadata = decode_metadata(value)
+    return not metadata.expire_ms and not metadata.has_chunks

@@ -465,41 +465,51 @@ class Keyspace:
         serializable commits.
         """
         tx = self.tx
-        only_read = list[bytes]()
         time_slice = self._share.time_slice()
-        if (steps := self.read_keys + self._written_keys + (self._written_bytes >> 10)) >= PROGRESS_STEPS:
+        steps = self.read_keys + self._written_keys + (self._written_bytes >> 10)
+        if steps >= PROGRESS_STEPS:
             self._progress(steps * COMMIT_KEY_S)
+
         while self._unused:
             del self._slots[self._unused.pop()]
         protected = self._expect_assumed() if self._assumed else ()
         self._guesses = None
+
+        only_read = list[bytes]()
         for at, (name, slot) in enumerate(self._slots.items()):
             if at > PAGE_KEYS and time_slice.is_over:
                 await time_slice.pause()
-            value = slot.live
-            size_bytes = tx.size_bytes
-            if isinstance(value, bytes):
-                if slot.change and not self._fits(name, len(value), slot.expire_ms):
-                    value = await self._box(name, slot, value)
-            elif value is not None and value.kind is Kind.STRING and value.is_changed:
-                value = await self._unbox(value)
-            if isinstance(value, Collection) and value.stored.version:
-                await self._write_collection(value)
-            elif isinstance(value, Collection):
-                await self._drop_stored(name, slot)
-                await (tx.delete(name) if slot.had_string else tx.lock(stored_keys(name)[0]))
-                await self._write_collection(value)
-            elif slot.is_changed:
-                await self._drop_stored(name, slot)
-                await self._write_string(name, slot, value)
-            if tx.size_bytes == size_bytes and name not in protected:
+            size_before = tx.size_bytes
+            await self._write_name(name, slot)
+            if tx.size_bytes == size_before and name not in protected:
                 only_read += (name,) if slot.had_string and slot.metadata is None else stored_keys(name)
+
         for key, (record, ttl_s) in self._records.items():
             await (tx.delete(key) if record is None else tx.put(key, record, ttl=ttl_s))
             if steps > PAGE_KEYS and time_slice.is_over:
                 await time_slice.pause()
+
         if only_read and tx.size_bytes:
             await (tx.lock(*only_read) if locks_reads else tx.expect_unchanged(only_read))
+
+    async def _write_name(self, name: bytes, slot: _Slot) -> None:
+        """Write the string or collection of a name, if it has changed."""
+        value = slot.live
+        if isinstance(value, bytes):
+            if slot.change and not self._fits(name, len(value), slot.expire_ms):
+                value = await self._box(name, slot, value)
+        elif value is not None and value.kind is Kind.STRING and value.is_changed:
+            value = await self._unbox(value)
+
+        if isinstance(value, Collection):
+            is_new = not value.stored.version
+            if is_new:
+                await self._drop_stored(name, slot)
+                await (self.tx.delete(name) if slot.had_string else self.tx.lock(stored_keys(name)[0]))
+            await self._write_collection(value)
+        elif slot.is_changed:
+            await self._drop_stored(name, slot)
+            await self._write_string(name, slot, value)
 
     def _expect_assumed(self) -> list[bytes]:
         """Let the commit check the assumptions. Returns the unchanged names, on which the commit now depends."""
@@ -571,8 +581,17 @@ class Keyspace:
             self._plan(sweep, sweep_ms := expire_ms)
         largest_bytes = max(map(len, filter(None, collection.changes.values())), default=0)
         has_chunks = stored.has_chunks or not chunks.fits(largest_bytes, self.limits)
-        changed = stored.version + 1, collection.length, collection.state, expire_ms, sweep_ms
-        metadata = Metadata(stored.kind, stored.generation, *changed, stored.rest, has_chunks)
+        metadata = Metadata(
+            kind=stored.kind,
+            generation=stored.generation,
+            version=stored.version + 1,
+            length=collection.length,
+            state=collection.state,
+            expire_ms=expire_ms,
+            sweep_ms=sweep_ms,
+            rest=stored.rest,
+            has_chunks=has_chunks,
+        )
         await self.tx.put(sweep.name + MARK, metadata.record())
         if (placeholder := metadata.placeholder) is not None:
             is_near = expire_ms and expire_ms - self.now_ms <= VALUE_TTL_MS_MAX

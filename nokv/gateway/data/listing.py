@@ -1,6 +1,6 @@
 """Lists the names in a range of stored keys. The elements of a large collection are skipped, not read."""
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -12,6 +12,8 @@ from nokv.gateway.data.layout import END, MARK, Kind, Sweep, decode_metadata, en
 PAGE_KEYS: Final = 512
 OVERDUE_MS: Final = 60_000
 """A collection that is still stored this long after its expiry probably lacks its Sweep."""
+
+_Source = AsyncClient | AsyncSnapshot | AsyncTxn
 
 
 class Listed(NamedTuple):
@@ -28,7 +30,7 @@ class Listed(NamedTuple):
 
 
 async def stored_names(
-    source: AsyncClient | AsyncSnapshot | AsyncTxn,
+    source: _Source,
     start: bytes,
     end: bytes | None,
     now_ms: int,
@@ -45,30 +47,48 @@ async def stored_names(
     """
     limit = min(expected, PAGE_KEYS)
     while end is None or start < end:
-        keys = {pair.key: pair.expire_ms async for pair in source.scan(start, end, limit=limit, keys_only=True)}
-        parts = [key.partition(MARK) for key in keys]
-        names = [name for name, mark, rest in parts if name and mark and not rest]
-        found = await source.get_many([name + MARK for name in names]) if names else {}
+        page = {pair.key: pair.expire_ms async for pair in source.scan(start, end, limit=limit, keys_only=True)}
+        records = await _metadata_records(source, page)
         if db is not None:
-            await _plan_overdue_sweeps(db, found, now_ms)
-        records = {key: decode_metadata(record) for key, record in found.items()}
-        whole = {key: metadata.name(key.removesuffix(MARK)) for key, metadata in records.items()}
-        last = max(keys, default=start)
-        outside = [name for name in whole.values() if not start <= name <= last and name in stored_keys(name)]
-        strings = {*keys, *(await source.get_many(outside) if outside else ())}
-        for key, (name, mark, _rest) in zip(keys, parts, strict=True):
-            if not mark:
-                yield Listed(key, name, Kind.STRING, keys[key])
-            elif key in found:
-                is_gone = whole[key] in strings or records[key].placeholder or records[key].has_expired(now_ms)
-                yield Listed(key, whole[key], None if is_gone else records[key].kind, records[key].expire_ms)
-        if len(keys) < limit:
+            await _plan_overdue_sweeps(db, records, now_ms)
+        for listed in await _names_in_page(source, start, page, records, now_ms):
+            yield listed
+
+        if len(page) < limit:
             return
         if between_pages is not None:
             await between_pages()
-        name, mark, _rest = parts[-1]
+        name, mark, _element = list(page)[-1].partition(MARK)
         start = name + (MARK + END if mark else b"\0")
         limit = min(4 * limit, PAGE_KEYS)
+
+
+async def _metadata_records(source: _Source, keys: Iterable[bytes]) -> Mapping[bytes, bytes]:
+    """Read those of the stored keys that hold the metadata of a collection."""
+    parts = [key.partition(MARK) for key in keys]
+    wanted = [name + MARK for name, mark, element in parts if name and mark and not element]
+    return await source.get_many(wanted) if wanted else {}
+
+
+async def _names_in_page(
+    source: _Source, start: bytes, page: Mapping[bytes, int], records: Mapping[bytes, bytes], now_ms: int
+) -> list[Listed]:
+    """The strings and collections of a page that begins at `start`. `page` has the expiry of each stored key."""
+    collections = {key: decode_metadata(record) for key, record in records.items()}
+    names = {key: metadata.name(key.removesuffix(MARK)) for key, metadata in collections.items()}
+
+    last = max(page, default=start)
+    outside = [name for name in names.values() if not start <= name <= last and name in stored_keys(name)]
+    strings = {*page, *(await source.get_many(outside) if outside else ())}
+
+    listed = []
+    for key, expire_ms in page.items():
+        if MARK not in key:
+            listed.append(Listed(key, key, Kind.STRING, expire_ms))
+        elif (metadata := collections.get(key)) is not None:
+            is_gone = names[key] in strings or metadata.placeholder or metadata.has_expired(now_ms)
+            listed.append(Listed(key, names[key], None if is_gone else metadata.kind, metadata.expire_ms))
+    return listed
 
 
 async def _plan_overdue_sweeps(db: AsyncClient, records: Mapping[bytes, bytes], now_ms: int) -> None:

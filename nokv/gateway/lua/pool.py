@@ -18,7 +18,7 @@ from importlib.util import find_spec
 from math import inf
 from pathlib import Path
 from time import clock_gettime, monotonic
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -47,8 +47,16 @@ takes up to 0.1 ms."""
 CHECK_S: Final = 0.05
 RECEIVE_BYTES: Final = 64 << 10
 
-Answer = Callable[[bytes, list[bytes]], Awaitable[tuple[Reply, int]]]
-"""Answers a question of a script. Returns the reply and its protocol version."""
+
+class Answer(NamedTuple):
+    """The reply to a question of a script, and the protocol version in which the script expects it."""
+
+    reply: Reply
+    protocol: int
+
+
+Answerer = Callable[[bytes, list[bytes]], Awaitable[Answer]]
+"""Gets a question of a script and its arguments."""
 
 
 def _stopped(reason: str) -> nokv.LimitError:
@@ -113,7 +121,7 @@ class _Process:
         return 0.0
 
     async def run(
-        self, script: Script, task: Reply, answer: Answer | None, share: Share, wait_s: float, keys: Callable[[], int]
+        self, script: Script, task: Reply, answer: Answerer | None, share: Share, wait_s: float, keys: Callable[[], int]
     ) -> Reply:
         """Send a task, and answer questions until the result arrives. After an exception the process is unusable."""
         # Wait until the process has started, so that its start does not count as CPU time of the script.
@@ -140,7 +148,7 @@ class _Process:
         finally:
             timer.cancel()
 
-    async def _converse(self, script: Script, reply: Reply, answer: Answer | None, share: Share) -> Reply:
+    async def _converse(self, script: Script, reply: Reply, answer: Answerer | None, share: Share) -> Reply:
         protocol = 2
         while True:
             message = bytearray()
@@ -205,7 +213,7 @@ class LuaPool:
         left_s: float,
         script: Script,
         inputs: list[Reply],
-        answer: Answer | None = None,
+        answer: Answerer | None = None,
         used_keys: Callable[[], int] = int,
     ) -> Reply:
         """Run a script with `inputs`, which are KEYS, ARGV and a random seed.

@@ -2,6 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -126,38 +127,58 @@ class _Members(_Range):
         return range(zset.length if self._start is None else await zset.rank(Item(score, self._start)), stop)
 
 
+@dataclass(slots=True)
+class _Options:
+    """The options of ZRANGE. A negative `count` means all items."""
+
+    by: _Parser | None
+    reverse: bool | None
+    offset: int = 0
+    count: int = -1
+    with_scores: bool = False
+
+
+def _options_in(arguments: list[bytes], by: _Parser | None, reverse: bool | None, *, stores: bool) -> _Options:
+    options = _Options(by, reverse)
+    words = map(bytes.upper, arguments)
+    for word in words:
+        if word == b"WITHSCORES" and not stores:
+            options.with_scores = True
+        elif word == b"LIMIT" and len(numbers := list(islice(words, 2))) == 2:
+            options.offset, options.count = map(number_in, numbers)
+        elif word == b"REV" and options.reverse is None:
+            options.reverse = True
+        elif word in (b"BYSCORE", b"BYLEX") and options.by is None:
+            options.by = _Scores if word == b"BYSCORE" else _Members
+        else:
+            raise CommandError(SYNTAX_ERROR)
+
+    if options.with_scores and options.by is _Members:
+        raise CommandError(f"{SYNTAX_ERROR}, WITHSCORES not supported in combination with BYLEX")
+    return options
+
+
 async def zrange(call: Call, request: Request, *, by: _Parser | None = None, reverse: bool | None = None) -> Reply:
     """ZRANGE and ZRANGESTORE, and the older commands, whose names fix `by` and `reverse`."""
     stores = request[0].upper() == b"ZRANGESTORE"
-    key, low, high, *options = request[1 + stores :]
-    offset = 0
-    count = -1
-    with_scores = False
-    words = map(bytes.upper, options)
-    for word in words:
-        if word == b"WITHSCORES" and not stores:
-            with_scores = True
-        elif word == b"LIMIT" and len(numbers := list(islice(words, 2))) == 2:
-            offset, count = map(number_in, numbers)
-        elif word == b"REV" and reverse is None:
-            reverse = True
-        elif word in (b"BYSCORE", b"BYLEX") and by is None:
-            by = _Scores if word == b"BYSCORE" else _Members
-        else:
-            raise CommandError(SYNTAX_ERROR)
-    if with_scores and by is _Members:
-        raise CommandError(f"{SYNTAX_ERROR}, WITHSCORES not supported in combination with BYLEX")
-    if by is not None and by is not _Ranks:
-        part = by(high, low) if reverse else by(low, high)
-    elif count == -1:
+    key, low, high, *arguments = request[1 + stores :]
+    options = _options_in(arguments, by, reverse, stores=stores)
+
+    if options.by is not None and options.by is not _Ranks:
+        part = options.by(high, low) if options.reverse else options.by(low, high)
+        offset = options.offset
+    elif options.count == -1:
         part = _Ranks(low, high)
         offset = 0
     else:
         raise CommandError(f"{SYNTAX_ERROR}, LIMIT is only supported in combination with either BYSCORE or BYLEX")
+
     items: list[Item] = []
-    if (zset := SortedSet.find(call, key)) is not None and count and 0 <= offset < zset.length:
-        items = await part.page(zset, offset, zset.length if count < 0 else count, reverse=bool(reverse))
-    return await store(call, request[1], items) if stores else reply_of(call, items, with_scores=with_scores)
+    zset = SortedSet.find(call, key)
+    if zset is not None and options.count and 0 <= offset < zset.length:
+        limit = zset.length if options.count < 0 else options.count
+        items = await part.page(zset, offset, limit, reverse=bool(options.reverse))
+    return await store(call, request[1], items) if stores else reply_of(call, items, with_scores=options.with_scores)
 
 
 async def zcount(call: Call, request: Request, *, by: _Parser) -> Reply:

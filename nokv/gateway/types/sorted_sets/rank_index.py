@@ -191,19 +191,17 @@ class RankIndex:
         groups: dict[int, list[Change]] = {}
         for change in changes:
             groups.setdefault(bisect_right(node.separators, change[0]) - 1, []).append(change)
-        if node.height > 1 and (unread := [node.children[at] for at in groups if node.children[at] not in self._nodes]):
-            await self._collection.get_many([key for one in unread for key in _subkeys(one)])  # one round trip
+        if node.height > 1:
+            await self._prefetch([node.children[at] for at in groups])
+
         added: list[_Entry] = []
         is_changed = False
-        for at, own in groups.items():
-            size = node.counts[at] + sum([step for _, step in own])
+        for at, group in groups.items():
+            size = node.counts[at] + sum([step for _, step in group])
             siblings = None
             if node.height > 1:
-                if not node.counts[at]:
-                    empty = _Entry(b"", self._new_number() if node.height > 2 else 0, 0)
-                    self._write_nodes(node.children[at], node.height - 1, [empty])
-                child = await self._node(node.children[at], node.height - 1)
-                siblings = await self._update_node(child, *node.range_of(at, low, high), own)
+                child = await self._child_to_update(node, at)
+                siblings = await self._update_node(child, *node.range_of(at, low, high), group)
             elif size > BUCKET_POSITIONS_MAX:
                 siblings = await self._split_bucket(*node.range_of(at, low, high), size)
             if siblings:
@@ -211,6 +209,7 @@ class RankIndex:
                 size -= sum(sibling.size for sibling in siblings)
             is_changed |= size != node.counts[at]
             node.counts[at] = size
+
         if added:
             kept = [entry for entry in map(_Entry, node.separators, node.children, node.counts) if entry.size]
             return self._write_nodes(node.number, node.height, sorted(kept + added))
@@ -219,6 +218,19 @@ class RankIndex:
         elif is_changed:
             self._collection.put(COUNTS + node.number.to_bytes(NODE_NUMBER_BYTES), encode(node.counts))
         return []
+
+    async def _prefetch(self, numbers: Sequence[int]) -> None:
+        """Read the records of these nodes in one round trip, unless the transaction has used them already."""
+        unread = [number for number in numbers if number not in self._nodes]
+        if unread:
+            await self._collection.get_many([subkey for number in unread for subkey in _subkeys(number)])
+
+    async def _child_to_update(self, node: _Node, at: int) -> _Node:
+        """A child of a node. A child without positions has no records, so it is created first."""
+        if not node.counts[at]:
+            empty = _Entry(b"", self._new_number() if node.height > 2 else 0, 0)
+            self._write_nodes(node.children[at], node.height - 1, [empty])
+        return await self._node(node.children[at], node.height - 1)
 
     async def _split_bucket(self, low: bytes, high: bytes, size: int) -> list[_Entry]:
         """Split a bucket into equal parts. Returns the entries for all parts except the first."""

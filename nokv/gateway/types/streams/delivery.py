@@ -40,33 +40,27 @@ class _Read:
 
 def _read_in(request: Request) -> _Read:
     read = _Read()
-    at = 1
     has_group = request[0].upper() == b"XREADGROUP"
+    at = 1
     while at < len(request) and not read.keys:
         word = request[at].upper()
         left = len(request) - at - 1
         if word == b"BLOCK" and left:
-            read.timeout_ms = _integer_in(request[at + 1], "timeout is not an integer or out of range")
-            if read.timeout_ms < 0:
-                raise CommandError("ERR timeout is negative")
+            read.timeout_ms = _timeout_in(request[at + 1])
         elif word == b"COUNT" and left:
             read.count = max(0, number_in(request[at + 1])) or ID_MAX
         elif word == b"STREAMS" and left:
-            if left % 2:
-                raise CommandError(
-                    "ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified."
-                )
-            read.keys = request[at + 1 : at + 1 + left // 2]
-        elif word != b"NOACK" and (word != b"GROUP" or left < 2):
-            raise CommandError(SYNTAX_ERROR)
-        elif not has_group:
-            option = word.decode()
-            raise CommandError(f"ERR The {option} option is only supported by XREADGROUP. You called XREAD instead.")
-        elif word == b"GROUP":
+            read.keys = _keys_in(request[at + 1 :])
+        elif word == b"GROUP" and left >= 2:
+            _check_group_option("GROUP", has_group=has_group)
             read.group, read.consumer = request[at + 1 : at + 3]
-        else:
+        elif word == b"NOACK":
+            _check_group_option("NOACK", has_group=has_group)
             read.needs_ack = False
+        else:
+            raise CommandError(SYNTAX_ERROR)
         at += {b"GROUP": 3, b"NOACK": 1}.get(word, 2)
+
     if read.keys and has_group and read.group is None:
         raise CommandError("ERR Missing GROUP option for XREADGROUP")
     # Refuse the request if this parser has found other keys than COMMAND_INFO, because the rights were checked only for
@@ -74,6 +68,24 @@ def _read_in(request: Request) -> _Read:
     if not read.keys or read.keys != COMMAND_INFO[request[0].upper()].keys_of(request):
         raise CommandError(SYNTAX_ERROR)
     return read
+
+
+def _timeout_in(word: bytes) -> int:
+    timeout_ms = _integer_in(word, "timeout is not an integer or out of range")
+    if timeout_ms < 0:
+        raise CommandError("ERR timeout is negative")
+    return timeout_ms
+
+
+def _keys_in(keys_and_ids: Sequence[bytes]) -> Sequence[bytes]:
+    if len(keys_and_ids) % 2:
+        raise CommandError("ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.")
+    return keys_and_ids[: len(keys_and_ids) // 2]
+
+
+def _check_group_option(option: str, *, has_group: bool) -> None:
+    if not has_group:
+        raise CommandError(f"ERR The {option} option is only supported by XREADGROUP. You called XREAD instead.")
 
 
 async def xread(call: Call, request: Request) -> Reply:

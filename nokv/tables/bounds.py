@@ -99,29 +99,40 @@ def selected(order: Order, bounds: Bounds) -> Selected:
     is_local = order.index.local
     base = order.place.key(encoded) if is_local else order.prefix + encoded
     is_partitioned = is_local or (order.name is None and len(order.index.fields) > 1)
+
     if bounds.prefix is not None or bounds.start is not None or bounds.end is not None:
         ranges, rows = _limited(order, bounds, first, base)
-    elif order.name is not None and order.is_flat and len(equal) == 1:
-        if order.types_of(0).is_always_tuple and not isinstance(equal[0], tuple | None):
-            raise order.wrong_type(0, equal[0], ["tuple"])
-        ranges = [(base + values.END, prefix_end(base + values.END))]
-        rows = [Row(first)]  # the range excludes longer tuples that begin with this value
-    elif is_partitioned and not is_local and len(first) == 1:
-        ranges = [(prefix_end(base + values.END), prefix_end(base))]
-        rows = [Row(first)]  # the range excludes the entries of local indexes
     else:
-        ranges = [(base, prefix_end(base))]
+        ranges = [_exact_range(order, equal, first, base)]
         rows = [Row(first)]
     searched = _searched_records(order, first, ranges) if isinstance(order, SearchedOrder) else None
+
     has_gaps = is_partitioned and not first
     if has_gaps and is_local and ranges:
         ranges = [(_in_partition(order, low), _in_partition(order, high)) for low, high in ranges]
         own = order.place.range_for(ranges[0][0][len(base) :])
         has_gaps = not own.start <= ranges[0][0] <= ranges[-1][1] <= own.end
+
     # No key is longer than KEY_BYTES_MAX, so truncated bounds select the same keys.
     size = KEY_BYTES_MAX + 1
-    kept = [KeyRange(a[:size], b[:size]) for a, b in ranges if a[:size] < b[:size]]
+    kept = [KeyRange(low[:size], high[:size]) for low, high in ranges if low[:size] < high[:size]]
     return Selected(order, base, kept, rows, has_gaps, searched)
+
+
+def _exact_range(order: Order, equal: tuple[object, ...], first: Columns, base: bytes) -> Range:
+    """The range of a lookup that has only the exact values `equal`, whose columns are `first`."""
+    if order.name is not None and order.is_flat and len(equal) == 1:
+        if order.types_of(0).is_always_tuple and not isinstance(equal[0], tuple | None):
+            raise order.wrong_type(0, equal[0], ["tuple"])
+        # The range excludes longer tuples that begin with this value.
+        return base + values.END, prefix_end(base + values.END)
+
+    has_composite_key = order.name is None and len(order.index.fields) > 1
+    if has_composite_key and not order.index.local and len(first) == 1:
+        # The range excludes the entries of local indexes.
+        return prefix_end(base + values.END), prefix_end(base)
+
+    return base, prefix_end(base)
 
 
 def _searched_records(order: SearchedOrder, first: Columns, ranges: list[Range]) -> KeyRange:

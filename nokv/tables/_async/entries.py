@@ -77,6 +77,7 @@ class EntryReader(Generic[R]):
         used = self.selected
         if self.index is not None and isinstance(view, AsyncTxn) and view.assumptions:
             await view.confirm(schema.layout.prefix)
+
         ranges = used.after(after, reverse=reverse, inclusive=inclusive)
         skips_gaps = used.has_gaps and (used.order.index.local or schema.cache.has_local_entries)
         if (skips_gaps or used.searched or len(ranges) > 1) and isinstance(view, AsyncClient):
@@ -93,17 +94,21 @@ class EntryReader(Generic[R]):
         if self.selected is not used and not self.selected.has_keys_of(used):
             return await self.read(view, after, limit, reverse=reverse, inclusive=inclusive)
 
-        prefix = schema.layout.records
         if self.selected.searched:
             hits = await self._first_computed(view, ranges, limit, reverse=reverse)
-        elif self.index is None:
-            hits = [(key, key[len(prefix) :], raw) for key, raw in pairs]
         else:
-            hits = [(key, primary_in(value), records[prefix + primary_in(value)]) for key, value in pairs]
+            hits = self._hits(pairs, records)
         await check_types(view, self.selected.order, self.selected.rows, is_empty=not hits)
         if not hits and after is None:
             await definitions.check_empty_lookup(view, schema, accepted, self.index)
         return hits
+
+    def _hits(self, pairs: list[KV], records: dict[bytes, bytes | None]) -> list[Hit]:
+        """Combine stored entries with their records."""
+        prefix = self.schema.layout.records
+        if self.index is None:
+            return [(key, key[len(prefix) :], raw) for key, raw in pairs]
+        return [(key, primary_in(value), records[prefix + primary_in(value)]) for key, value in pairs]
 
     def cursor(self, view: Target, after: bytes | None, *, reverse: bool) -> "EntryCursor":
         """A cursor that calls `read` chunk by chunk, beginning after the key `after`."""

@@ -12,7 +12,7 @@
   "dropping". Otherwise a slow program could delete the keys of a new table or index with the same name.
 """
 
-from collections.abc import Container
+from collections.abc import Container, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, TypeVar
@@ -130,10 +130,12 @@ def _define(
     """
     layout = schema.layout
     found = tx.get_many([layout.definition, layout.annex])
-    if (raw := found.get(layout.definition)) is not None and unfinished_drops(schema, stored := layout.decoded(raw)):
+    raw = found.get(layout.definition)
+    if raw is not None and unfinished_drops(schema, stored := layout.decoded(raw)):
         return stored, Annex()
     before, annex, _history = stored_or_new(schema, found)
     added = missing_indexes(schema, before, annex, restored, warns=True)
+
     # Decide whether to check the program against some stored records now. Skipping these checks is safe, because
     # `definitions.prepare` runs them before the program's first write.
     reads = raw is not None and (added or not schema.versions.has_declarations)
@@ -142,17 +144,14 @@ def _define(
     definition, annex = with_indexes(schema, before, annex, added, "ready" if raw is None else "building")
     if reads and (added or before.version < schema.versions.newest):
         prepare(tx, schema, schema.accept(raw))  # a program that could not build an index must not add it
+
     if raw is not None and added:
-        first = next_batch(tx, layout, None, BATCH_RECORDS)
-        for indexer in Indexers(schema, definition, annex).maintained():
-            if indexer.name in added:
-                entries_of(schema, indexer, first.records)
-        for name in added:
-            walk = Walk(tx, layout.place(name, definition.indexes[name]), limit=1, pages=DROP_PAGES, keys_only=True)
-            if name not in cleared and ([key for key, _ in walk] or not walk.rest.is_empty):
-                definition = before.with_index(name, definition.indexes[name].in_state("dropping"))
-                tx.put(layout.definition, definition.encode())
-                return definition, annex
+        _try_indexes(tx, schema, definition, annex, added)
+        if (name := _index_with_old_entries(tx, layout, definition, added, cleared)) is not None:
+            definition = before.with_index(name, definition.indexes[name].in_state("dropping"))
+            tx.put(layout.definition, definition.encode())
+            return definition, annex
+
     if raw is None or added:
         definition = structs.replace(definition, created_ts=tx.start_ts)
         # A full disk accepts a write of the definition, but refuses a build position. Write both in one transaction, so
@@ -160,6 +159,29 @@ def _define(
         positions = {layout.build_position(name): BuildPosition().encode() for name in added if raw is not None}
         tx.write_many({layout.definition: definition.encode(), layout.annex: annex.encode(), **positions})
     return definition, annex
+
+
+def _try_indexes(
+    tx: Txn, schema: Schema[Any, R], definition: Definition, annex: Annex, names: Container[str]
+) -> None:
+    """Compute the entries of these indexes for the first records, so that a faulty index raises its error now."""
+    first = next_batch(tx, schema.layout, None, BATCH_RECORDS)
+    for indexer in Indexers(schema, definition, annex).maintained():
+        if indexer.name in names:
+            entries_of(schema, indexer, first.records)
+
+
+def _index_with_old_entries(
+    tx: Txn, layout: Layout, definition: Definition, added: Iterable[str], cleared: Container[str | None]
+) -> str | None:
+    """The first of the added indexes that may still have entries of an earlier index with its name."""
+    for name in added:
+        if name in cleared:
+            continue
+        walk = Walk(tx, layout.place(name, definition.indexes[name]), limit=1, pages=DROP_PAGES, keys_only=True)
+        if [key for key, _ in walk] or not walk.rest.is_empty:
+            return name
+    return None
 
 
 def _build_all(

@@ -204,28 +204,45 @@ def _follow(hint: Any, steps: list[str], level: int, defaults: Mapping[int, obje
 def _follow_attribute(
     kind: type, steps: list[str], level: int, defaults: Mapping[int, object] | None
 ) -> Iterator[_Leaf]:
-    name, known = steps[level], {name for base in kind.__mro__ for name in getattr(base, "__annotations__", ())}
+    name = steps[level]
+    is_last = level + 1 == len(steps)
     if issubclass(kind, Struct) and name == tag_field_of(kind) and not hasattr(kind, name):
         config = kind.__struct_config__
-        tag_type = Literal[config.tag] if level + 1 == len(steps) else type(config.tag)
+        tag_type = Literal[config.tag] if is_last else type(config.tag)
         for leaf in _follow(tag_type, steps, level + 1, None if config.array_like else defaults):
             yield leaf._replace(path=(name, *leaf.path))
         return
-    if name not in known:
-        is_closed = known or kind in (list, set, frozenset, tuple) or _types(kind, UNKNOWN).is_declared
-        yield _Leaf(_Gap.LACKING if is_closed and not hasattr(kind, name) else _Gap.UNKNOWN, None)
+
+    if (gap := _gap_of(kind, name)) is not None:
+        yield _Leaf(gap, None)
         return
+
     field = _declared(kind).get(name)
-    is_plain = is_typeddict(kind) or (field is not None and _is_plain(kind, name, field, level + 1 == len(steps)))
+    is_plain = is_typeddict(kind) or (field is not None and _is_plain(kind, name, field, is_last))
     default = None if field is None else _default(field)
-    if defaults is not None and is_plain and default is not NODEFAULT:
-        try:
-            defaults = {**defaults, level: None if default is UNSET else msgspec.to_builtins(default)}
-        except TypeError:
-            is_plain = False
+    inner_defaults = _with_default(defaults, level, default) if is_plain else None
     hint = get_type_hints(kind, include_extras=True)[name]
-    for leaf in _follow(hint, steps, level + 1, defaults if is_plain else None):
+    for leaf in _follow(hint, steps, level + 1, inner_defaults):
         yield leaf._replace(path=(_stored_name(name, field), *leaf.path))
+
+
+def _gap_of(kind: type, name: str) -> _Gap | None:
+    """What stands for the annotation of an attribute, or None if the class annotates the attribute."""
+    annotated = {attribute for base in kind.__mro__ for attribute in getattr(base, "__annotations__", ())}
+    if name in annotated:
+        return None
+    is_closed = annotated or kind in (list, set, frozenset, tuple) or _types(kind, UNKNOWN).is_declared
+    return _Gap.LACKING if is_closed and not hasattr(kind, name) else _Gap.UNKNOWN
+
+
+def _with_default(defaults: Mapping[int, object] | None, level: int, default: object) -> Mapping[int, object] | None:
+    """Add the default of the field at `level` to `_Leaf.defaults`. Returns None if the default cannot be stored."""
+    if defaults is None or default is NODEFAULT:
+        return defaults
+    try:
+        return {**defaults, level: None if default is UNSET else msgspec.to_builtins(default)}
+    except TypeError:
+        return None
 
 
 def _declared(kind: Any) -> dict[str, Any]:

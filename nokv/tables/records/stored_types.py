@@ -111,32 +111,44 @@ class Description:
             )
 
     def _of_pydantic(self, node: Mapping[str, Any]) -> Iterator[_Member]:
-        self._references |= {one["ref"]: one for one in (node, *node.get("definitions", ())) if "ref" in one}
+        self._references |= {part["ref"]: part for part in (node, *node.get("definitions", ())) if "ref" in part}
         name = node["type"]
         inner = node.get("schema") or node.get("json_schema") or node.get("lax_schema")
+
         if "cls" in node and (fields := node.get("schema", node).get("fields")) is not None:
-            named = fields.items() if isinstance(fields, dict) else [(one["name"], one) for one in fields]
-            is_array = name == "named-tuple"
-            config = node.get("config", {})
-            is_closed = is_array or config.get("extra_fields_behavior") == "forbid"
-            found = [_pydantic_field(*one) for one in named]
-            limits = _plain(name, config).limits
-            yield _Member("object", limits, (), node["cls"], found, is_array, is_closed=is_closed)
+            yield _pydantic_object(node, fields)
         elif name in ("enum", "literal"):
-            yield from (_Member(repr(getattr(one, "value", one))) for one in node.get("members") or node["expected"])
+            for constant in node.get("members") or node["expected"]:
+                yield _Member(repr(getattr(constant, "value", constant)))
         elif name in ("union", "tagged-union"):
             choices = node["choices"].values() if name == "tagged-union" else node["choices"]
-            for one in choices:
-                yield from self._of_pydantic(one[0] if isinstance(one, tuple) else one)
+            for choice in choices:
+                yield from self._of_pydantic(choice[0] if isinstance(choice, tuple) else choice)
         elif inner := inner or self._references.get(node.get("schema_ref", "")):
             # If a limit follows a validator, pydantic stores the limit as a keyword argument of a function.
             limits = _plain(name, getattr(node.get("function", {}).get("function"), "keywords", {})).limits
-            yield from (one._replace(limits={**one.limits, **limits}) for one in self._of_pydantic(inner))
-            yield from [_Member("NoneType")] * (name == "nullable")
+            for member in self._of_pydantic(inner):
+                yield member._replace(limits={**member.limits, **limits})
+            if name == "nullable":
+                yield _Member("NoneType")
         elif name == "bytes":  # pydantic and msgspec store bytes differently, so the types must differ too
             yield _Member(name, {**_plain(name, node).limits, "form": "pydantic"})
         else:
             yield _plain(name, node)
+
+
+def _pydantic_object(node: Mapping[str, Any], fields: Any) -> _Member:
+    named = fields.items() if isinstance(fields, dict) else [(field["name"], field) for field in fields]
+    config = node.get("config", {})
+    is_array = node["type"] == "named-tuple"
+    return _Member(
+        "object",
+        limits=_plain(node["type"], config).limits,
+        kind=node["cls"],
+        fields=[_pydantic_field(name, field) for name, field in named],
+        is_array=is_array,
+        is_closed=is_array or config.get("extra_fields_behavior") == "forbid",
+    )
 
 
 def _pydantic_field(name: str, field: Mapping[str, Any]) -> _Field:
@@ -160,8 +172,15 @@ def _of_msgspec(node: Any) -> Iterator[_Member]:
         config = getattr(node.cls, "__struct_config__", Struct.__struct_config__)
         is_tuple = isinstance(node, inspect.NamedTupleType)
         tag = {} if config.tag is None else {"tag": config.tag}
-        options = config.array_like or is_tuple, config.omit_defaults, config.forbid_unknown_fields or is_tuple
-        yield _Member("object", tag, (), node.cls, list(map(_msgspec_field, node.fields)), *options)
+        yield _Member(
+            "object",
+            limits=tag,
+            kind=node.cls,
+            fields=list(map(_msgspec_field, node.fields)),
+            is_array=config.array_like or is_tuple,
+            omits_defaults=config.omit_defaults,
+            is_closed=config.forbid_unknown_fields or is_tuple,
+        )
     elif isinstance(node, inspect.CustomType):
         yield _Member(node.cls.__name__)
     else:

@@ -251,25 +251,37 @@ def _fields(
 ) -> Iterator[KeptField | SingleField]:
     """The fields that no migration converts. `before` has those of `older` under their new names."""
     now = newer.fields
-    converted = list[str]()
-    is_exact = older.root and newer.root
     if not before or not now:
         return  # a type such as dict declares nothing
+
+    converted = list[str]()
     for step in steps:
         converted = [*(renamed(path, step.renamed) for path in converted), *step.may_change]
+
+    is_exact = older.root and newer.root
     if is_exact and "*" not in converted:
         yield KeptField("", TypeField(older.root, None), TypeField(newer.root, None))
     for path in sorted(path for path in before.keys() | now.keys() if not is_declared(path, converted)):
         if path in before and path in now:
             is_alike = not is_exact and _may_be_alike(before[path], now[path])
             yield KeptField(path, replace(before[path], types=now[path].types) if is_alike else before[path], now[path])
-            continue
-        having, lacking = (now, before) if path in now else (before, now)
-        owner = re.sub(r"(\.\*)*\.[^.]*$", "", f".{path}")[1:]
-        if not owner or all(owner in one and "object" in "".join(one[owner].types) for one in (before, now)):
-            siblings = [one for name, one in lacking.items() if name.rpartition(".")[0] == path.rpartition(".")[0]]
-            outer = "".join(text for name, one in having.items() if path.startswith(f"{name}.") for text in one.types)
-            yield SingleField(path, having[path], siblings, path in now, set(re.findall(r"(\w+)\[", outer)))
+        elif _both_have_owner(path, before, now):
+            yield _single_field(path, before, now)
+
+
+def _both_have_owner(path: str, before: dict[str, TypeField], now: dict[str, TypeField]) -> bool:
+    """Whether both releases have the object that a field belongs to."""
+    owner = re.sub(r"(\.\*)*\.[^.]*$", "", f".{path}")[1:]
+    return not owner or all(owner in fields and "object" in "".join(fields[owner].types) for fields in (before, now))
+
+
+def _single_field(path: str, before: dict[str, TypeField], now: dict[str, TypeField]) -> SingleField:
+    """Describe a field that only one of the releases has."""
+    having, lacking = (now, before) if path in now else (before, now)
+    parent = path.rpartition(".")[0]
+    siblings = [field for name, field in lacking.items() if name.rpartition(".")[0] == parent]
+    outer = "".join(text for name, field in having.items() if path.startswith(f"{name}.") for text in field.types)
+    return SingleField(path, having[path], siblings, path in now, set(re.findall(r"(\w+)\[", outer)))
 
 
 def _may_be_alike(*fields: TypeField) -> bool:

@@ -246,32 +246,55 @@ def env_layer(environ: Mapping[str, str]) -> Layer:
         ConfigError: a variable begins like a setting, but there is no such setting.
     """
     misnamed = []
-    paths = schema()
     values: dict[str, object] = {}
     origins: dict[str, str] = {}
     for name in sorted(environ):
         if not name.upper().startswith(ENV_PREFIX) or name in ENV_RESERVED or _is_injected(name, environ[name]):
             continue
-        section, mark, key = name.removeprefix(ENV_PREFIX).lower().partition("__")
-        path = f"{section}.{key}"
-        if not mark or path not in paths or not name.startswith(ENV_PREFIX):
-            meant = _meant(name)
-            text = f"{name} is not a setting; did you mean {variable_of(meant)}?" if meant else ""
-            begins_like_setting = section.partition("_")[0] in NodeConfig.__struct_fields__ and not mark
-            if name.startswith(ENV_PREFIX) and (mark or begins_like_setting):
-                if text or not mark:
-                    raise ConfigError("", text or f"{name} lacks the two underscores between section and setting")
-            else:  # for example NOKV_VERSION, set by an image or an orchestrator
-                misnamed += [text] if text else []
-                continue
+        if not _begins_like_setting(name):  # for example NOKV_VERSION, set by an image or an orchestrator
+            if suggestion := _suggestion(name):
+                misnamed.append(suggestion)
+            continue
+
+        path = _path_of(name)
         value = bare(environ[name])
-        if not value and path in paths and not accepts_text(paths[path]):
-            continue  # an empty variable is the usual way to leave out a number
-        if not value and section == "labels" and path in paths:
-            continue  # Kubernetes sets an empty variable for a label that the pod does not have
-        values[path] = value
-        origins[path] = f"env {name}"
+        if value or not _is_unset_if_empty(path):
+            values[path] = value
+            origins[path] = f"env {name}"
     return Layer(values, origins, _literal(values, environ.get(variable_of("node.data_dir"))), tuple(misnamed))
+
+
+def _begins_like_setting(name: str) -> bool:
+    if not name.startswith(ENV_PREFIX):
+        return False
+    rest = name.removeprefix(ENV_PREFIX).lower()
+    return "__" in rest or rest.partition("_")[0] in NodeConfig.__struct_fields__
+
+
+def _path_of(name: str) -> str:
+    """The dotted path that a variable names, which may be unknown. Raises ConfigError if the name is misspelled."""
+    section, mark, key = name.removeprefix(ENV_PREFIX).lower().partition("__")
+    path = f"{section}.{key}"
+    if mark and path in schema():
+        return path
+
+    if suggestion := _suggestion(name):
+        raise ConfigError("", suggestion)
+    if not mark:
+        raise ConfigError("", f"{name} lacks the two underscores between section and setting")
+    return path
+
+
+def _suggestion(name: str) -> str:
+    meant = _meant(name)
+    return f"{name} is not a setting; did you mean {variable_of(meant)}?" if meant else ""
+
+
+def _is_unset_if_empty(path: str) -> bool:
+    # An empty variable is the usual way to leave out a number. And Kubernetes sets an empty variable for a label that
+    # the pod does not have.
+    paths = schema()
+    return path in paths and (not accepts_text(paths[path]) or path.startswith("labels."))
 
 
 def variable_of(path: str) -> str:

@@ -399,6 +399,7 @@ class _Node:
             status = self._admin.status(self._address(), regions=True, summary=True, timeout_ms=STATUS_TIMEOUT_MS)
         except AdminError as error:
             return error.reason
+
         node = status.node
         if waits := next((problem for problem in node.problems if problem.kind == AWAITS_FOUNDERS), None):
             return waits.cause if node.uptime_ms < FOUNDERS_WAIT_MS else None
@@ -407,19 +408,16 @@ class _Node:
             return f"workers {', '.join(missing) or '?'} are not up"
         if not all(node.router_pids):
             return "not all routers are up"
-        topology = self._settings.topology
-        joined = read_join_record(self._config.node.data_dir) is not None
-        alone = not joined if topology is None else len(topology.stores) == 1
-        if alone and node.regions_without_leader:
-            return f"{node.regions_without_leader} regions have no leader"
-        if alone and node.uptime_ms < FORMAT_WAIT_MS and is_being_raised([node.formats]):
-            return f"data format {node.formats.directory} is not recorded yet"
-        gateway = None if status.summary is None else status.summary.gateway
-        awaits_gateway = alone and node.uptime_ms < GATEWAY_WAIT_MS
-        if awaits_gateway and gateway is not None and gateway.state not in SERVING:
-            return f"the Redis gateway is {gateway.state}"
+        if self._is_only_node() and (reason := _why_not_serving(status)):
+            return reason
+
         self._status = status
         return None
+
+    def _is_only_node(self) -> bool:
+        topology = self._settings.topology
+        has_joined = read_join_record(self._config.node.data_dir) is not None
+        return not has_joined if topology is None else len(topology.stores) == 1
 
     def _address(self) -> Address:
         return Address(self._config.listen.client, self._server_key)
@@ -514,6 +512,20 @@ class _Node:
         if self._as_text:
             return f"[node] {event.level}: {record.message}\n"
         return _json_line(event.level, record.message, event=event.name, **record.fields)
+
+
+def _why_not_serving(status: StatusReply) -> str | None:
+    """Why a cluster of one node does not serve all requests yet, although its processes are up; None if it does."""
+    node = status.node
+    if node.regions_without_leader:
+        return f"{node.regions_without_leader} regions have no leader"
+    if node.uptime_ms < FORMAT_WAIT_MS and is_being_raised([node.formats]):
+        return f"data format {node.formats.directory} is not recorded yet"
+
+    gateway = None if status.summary is None else status.summary.gateway
+    if node.uptime_ms < GATEWAY_WAIT_MS and gateway is not None and gateway.state not in SERVING:
+        return f"the Redis gateway is {gateway.state}"
+    return None
 
 
 def _json_line(level: str, message: str, **more: object) -> str:

@@ -10,6 +10,7 @@ has taken over the address and the key of a lost store may also refuse the key w
 in the second check, when this node knows the members of its cluster.
 """
 
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -69,23 +70,14 @@ def refuse_separate_recovery(
     Raises:
         ProcessRefused: such a store answers (exit code 6).
     """
-    addresses = {store: Address(store.client_addr, store.server_key) for store in recovery.lost}
-    requests = {store: status_request(address) for store, address in addresses.items()}
-    for _ in range(1 if running_at is None else STALLED_ATTEMPTS):
-        answers = admin.request_all(requests, StatusReply, timeout_ms=ANSWER_MS)
-        is_refused = any(map(_refuses_key, answers.values()))
-        if is_refused or not any(isinstance(answer, StalledHandshakeError) for answer in answers.values()):
-            break
-    requests = {
-        store: _stores_request(addresses[store])
-        for store, answer in answers.items()
-        if isinstance(answer, StatusReply)
-        and (answer.node.cluster_id, answer.node.store_id) == (recovery.cluster_id, store.id)
-    }
+    answers = _ask_for_status(recovery.lost, admin, attempts=1 if running_at is None else STALLED_ATTEMPTS)
+
+    running = [store for store, answer in answers.items() if _is_status_of(answer, recovery.cluster_id, store.id)]
+    requests = {store: _stores_request(_address_of(store)) for store in running}
     for store, reply in admin.request_all(requests, StoresReply, timeout_ms=ANSWER_MS).items():
-        views = reply.stores if isinstance(reply, StoresReply) else ()
-        if any(view.info.id == own and view.state is StoreState.TOMBSTONE for view in views):
+        if _has_given_up(reply, own):
             raise _refusal(f"store {own} and store {store.id} at {store.client_addr} were recovered")
+
     refusing = [store for store, answer in answers.items() if store.server_key and _refuses_key(answer)]
     if running_at is not None and refusing and (strangers := _without_members(refusing, running_at, admin)):
         store = strangers[0]
@@ -94,6 +86,33 @@ def refuse_separate_recovery(
             f"of store {own}. If that node was not recovered, stop it or give it a new key, and start this node again. "
             "Otherwise both were recovered"
         )
+
+
+def _ask_for_status(
+    stores: Iterable[StoreInfo], admin: AdminClient, *, attempts: int
+) -> Mapping[StoreInfo, StatusReply | AdminError]:
+    """Ask the stores, and repeat that while a store stalls the handshake and none refuses this node's key."""
+    requests = {store: status_request(_address_of(store)) for store in stores}
+    for _ in range(attempts):
+        answers = admin.request_all(requests, StatusReply, timeout_ms=ANSWER_MS)
+        is_refused = any(map(_refuses_key, answers.values()))
+        is_stalled = any(isinstance(answer, StalledHandshakeError) for answer in answers.values())
+        if is_refused or not is_stalled:
+            break
+    return answers
+
+
+def _is_status_of(answer: StatusReply | AdminError, cluster_id: ClusterId, store_id: StoreId) -> bool:
+    return isinstance(answer, StatusReply) and (answer.node.cluster_id, answer.node.store_id) == (cluster_id, store_id)
+
+
+def _has_given_up(reply: StoresReply | AdminError, store_id: StoreId) -> bool:
+    views = reply.stores if isinstance(reply, StoresReply) else ()
+    return any(view.info.id == store_id and view.state is StoreState.TOMBSTONE for view in views)
+
+
+def _address_of(store: StoreInfo) -> Address:
+    return Address(store.client_addr, store.server_key)
 
 
 def _stores_request(address: Address) -> AdminRequest:

@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 
 import nokv
+from nokv.access.rights import KeySet
 from nokv.backup.blocks import Change
 from nokv.backup.clocks import ClusterTime, cluster_time
 from nokv.backup.errors import BackupRefusedError
@@ -124,26 +125,18 @@ async def _index(
     """The index in the directory, or a new one."""
     cluster_id = await db.cluster.id()
     keys = selection.keys
-    ranges = ranges_in(selection.keys)
-    parent = None
-    if parents:
-        base_dir, base = parents[-1]
-        if base.cluster_id != cluster_id:
-            raise BackupRefusedError(f"{base_dir.path} is a backup of cluster {base.cluster_id}, not {cluster_id}")
-        if not keys.is_everything and base.ranges != ranges:
-            raise BackupRefusedError(f"{base_dir.path} has other keys: give the same --prefix and --table as then")
-        if (relative := base_dir.path.relative_to(directory.path)) is None:
-            raise BackupRefusedError(f"{base_dir.path} is in another storage: keep an increment beside its parent")
-        parent = Parent(relative, base.ts)
+    parent = _parent_of(directory, parents, cluster_id, keys)
+
     index = await in_thread(directory.read_index)
     if index is None:
         if await in_thread(directory.has_other_files):
             raise BackupRefusedError(f"{directory.path} is not empty and holds no backup: choose an empty directory")
         # Check the right to read before any file is written. Otherwise a refused user would leave an incomplete backup,
         # and the directory could not be used for another selection of keys.
-        for wanted in ranges:
+        for wanted in ranges_in(keys):
             await first_key_in(db, wanted)
         await selection.check("the cluster", partial(first_key_in, db), warn)
+
         await in_thread(setup.make_directory, directory.path)
         regions = [route.region for route in await db.cluster.regions()]
         now = at or await cluster_time(db)
@@ -152,6 +145,30 @@ async def _index(
         index = await in_thread(directory.begin, index)
     elif not index.complete:
         await in_thread(directory.path.make)
+
+    _check_continuation(directory, index, cluster_id, parent, keys)
+    return msgspec.structs.replace(index, parent=parent)  # the parent's directory may have moved, or be a link
+
+
+def _parent_of(directory: Directory, parents: Chain, cluster_id: int, keys: KeySet) -> Parent | None:
+    """The reference to the last of `parents`. Raises BackupRefusedError if a backup cannot build on it."""
+    if not parents:
+        return None
+
+    base_dir, base = parents[-1]
+    if base.cluster_id != cluster_id:
+        raise BackupRefusedError(f"{base_dir.path} is a backup of cluster {base.cluster_id}, not {cluster_id}")
+    if not keys.is_everything and base.ranges != ranges_in(keys):
+        raise BackupRefusedError(f"{base_dir.path} has other keys: give the same --prefix and --table as then")
+    if (relative := base_dir.path.relative_to(directory.path)) is None:
+        raise BackupRefusedError(f"{base_dir.path} is in another storage: keep an increment beside its parent")
+    return Parent(relative, base.ts)
+
+
+def _check_continuation(
+    directory: Directory, index: BackupIndex, cluster_id: int, parent: Parent | None, keys: KeySet
+) -> None:
+    """Raise BackupRefusedError unless `index` is an unfinished backup of this cluster, parent and keys."""
     if index.format == CONTINUOUS_FORMAT:
         raise BackupRefusedError(f"{directory.path} has a continuous backup: give --follow, or another directory")
     if index.cluster_id != cluster_id:
@@ -162,9 +179,8 @@ async def _index(
         )
     if index.complete or (index.format == PARTIAL_FORMAT and keys.is_everything):
         raise BackupRefusedError(f"{directory.path} already has a backup of {index.made}: choose another directory")
-    if index.ranges != ranges:
+    if index.ranges != ranges_in(keys):
         raise BackupRefusedError(f"{directory.path} was begun with other keys: give the same --prefix and --table")
-    return msgspec.structs.replace(index, parent=parent)  # the parent's directory may have moved, or be a link
 
 
 async def _dump_part(

@@ -67,42 +67,61 @@ def plan_pruning(archive: Archive, before: Ts, now_ms: int) -> PrunePlan:
 
 
 def _plan(archive: Archive, before: Ts, now_ms: int, spans: list[Span]) -> PrunePlan:
-    newest_ms = max([now_ms, *(physical_ms(span.state.position) for span in spans)])
-    if physical_ms(before) > newest_ms + FUTURE_MS_MAX:
-        raise BackupRefusedError(f"{time_of(before)} is in the future: give the first moment to keep")
-    # Two places in this function decide that the newest restorable moment is always kept. First, `newest` is the index
-    # of the last span with a complete base, and only spans before it are dropped. Second, `first` is limited below.
+    _refuse_future(before, now_ms, spans)
+
+    # Two rules keep the newest restorable moment. First, `newest` is the index of the last span with a complete base,
+    # and only spans before it are dropped. Second, `_first_kept` limits the cut of each span.
     newest = max((at for at, span in enumerate(spans) if span.first is not None), default=0)
-    plan = PrunePlan([], [], [], [], [])
+    plan = PrunePlan(dropped=[], cuts=[], lost=[], kept=[], files=[])
     needed = list[tuple[Span, Ts]]()
     for at, span in enumerate(spans):
-        state = span.state
+        position = span.state.position
         bases = list(span.bases())
-        if at < newest and (state.position < before or not bases):
+        if at < newest and (position < before or not bases):
             plan.dropped.append(span)
-            plan.lost.extend((begin, state.position) for begin in bases[:1])
-            plan.files.extend(span.path.walk())
-            if archive.directory in span.bases().values():
-                plan.files.extend(_base_files(archive, archive.directory))
+            plan.lost.extend((begin, position) for begin in bases[:1])
+            plan.files.extend(_all_files(archive, span))
         elif bases:
-            # The first kept moment is at most the span's newest moment (its position), even if `before` is later.
-            first = min(before, state.position)
-            if state.next_base and span is spans[-1]:
-                first = min(first, state.next_base)
+            first = _first_kept(span, before, is_last=span is spans[-1])
             base_ts = max((ts for ts in bases if ts <= first), default=bases[0])
             needed.append((span, base_ts))
-            plan.kept.append((max(first, bases[0]), state.position))
+            plan.kept.append((max(first, bases[0]), position))
             if bases[0] < first:
                 plan.lost.append((bases[0], first))
             if base_ts <= first:
                 plan.cuts.append(Cut(span, first, base_ts))
                 plan.files.extend(_files_before(archive, span, first))
-    changed = {archive.path.local, *(cut.span.path.local for cut in plan.cuts)}
-    _check_rights(changed | {file.local and file.local.parent for file, _size in plan.files})
+
+    _check_rights(_changed_directories(archive, plan))
     if plan.files:
         for span, base_ts in needed:
             verify_span(span, base_ts)
     return plan
+
+
+def _refuse_future(before: Ts, now_ms: int, spans: list[Span]) -> None:
+    newest_ms = max([now_ms, *(physical_ms(span.state.position) for span in spans)])
+    if physical_ms(before) > newest_ms + FUTURE_MS_MAX:
+        raise BackupRefusedError(f"{time_of(before)} is in the future: give the first moment to keep")
+
+
+def _first_kept(span: Span, before: Ts, *, is_last: bool) -> Ts:
+    """The first kept moment is at most the span's newest moment (its position), even if `before` is later."""
+    first = min(before, span.state.position)
+    if is_last and span.state.next_base:
+        return min(first, span.state.next_base)
+    return first
+
+
+def _changed_directories(archive: Archive, plan: PrunePlan) -> set[Path | None]:
+    written = {archive.path.local, *(cut.span.path.local for cut in plan.cuts)}
+    return written | {file.local and file.local.parent for file, _size in plan.files}
+
+
+def _all_files(archive: Archive, span: Span) -> Iterator[tuple[Location, int]]:
+    yield from span.path.walk()
+    if archive.directory in span.bases().values():
+        yield from _base_files(archive, archive.directory)
 
 
 def _files_before(archive: Archive, span: Span, first: Ts) -> Iterator[tuple[Location, int]]:

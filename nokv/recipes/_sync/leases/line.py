@@ -145,6 +145,7 @@ class Waiter(Generic[T]):
                 if self._must_give_back():
                     transact(self._db, self._give_back)
                     self._resource.tried = None
+
                 if self._ticket is None and (gate is None or gate.may_take):
                     taken = self._resource.take_at_once(may_wait=not is_last)
                     if isinstance(taken, Joined):
@@ -156,13 +157,15 @@ class Waiter(Generic[T]):
                         return taken
                     if self._must_give_back():
                         continue
+
                 if is_last:
                     self._leave_local()
                 elif self._ticket is not None:
                     if (taken := self._take_in_turn(self._ticket)) is not None:
                         return taken
-                    if self._must_give_back() or not self._left_s() or not self._is_first(self._ticket):
+                    if not self._may_try(self._ticket):
                         continue
+
                 found, written = self._try_in_order(is_last=is_last)
                 if not isinstance(found, Blocked):
                     return found, written
@@ -171,12 +174,19 @@ class Waiter(Generic[T]):
                 if not is_last:
                     self._wait(found, written)
                     continue
+
             if not found.is_soon:
                 return None
             self._retries.wait_for(lambda: False, found.retry_s)
 
     def _must_give_back(self) -> bool:
         return self._resource.tried is not None
+
+    def _may_try(self, ticket: Place) -> bool:
+        """Whether a waiter in line may try a transaction now. If others are ahead, this waits as `_is_first` does."""
+        if self._must_give_back() or not self._left_s():
+            return False
+        return self._is_first(ticket)
 
     def _try_in_order(self, *, is_last: bool) -> tuple[T | Blocked, Written]:
         """Try to take the resource in a transaction. Calls of one client that have no ticket try one at a time, because

@@ -281,20 +281,30 @@ def change_text(change: AccessChange) -> str:
         case RemoveRole(name=name):
             return f"removed role {name}"
         case AddUser(user=user):
-            parts = [*(f"role {role}" for role in user.roles), *(f"key {key}" for key in user.keys)]
-            parts += ["a password"] * bool(user.password_hash)
-            return f"added user {user.name}" + (f" with {', '.join(parts)}" if parts else "")
+            return _added_user_text(user)
         case ChangeUser():
-            parts = [f"added role {role}" for role in change.add_roles]
-            parts += [f"removed role {role}" for role in change.remove_roles]
-            parts += [f"added key {key}" for key in change.add_keys]
-            parts += [f"removed key {key}" for key in change.remove_keys]
-            if change.password_hash is not None:
-                parts.append("set the password" if change.password_hash else "removed the password")
-            return f"changed user {change.name}: {', '.join(parts)}"
+            return _changed_user_text(change)
         case RemoveUser(name=name):
             return f"removed user {name}"
         case SwitchAccess(enabled=enabled):
             return f"{'enabled' if enabled else 'disabled'} access rights"
         case _:
             assert_never(change)
+
+
+def _added_user_text(user: User) -> str:
+    parts = [f"role {role}" for role in user.roles]
+    parts += [f"key {key}" for key in user.keys]
+    if user.password_hash:
+        parts.append("a password")
+    return f"added user {user.name} with {', '.join(parts)}" if parts else f"added user {user.name}"
+
+
+def _changed_user_text(change: ChangeUser) -> str:
+    parts = [f"added role {role}" for role in change.add_roles]
+    parts += [f"removed role {role}" for role in change.remove_roles]
+    parts += [f"added key {key}" for key in change.add_keys]
+    parts += [f"removed key {key}" for key in change.remove_keys]
+    if change.password_hash is not None:
+        parts.append("set the password" if change.password_hash else "removed the password")
+    return f"changed user {change.name}: {', '.join(parts)}"

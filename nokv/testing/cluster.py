@@ -99,26 +99,30 @@ class LocalCluster:
         assert workers > 0
         assert len(zones) in (0, nodes)
         assert not (ipv6 and relayed)
+
         self._host = "[::1]" if ipv6 else "127.0.0.1"
         self.workers = workers
         self._keep = keep
         self.run_root = Path(tempfile.mkdtemp(prefix="nokv-", dir="/tmp"))
         self.data_root = data_dir.absolute() if data_dir is not None else self.run_root
-        self._lease = None if ports is not None else PortLease((3 if http else 2) * nodes)
-        if self._lease is not None:
-            free = list(self._lease.ports)
-            https = [f"{self._host}:{free.pop()}" if http else "off" for _ in range(nodes)]
-            ports = list(zip(free[::2], free[1::2], strict=True))
+
+        self._lease: PortLease | None = None
+        if ports is None:
+            self._lease = PortLease((3 if http else 2) * nodes)
+            leased = self._lease.ports
+            ports = list(zip(leased[: 2 * nodes : 2], leased[1 : 2 * nodes : 2], strict=True))
+            http_ports = list(reversed(leased[2 * nodes :]))
         else:
-            https = [f"{self._host}:{client + HTTP_AUTO_STEP}" if http else "off" for client, _peer in ports or ()]
-        self._https = https
-        assert ports is not None
+            http_ports = [client + HTTP_AUTO_STEP for client, _peer in ports]
         assert len(ports) == nodes
+        self._https = [f"{self._host}:{port}" for port in http_ports] if http else ["off"] * nodes
+
         self.data_root.mkdir(parents=True, exist_ok=True)
         self.keys = make_keys(self.data_root, nodes) if curve else None
         self.topology_path = self.data_root / "topology.json"
         usual_regions = REGIONS_PER_WORKER * workers * min(nodes, 2) if fixed_layout else 1
         self.topology = self._topology(ports, regions or usual_regions, zones)
+
         self._settings = {**(FIXED_LAYOUT if fixed_layout else {}), **(settings or {})}
         self._joined_leases: list[PortLease] = []
         self._relay_lease: PortLease | None = None

@@ -326,6 +326,7 @@ PURE = [
     "manifest.status_reporter",
     "manifest.stores.heartbeats",
     "manifest.client_handlers",
+    "manifest.heartbeat_parts",
     "manifest.client_requests",
     "manifest.group_zero.client_grants",
     "manifest.identity",

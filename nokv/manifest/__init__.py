@@ -38,6 +38,7 @@ This node:
 The cluster:
   `group_zero/`      The replica of group 0, the work of its leader, and requests of region leaders.
   `stores/`          Heartbeats, addresses and runs of other stores, and how stores found the cluster, join and leave.
+  `heartbeat_parts`  The fields that services add to this store's heartbeats.
   `role_usage`       Adds up the bytes and request rates of each user role, so that routers can enforce quotas.
 
 Like the core of a worker, `core` does no I/O and runs in `nokv.workers.loop`, so the simulator can run it with virtual

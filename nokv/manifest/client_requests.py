@@ -153,11 +153,11 @@ class ClientRequests:
             self._replies.answer(address, frame, changes)
         elif self._state.data_format < RECORDS_FORMAT and all(value is None for value in changes.values()):
             self._replies.answer(address, frame, RecordsChanged(revision))  # there is no record to remove
-        elif refusal := self._format_refusal(change.data_format, author, call.now_ms):
+        elif refusal := self._request_format(change.data_format, author, call.now_ms):
             self._replies.answer(address, frame, refusal)
         elif self._replies.propose(address, frame, ChangeRecords(revision, changes), call.now_ms):
             self._settings.proposed(changes, author)
 
-    def _format_refusal(self, data_format: int, author: str, now_ms: int) -> errors.ErrorDetail | None:
+    def _request_format(self, data_format: int, author: str, now_ms: int) -> errors.ErrorDetail | None:
         outcome = self._data_format.request(data_format, author, now_ms)
         return None if isinstance(outcome, formats.RaiseFormatReply) else outcome

@@ -39,7 +39,13 @@ from nokv.manifest.status import NodeStatusBoard
 from nokv.manifest.status_reporter import StatusReporter
 from nokv.manifest.stores.addresses import Addresses
 from nokv.manifest.stores.founders import Founders
-from nokv.manifest.stores.heartbeats import HeartbeatReceiver, HeartbeatRecorder, HeartbeatSender, OwnLogs
+from nokv.manifest.stores.heartbeats import (
+    HeartbeatReceiver,
+    HeartbeatRecorder,
+    HeartbeatSender,
+    OwnLogs,
+    RoundTripProbe,
+)
 from nokv.manifest.stores.labels import StoreLabels
 from nokv.manifest.stores.lifecycle import StoreLifecycle
 from nokv.manifest.stores.membership import ALIAS_STEP, StoreMembership
@@ -96,7 +102,7 @@ class ManifestCore:
     5. Parts that use all of the above: they build the status, exchange store heartbeats, and answer clients.
 
     A part offers its own handlers for requests of clients (`client_handlers`), and adds its own fields to the store
-    heartbeat (`add_to_heartbeat`).
+    heartbeat (`heartbeat_part`).
 
     The loop (`nokv.workers.loop.Core`) calls four main methods. `receive` dispatches each frame by its sender, and
     `tick` does the periodic work. `propose` then writes new entries to the log, and `apply` applies committed entries.
@@ -315,14 +321,11 @@ class ManifestCore:
             processes=self.processes,
             addresses=self._addresses,
             reporter=self._reporter,
+            logs=OwnLogs(self.wal, self.processes),
             sources=(
-                receiver,
-                self.processes,
+                RoundTripProbe(self._round_trips, self._stopwatch_us),
                 self._oracle_driver,
-                self._addresses,
-                OwnLogs(self.wal, self.processes),
                 self._scheduler,
-                self._settings,
                 self._access,
                 self._store_membership,
                 self._usage,

@@ -13,7 +13,6 @@ from collections.abc import Sequence
 from typing import Final
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from nokv.config import advertised_limits
 from nokv.control.change_detector import ChangeDetector
@@ -95,10 +94,6 @@ class Processes:
         self._next_stores_ms = 0
         self._drain_until_ms = 0
         self._drained: set[WorkerId] = set()
-
-    def add_to_heartbeat(self, heartbeat: control.StoreHeartbeat, now_ms: int) -> control.StoreHeartbeat:
-        """See HeartbeatSource."""
-        return replace(heartbeat, nonce=self.nonce, start=self.start)
 
     def client_handlers(self) -> Handlers:
         """See Service."""

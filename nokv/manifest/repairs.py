@@ -38,7 +38,8 @@ from nokv.events import maintenance
 from nokv.events.journal import Journal
 from nokv.manifest.catalog import Catalog
 from nokv.manifest.full_workers import FullWorkers
-from nokv.proto.control import StoreHeartbeat, WorkerHeartbeat
+from nokv.manifest.heartbeat_parts import HeartbeatPart
+from nokv.proto.control import WorkerHeartbeat
 from nokv.proto.formats import SCRUB_FORMAT
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import Incarnation, PeerId, RegionId, StoreId, WorkerId
@@ -175,9 +176,9 @@ class Repairs:
             self._damaged.pop(heartbeat.worker_id, None)
         return heartbeat.stats.disk_exhausted and not lacked_space
 
-    def add_to_heartbeat(self, heartbeat: StoreHeartbeat, now_ms: int) -> StoreHeartbeat:
+    def heartbeat_part(self, now_ms: int) -> HeartbeatPart:
         """See HeartbeatSource."""
-        return replace(heartbeat, repairs=self.needs)
+        return HeartbeatPart(repairs=self.needs)
 
     def decide(self, directory_format: int, effects: Effects, now_ms: int) -> bool:
         """Send each damaged or full worker its order. Returns whether `needs` has changed.

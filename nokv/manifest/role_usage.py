@@ -10,13 +10,12 @@ from collections.abc import Iterable
 from operator import attrgetter
 from typing import Final
 
-from msgspec.structs import replace
-
 from nokv.control.heartbeats import Heartbeats
 from nokv.control.state import ControlState
 from nokv.manifest.group_zero.access import hold_prefix
+from nokv.manifest.heartbeat_parts import HeartbeatPart
 from nokv.proto.access import BUSY_SHARE, AccessPolicy, RoleUsage
-from nokv.proto.control import RouterReport, StoreHeartbeat
+from nokv.proto.control import RouterReport
 from nokv.proto.ids import RegionId, Ts
 
 RATE_AGE_MS_MAX: Final = 3000
@@ -50,9 +49,9 @@ class UsageBoard:
             for role, rate in rates.items()
         )
 
-    def add_to_heartbeat(self, heartbeat: StoreHeartbeat, now_ms: int) -> StoreHeartbeat:
+    def heartbeat_part(self, now_ms: int) -> HeartbeatPart:
         """See HeartbeatSource."""
-        return replace(heartbeat, role_rates=self.own_rates(now_ms))
+        return HeartbeatPart(role_rates=self.own_rates(now_ms))
 
     def has_news(self, store_id: int, rates: Iterable[tuple[str, int, float]]) -> bool:
         """Whether a router of a store has begun to use at least BUSY_SHARE of a role's request rate since the last

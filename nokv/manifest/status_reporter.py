@@ -4,7 +4,7 @@
 knows: the state of group 0 and of the other stores.
 """
 
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -21,13 +21,23 @@ from nokv.manifest.status import GroupZeroStatus, NodeStatusBoard
 from nokv.manifest.stores.labels import StoreLabels
 from nokv.proto import control, errors
 from nokv.proto.frame import Kind
-from nokv.proto.ids import GROUP_ZERO, ClusterId, Incarnation, StoreId, physical_ms
+from nokv.proto.ids import GROUP_ZERO, ClusterId, StoreId, physical_ms
 from nokv.proto.labels import Layout
-from nokv.proto.stats import NodeStatus
+from nokv.proto.placement.scheduling import RegionLoad
+from nokv.proto.stats import NodeStatus, NodeSummary
 from nokv.status.cluster_state import REGIONS_MAX, ClusterState, PeerNode, StatusExchange
 from nokv.status.process_status import ManifestMetrics
 from nokv.workers.replica_host import ReplicaHost
 from nokv.workers.status_report import raft_metrics, totals_of
+
+
+class NodeReport(NamedTuple):
+    """The status, the leaders and the loads of a node. `StoreHeartbeat` describes the fields."""
+
+    node: NodeStatus
+    summary: NodeSummary | None
+    leads: tuple[control.RegionRoute, ...]
+    loads: tuple[RegionLoad, ...]
 
 
 class StatusReporter:
@@ -72,11 +82,9 @@ class StatusReporter:
         """The status of this node, which other stores get in heartbeats."""
         return self._status.node(now_ms, self._group_zero_status())
 
-    def new_heartbeat(self, own: control.StoreInfo, incarnation: Incarnation, now_ms: int) -> control.StoreHeartbeat:
-        """A store heartbeat with the status, the leaders and the loads of this node."""
-        return control.StoreHeartbeat(
-            store=own,
-            incarnation=incarnation,
+    def for_heartbeat(self, now_ms: int) -> NodeReport:
+        """What the other stores learn about the state of this node."""
+        return NodeReport(
             node=self.node_status(now_ms),
             summary=self._exchange.summary,
             leads=self._status.leads(now_ms),

@@ -21,6 +21,7 @@ from nokv.control.state import ControlState
 from nokv.events import administration
 from nokv.events.journal import Journal
 from nokv.manifest.client_handlers import ClientCall, Handler, Handlers, RecordChange
+from nokv.manifest.heartbeat_parts import HeartbeatPart
 from nokv.proto import errors
 from nokv.proto.access import (
     AccessChange,
@@ -38,7 +39,7 @@ from nokv.proto.access import (
     format_of,
     is_diagnosis,
 )
-from nokv.proto.control import HoldSafePointRequest, RegionRoute, StatusReply, StoreHeartbeat
+from nokv.proto.control import HoldSafePointRequest, RegionRoute, StatusReply
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import physical_ms
 from nokv.proto.placement.scheduling import OperationsReply
@@ -131,9 +132,9 @@ class AccessDriver:
         if self._replica.serves_reads or (leader is not None and self._replica.applied_term == self._replica.term):
             self.freshness = Freshness.CURRENT
 
-    def add_to_heartbeat(self, heartbeat: StoreHeartbeat, now_ms: int) -> StoreHeartbeat:
+    def heartbeat_part(self, now_ms: int) -> HeartbeatPart:
         """See HeartbeatSource."""
-        return replace(heartbeat, access_revision=self.revision)
+        return HeartbeatPart(access_revision=self.revision)
 
     # ---- requests ---------------------------------------------------------------------------------------------------
 

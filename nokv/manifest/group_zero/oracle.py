@@ -15,12 +15,10 @@ voters.
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from msgspec.structs import replace
-
 from nokv.control.heartbeats import Heartbeats
 from nokv.manifest.group_zero.state_machine import ControlMachine
+from nokv.manifest.heartbeat_parts import HeartbeatPart
 from nokv.proto import control
-from nokv.proto.control import StoreHeartbeat
 from nokv.proto.frame import encode_body
 from nokv.proto.ids import StoreId, Term, ts_of
 from nokv.proto.region import PeerRole
@@ -73,9 +71,9 @@ class OracleDriver:
         self._oracle.correction_ms = None if median_clock_ms is None else median_clock_ms - wall_ms
         self.update(now_ms)
 
-    def add_to_heartbeat(self, heartbeat: StoreHeartbeat, now_ms: int) -> StoreHeartbeat:
+    def heartbeat_part(self, now_ms: int) -> HeartbeatPart:
         """See HeartbeatSource."""
-        return replace(heartbeat, wall_ms=self._machine.wall_ms())
+        return HeartbeatPart(wall_ms=self._machine.wall_ms())
 
     def finish(self, now_ms: int) -> bool:
         """Stop the oracle for ever and release its window. Returns whether the process may end."""

@@ -59,6 +59,7 @@ from nokv.events.journal import EventType, Journal
 from nokv.events.regions import OPERATION_DONE, OPERATION_FAILED, OPERATION_PLANNED, OPERATION_STEP_FAILED
 from nokv.manifest.client_handlers import ClientCall, Handler, Handlers, Outcome
 from nokv.manifest.group_zero.bulk_loads import BulkLoads
+from nokv.manifest.heartbeat_parts import HeartbeatPart
 from nokv.manifest.moves.worker_moves import WorkerMoves
 from nokv.manifest.stores.labels import StoreLabels
 from nokv.proto import errors
@@ -197,9 +198,9 @@ class SchedulerDriver:
         there = (info for info in self._state.stores() if info.id in voters and self._labels.of(info.id).zone == zone)
         return next((info.id for info in there if takes_preferred_leaders(self._store_view(info, now_ms))), wanted)
 
-    def add_to_heartbeat(self, heartbeat: StoreHeartbeat, now_ms: int) -> StoreHeartbeat:
+    def heartbeat_part(self, now_ms: int) -> HeartbeatPart:
         """See HeartbeatSource."""
-        return replace(heartbeat, added_learners=self.learners.all())
+        return HeartbeatPart(added_learners=self.learners.all())
 
     # ---- time -------------------------------------------------------------------------------------------------------
 

@@ -8,14 +8,11 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from msgspec.structs import replace
-
-from nokv.config import ConfigError, NodeConfig, labels_of
+from nokv.config import ConfigError, NodeConfig
 from nokv.control.state import ControlState
 from nokv.events import administration
 from nokv.events.journal import Journal
 from nokv.manifest.client_handlers import ClientCall, Handler, Handlers, RecordChange
-from nokv.proto.control import StoreHeartbeat
 from nokv.proto.errors import InvalidArgument
 from nokv.proto.frame import Kind
 from nokv.proto.settings import ChangeSettingsRequest, SettingsReply, SettingsRequest
@@ -97,10 +94,6 @@ class SettingsDriver:
         store_id = self._own.node.store_id
         remedy = "remove the node's own setting, or change that of the cluster: nokv-node config show --cluster"
         return [Problem(SETTINGS_IGNORED, f"on node {store_id}, {text}", remedy) for text in self.current.conflicts]
-
-    def add_to_heartbeat(self, heartbeat: StoreHeartbeat, now_ms: int) -> StoreHeartbeat:
-        """See HeartbeatSource."""
-        return replace(heartbeat, labels=labels_of(self.current.config))
 
     def client_handlers(self) -> Handlers:
         """See Service."""

@@ -21,9 +21,7 @@ uses all addresses that it knows, the most reliable first:
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from msgspec.structs import replace
-
-from nokv.proto.control import StoreHeartbeat, StoreInfo
+from nokv.proto.control import StoreInfo
 from nokv.proto.ids import StoreId
 from nokv.proto.stores import StoreLocation, StoreStart
 
@@ -153,9 +151,9 @@ class Addresses:
             if entry.announced is not None and entry.announced != self._members.get(store_id, entry.announced)
         )
 
-    def add_to_heartbeat(self, heartbeat: StoreHeartbeat, now_ms: int) -> StoreHeartbeat:
-        """See HeartbeatSource."""
-        return replace(heartbeat, locations=(*self._bound, *self.unregistered()))
+    def for_heartbeat(self) -> tuple[StoreLocation, ...]:
+        """The addresses that this store's heartbeats carry."""
+        return (*self._bound, *self.unregistered())
 
     def _entry(self, store: StoreInfo, now_ms: int) -> _Entry:
         """The known addresses of a store. A new entry begins with the most reliable address, or with `store`."""

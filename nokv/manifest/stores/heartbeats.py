@@ -1,6 +1,6 @@
 """The exchange of store heartbeats, from which each node learns the addresses, leaders and loads of all other stores.
 
-- `HeartbeatSender` decides when this store sends a heartbeat. Each `HeartbeatSource` adds its own fields to it.
+- `HeartbeatSender` decides when this store sends a heartbeat, and builds it. Services add parts (heartbeat_parts.py).
 - `HeartbeatReceiver` decides whether a received heartbeat comes from a valid process of a member of the cluster.
 - `HeartbeatRecorder` acts on each valid heartbeat, including the heartbeats of this store.
 
@@ -8,17 +8,19 @@ The last heartbeat of each store is kept in `nokv.control.heartbeats`. Times are
 """
 
 from collections.abc import Callable, Iterable
-from typing import Final, Protocol
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
+from nokv.config import labels_of
 from nokv.control.change_detector import ChangeDetector
 from nokv.control.heartbeats import HeartbeatDelta, Heartbeats, RoundTrips
 from nokv.control.state import ControlState
 from nokv.manifest.group_zero.data_format import FormatDriver
 from nokv.manifest.group_zero.proposals import ControlProposals
 from nokv.manifest.group_zero.safe_point import SafePointDriver
+from nokv.manifest.heartbeat_parts import HeartbeatPart, HeartbeatSource
 from nokv.manifest.processes import Processes
 from nokv.manifest.role_usage import UsageBoard
 from nokv.manifest.status import NodeStatusBoard
@@ -31,6 +33,7 @@ from nokv.manifest.stores.runs import Runs, RunStatus
 from nokv.proto import control, stores
 from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, Incarnation, StoreId, WorkerId
+from nokv.proto.stats import NodeStatus
 from nokv.storage.wal.log import Wal
 from nokv.workers.replica_host import ReplicaHost
 
@@ -38,14 +41,6 @@ _store_heartbeat: Final = msgspec.msgpack.Decoder(control.StoreHeartbeat)
 
 HEARTBEAT_MS_MIN: Final = 20
 """Shortest time between two store heartbeats, even if regions are split faster. Each heartbeat may list all regions."""
-
-
-class HeartbeatSource(Protocol):
-    """A part of the manifest that has something to report to other stores."""
-
-    def add_to_heartbeat(self, heartbeat: control.StoreHeartbeat, now_ms: int) -> control.StoreHeartbeat:
-        """Return a heartbeat of this store with the fields of this part."""
-        ...
 
 
 class HeartbeatRecorder:
@@ -135,14 +130,27 @@ class OwnLogs:
         self._processes: Final = processes
         self._log_opened: Final = wal.durable_position
 
-    def add_to_heartbeat(self, heartbeat: control.StoreHeartbeat, now_ms: int) -> control.StoreHeartbeat:
-        """Add the ends of the logs of this process and of the workers. Other stores compare these log positions to
-        detect a disk that was restored from an older image."""
+    def extents(self, node: NodeStatus) -> tuple[stores.LogExtent, ...]:
+        """The ends of the logs of this process and of the workers. Other stores compare these log positions to detect a
+        disk that was restored from an older image."""
         own = stores.LogExtent(self._log_opened, self._wal.durable_position)
-        reported = {worker.worker_id: worker.stats.wal_position for worker in heartbeat.node.workers}
+        reported = {worker.worker_id: worker.stats.wal_position for worker in node.workers}
         opened = enumerate(self._processes.logs_opened)
-        of_workers = (stores.LogExtent(at, reported.get(WorkerId(worker), 0)) for worker, at in opened)
-        return replace(heartbeat, logs=(own, *of_workers))
+        return (own, *(stores.LogExtent(at, reported.get(WorkerId(worker), 0)) for worker, at in opened))
+
+
+class RoundTripProbe:
+    """Echoes the received heartbeats, so that their senders can measure round trips, and reports the own results."""
+
+    def __init__(self, round_trips: RoundTrips, stopwatch_us: Callable[[], int]) -> None:
+        self._round_trips: Final = round_trips
+        self._stopwatch_us: Final = stopwatch_us
+
+    def heartbeat_part(self, now_ms: int) -> HeartbeatPart:
+        """See HeartbeatSource."""
+        sent_us = self._stopwatch_us()
+        round_trips = self._round_trips
+        return HeartbeatPart(sent_us=sent_us, echoes=round_trips.echoes(sent_us), rtt_us=round_trips.measured_us())
 
 
 class HeartbeatSender:
@@ -156,6 +164,7 @@ class HeartbeatSender:
         processes: Processes,
         addresses: Addresses,
         reporter: StatusReporter,
+        logs: OwnLogs,
         sources: Iterable[HeartbeatSource],
         delta: HeartbeatDelta,
         recorder: HeartbeatRecorder,
@@ -166,6 +175,7 @@ class HeartbeatSender:
         self._processes: Final = processes
         self._addresses: Final = addresses
         self._reporter: Final = reporter
+        self._logs: Final = logs
         self._sources: Final = tuple(sources)
         self._delta: Final = delta
         self._recorder: Final = recorder
@@ -212,15 +222,34 @@ class HeartbeatSender:
         own = next((store for store in self._processes.stores if store.id == self._store_id), None)
         if own is None:
             return
-        heartbeat = self._reporter.new_heartbeat(own, self._incarnation, now_ms)
-        for source in self._sources:
-            heartbeat = source.add_to_heartbeat(heartbeat, now_ms)
 
+        heartbeat = self._build(own, now_ms)
         frame = encode(Kind.STORE_HEARTBEAT, 0, GROUP_ZERO, encode_body(self._delta.outgoing(heartbeat, now_ms)))
         for store in self._processes.stores:
             if store.id != self._store_id:
                 self._host.effects.to_store(store.id, frame)
         self._recorder.record_own(heartbeat, now_ms)
+
+    def _build(self, own: control.StoreInfo, now_ms: int) -> control.StoreHeartbeat:
+        report = self._reporter.for_heartbeat(now_ms)
+        parts = HeartbeatPart()
+        for source in self._sources:
+            parts.update(source.heartbeat_part(now_ms))
+
+        return control.StoreHeartbeat(
+            store=own,
+            incarnation=self._incarnation,
+            nonce=self._processes.nonce,
+            start=self._processes.start,
+            locations=self._addresses.for_heartbeat(),
+            labels=labels_of(self._host.config),
+            node=report.node,
+            summary=report.summary,
+            leads=report.leads,
+            loads=report.loads,
+            logs=self._logs.extents(report.node),
+            **parts,
+        )
 
 
 class HeartbeatReceiver:
@@ -265,12 +294,6 @@ class HeartbeatReceiver:
         self._runs: Final = runs
         self._update_connections: Final = update_connections
         self._store_id: Final = StoreId(host.config.node.store_id)
-
-    def add_to_heartbeat(self, heartbeat: control.StoreHeartbeat, now_ms: int) -> control.StoreHeartbeat:
-        """Echo the received heartbeats, so that their senders can measure round trips, and report the own results."""
-        sent_us = self._stopwatch_us()
-        round_trips = self._round_trips
-        return replace(heartbeat, sent_us=sent_us, echoes=round_trips.echoes(sent_us), rtt_us=round_trips.measured_us())
 
     def receive(self, frame: Frame, key: bytes, now_ms: int) -> None:
         """Handle a heartbeat that the router has accepted."""

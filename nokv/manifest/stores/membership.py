@@ -14,9 +14,9 @@ runs.py).
 from typing import Final
 
 from msgspec import structs
-from msgspec.structs import replace
 
 from nokv.control.state import ControlState
+from nokv.manifest.heartbeat_parts import HeartbeatPart
 from nokv.manifest.identity import LostDataError, OutdatedDataError, retire
 from nokv.manifest.processes import Processes
 from nokv.manifest.stores.addresses import Addresses
@@ -106,9 +106,9 @@ class StoreMembership:
         extra_stores = tuple(info for _id, (info, _until) in sorted(self._extra_stores.items()))
         return Stores((*stores, *extra_stores), self._processes.blocked)
 
-    def add_to_heartbeat(self, heartbeat: StoreHeartbeat, now_ms: int) -> StoreHeartbeat:
+    def heartbeat_part(self, now_ms: int) -> HeartbeatPart:
         """See HeartbeatSource."""
-        return replace(heartbeat, founding=self._founders.report(self._processes.stores, now_ms))
+        return HeartbeatPart(founding=self._founders.report(self._processes.stores, now_ms))
 
     def received_from(self, store: StoreInfo, effects: Effects, now_ms: int) -> bool:
         """Handle a heartbeat of a store. Returns whether a new connection is needed to answer it.

@@ -113,7 +113,7 @@ class LocalCluster:
             ports = list(zip(leased[: 2 * nodes : 2], leased[1 : 2 * nodes : 2], strict=True))
             http_ports = list(reversed(leased[2 * nodes :]))
         else:
-            http_ports = [client + HTTP_AUTO_STEP for client, _peer in ports]
+            http_ports = [client + HTTP_AUTO_STEP for client, _peer in ports] if http else []
         assert len(ports) == nodes
         self._https = [f"{self._host}:{port}" for port in http_ports] if http else ["off"] * nodes
 

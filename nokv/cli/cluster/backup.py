@@ -141,34 +141,6 @@ def _address(text: str) -> str:
     return text
 
 
-class _BackupOptions(NamedTuple):
-    """The argument and the options of `backup`."""
-
-    folder: Path | S3Url
-    url: str | None
-    key_file: Path | None
-    since: Path | S3Url | None
-    prefixes: tuple[str, ...]
-    tables: tuple[str, ...]
-    with_users: bool
-    verify_only: bool
-    follow: bool
-    metrics_addr: str | None
-    metrics_hosts: str
-    status: bool
-    exit_zero: bool
-    data_dirs: tuple[Path, ...]
-    prune: _PruneTime | None
-    dry_run: bool
-    yes: bool
-    jobs: int
-    timeout: float
-    as_json: bool
-
-    def new_client(self) -> "nokv.AsyncClient":
-        return nokv.AsyncClient(self.url, timeout=self.timeout, client_name="nokv-backup")
-
-
 @click.command("backup")
 @click.argument("folder", metavar="DIRECTORY", type=_BackupPath(exists=False))
 @url_option
@@ -214,7 +186,28 @@ class _BackupOptions(NamedTuple):
 @jobs_option
 @timeout_option(30.0)
 @json_option
-def backup(**given: Any) -> int:
+def backup(
+    folder: Path | S3Url,
+    url: str | None,
+    key_file: Path | None,
+    since: Path | S3Url | None,
+    prefixes: tuple[str, ...],
+    tables: tuple[str, ...],
+    with_users: bool,
+    verify_only: bool,
+    follow: bool,
+    metrics_addr: str | None,
+    metrics_hosts: str,
+    status: bool,
+    exit_zero: bool,
+    data_dirs: tuple[Path, ...],
+    prune: _PruneTime | None,
+    dry_run: bool,
+    yes: bool,
+    jobs: int,
+    timeout: float,
+    as_json: bool,
+) -> int:
     """Back up all keys at one timestamp into DIRECTORY while the cluster runs.
 
     DIRECTORY is a path or s3://BUCKET/PATH. The AWS_* variables give the server and the credentials.
@@ -226,58 +219,88 @@ def backup(**given: Any) -> int:
 
     With --data-dir, the exit code is 3 if no directory has a replica of some keys. The backup then has all other keys.
     """
-    options = _BackupOptions(**given)
-    _check_combination(options)
-    selection = _selection(options.prefixes, options.tables, "back up")
-    _check_data_dirs(options.data_dirs, options.url)
+    form = _only_form(
+        {
+            "--verify": verify_only,
+            "--since": since is not None and not verify_only,
+            "--follow": follow,
+            "--status": status,
+            "--prune": prune is not None,
+            "--data-dir": bool(data_dirs),
+        }
+    )
+    _check_options_of(
+        form,
+        has_metrics=bool(metrics_addr or metrics_hosts),
+        prefixes=prefixes,
+        tables=tables,
+        exit_zero=exit_zero,
+        dry_run=dry_run,
+    )
+    selection = _selection(prefixes, tables, "back up")
+    _check_data_dirs(data_dirs, url)
 
-    location = _opened(options.folder, options.key_file, options.jobs)
+    location = _opened(folder, key_file, jobs)
     archive = Archive(location)
-    as_json = options.as_json
+    connect = partial(nokv.AsyncClient, url, timeout=timeout, client_name="nokv-backup")
     with explained_failures():
-        if options.data_dirs:
-            return _back_up_stopped(location, options.data_dirs, with_users=options.with_users, as_json=as_json)
-        if options.follow:
-            _follow(archive, options)
-        elif (prune := options.prune) is not None:
-            continuous_backup.run_pruner(
-                archive, prune.ts, months=prune.months, dry_run=options.dry_run, yes=options.yes, as_json=as_json
+        if data_dirs:
+            return _back_up_stopped(location, data_dirs, with_users=with_users, as_json=as_json)
+        if follow:
+            run_with_client(
+                connect,
+                lambda db: continuous_backup.run_follower(
+                    db,
+                    archive,
+                    metrics_addr=metrics_addr or "",
+                    metrics_hosts=metrics_hosts,
+                    jobs=jobs,
+                    with_users=with_users,
+                ),
             )
-        elif options.status or (options.verify_only and archive.exists()):
-            code = continuous_backup.show(archive, verify=options.verify_only, as_json=as_json)
-            return EXIT_FINE if options.exit_zero else code
-        elif options.verify_only:
+        elif prune is not None:
+            continuous_backup.run_pruner(
+                archive, prune.ts, months=prune.months, dry_run=dry_run, yes=yes, as_json=as_json
+            )
+        elif status or (verify_only and archive.exists()):
+            code = continuous_backup.show(archive, verify=verify_only, as_json=as_json)
+            return EXIT_FINE if exit_zero else code
+        elif verify_only:
             _verify(location, as_json=as_json)
         else:
-            _back_up_running(location, selection, options)
+            parent = None if since is None else open_location(since, location.cipher)
+            work = partial(back_up, since=parent, selection=selection, with_users=with_users, jobs=jobs, warn=warn)
+            began = time.monotonic()
+            with Bars("backup") as bars:
+                index = run_with_client(connect, partial(work, path=location, progress=bars))
+            _report(location, index, began, {} if as_json else None)
     return EXIT_FINE
 
 
-def _form_of(options: _BackupOptions) -> str | None:
+def _only_form(forms: dict[str, bool]) -> str | None:
     """The option that chooses what the command does, or None for a full backup. Raises UsageError for several."""
-    forms = {
-        "--verify": options.verify_only,
-        "--since": options.since is not None and not options.verify_only,
-        "--follow": options.follow,
-        "--status": options.status,
-        "--prune": options.prune is not None,
-        "--data-dir": bool(options.data_dirs),
-    }
     given = [name for name, is_given in forms.items() if is_given]
     if len(given) > 1:
         raise click.UsageError(f"{given[0]} cannot be combined with {given[1]}: run two commands")
     return given[0] if given else None
 
 
-def _check_combination(options: _BackupOptions) -> None:
-    form = _form_of(options)
-    if (options.metrics_addr or options.metrics_hosts) and form != "--follow":
+def _check_options_of(
+    form: str | None,
+    *,
+    has_metrics: bool,
+    prefixes: Sequence[str],
+    tables: Sequence[str],
+    exit_zero: bool,
+    dry_run: bool,
+) -> None:
+    if has_metrics and form != "--follow":
         raise click.UsageError("--metrics-addr and --metrics-hosts need --follow")
-    if (options.prefixes or options.tables) and form not in (None, "--since"):
-        raise click.UsageError(f"{'--prefix' if options.prefixes else '--table'} cannot be combined with {form}")
-    if options.exit_zero and form != "--status":
+    if (prefixes or tables) and form not in (None, "--since"):
+        raise click.UsageError(f"{'--prefix' if prefixes else '--table'} cannot be combined with {form}")
+    if exit_zero and form != "--status":
         raise click.UsageError("--exit-zero needs --status")
-    if options.dry_run and form != "--prune":
+    if dry_run and form != "--prune":
         raise click.UsageError("--dry-run needs --prune")
     if form in ("--verify", "--status", "--prune"):
         warn_of_ignored(f"with {form}, which uses only the files of DIRECTORY", "--url", "--since", "--with-users")
@@ -288,32 +311,6 @@ def _check_data_dirs(data_dirs: Sequence[Path], url: str | None) -> None:
         raise click.UsageError("--data-dir reads no cluster: omit --url")
     if len({path.resolve() for path in data_dirs}) < len(data_dirs):
         raise click.UsageError("a data directory is named twice")
-
-
-def _follow(archive: Archive, options: _BackupOptions) -> None:
-    run_with_client(
-        options.new_client,
-        lambda db: continuous_backup.run_follower(
-            db,
-            archive,
-            metrics_addr=options.metrics_addr or "",
-            metrics_hosts=options.metrics_hosts,
-            jobs=options.jobs,
-            with_users=options.with_users,
-        ),
-    )
-
-
-def _back_up_running(folder: Location, selection: Selection, options: _BackupOptions) -> None:
-    parent = None if options.since is None else open_location(options.since, folder.cipher)
-    work = partial(
-        back_up, since=parent, selection=selection, with_users=options.with_users, jobs=options.jobs, warn=warn
-    )
-
-    began = time.monotonic()
-    with Bars("backup") as bars:
-        index = run_with_client(options.new_client, partial(work, path=folder, progress=bars))
-    _report(folder, index, began, {} if options.as_json else None)
 
 
 def _verify(folder: Location, *, as_json: bool) -> None:

@@ -4,7 +4,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Final, TypeVar
 
 import click
 import msgspec
@@ -21,7 +21,7 @@ from nokv.proto.control import StatusReply
 from nokv.proto.ids import Ts, ts_of
 from nokv.recovery.directory import read_node
 from nokv.recovery.plan import Plan, RecoveryRefusedError
-from nokv.recovery.procedure import REPORT_FILE, Preparation, carry_out, prepare, survey_survivor
+from nokv.recovery.procedure import REPORT_FILE, carry_out, prepare, survey_survivor
 from nokv.recovery.report import SCHEMA, report_of
 from nokv.recovery.rewrite import Step
 from nokv.recovery.survey import Survey
@@ -41,22 +41,6 @@ from nokv.storage.engine import CorruptionError, OtherVersionError, StorageError
 Document = TypeVar("Document", Survey, Plan)
 _INPUT: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 _OUTPUT: Final = LocalPath(dir_okay=False, path_type=Path)
-
-
-class _Options(NamedTuple):
-    """The options of `recover`."""
-
-    data_dirs: tuple[Path, ...]
-    yes: bool
-    save_survey: Path | None
-    surveys: tuple[Path, ...]
-    save_plan: Path | None
-    plan_file: Path | None
-    above: int
-    curve_dir: str | None
-    keep_in: Path | None
-    no_keep: bool
-    as_json: bool
 
 
 @click.command("recover")
@@ -93,51 +77,91 @@ class _Options(NamedTuple):
 )
 @click.option("--no-keep", is_flag=True, help="Keep no copies, so that the recovery cannot be undone.")
 @json_option
-def recover(**given: Any) -> int:
+def recover(
+    data_dirs: tuple[Path, ...],
+    yes: bool,
+    save_survey: Path | None,
+    surveys: tuple[Path, ...],
+    save_plan: Path | None,
+    plan_file: Path | None,
+    above: int,
+    curve_dir: str | None,
+    keep_in: Path | None,
+    no_keep: bool,
+    as_json: bool,
+) -> int:
     """Make a working cluster from the stopped survivors of a lost majority.
 
     Prints the plan first: which replicas are used, and what may be lost. Without a confirmation nothing is changed, and
     the exit code is 3. A copy of each data directory from before the recovery stays until you remove it.
     """
-    options = _Options(**given)
-    _check_combination(options)
-    _check_paths(options)
+    _check_combination(
+        data_dirs=data_dirs,
+        surveys=surveys,
+        above=above,
+        save_survey=save_survey,
+        save_plan=save_plan,
+        plan_file=plan_file,
+        yes=yes,
+    )
+    _check_paths(data_dirs, keep_in=keep_in, no_keep=no_keep, output=save_survey or save_plan)
 
     with _explained_failures():
-        if options.save_survey:
-            return _save_survey(options.data_dirs[0], options.save_survey, as_json=options.as_json)
-        prepared = _prepare_and_show(options)
-        if options.save_plan:
-            return _save_plan(prepared.plan, options.save_plan, as_json=options.as_json)
-        return _confirm_and_carry_out(prepared, options)
+        if save_survey:
+            return _save_survey(data_dirs[0], save_survey, as_json=as_json)
+
+        source = _load(plan_file, Plan) if plan_file else [_load(file, Survey) for file in surveys]
+        prepared = prepare(data_dirs, source, Ts(above), keep_in, lambda file: _load(file, Plan))
+        plan = prepared.plan
+        if Step.SETTLE in prepared.next_steps:
+            _refuse_running(plan, curve_dir or "")
+
+        if not as_json:
+            click.echo(describe(plan) + "\n")
+        if save_plan:
+            return _save_plan(plan, save_plan, as_json=as_json)
+
+        if prepared.next_steps != {Step.DONE}:
+            if not (yes or _is_confirmed(as_json=as_json)):
+                _finish(plan, "planned", "Nothing was changed. To carry out this plan, add --yes.", as_json=as_json)
+                return EXIT_DEGRADED
+            with _explained_interrupt():
+                carry_out(plan, data_dirs, {} if no_keep else prepared.copies)
+
+        kept = [copy for copy in prepared.copies.values() if copy.exists()]
+        return _finish(plan, "recovered", _last_steps(plan, data_dirs, kept), as_json=as_json, kept=kept)
 
 
-def _check_combination(options: _Options) -> None:
-    makes_plan = options.surveys or options.save_plan or options.above
-    if options.save_survey and (len(options.data_dirs) != 1 or options.yes or options.plan_file or makes_plan):
+def _check_combination(
+    *,
+    data_dirs: Sequence[Path],
+    surveys: Sequence[Path],
+    above: int,
+    save_survey: Path | None,
+    save_plan: Path | None,
+    plan_file: Path | None,
+    yes: bool,
+) -> None:
+    makes_plan = surveys or save_plan or above
+    if save_survey and (len(data_dirs) != 1 or yes or plan_file or makes_plan):
         raise click.UsageError("--save-survey needs exactly one --data-dir, and no other option")
-    if options.plan_file and makes_plan:
+    if plan_file and makes_plan:
         raise click.UsageError("a saved plan cannot be changed: leave out --survey, --save-plan and --above")
-    if options.save_plan and options.yes:
+    if save_plan and yes:
         raise click.UsageError("--save-plan changes nothing: leave out --yes, and carry the plan out with --plan")
-    if options.surveys and not options.save_plan:
+    if surveys and not save_plan:
         raise click.UsageError("all survivors must carry out the same plan: add --save-plan FILE")
-    if not options.data_dirs and not options.surveys:
+    if not data_dirs and not surveys:
         raise click.UsageError("name the data directory of each survivor with --data-dir")
 
 
-def _check_paths(options: _Options) -> None:
-    data_dirs = options.data_dirs
+def _check_paths(data_dirs: Sequence[Path], *, keep_in: Path | None, no_keep: bool, output: Path | None) -> None:
     if len({path.resolve() for path in data_dirs}) < len(data_dirs):
         raise click.UsageError("a data directory is named twice")
-
-    keep_in = options.keep_in
-    if keep_in and options.no_keep:
+    if keep_in and no_keep:
         raise click.UsageError("--keep-in and --no-keep contradict each other: give only one of them")
     if keep_in and _lies_in(keep_in, data_dirs):
         raise click.UsageError(f"{keep_in} lies in a data directory: choose another directory, or leave out --keep-in")
-
-    output = options.save_survey or options.save_plan
     if output and output.exists() and _lies_in(output, data_dirs):
         raise click.UsageError(f"{output} exists and lies in a data directory: choose another file")
 
@@ -161,31 +185,13 @@ def _explained_failures() -> Iterator[None]:
         raise CommandError(f"{error}; remove the cause and repeat the command", EXIT_UNEXPECTED) from error
 
 
-def _prepare_and_show(options: _Options) -> Preparation:
-    source = _load(options.plan_file, Plan) if options.plan_file else [_load(file, Survey) for file in options.surveys]
-    prepared = prepare(options.data_dirs, source, Ts(options.above), options.keep_in, lambda file: _load(file, Plan))
-    if Step.SETTLE in prepared.next_steps:
-        _refuse_running(prepared.plan, options.curve_dir or "")
-    if not options.as_json:
-        click.echo(describe(prepared.plan) + "\n")
-    return prepared
-
-
-def _confirm_and_carry_out(prepared: Preparation, options: _Options) -> int:
-    plan = prepared.plan
-    as_json = options.as_json
-    if prepared.next_steps != {Step.DONE}:
-        if not (options.yes or _is_confirmed(as_json=as_json)):
-            _finish(plan, "planned", "Nothing was changed. To carry out this plan, add --yes.", as_json=as_json)
-            return EXIT_DEGRADED
-        try:
-            carry_out(plan, options.data_dirs, {} if options.no_keep else prepared.copies)
-        except KeyboardInterrupt as error:
-            text = "the recovery was interrupted: repeat the command before you start a node"
-            raise CommandError(text, EXIT_INTERRUPTED) from error
-
-    kept = [copy for copy in prepared.copies.values() if copy.exists()]
-    return _finish(plan, "recovered", _last_steps(plan, options.data_dirs, kept), as_json=as_json, kept=kept)
+@contextmanager
+def _explained_interrupt() -> Iterator[None]:
+    try:
+        yield
+    except KeyboardInterrupt as error:
+        text = "the recovery was interrupted: repeat the command before you start a node"
+        raise CommandError(text, EXIT_INTERRUPTED) from error
 
 
 def _save_plan(plan: Plan, file: Path, *, as_json: bool) -> int:

@@ -35,6 +35,7 @@ class Event(StrEnum):
     REFUSED = "the last request was refused, or the commit ends without it; this says nothing about earlier requests"
     BLOCKED = "the last request was refused because of a lock, or of a timestamp that a later one may pass"
     LOST = "a request has no answer, or its answer does not tell the result"
+    HANDED_OVER = "other work carries out the write from now on, even if its call ends"
     ABANDONED = "nobody will read the answer to the request in flight, if there is one"
     RULED_OUT = "the store has made sure that no request so far takes effect"
     PART_APPLIED = "a part of the call has taken effect"
@@ -43,6 +44,7 @@ class Event(StrEnum):
 
 _UNDECIDED: Final = {
     Event.LOST: Outcome.UNKNOWN,
+    Event.HANDED_OVER: Outcome.UNKNOWN,
     Event.RULED_OUT: Outcome.NOT_APPLIED,
     Event.PART_APPLIED: Outcome.PARTLY_APPLIED,
     Event.COMMITTED: Outcome.COMMITTED,

@@ -388,7 +388,7 @@ class RegionChanges:
                 start = True  # the manifest process has restarted and has forgotten the move
             elif reply is not None:
                 start = False
-                ctx.progress.note(Event.LOST)  # the move continues, whatever becomes of this call
+                ctx.progress.note(Event.HANDED_OVER)
                 ctx.last = TransientError(f"region {region_id} has not moved yet: {reply.state}")
             await self._sender.pause(ctx, MOVE_POLL_S)
 

@@ -193,7 +193,7 @@ class OnePhaseCommit:
         ctx = self._ctx
         refusal = failure.refusal
         if step is WriteStep.USUAL or refusal is None:
-            await self._wait_as_usual(failure)
+            await self._wait_before_retry(failure)
             return None
 
         ctx.met_leader = True
@@ -217,7 +217,7 @@ class OnePhaseCommit:
                 raise self._write.error_for(refusal)
         return None
 
-    async def _wait_as_usual(self, failure: Failure) -> None:
+    async def _wait_before_retry(self, failure: Failure) -> None:
         sender = self._parts.sender
         if not self._write.snapshot_ts:
             await self._parts.reservations.wait_for_turn(self._ctx, failure)

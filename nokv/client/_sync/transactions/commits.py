@@ -202,15 +202,17 @@ class Commits:
                 sent.append(progress)
 
         try:
-            for progress, exchange in zip(sent, sender.send_all(ctx, requests), strict=True):
-                if isinstance(exchange.result, OnePhaseReply):
-                    progress.decide(exchange.result.commit_ts)
-                else:
-                    progress.note(Event.LOST if isinstance(exchange.result, OutcomeUnknown) else Event.REFUSED)
-        finally:
+            exchanges = sender.send_all(ctx, requests)
+        except BaseException:
             for progress in sent:
                 progress.note(Event.ABANDONED)
+            raise
 
+        for progress, exchange in zip(sent, exchanges, strict=True):
+            if isinstance(exchange.result, OnePhaseReply):
+                progress.decide(exchange.result.commit_ts)
+            else:
+                progress.note(Event.LOST if isinstance(exchange.result, OutcomeUnknown) else Event.REFUSED)
         if not any(write.progress.commit_ts for write in writes):
             self.commit(ctx, writes[0])
 
@@ -290,33 +292,34 @@ class Commits:
     def _send(self, ctx: CallContext, write: Write, declined: Declined | None = None) -> None:
         """Run the protocol that suits the write. If a commit in one request declines, choose again."""
         sender = self._sender
-        while True:
-            route = sender.cache.lookup(write.mutations[0].key)
-            # A write that may be applied has to begin with a commit in one request, which finds out its outcome.
-            region = None if route is None or write.progress.outcome is Outcome.UNKNOWN else route.region
-            protocol = choose_protocol(write, region, sender.session.limits, sender.older_nodes, declined)
-            if protocol is not CommitProtocol.ONE_REQUEST:
-                break
+        route = sender.cache.lookup(write.mutations[0].key)
+        # A write that may be applied has to begin with a commit in one request, which finds out its outcome.
+        region = None if route is None or write.progress.outcome is Outcome.UNKNOWN else route.region
+        protocol = choose_protocol(write, region, sender.session.limits, sender.older_nodes, declined)
+        if protocol is not CommitProtocol.ONE_REQUEST:
+            general = self._commit_generally if write.snapshot_ts else self._commit_blindly
+            general(ctx, write, protocol)
+            return
 
-            try:
-                result = OnePhaseCommit(self._parts, ctx, write, region=region).run()
-            finally:
-                if write.snapshot_ts and write.progress.outcome is Outcome.BLOCKED:
-                    self._roll_back(ctx, write)
-            if not isinstance(result, Declined):
-                return
+        try:
+            result = OnePhaseCommit(self._parts, ctx, write, region=region).run()
+        finally:
+            if write.snapshot_ts and write.progress.outcome is Outcome.BLOCKED:
+                self._roll_back(ctx, write)
 
-            declined = result
-            if declined is Declined.SPLIT and write.stable and not write.snapshot_ts:
-                # If only the stable keys have moved to another region, leases on them still allow a commit in one
-                # request. Locks would put more load on a region that is already busy.
-                write = self._with_leases(ctx, write)
-                declined = declined if write.stable else None
+        if result is Declined.SPLIT and write.stable and not write.snapshot_ts:
+            self._send_after_split(ctx, write)
+        elif isinstance(result, Declined):
+            self._send(ctx, write, result)
 
-        if write.snapshot_ts:
-            self._commit_generally(ctx, write, protocol)
+    def _send_after_split(self, ctx: CallContext, write: Write) -> None:
+        """If only the stable keys have moved to another region, leases on them still allow a commit in one request.
+        Locks would put more load on a region that is already busy."""
+        write = self._with_leases(ctx, write)
+        if write.stable:
+            self._send(ctx, write, Declined.SPLIT)
         else:
-            self._commit_blindly(ctx, write, protocol)
+            self._send(ctx, write)
 
     def _roll_back(self, ctx: CallContext, write: Write) -> None:
         """Make sure in the background that a delayed duplicate of a refused request cannot commit."""
@@ -397,7 +400,7 @@ class Commits:
         whole, members = joined(pending(), region)
         for write in members:
             write.progress.start_ts = ts
-            write.progress.note(Event.LOST)  # its call may end before the batch
+            write.progress.note(Event.HANDED_OVER)
         try:
             if members:
                 whole = replace(whole, snapshot_ts=ts, begun_s=begun_s, yields=True)

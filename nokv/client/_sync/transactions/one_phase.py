@@ -196,7 +196,7 @@ class OnePhaseCommit:
         ctx = self._ctx
         refusal = failure.refusal
         if step is WriteStep.USUAL or refusal is None:
-            self._wait_as_usual(failure)
+            self._wait_before_retry(failure)
             return None
 
         ctx.met_leader = True
@@ -220,7 +220,7 @@ class OnePhaseCommit:
                 raise self._write.error_for(refusal)
         return None
 
-    def _wait_as_usual(self, failure: Failure) -> None:
+    def _wait_before_retry(self, failure: Failure) -> None:
         sender = self._parts.sender
         if not self._write.snapshot_ts:
             self._parts.reservations.wait_for_turn(self._ctx, failure)

@@ -101,7 +101,7 @@ def next_steps(members: GroupZeroMembers, *, voters_max: int, gone_ms: int) -> I
         yield from _promote_ready_learner(members, gone, voters_max)
     yield from _retire_departed_stores(members)
     yield from _add_missing_learners(members)
-    yield from _demote_silent_voter(members, gone)
+    yield from _demote_gone_voter(members, gone)
     yield from _demote_surplus_voters(members, wanted)
 
 
@@ -134,11 +134,11 @@ def _add_missing_learners(members: GroupZeroMembers) -> Iterator[PeerChange]:
             yield _change(PeerChangeKind.ADD_LEARNER, store_id)
 
 
-def _demote_silent_voter(members: GroupZeroMembers, gone: Sequence[StoreId]) -> Iterator[PeerChange]:
+def _demote_gone_voter(members: GroupZeroMembers, gone: Sequence[StoreId]) -> Iterator[PeerChange]:
     """Rule 5."""
-    voters = len(members.voters)
-    shrinks_quorum = (voters - len(gone)) // 2 < voters // 2
-    if shrinks_quorum:
+    count = len(members.voters)
+    shrinks_quorum = (count - len(gone)) // 2 < count // 2
+    if gone and shrinks_quorum:
         yield _change(PeerChangeKind.DEMOTE, gone[0])
 
 

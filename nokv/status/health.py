@@ -430,7 +430,7 @@ def _sentence(state: HealthState, facts: _Facts, survives: Survival | None) -> s
         return f"none of {nodes} nodes {'could be asked' if facts.nodes_unknown else 'answers'}"
     if state is HealthState.HEALTHY:
         return f"{_counted(nodes, 'node')} up, {_counted(len(facts.routes), 'region')}, all with a leader"
-    return "; ".join([*_faults(facts), *_first_causes(facts.reports), _effect_on_writes(facts, survives)])
+    return "; ".join([*_faults(facts), *_listed_causes(facts.reports), _effect_on_writes(facts, survives)])
 
 
 def _faults(facts: _Facts) -> list[str]:
@@ -456,7 +456,7 @@ def _faults(facts: _Facts) -> list[str]:
     return faults
 
 
-def _first_causes(reports: Sequence[ProblemRow]) -> list[str]:
+def _listed_causes(reports: Sequence[ProblemRow]) -> list[str]:
     causes = [problem.cause for problem in reports[:REPORTS_MAX]]
     if len(reports) > REPORTS_MAX:
         causes.append(_counted(len(reports) - REPORTS_MAX, "further problem"))

@@ -255,8 +255,8 @@ class NodeMonitor:
         """
         workers = tuple(self.worker(index) for index in range(self._workers))
         metrics = self._metrics(self._worker_names, WorkerMetrics)
-        live_workers = self._all_live(self._worker_names)
-        live_routers = self._all_live(self.router_names)
+        live_workers = self._live_intervals(self._worker_names)
+        live_routers = self._live_intervals(self.router_names)
 
         pairs = [(interval, *pair) for interval in live_workers if (pair := _worker_metrics(interval)) is not None]
         raft_pairs = [(old.raft, new.raft) for _interval, old, new in pairs]
@@ -279,7 +279,7 @@ class NodeMonitor:
             oldest_lock_ms=_lowest_nonzero(worker.oldest_lock_ms for worker in metrics),
             router_forwarded_per_s=sum(map(_forwarded_per_s, live_routers), 0.0),
             router_dropped=sum(map(_dropped, self._router_metrics())),
-            cpu=sum(interval.cpu_us_per_s for interval in self._all_live(self.names)) / 1e6,
+            cpu=sum(interval.cpu_us_per_s for interval in self._live_intervals(self.names)) / 1e6,
             rss_bytes=sum(status.rss_bytes for name in self.names if (status := self.status(name)) is not None),
             disk_free_bytes=_lowest_nonzero(worker.stats.free_bytes for worker in metrics),
             events=tuple(events)[-SUMMARY_EVENTS_MAX:],
@@ -333,7 +333,7 @@ class NodeMonitor:
             return None
         return interval
 
-    def _all_live(self, names: Iterable[str]) -> list[StatusInterval]:
+    def _live_intervals(self, names: Iterable[str]) -> list[StatusInterval]:
         return [interval for name in names if (interval := self._live(name)) is not None]
 
 

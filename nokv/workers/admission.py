@@ -165,7 +165,7 @@ class Admission:
         assert replica is not None
 
         is_unconfirmed = not is_prefetched and footprint.read_ts > self._host.issued.limit_ts
-        if is_unconfirmed and self._timestamps.holds_until_confirmed(address, frame, footprint, replica, now_ms):
+        if is_unconfirmed and self._timestamps.defer_until_confirmed(address, frame, footprint, replica, now_ms):
             return  # the request is admitted again after the confirmation
 
         arrived_us = self._meter.now_us - waited_ms * 1000
@@ -342,7 +342,7 @@ class Admission:
         """Give a checked write to its replica. Returns the replica's refusal, or None."""
         frame = write.frame
         replica = write.replica
-        pending = self._pending_write(write)
+        pending = self._prepare_proposal(write)
         if refusal := self._contention.offer_in_order(write, pending):
             return refusal
 
@@ -360,7 +360,7 @@ class Admission:
             self._host.touch(replica)  # otherwise the replica has nothing to do until the write's timestamp arrives
         return None
 
-    def _pending_write(self, write: IncomingWrite) -> PendingWrite:
+    def _prepare_proposal(self, write: IncomingWrite) -> PendingWrite:
         frame = write.frame
         footprint = write.footprint
         request = footprint.request

@@ -480,7 +480,7 @@ class Keyspace:
             if at > PAGE_KEYS and time_slice.is_over:
                 await time_slice.pause()
             size_before = tx.size_bytes
-            await self._write_name(name, slot)
+            await self._write_slot(name, slot)
             if tx.size_bytes == size_before and name not in protected:
                 only_read += (name,) if slot.had_string and slot.metadata is None else stored_keys(name)
 
@@ -492,7 +492,7 @@ class Keyspace:
         if only_read and tx.size_bytes:
             await (tx.lock(*only_read) if locks_reads else tx.expect_unchanged(only_read))
 
-    async def _write_name(self, name: bytes, slot: _Slot) -> None:
+    async def _write_slot(self, name: bytes, slot: _Slot) -> None:
         """Write the string or collection of a name, if it has changed."""
         value = slot.live
         if isinstance(value, bytes):

@@ -40,7 +40,7 @@ class TimestampPolicy:
 
     # ---- waits for the oracle ----------------------------------------------------------------------------------------
 
-    def holds_until_confirmed(
+    def defer_until_confirmed(
         self, address: bytes, frame: Frame, footprint: Footprint, replica: Replica, now_ms: int
     ) -> bool:
         """Keep a request if the oracle must confirm its timestamp first (timestamps/issued_timestamps.py).

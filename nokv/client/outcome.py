@@ -40,6 +40,7 @@ class Event(StrEnum):
     RULED_OUT = "the store has made sure that no request so far takes effect"
     PART_APPLIED = "a part of the call has taken effect"
     COMMITTED = "the store has confirmed the commit"
+    REUSED = "a program passes a committed `Write` again"
 
 
 _UNDECIDED: Final = {
@@ -57,7 +58,7 @@ TRANSITIONS: Final[dict[Outcome, dict[Event, Outcome]]] = {
     Outcome.BLOCKED_IN_FLIGHT: {**_IN_FLIGHT, Event.REFUSED: Outcome.BLOCKED},
     Outcome.UNKNOWN: _UNDECIDED,
     Outcome.PARTLY_APPLIED: {},
-    Outcome.COMMITTED: {Event.SENT: Outcome.IN_FLIGHT},  # a program commits the same `Write` again
+    Outcome.COMMITTED: {Event.REUSED: Outcome.NOT_APPLIED},
 }
 """The next outcome after each event. Other events leave the outcome as it is."""
 

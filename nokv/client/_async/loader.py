@@ -82,6 +82,7 @@ class AsyncLoader:
             raise WrongThreadError("another task or thread runs this loader: wait until it has finished")
         self._owner = current_owner()
         try:
+            self._abandon_requests()  # an interrupt may have ended the last run at any point
             if not self._parts.sender.session.knows_limits:
                 with self._parts.begin("load") as ctx:
                     await self._parts.oracle.get_timestamp(ctx)  # connects, so that the cluster's limits apply
@@ -94,6 +95,7 @@ class AsyncLoader:
                 if on_progress is not None:
                     on_progress(self.written)
         except NokvError as error:
+            self._abandon_requests()
             self._finished_writes.add_to(error)
             for write in self._writes:
                 write.progress.add_to(error)
@@ -101,6 +103,10 @@ class AsyncLoader:
         finally:
             self._owner = None
         return self.written
+
+    def _abandon_requests(self) -> None:
+        for write in self._writes:
+            write.progress.note(Event.ABANDONED)
 
     async def _take_round(self) -> bool:
         """Take the next pairs. Returns False if there are none."""

@@ -1,5 +1,6 @@
 """Bulk loads: bounded memory, progress, errors, and how they continue."""
 
+import asyncio
 from collections.abc import Iterator
 
 import pytest
@@ -140,3 +141,22 @@ def test_an_invalid_pair_is_named_and_ends_the_load() -> None:
             load.run()
         with pytest.raises(TypeError, match="value is a str"):
             db.loader([(b"a", "text")]).run()  # type: ignore[list-item]
+
+
+def test_a_load_that_was_cancelled_in_flight_does_not_overwrite_a_later_write_when_it_continues() -> None:
+    sim = Simulation(FakeCluster())
+    sim.cluster.fail_next(Kind.KV_ONE_PHASE, Fault.LOSE_REPLY)
+
+    async def scenario() -> None:
+        async with sim.client() as db:
+            loader = db.loader([(b"k", b"loaded")])
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(loader.run(), 0.1)
+            assert await db.get(b"k") == b"loaded"
+            await db.put(b"k", b"newer")
+
+            await loader.run()
+
+            assert await db.get(b"k") == b"newer"
+
+    sim.run(scenario())

@@ -162,6 +162,8 @@ class Commits:
 
         `check` runs first. With `one_request`, a write that needs the general protocol has no effect and returns 0.
         """
+        if write.progress.commit_ts:
+            write.progress.note(Event.REUSED)
         try:
             with ctx:
                 if check is not None:
@@ -183,6 +185,8 @@ class Commits:
     def commit_some(self, ctx: CallContext, writes: Sequence[Write]) -> None:
         """Commit at least one of several blind puts of distinct keys. Each is tried once, all at the same time.
 
+        After an exception, requests may be in flight. The caller must record that it abandons them.
+
         Raises:
             NokvError: as `commit`.
         """
@@ -201,14 +205,7 @@ class Commits:
                 requests.append(RegionRequest(Kind.KV_ONE_PHASE, route, body))
                 sent.append(progress)
 
-        try:
-            exchanges = sender.send_all(ctx, requests)
-        except BaseException:
-            for progress in sent:
-                progress.note(Event.ABANDONED)
-            raise
-
-        for progress, exchange in zip(sent, exchanges, strict=True):
+        for progress, exchange in zip(sent, sender.send_all(ctx, requests), strict=True):
             if isinstance(exchange.result, OnePhaseReply):
                 progress.decide(exchange.result.commit_ts)
             else:
@@ -293,7 +290,7 @@ class Commits:
         """Run the protocol that suits the write. If a commit in one request declines, choose again."""
         sender = self._sender
         route = sender.cache.lookup(write.mutations[0].key)
-        # A write that may be applied has to begin with a commit in one request, which finds out its outcome.
+        # If the write may be applied, a commit in one request finds out its outcome before it declines for its keys.
         region = None if route is None or write.progress.outcome is Outcome.UNKNOWN else route.region
         protocol = choose_protocol(write, region, sender.session.limits, sender.older_nodes, declined)
         if protocol is not CommitProtocol.ONE_REQUEST:

@@ -1,0 +1,67 @@
+"""Which protocol a write takes."""
+
+import pytest
+
+from nokv.client.limits import Limits
+from nokv.client.routing.older_nodes import OlderNodes
+from nokv.client.transactions.protocols import CommitProtocol, choose_protocol
+from nokv.client.transactions.write import ONE_PHASE_KEYS_MAX, Declined, Write
+from nokv.proto.errors import FormatTooLow
+from nokv.proto.frame import Kind
+from nokv.proto.ids import RegionId, Ts
+from nokv.proto.kv import Condition, Mutation, MutationOp
+from nokv.proto.region import FIRST_EPOCH, Region
+
+REGION = Region(RegionId(1), b"", b"m", FIRST_EPOCH, ())
+MANY_KEYS = [b"a%d" % number for number in range(ONE_PHASE_KEYS_MAX + 1)]
+
+
+def put(*keys: bytes, **fields) -> Write:
+    return Write([Mutation(MutationOp.PUT, key, b"v") for key in keys], **fields)
+
+
+def insert(*keys: bytes, **fields) -> Write:
+    return put(*keys, conditions=[Condition(key) for key in keys], **fields)
+
+
+def nodes_without(*kinds: int) -> OlderNodes:
+    nodes = OlderNodes(lambda: 0.0)
+    for kind in kinds:
+        nodes.learn(kind, FormatTooLow(4))
+    return nodes
+
+
+@pytest.mark.parametrize(
+    ("write", "protocol"),
+    [
+        (put(b"a", b"b"), CommitProtocol.ONE_REQUEST),
+        (put(*MANY_KEYS), CommitProtocol.ONE_REQUEST),
+        (put(*MANY_KEYS, snapshot_ts=Ts(16)), CommitProtocol.TWO_PHASES),
+        (put(b"a", b"z"), CommitProtocol.LOCKS),
+        (insert(b"a", b"b"), CommitProtocol.ONE_REQUEST),
+        (insert(b"a", leased=[Condition(b"z")]), CommitProtocol.ONE_REQUEST),
+        (insert(b"a", b"z"), CommitProtocol.LOCKS_WITHOUT_READS),
+        (insert(b"a", b"z", snapshot_ts=Ts(16)), CommitProtocol.LOCKS),
+        (insert(b"a", stamp_ts=Ts(16)), CommitProtocol.LOCKS),
+    ],
+)
+def test_a_write_takes_the_cheapest_protocol_that_can_commit_it(write: Write, protocol: CommitProtocol) -> None:
+    assert choose_protocol(write, REGION, Limits(), nodes_without()) is protocol
+
+
+def test_an_older_data_format_reads_the_conditions_but_commits_a_put_in_one_request() -> None:
+    nodes = nodes_without(Kind.KV_CONDITIONAL_WRITE, Kind.KV_ONE_PHASE_PREFETCHED)
+
+    assert choose_protocol(insert(b"a"), REGION, Limits(), nodes) is CommitProtocol.LOCKS
+    assert choose_protocol(put(b"a"), REGION, Limits(), nodes) is CommitProtocol.ONE_REQUEST
+
+
+def test_a_write_whose_leader_has_no_lease_takes_two_phases() -> None:
+    write = insert(b"a", leased=[Condition(b"z")])
+
+    assert choose_protocol(write, REGION, Limits(), nodes_without(), Declined.NOT_STAMPED) is CommitProtocol.TWO_PHASES
+
+
+@pytest.mark.parametrize("declined", Declined)
+def test_a_declined_commit_in_one_request_is_not_chosen_again(declined: Declined) -> None:
+    assert choose_protocol(put(b"a"), REGION, Limits(), nodes_without(), declined) is not CommitProtocol.ONE_REQUEST

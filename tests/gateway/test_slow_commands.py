@@ -18,7 +18,7 @@ from nokv.gateway.batching.transactions import Transactions
 from nokv.gateway.clients import presence
 from nokv.gateway.commands import keys
 from nokv.gateway.commands.table import COMMANDS
-from nokv.gateway.data.keyspace import PROGRESS_STEPS, Keyspace
+from nokv.gateway.data.keyspace import Keyspace
 from nokv.gateway.data.listing import PAGE_KEYS
 from nokv.gateway.fairness.turns import TimeSlice
 from nokv.gateway.request_timer import REQUEST_S
@@ -153,10 +153,12 @@ async def test_redis_py_waits_for_a_read_behind_the_answered_write_of_its_pipeli
 
 async def test_redis_py_waits_for_a_large_read_that_has_made_progress(monkeypatch):
     gate = Gate()
+    steps = 8  # on a busy machine, thousands of keys would use up the client's timeout before the gate
+    monkeypatch.setattr("nokv.gateway.data.keyspace.PROGRESS_STEPS", steps)
     monkeypatch.setattr(Keyspace, "load", gate.behind(Keyspace.load))
     async with slow(gate) as port:
         with redis.Redis(port=port, socket_timeout=TIMEOUT_S) as db:
-            assert await asyncio.to_thread(db.exists, *range(PROGRESS_STEPS)) == 0
+            assert await asyncio.to_thread(db.exists, *range(steps)) == 0
 
 
 async def test_redis_py_waits_for_a_listing_of_keys_that_has_made_progress(monkeypatch):

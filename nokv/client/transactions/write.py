@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from nokv.client.errors import LimitError, NokvError, error_of
 from nokv.client.limits import BATCH_KEYS_MAX, Limits
+from nokv.client.outcome import Outcome as Outcome  # a released import path
 from nokv.client.outcome import Progress
 from nokv.client.transactions.read_set import NO_READS, ReadSpans
 from nokv.proto import kv

@@ -1,4 +1,4 @@
-"""Brings a `Write` to its regions. `choose_protocol` says how; writes.py has the writes that always take one request.
+"""Brings a `Write` to its regions. `choose_protocol` selects the protocol; writes.py has the writes that bypass it.
 
 The region cache tells which region has each key, and the sender delivers each request to the leader of that region.
 The first key of a write is its *primary*. A *blind* write has no snapshot, because its caller has read nothing. A write

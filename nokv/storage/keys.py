@@ -18,6 +18,7 @@ Grammar (column family: key):
               "C" "c"                   group 0: the cluster records
               "C" name, "P" name        other state of group 0, of the manifest process
               "P" "r" u64(region_id)    catalog: a local replica's description and worker
+              "P" "f" u64(region_id)    a voter that this store has given up (nokv.manifest.former_voters)
               "P" "w"                   the oracle's time and this node's clock (nokv.manifest.group_zero.clock_mark)
               "P" "y"                   the progress of the store's last recovery (nokv.recovery.rewrite)
               "R" u64(region_id)        region state
@@ -317,6 +318,7 @@ CONTROL_STORE_PREFIX: Final = control_key(b"s")
 CONTROL_STORE_STATE_PREFIX: Final = control_key(b"l")
 CONTROL_REGION_PREFIX: Final = control_key(b"r")
 CATALOG_PREFIX: Final = placement_key(b"r")
+FORMER_VOTER_PREFIX: Final = placement_key(b"f")
 RECOVERY_KEY: Final = placement_key(b"y")
 
 
@@ -349,3 +351,8 @@ def control_region_key(region_id: RegionId) -> bytes:
 def catalog_key(region_id: RegionId) -> bytes:
     """Key of a local replica in the catalog: its description, its worker, and whether it was ever confirmed."""
     return CATALOG_PREFIX + _PACK_U64(region_id)
+
+
+def former_voter_key(region_id: RegionId) -> bytes:
+    """Key of the record that this store has given up its voter of a region."""
+    return FORMER_VOTER_PREFIX + _PACK_U64(region_id)

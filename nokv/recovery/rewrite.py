@@ -209,6 +209,7 @@ def _replace_control(manifest: Part, plan: Plan, identity: StoreIdentity) -> Non
     manifest.wal.flush()
     manifest.wal.sync()
     _delete_records(engine, *_REPLICA_PREFIXES, keys.CONTROL_PREFIX, keys.CATALOG_PREFIX, keys.STORE_IDENTITY_KEY)
+    _delete_records(engine, keys.FORMER_VOTER_PREFIX)
     for key, value in control.records:
         engine.put(_META, key, value)
     write_region(engine, control.region)

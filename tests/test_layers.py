@@ -315,6 +315,7 @@ PURE = [
     "manifest.reconciliation",
     "manifest.bootstrap",
     "manifest.catalog",
+    "manifest.former_voters",
     "manifest.stores.founders",
     "manifest.stores.membership",
     "manifest.group_zero.access",

@@ -13,6 +13,16 @@ T = TypeVar("T")
 Work = Generator[None, None, T]
 
 
+def finish(work: Work[T]) -> T:
+    """Run a computation without a pause."""
+    try:
+        while True:
+            next(work)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+
+
 def select(items: Iterable[T], is_wanted: Callable[[T], object]) -> Work[list[T]]:
     """The wanted items, in their order."""
     found = []

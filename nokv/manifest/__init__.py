@@ -34,6 +34,7 @@ This node:
   `catalog`          The replicas on this store; `reconciliation` compares them with the directory.
   `moves/`           Moves replicas between the workers of this node.
   `repairs`          Has the replicas of a damaged or full worker replaced; `full_workers` chooses the full worker.
+  `former_voters`    Records the votes that this store has given up in a repair, until the regions have them back.
   `status`           Keeps the last reports of workers and routers; `status_reporter` adds the state of the cluster.
 The cluster:
   `group_zero/`      The replica of group 0, the work of its leader, and requests of region leaders.

@@ -20,6 +20,7 @@ from nokv.manifest.bootstrap import Started
 from nokv.manifest.client_handlers import ClientCall, Handler, Handlers
 from nokv.manifest.client_requests import ClientReplies, ClientRequests
 from nokv.manifest.compaction import CompactionRelay
+from nokv.manifest.former_voters import FormerVoters
 from nokv.manifest.group_zero.access import AccessDriver
 from nokv.manifest.group_zero.client_grants import ClientGrants
 from nokv.manifest.group_zero.clock_mark import ClockMark
@@ -239,7 +240,10 @@ class ManifestCore:
             has_curve=bool(config.curve.dir),
             is_allowed_client=is_allowed_client,
         )
-        self.repairs: Final = Repairs(config, state, replica, catalog, self.heartbeats, host.journal, clock_ms())
+        self._former_voters: Final = FormerVoters(engine, self.store_id)
+        self.repairs: Final = Repairs(
+            config, state, replica, catalog, self._former_voters, self.heartbeats, host.journal, clock_ms()
+        )
         self._notes: Final = NoteStore()
 
         # 5. Status, store heartbeats and requests of clients
@@ -280,6 +284,7 @@ class ManifestCore:
             data_format=self._format,
             access=self._access,
             usage=self._usage,
+            repairs=self.repairs,
             exchange=self._exchange,
             cluster_id=self.cluster_id,
         )
@@ -654,6 +659,7 @@ class ManifestCore:
     def end_checkpoint(self, *, committed: bool) -> None:
         """End a checkpoint, and process the worker heartbeats that waited until the catalog could be written again."""
         if self.host.end_checkpoint(committed=committed):
+            self._former_voters.checkpointed()
             self.moves.checkpointed(self.host.effects, self._clock_ms())
             if self.founders.checkpointed(self._clock_ms()):
                 self._heartbeat_sender.note_news()

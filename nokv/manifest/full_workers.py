@@ -26,6 +26,11 @@ COPY_BYTES_PER_MS: Final = 20_000
 """Assumed rate at which a busy cluster copies replicas."""
 
 
+def cannot_follow(stats: WorkerStats) -> bool:
+    """Whether a full disk keeps replicas of a worker from following their leaders."""
+    return stats.disk_exhausted or stats.snapshot_lacks_space
+
+
 class FullWorkers:
     """The space of the workers of this node. Times are monotonic milliseconds."""
 
@@ -53,7 +58,7 @@ class FullWorkers:
     def lacks_space(self, worker_id: WorkerId) -> bool:
         """Whether replicas of a worker cannot follow their leaders."""
         stats = self._stats.get(worker_id)
-        return stats is not None and (stats.disk_exhausted or stats.snapshot_lacks_space)
+        return stats is not None and cannot_follow(stats)
 
     def has_large_files(self, worker_id: WorkerId) -> bool:
         """Whether replacing the worker's files with empty files would free a significant amount of space."""

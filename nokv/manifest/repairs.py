@@ -3,9 +3,9 @@
 A replica may forget its votes and entries only after its region has removed it. This module applies that rule to the
 replicas of one worker, while the rest of the node continues to serve.
 
-1. The worker keeps its files closed. If each of its regions has an intact majority, the store *gives the replicas up*:
-   it asks for their removal. Until these majorities exist, the worker instead keeps its whole log and serves the data
-   that it can prove intact.
+1. The worker keeps its files closed. If each of its regions has an intact majority with space for its log, the store
+   *gives the replicas up*: it asks for their removal. While such a majority is missing, the worker instead keeps its
+   whole log and serves the data that it can prove intact.
 2. The regions commit the removals, and their leaders report them to the directory.
 3. When the directory shows that no region can rely on the worker, its replicas become tombstones in the catalog.
 4. When the tombstones are durable, the worker may replace its files.
@@ -15,8 +15,8 @@ replicas of one worker, while the rest of the node continues to serve.
   and neither heartbeats nor times.
 - The catalog may lack a region that the worker has just split off. So step 3 waits until each replica of the store is
   known to be on another worker.
-- Only the worker keeps a durable record of the damage, so a restarted manifest process begins at step 1. If step 3
-  happened before the restart, the scheduler `add-replicas` takes the place of step 5.
+- Only the worker keeps a durable record of the damage, so a restarted manifest process begins at step 1. If the files
+  were replaced before the restart, it continues with step 5 (former_voters.py).
 
 A worker on a full disk (full_workers.py) takes the same steps, but keeps running until step 3. It gives up a replica
 only if the region has an intact majority on stores with enough space. The worker deletes these replicas as usual.
@@ -25,7 +25,7 @@ still full.
 """
 
 import math
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Final
 
 from msgspec import Struct
@@ -37,7 +37,8 @@ from nokv.control.state import ControlState
 from nokv.events import maintenance
 from nokv.events.journal import Journal
 from nokv.manifest.catalog import Catalog
-from nokv.manifest.full_workers import FullWorkers
+from nokv.manifest.former_voters import FormerVoters
+from nokv.manifest.full_workers import FullWorkers, cannot_follow
 from nokv.manifest.heartbeat_parts import HeartbeatPart
 from nokv.proto.control import WorkerHeartbeat
 from nokv.proto.formats import SCRUB_FORMAT
@@ -48,9 +49,9 @@ from nokv.proto.placement.scheduling import UNKNOWN_BYTES
 from nokv.proto.region import Region, RegionState
 from nokv.proto.replication.link import worker_address
 from nokv.proto.replication.scrub import Difference
-from nokv.proto.stats import Problem
+from nokv.proto.stats import Problem, repairing_stores
 from nokv.proto.vitals import FRESH_MS, Space, space_of
-from nokv.region.membership import conf_state_of, is_majority
+from nokv.region.membership import is_majority
 from nokv.runtime.fault_sites import site
 from nokv.workers.base.effects import Effects
 from nokv.workers.replica.replica import Replica
@@ -70,6 +71,8 @@ class _Obstacle(Struct, frozen=True):
     cause: str
     remedy: str
     action: Action = Action.SERVE
+    is_temporary: bool = False
+    """Whether the obstacle ends when all nodes are ready. The repair then begins at once, so it counts as under way."""
 
 
 class _DamagedWorker(Struct, frozen=True):
@@ -77,6 +80,20 @@ class _DamagedWorker(Struct, frozen=True):
 
     serves: bool
     is_usable: bool = True
+
+
+class _OtherStores(Struct, frozen=True):
+    """What the last heartbeats say about the stores on which a repair relies."""
+
+    intact: dict[StoreId, set[RegionId]]
+    """The regions of which each store runs a replica without known damage."""
+    damaged: dict[StoreId, Container[RegionId]]
+    full: set[StoreId]
+    """The stores whose replicas cannot follow their leaders for lack of space."""
+    disputed: set[RegionId]
+    """The regions with a difference that the damage of this store does not explain."""
+    growing: set[RegionId]
+    """The regions that are getting a voter back from the repair of another store."""
 
 
 class RepairLog:
@@ -117,6 +134,7 @@ class Repairs:
         state: ControlState,
         replica: Replica,
         catalog: Catalog,
+        former: FormerVoters,
         heartbeats: Heartbeats,
         journal: Journal,
         now_ms: int,
@@ -125,10 +143,12 @@ class Repairs:
         self.settings = config.schedule
         """Can be replaced while the node runs."""
         self._store_id: Final = StoreId(config.node.store_id)
+        self._workers: Final = config.node.workers
         self._silent_ms: Final = config.manifest.down_after_ms
         self._state: Final = state
         self._replica: Final = replica
         self._catalog: Final = catalog
+        self._former: Final = former
         self._heartbeats: Final = heartbeats
         self._log: Final = RepairLog(journal)
         self._began_ms: Final = now_ms
@@ -140,18 +160,29 @@ class Repairs:
         self._closed: Final[set[WorkerId]] = set()
         """The workers that have closed their undamaged files on the order CLOSE, so that the files can be deleted to
         free a full disk."""
-        self._lacked_space = False
-        """Whether the last replicas were given up for space, and not for damage."""
-        self._former: dict[RegionId, Region] = {}
-        """The regions in which this store has given up a voter, with their descriptions from before the removal."""
+        self._blocked: Final[set[WorkerId]] = set()
+        """The damaged workers with a region whose obstacle was not temporary in the last decision."""
         self._next_ms = 0
         self.needs = NO_NEEDS
         self.problems: list[Problem] = []
 
     @property
     def wants_checkpoint(self) -> bool:
-        """Whether a worker may be waiting to replace its files until the tombstones of its replicas are durable."""
-        return bool(self._damaged or self._closed) and self._catalog.has_unsaved
+        """Whether a former voter is not durable yet, or a worker may be waiting for its tombstones to be durable."""
+        return self._former.has_unsaved or (bool(self._damaged or self._closed) and self._catalog.has_unsaved)
+
+    @property
+    def is_under_way(self) -> bool:
+        """See NodeStatus.is_repairing. A store with a worker that cannot be repaired accepts no replicas."""
+        if not self._damaged:
+            return bool(self._former)
+        is_possible = self._lasting_obstacle(self._state.data_format) is None
+        return is_possible and not self._blocked.issuperset(self._damaged)
+
+    @property
+    def _is_replaying(self) -> bool:
+        """Whether entries that were in the log of group 0 at the start are not applied yet."""
+        return self._replica.applied < min(self._opened_index, self._replica.log.last_index())
 
     def report(self, report: DamageReport) -> None:
         """Handle the report of a worker that keeps its files closed."""
@@ -190,6 +221,7 @@ class Repairs:
             return False
         self._next_ms = now_ms + DECIDE_MS
         self.problems = []
+        self._blocked.clear()
 
         damaged: dict[RegionId, PeerId] = {}
         given_up = self._free_space(effects, now_ms)
@@ -213,26 +245,28 @@ class Repairs:
         self, worker_id: WorkerId, regions: list[Region], directory_format: int, effects: Effects, now_ms: int
     ) -> dict[RegionId, PeerId]:
         """Send a damaged worker its order, and report its problem. Returns the replicas that the worker gives up."""
-        obstacle = self._lasting_obstacle(directory_format) or self._obstacle(regions, now_ms)
+        lasting = self._lasting_obstacle(directory_format)
+        obstacle = lasting or self._obstacle(worker_id, regions, now_ms)
         action = Action.WAIT if obstacle is None else obstacle.action
         given_up: dict[RegionId, PeerId] = {}
 
         if obstacle is None and not self._damaged[worker_id].serves:
             self._log.runs(worker_id, len(regions), "its files are damaged", now_ms)
             given_up = self._own_peers(regions)
-            self._remember(regions)
-            self._lacked_space = False
+            self._former.remember(regions, for_space=False)
             if self.is_dispensable(worker_id):
                 action = self._write_tombstones(worker_id)
         elif obstacle is not None and action is not Action.WAIT:
             self._log.waits(worker_id, obstacle.cause)
+            if lasting is None and not obstacle.is_temporary:
+                self._blocked.add(worker_id)
 
         self._order(worker_id, action, effects)
         self.problems.append(self._problem(worker_id, obstacle))
         return given_up
 
     def _lack_of(self, replicas: int) -> Problem:
-        if self._lacked_space:
+        if self._former.lacked_space:
             cause = f"node {self._store_id} has given up {replicas} replicas because its disk was full"
             remedy = "they return when they fit: delete data, enlarge the disk, or add a node"
         else:
@@ -293,25 +327,53 @@ class Repairs:
             return _Obstacle(f"a repair needs data format {SCRUB_FORMAT}", remedy, action)
         return None
 
-    def _obstacle(self, regions: Iterable[Region], now_ms: int) -> _Obstacle | None:
+    def _obstacle(self, worker_id: WorkerId, regions: Iterable[Region], now_ms: int) -> _Obstacle | None:
+        """The obstacle of one of the regions, if possible one that is not temporary."""
         if now_ms - self._began_ms < self._silent_ms:
             return _Obstacle("the node has just started", "wait for the reports of the other nodes", Action.WAIT)
-        intact = {info.id: self._intact_regions(info.id, now_ms) for info in self._state.stores()}
-        reports = filter(None, map(self._heartbeats.store, intact))
-        differences = (one for seen in reports for one in seen.heartbeat.node.differences)
-        disputed = {one.region_id for one in differences if not is_explained_by_damage(one, self._store_id)}
-        for region in regions:
-            if region.id in disputed:
-                remedy = f"resolve the difference first: nokv-node scrub diff {region.id}"
-                return _Obstacle(f"the replicas of region {region.id} differ", remedy)
-            if not is_majority(
-                region, {store_id for store_id, region_ids in intact.items() if region.id in region_ids}
-            ):
-                return _Obstacle(f"region {region.id} has no majority that is known to be intact", KEEP_DATA)
-            seen = self._heartbeats.region(region.id)
-            if now_ms - (self._began_ms if seen is None else seen.seen_ms) > FRESH_MS:
-                return _Obstacle(f"region {region.id} has no leader", KEEP_DATA)
+        others = self._other_stores(now_ms)
+        # A full disk makes the worker serve, so that writes continue. A worker that cannot serve gains nothing by that.
+        full = others.full if self._damaged[worker_id].is_usable else set()
+        found = filter(None, (self._region_obstacle(region, others, full, now_ms) for region in regions))
+        return min(found, key=lambda one: one.is_temporary, default=None)
+
+    def _region_obstacle(
+        self, region: Region, others: _OtherStores, full: set[StoreId], now_ms: int
+    ) -> _Obstacle | None:
+        if region.id in others.disputed:
+            remedy = f"resolve the difference first: nokv-node scrub diff {region.id}"
+            return _Obstacle(f"the replicas of region {region.id} differ", remedy)
+
+        intact = {store_id for store_id, region_ids in others.intact.items() if region.id in region_ids}
+        if not is_majority(region, intact):
+            undamaged = {store_id for store_id, region_ids in others.damaged.items() if region.id not in region_ids}
+            cause = f"region {region.id} has no majority that is known to be intact"
+            return _Obstacle(
+                cause, KEEP_DATA, is_temporary=is_majority(region, undamaged) or region.id in others.growing
+            )
+        if not is_majority(region, intact - full):
+            cause = f"region {region.id} needs node {min(intact & full)}, whose disk is full"
+            return _Obstacle(cause, "enlarge that disk, or free space on it", is_temporary=True)
+
+        seen = self._heartbeats.region(region.id)
+        if now_ms - (self._began_ms if seen is None else seen.seen_ms) > FRESH_MS:
+            return _Obstacle(f"region {region.id} has no leader", KEEP_DATA, is_temporary=True)
         return None
+
+    def _other_stores(self, now_ms: int) -> _OtherStores:
+        store_ids = [info.id for info in self._state.stores()]
+        reports = {id_: seen.heartbeat for id_ in store_ids if (seen := self._heartbeats.store(id_))}
+        needs = {id_: reports[id_].repairs if id_ in reports else NO_NEEDS for id_ in store_ids}
+        needs.pop(self._store_id, None)
+        nodes = [report.node for report in reports.values()]
+        differences = [one for node in nodes for one in node.differences]
+        return _OtherStores(
+            intact={id_: self._intact_regions(id_, now_ms) for id_ in needs},
+            damaged={id_: one.damaged for id_, one in needs.items()},
+            full={node.store_id for node in nodes if any(cannot_follow(one.stats) for one in node.workers)},
+            disputed={one.region_id for one in differences if not is_explained_by_damage(one, self._store_id)},
+            growing={region_id for id_ in repairing_stores(nodes) for region_id in reports[id_].repairs.wanted},
+        )
 
     def _intact_regions(self, store_id: StoreId, now_ms: int) -> set[RegionId]:
         """The regions of which another store runs a replica without known damage."""
@@ -338,8 +400,7 @@ class Repairs:
         regions = self._spare_regions(chosen, now_ms)
         if regions:
             self._log.runs(chosen, len(regions), "its disk is too full to follow the leaders", now_ms)
-        self._remember(regions)
-        self._lacked_space = True
+        self._former.remember(regions, for_space=True)
         return self._own_peers(regions)
 
     def _copies_bytes(self) -> float:
@@ -384,10 +445,8 @@ class Repairs:
     def is_dispensable(self, worker_id: WorkerId) -> bool:
         """Whether the directory proves that all replicas in the files of a worker were removed."""
         directory = self._state.directory
-        if self._replica.applied < min(self._opened_index, self._replica.log.last_index()):
-            # The log of group 0 is still being replayed. An entry that is not applied yet may have given the worker a
-            # replica before the restart.
-            return False
+        if self._is_replaying:
+            return False  # an entry that is not applied yet may have given the worker a replica before the restart
         if directory.fault() is not None or self._regions_of(worker_id):
             return False
         elsewhere = {region_id for region_id, worker in self._catalog.placement() if worker != worker_id}
@@ -398,7 +457,7 @@ class Repairs:
 
     def _write_tombstones(self, worker_id: WorkerId) -> Action:
         regions = self._catalogued(worker_id)
-        self._remember(regions)
+        self._former.remember(regions, for_space=worker_id in self._closed)
         for region in regions:
             self._catalog.update(replace(region, state=RegionState.TOMBSTONE))
             site("repair.tombstone")
@@ -406,38 +465,22 @@ class Repairs:
 
     # ---- getting replicas again ------------------------------------------------------------------------------------
 
-    def _remember(self, regions: Iterable[Region]) -> None:
-        for region in filter(self._has_vote, regions):
-            self._former.setdefault(region.id, region)
-
-    def _has_vote(self, region: Region) -> bool:
-        peer = region.peer_on(self._store_id)
-        return peer is not None and peer.id in conf_state_of(region).voters
-
     def _update_wanted(self) -> tuple[RegionId, ...]:
-        """Return the regions that still have fewer voters than their key range had before this store gave up its
-        replica. Forget the ranges that have their voters back."""
+        """Return the regions that lack a voter because of a repair. Forget the ranges that have their voters back."""
         directory = self._state.directory
-        if directory.fault() is not None:
+        # After a restart, the workers must first report their damage and free space, and removals be applied again.
+        is_starting = len(self._incarnations) < self._workers or self._is_replaying
+        if is_starting or directory.fault() is not None:
             return self.needs.wanted
-        without_vote = [region for region in directory if not self._has_vote(region)]
-        wanted: set[RegionId] = set()
-        for former in tuple(self._former.values()):
-            lacking = [one.id for one in without_vote if one.overlaps(former) and _voters(one) < _voters(former)]
-            wanted.update(lacking)
-            if not lacking:
-                del self._former[former.id]
-        return tuple(sorted(wanted))
+        lacking = self._former.lacking(directory)
+        self._former.forget_restored(lacking)
+        return tuple(sorted(region.id for region in lacking))
 
 
 def is_explained_by_damage(difference: Difference, damaged: StoreId) -> bool:
     """Whether all replicas agree, apart from the data on the damaged store. If the other replicas disagree too, the
     damaged store may have the only correct replica."""
     return not difference.in_log and sum(group != (damaged,) for group in difference.groups) <= 1
-
-
-def _voters(region: Region) -> int:
-    return len(conf_state_of(region).voters)
 
 
 def _has_other_range(region: Region, listed: Region | None) -> bool:

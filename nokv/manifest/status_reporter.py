@@ -16,6 +16,7 @@ from nokv.manifest.group_zero.safe_point import SafePointDriver
 from nokv.manifest.group_zero.scheduling import SchedulerDriver
 from nokv.manifest.group_zero.state_machine import ControlMachine
 from nokv.manifest.processes import Processes
+from nokv.manifest.repairs import Repairs
 from nokv.manifest.role_usage import UsageBoard
 from nokv.manifest.status import GroupZeroStatus, NodeStatusBoard
 from nokv.manifest.stores.labels import StoreLabels
@@ -58,6 +59,7 @@ class StatusReporter:
         data_format: FormatDriver,
         access: AccessDriver,
         usage: UsageBoard,
+        repairs: Repairs,
         exchange: StatusExchange,
         cluster_id: ClusterId,
     ) -> None:
@@ -73,6 +75,7 @@ class StatusReporter:
         self._data_format: Final = data_format
         self._access: Final = access
         self._usage: Final = usage
+        self._repairs: Final = repairs
         self._exchange: Final = exchange
         self._cluster_id: Final = cluster_id
         self._store_id: Final = StoreId(host.config.node.store_id)
@@ -80,7 +83,14 @@ class StatusReporter:
 
     def node_status(self, now_ms: int) -> NodeStatus:
         """The status of this node, which other stores get in heartbeats."""
-        return self._status.node(now_ms, self._group_zero_status())
+        return self._with_maintenance(self._status.node(now_ms, self._group_zero_status()))
+
+    def _with_maintenance(self, node: NodeStatus) -> NodeStatus:
+        return msgspec.structs.replace(
+            node,
+            is_repairing=self._repairs.is_under_way,
+            stalled_repairs=self._scheduler.stalled,
+        )
 
     def for_heartbeat(self, now_ms: int) -> NodeReport:
         """What the other stores learn about the state of this node."""
@@ -149,7 +159,8 @@ class StatusReporter:
         peers = [info.id for info in self._processes.stores if info.id != self._store_id]
         reply = self._status.reply(now_ms, self._group_zero_status(), peers, regions=regions)
         layout = Layout(self._replica.region, self._labels.all(), self._scheduler.settings.leader_zone)
-        return msgspec.structs.replace(reply, layout=layout, rtt_us=self._round_trips.measured_us())
+        node = self._with_maintenance(reply.node)
+        return msgspec.structs.replace(reply, node=node, layout=layout, rtt_us=self._round_trips.measured_us())
 
     def _group_zero_status(self) -> GroupZeroStatus:
         replica = self._replica

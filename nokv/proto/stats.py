@@ -2,7 +2,7 @@
 names. A missing process is listed with the state "down" and pid 0. nokv.manifest and nokv.status collect and show
 these values."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from enum import IntEnum
 from typing import Final
 
@@ -326,6 +326,11 @@ class NodeStatus(Struct, array_like=True, frozen=True):
     router_pids: tuple[int, ...] = ()
     """Process id of each router, 0 if it is down. Empty if the node runs an older version, which has one router."""
     formats: NodeFormats = NodeFormats()
+    is_repairing: bool = False
+    """Whether a repair has taken voters from this node, or is about to take them."""
+    stalled_repairs: tuple[StoreId, ...] = ()
+    """The repairing stores whose regions cannot get their voters back. The leader of group 0 judges all stores, and
+    each other node judges itself."""
 
     @property
     def differences(self) -> list[Difference]:
@@ -336,6 +341,12 @@ class NodeStatus(Struct, array_like=True, frozen=True):
 PROBLEMS_MAX: Final = 32
 """Maximum number of problems that one node reports. The number of problems is limited because every heartbeat contains
 them."""
+
+
+def repairing_stores(nodes: Sequence[NodeStatus]) -> set[StoreId]:
+    """The stores with a repair that is under way, and whose regions can get their voters back."""
+    stalled = {store_id for node in nodes for store_id in node.stalled_repairs}
+    return {node.store_id for node in nodes if node.is_repairing} - stalled
 
 
 def has_control_leader(named: Mapping[int, int]) -> bool:

@@ -31,7 +31,7 @@ from nokv.proto.formats import is_being_raised
 from nokv.proto.ids import StoreId
 from nokv.proto.labels import NO_LABELS, Layout
 from nokv.proto.region import Region
-from nokv.proto.stats import AWAITS_FOUNDERS, RECOVER_REMEDY, NodeStatus, Problem, has_control_leader
+from nokv.proto.stats import AWAITS_FOUNDERS, RECOVER_REMEDY, NodeStatus, Problem, has_control_leader, repairing_stores
 from nokv.status.answers import KEY_REFUSED, NOT_ASKED, Answers, Unasked, heard_stores, reply_of
 from nokv.status.data_format import FormatState, format_state
 from nokv.status.holds import blocking_holds, described
@@ -139,8 +139,8 @@ class ClusterHealth(Struct, frozen=True):
     problems: tuple[ProblemRow, ...] = ()
     """Why the cluster is not HEALTHY: first the reported problems, then those inferred from which nodes answer."""
     ready: bool = False
-    """Whether all nodes acknowledge writes and no raise of the data format is under way, and the control plane and
-    every region have a leader. If so, all requests are served, and a rolling restart may continue.
+    """Whether all nodes acknowledge writes, neither a repair nor a raise of the data format is under way, and the
+    control plane and every region have a leader. If so, all requests are served, and a rolling restart may continue.
     """
     survives: Survival | None = None
     """Which further failures the cluster survives. None if the regions or the control plane's voters are unknown."""
@@ -293,11 +293,13 @@ def assess_health(
     survives = None
     if layout is not None and routes:
         voting = _voting_stores(writing, reported)
-        lossy = _lossy_stores(nodes)
-        survives = assess_survival(layout, unhealthy.placements, (store.id for store in stores), voting, lossy)
+        store_ids = (store.id for store in stores)
+        survives = assess_survival(
+            layout, unhealthy.placements, store_ids, voting, _lossy_stores(nodes), _damaged_stores(nodes)
+        )
 
     state = _state(facts)
-    is_raising = bool(routes) and is_being_raised([node.formats for node in nodes])
+    is_changing = bool(routes and (is_being_raised([node.formats for node in nodes]) or repairing_stores(nodes)))
     return ClusterHealth(
         state=state,
         sentence=_sentence(state, facts, survives),
@@ -307,7 +309,7 @@ def assess_health(
         regions_without_leader=unhealthy.without_leader,
         under_replicated=0 if state is HealthState.HEALTHY else unhealthy.under_replicated,
         problems=_problems(state, facts),
-        ready=_serves_all_requests(facts) and len(writing) == len(rows) and not is_raising,
+        ready=_serves_all_requests(facts) and len(writing) == len(rows) and not is_changing,
         survives=survives,
         data_format=format_state(nodes),
         holds=tuple(map(described, blocking_holds(node.gc for node in nodes))),
@@ -338,6 +340,11 @@ def _voting_stores(writing: Sequence[StoreId], reported: Sequence[tuple[int, Pro
 
 def _lossy_stores(nodes: Iterable[NodeStatus]) -> list[StoreId]:
     return [node.store_id for node in nodes if any(worker.stats.lossy_network for worker in node.workers)]
+
+
+def _damaged_stores(nodes: Iterable[NodeStatus]) -> list[StoreId]:
+    """The stores with a worker that has damaged files, even if the worker serves."""
+    return [node.store_id for node in nodes if any(one.scrub and one.scrub.is_damaged for one in node.workers)]
 
 
 def _recent_repairs(nodes: Iterable[NodeStatus]) -> tuple[RecentRepair, ...]:

@@ -58,7 +58,7 @@ class Survival(Struct, frozen=True):
     """Whether the running nodes are a majority of the control plane and of every region."""
     doubtful_nodes: tuple[StoreId, ...] = ()
     """The nodes that are risky to lose. Without such a node, the majority of some Raft group would depend on a node
-    whose network drops packets."""
+    whose network drops packets, or whose data are damaged."""
 
     def lines(self) -> list[str]:
         """The result as lines of text."""
@@ -82,21 +82,26 @@ def assess_survival(
     stores: Iterable[StoreId],
     running: Iterable[StoreId],
     lossy: Iterable[StoreId] = (),
+    damaged: Iterable[StoreId] = (),
 ) -> Survival:
     """The failures that a cluster of `stores` survives while only the stores in `running` work.
 
-    The stores in `lossy` lose packets. A majority that needs such a store may or may not commit in time. So these
-    stores count as down when `Survival.losses` is computed, but as running when `Survival.weak_points` is computed.
+    The stores in `lossy` lose packets, and those in `damaged` serve from damaged files. A majority that needs such a
+    store may or may not commit in time. So these stores count as down when `Survival.losses` is computed, but as
+    running when `Survival.weak_points` is computed.
     """
     labels = tuple((store_id, layout.labels.get(store_id, Labels())) for store_id in stores)
     assess = partial(_assess, layout.group_zero.quorums(), placements, labels, layout.leader_zone)
     working = frozenset(running)
     survival = assess(working)
-    unreliable = working.intersection(lossy)
-    if not unreliable:
+    faults = {
+        "the network of {} loses packets": working.intersection(lossy),
+        "the data of {} are damaged": working.intersection(damaged),
+    }
+    reliable = working.difference(*faults.values())
+    if reliable == working:
         return survival
-    note = f"the network of {_listed([f'node {id_}' for id_ in sorted(unreliable)])} loses packets"
-    reliable = working - unreliable
+    notes = [text.format(_listed([f"node {id_}" for id_ in sorted(ids)])) for text, ids in faults.items() if ids]
     doubtful = {
         store_id
         for voters in _voter_sets(layout.group_zero.quorums(), placements)
@@ -104,7 +109,10 @@ def assess_survival(
         if _stops((voters,), working - {store_id}, reliable - {store_id})
     }
     return structs.replace(
-        survival, losses=assess(reliable).losses, notes=(*survival.notes, note), doubtful_nodes=tuple(sorted(doubtful))
+        survival,
+        losses=assess(reliable).losses,
+        notes=(*survival.notes, *notes),
+        doubtful_nodes=tuple(sorted(doubtful)),
     )
 
 

@@ -54,7 +54,8 @@ def status(url: str, topology: str, cluster: bool, watch: float | None, timeout:
 def wait_ready(url: str, topology: str, cluster: bool, timeout: float, as_json: bool) -> int:
     """Wait until all nodes acknowledge writes, and the control plane and every region have a leader.
 
-    This includes the gateways of nodes with --redis. Exit code 4 if that takes too long, or if a node refuses the key.
+    This includes the gateways of nodes with --redis, and the voters that a repair can add. Exit code 4 if that takes
+    too long, or if a node refuses the key.
     """
     deadline = time.monotonic() + timeout
     unrefused_at = time.monotonic()

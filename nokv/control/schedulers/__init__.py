@@ -17,7 +17,8 @@ A scheduler is called as `plans = yield from scheduler(view, settings)`, and mus
 number. `leader_balance`, `replica_balance` and `worker_balance` spread load and data; `worker_loads` has the CPU time
 of each worker. `splits` and `merges` change regions. `bulk_loads` splits and places regions ahead of a bulk load.
 `zones` repairs the spread over failure domains.
-`missing_replicas` explains why `repair` and `add-replicas` have not given a region its replicas yet.
+`missing_replicas` explains why `repair` and `add-replicas` have not given a region its replicas yet, and
+`stalled_repairs` finds the repairs that neither of them can complete.
 """
 
 from collections.abc import Callable, Iterable, Mapping

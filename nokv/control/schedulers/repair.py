@@ -73,7 +73,7 @@ def repair(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationP
             plan = _removal_plan(region, given_up[0], stores)
         elif len(plans) >= room:
             continue
-        elif returning := _returning_stores(region, stores):
+        elif returning := returning_stores(region, stores):
             plan = _return_plan(region, returning[0], stores)
         elif region.differs:
             continue  # any of the differing replicas may be the only correct one, so none is replaced
@@ -118,7 +118,7 @@ def _removal_plan(region: RegionView, store_id: StoreId, stores: Mapping[StoreId
     return OperationPlan(OperationKind.REMOVE_PEER, region.id, steps, "repair", why, is_urgent=True)
 
 
-def _returning_stores(region: RegionView, stores: Mapping[StoreId, StoreView]) -> list[StoreId]:
+def returning_stores(region: RegionView, stores: Mapping[StoreId, StoreView]) -> list[StoreId]:
     """The stores that want their vote in a region back, and can take a replica."""
     asking = [one for one in stores.values() if region.id in one.repairs.wanted and one.id not in region.voters]
     return [one.id for one in asking if accepts_replicas(one) and (one.id in region.stores or has_room(one, region))]

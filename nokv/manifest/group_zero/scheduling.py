@@ -40,6 +40,7 @@ from nokv.control.schedulers.merges import unneeded_borders
 from nokv.control.schedulers.missing_replicas import explain_missing_replicas
 from nokv.control.schedulers.repair import impaired_regions, urgent_repairs
 from nokv.control.schedulers.replica_count import underreplicated_regions
+from nokv.control.schedulers.stalled_repairs import stalled_repairs
 from nokv.control.schedulers.zones import STEADY_MS, takes_preferred_leaders, waits_for_zones
 from nokv.control.split_trials import SplitTrials
 from nokv.control.state import ControlState
@@ -53,7 +54,7 @@ from nokv.control.steps import (
     describe,
     new_voters,
 )
-from nokv.control.work import Work, select
+from nokv.control.work import Work, finish, select
 from nokv.events.attempts import without_counts
 from nokv.events.journal import EventType, Journal
 from nokv.events.regions import OPERATION_DONE, OPERATION_FAILED, OPERATION_PLANNED, OPERATION_STEP_FAILED
@@ -168,6 +169,8 @@ class SchedulerDriver:
         self._seen_labels: list[Labels] = []
         self.missing: tuple[MissingReplicas, ...] = ()
         """Why regions lacked replicas in the last pass. Empty unless this replica leads."""
+        self.stalled: tuple[StoreId, ...] = ()
+        """See NodeStatus.stalled_repairs."""
 
     @property
     def may_hand_over(self) -> bool:
@@ -214,6 +217,8 @@ class SchedulerDriver:
             self._queue = None
             self._pass = None
             self.missing = ()
+            self._copy_timeout_ms.clear()
+            self._judge_own_repair(now_ms)
             return
         if self._queue is None or self._term != self._replica.term:
             self._begin(now_ms)
@@ -224,6 +229,22 @@ class SchedulerDriver:
         if self._pass is None:
             self._pass = self._run_pass(queue, now_ms)
             self.resume(effects)
+
+    def _judge_own_repair(self, now_ms: int) -> None:
+        """Set `stalled` on a node that does not lead. The leader knows more obstacles, but a leader of version 0.7
+        reports none."""
+        seen = self._heartbeats.store(self._store_id)
+        wanted = () if seen is None else seen.heartbeat.repairs.wanted
+        if not wanted:
+            self.stalled = ()
+        elif now_ms >= self._next_check_ms:
+            self._next_check_ms = now_ms + max(self.settings.interval_ms, INTERVAL_MS_PER_REGION * len(wanted))
+            stores = {info.id: self._store_view(info, now_ms) for info in self._state.stores()}
+            listed = filter(None, map(self._state.directory.get, wanted))
+            view = ClusterView(stores, {one.id: self._region_view(one, stores, now_ms) for one in listed})
+            enabled = {name: configured_on(name, self.settings) for name in SCHEDULERS}
+            stalled = finish(stalled_repairs(view, self.settings, enabled))
+            self.stalled = tuple(store_id for store_id in stalled if store_id == self._store_id)
 
     @property
     def is_in_pass(self) -> bool:
@@ -246,6 +267,7 @@ class SchedulerDriver:
         settings = with_switches(self._applied_settings, self._enabled)
         self._next_check_ms = now_ms + settings.interval_ms
         if (yield from self._can_skip(queue, settings, now_ms)):
+            self.stalled = ()  # no pass is skipped while a store wants a replica
             return
         self._next_check_ms = now_ms + max(settings.interval_ms, INTERVAL_MS_PER_REGION * len(self._state.directory))
         pending = [operation.plan for operation in queue.pending()]
@@ -268,6 +290,7 @@ class SchedulerDriver:
         for operation, request in queue.tick(view, now_ms):
             self._request_step(operation, request, now_ms)
         self.missing = yield from explain_missing_replicas(view, settings, self._enabled, queue.pending())
+        self.stalled = yield from stalled_repairs(view, settings, self._enabled)
 
     def _offer(self, queue: OperationQueue, plan: OperationPlan, now_ms: int) -> bool:
         """Add a plan to the queue. Returns whether the queue has accepted it."""

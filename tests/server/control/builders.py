@@ -1,7 +1,6 @@
 """Regions and stores for tests of the control plane and the manifest."""
 
 from nokv.control.state import ControlState
-from nokv.control.work import T, Work
 from nokv.proto.control import StoreInfo
 from nokv.proto.ids import PeerId, RegionId, StoreId
 from nokv.proto.labels import Labels
@@ -54,16 +53,6 @@ def copy_state(behind: ControlState, into: Engine, ahead: Engine) -> None:
     for key, value in ahead.scan(ColumnFamily.META, *bounds):
         into.put(ColumnFamily.META, key, value)
     behind.reload()
-
-
-def finish(work: Work[T]) -> T:
-    """Run a computation without a pause."""
-    try:
-        while True:
-            next(work)
-    except StopIteration as end:
-        result: T = end.value
-        return result
 
 
 def snapshot_of(state: ControlState) -> dict[str, object]:

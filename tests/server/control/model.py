@@ -16,6 +16,7 @@ from nokv.control.load_history import LoadHistory
 from nokv.control.operations import Operation, OperationQueue
 from nokv.control.schedulers import SCHEDULERS, with_switches
 from nokv.control.steps import StepRequest
+from nokv.control.work import finish
 from nokv.proto.control import TransferLeaderRequest
 from nokv.proto.frame import Kind
 from nokv.proto.ids import PeerId, RegionId, StoreId, WorkerId
@@ -31,7 +32,6 @@ from nokv.proto.replication.region_changes import (
 )
 from nokv.region.merge import merged
 from nokv.region.split import ids_needed, split
-from tests.server.control.builders import finish
 
 KEY_BYTES = 8
 TICK_MS = 1000

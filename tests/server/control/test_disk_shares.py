@@ -9,10 +9,10 @@ from nokv.control.disk_shares import LIMIT_MS, Overflows, with_byte_weights
 from nokv.control.schedulers.common import has_room
 from nokv.control.schedulers.repair import repair
 from nokv.control.steps import GiveVotes, RemovePeer, step_fault
+from nokv.control.work import finish
 from nokv.proto.ids import PeerId, RegionId, StoreId
 from nokv.proto.region import Peer, PeerRole
 from nokv.proto.stats import WorkerStats
-from tests.server.control.builders import finish
 from tests.server.control.model import Model
 
 GIB = 1024 * MIB

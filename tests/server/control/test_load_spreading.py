@@ -12,10 +12,10 @@ from nokv.control.operations import Operation, OperationPlan
 from nokv.control.schedulers import SCHEDULERS, configured_on
 from nokv.control.schedulers.splits import split_by_load
 from nokv.control.steps import MoveToWorker, Replace, Step, TransferLeader, request_for, step_fault
+from nokv.control.work import finish
 from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.placement.scheduling import OperationKind, RegionLoad
 from nokv.proto.region import PeerRole
-from tests.server.control.builders import finish
 from tests.server.control.model import CORE, Model
 
 DEFAULTS = [name for name in SCHEDULERS if configured_on(name, ScheduleSection())]

@@ -8,9 +8,9 @@ from nokv.control.cluster_view import ClusterView
 from nokv.control.operations import Operation
 from nokv.control.schedulers import SCHEDULERS
 from nokv.control.schedulers.missing_replicas import explain_missing_replicas
+from nokv.control.work import finish
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.placement.scheduling import MissingReplicas
-from tests.server.control.builders import finish
 from tests.server.control.model import Model
 
 SETTINGS = ScheduleSection()

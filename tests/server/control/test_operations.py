@@ -20,11 +20,11 @@ from nokv.control.schedulers.common import LEARNER_COPIES_MS, may_split
 from nokv.control.schedulers.leader_balance import limit_leaders
 from nokv.control.schedulers.repair import urgent_repairs
 from nokv.control.steps import AddLearner, MergeInto, MoveToWorker, RemovePeer, Replace, SplitAt, TransferLeader
+from nokv.control.work import finish
 from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.placement.repairs import RepairNeeds
 from nokv.proto.placement.scheduling import OperationKind, OperationState
 from nokv.region.split import with_fixed_start
-from tests.server.control.builders import finish
 from tests.server.control.model import Model, key_at
 
 

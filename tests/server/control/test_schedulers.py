@@ -19,11 +19,11 @@ from nokv.control.schedulers.common import (
 from nokv.control.schedulers.leader_balance import balance_leaders, limit_leaders, spread_leaders
 from nokv.control.schedulers.repair import ABANDONED_MS
 from nokv.control.steps import AddLearner, GiveVotes, RemovePeer, Replace, Step, TransferLeader, view_after
+from nokv.control.work import finish
 from nokv.proto.ids import PeerId, RegionId, StoreId, WorkerId
 from nokv.proto.placement.scheduling import OperationKind, OperationState
 from nokv.proto.region import Peer, PeerRole
 from nokv.proto.vitals import FRESH_MS
-from tests.server.control.builders import finish
 from tests.server.control.model import Model
 
 SEEDS = range(5)

@@ -12,9 +12,10 @@ from nokv.control.schedulers.splits import split_by_load
 from nokv.control.schedulers.worker_loads import WorkerLoads
 from nokv.control.split_trials import SplitTrials
 from nokv.control.steps import TransferLeader
+from nokv.control.work import finish
 from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.placement.scheduling import OperationKind, RegionLoad
-from tests.server.control.builders import finish, region
+from tests.server.control.builders import region
 
 STORE, KEY = StoreId(1), b"_table/t/r/5"
 

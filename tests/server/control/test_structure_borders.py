@@ -11,11 +11,12 @@ from nokv.control.schedulers import needs_attention
 from nokv.control.schedulers.merges import merge_small
 from nokv.control.schedulers.splits import split_by_load, split_by_size
 from nokv.control.steps import SplitAt
+from nokv.control.work import finish
 from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.placement.scheduling import RegionLoad
 from nokv.region.structures import Structure, StructureKind
 from nokv.tables.values import encode
-from tests.server.control.builders import finish, region
+from tests.server.control.builders import region
 
 STORE, SETTINGS = StoreId(1), ScheduleSection()
 SHOP = b"_table/t/r/" + encode(("acme",))

@@ -14,10 +14,11 @@ from nokv.control.schedulers import SCHEDULERS, configured_on
 from nokv.control.schedulers.bulk_loads import prepare_loads
 from nokv.control.schedulers.zones import HEARD_MS, STEADY_MS
 from nokv.control.steps import StepRequest, view_after
+from nokv.control.work import finish
 from nokv.proto.ids import StoreId
 from nokv.proto.region import Region
 from nokv.region.spread import Spread
-from tests.server.control.builders import finish, labelled
+from tests.server.control.builders import labelled
 from tests.server.control.model import CORE, Model
 
 QUIET_TICKS = 25

@@ -230,6 +230,20 @@ def test_a_cluster_with_a_stopped_replica_is_not_ready_for_the_next_restart():
     assert not health({3: (problem("logs-differ", 3),)}).ready
 
 
+@pytest.mark.parametrize(
+    ("stalled", "routes", "ready"), [((), ROUTES, False), ((2,), ROUTES, False), ((1,), ROUTES, True), ((), (), True)]
+)
+def test_a_cluster_is_not_ready_during_a_repair_unless_it_is_stalled_or_no_regions_are_assessed(
+    stalled: tuple[StoreId, ...], routes: tuple[RegionRoute, ...], ready: bool
+) -> None:
+    repairing = msgspec.structs.replace(node_status(1), is_repairing=True)
+    leader = msgspec.structs.replace(node_status(3), stalled_repairs=stalled)
+    nodes = (repairing, node_status(2), leader)
+    answers = {one.client_addr: StatusReply(node) for one, node in zip(STORES, nodes, strict=True)}
+
+    assert assess_health(STORES, answers, routes).ready == ready
+
+
 def test_a_recent_repair_is_named_and_leaves_the_cluster_healthy() -> None:
     answers: dict[str, StatusReply | str] = {}
     for one, age_ms in zip(STORES, (-1, 5000, REPAIR_NOTED_MS), strict=True):

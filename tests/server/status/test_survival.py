@@ -8,6 +8,7 @@ from nokv.proto.control import RegionRoute, StatusReply
 from nokv.proto.ids import PeerId, StoreId
 from nokv.proto.labels import Layout
 from nokv.proto.region import Peer, PeerRole, Region
+from nokv.proto.replication.scrub import ScrubStatus
 from nokv.proto.stats import Problem
 from nokv.status.health import SETTLED_MS, ClusterHealth, HealthState, assess_health
 from nokv.status.problems import DISK_SLOW, LAGGING, UNREACHABLE
@@ -25,6 +26,7 @@ def health(
     down: tuple[int, ...] = (),
     full: tuple[int, ...] = (),
     lossy: tuple[int, ...] = (),
+    damaged: tuple[int, ...] = (),
     leader_zone: str = "",
     problems: tuple[Problem, ...] = (),
 ) -> ClusterHealth:
@@ -38,6 +40,9 @@ def health(
         if one.id in lossy:
             worker, *others = node.workers
             node = replace(node, workers=(replace(worker, stats=replace(worker.stats, lossy_network=True)), *others))
+        if one.id in damaged:
+            worker, *others = node.workers
+            node = replace(node, workers=(replace(worker, scrub=ScrubStatus(is_damaged=True)), *others))
         answers[one.client_addr] = "no answer" if one.id in down else StatusReply(node, layout=layout)
     return assess_health(stores, answers, [RegionRoute(one, one.peers[0].store_id) for one in regions])
 
@@ -154,6 +159,13 @@ def test_no_promise_relies_on_a_node_that_loses_packets_and_the_cluster_stays_he
     ]
     assert found.state is HealthState.HEALTHY
     assert found.survives.has_majorities
+
+
+def test_no_promise_relies_on_a_damaged_worker_that_serves() -> None:
+    found = health("- - - - -", SPREAD, damaged=(5,))
+
+    assert lines(found) == ["does not survive: the loss of a further node", "note: the data of node 5 are damaged"]
+    assert (found.survives.has_majorities, found.survives.doubtful_nodes) == (True, (1, 3))
 
 
 @pytest.mark.parametrize(("lossy", "doubtful"), [((), ()), ((5,), (1, 3)), ((4,), ()), ((3, 5), (1, 3, 5))])

@@ -11,6 +11,7 @@ from nokv.config import MIB, ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView, StoreView
 from nokv.control.operations import Operation, OperationQueue
 from nokv.control.schedulers import SCHEDULERS
+from nokv.control.work import finish
 from nokv.manifest.group_zero.bulk_loads import ANNOUNCED_MAX, INTERVAL_MS, OF_USER_MAX, BulkLoads
 from nokv.proto import errors
 from nokv.proto.access import Role
@@ -25,7 +26,6 @@ from nokv.proto.placement.scheduling import (
     RegionLoad,
 )
 from nokv.proto.region import FIRST_EPOCH, KEY_BYTES_MAX, Region
-from tests.server.control.builders import finish
 from tests.server.control.model import Model, key_at
 
 SETTINGS = ScheduleSection()

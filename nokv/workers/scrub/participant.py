@@ -42,6 +42,9 @@ class Participant:
         """The last comparison of each replica since the process started."""
         self.requests: Final[dict[Replica, PageRequest]] = {}
         """The requests that wait until their replica has applied the requested log index."""
+        self.later_pages = 0
+        """Number of hashed pages that follow a compared page. A first page shows no progress: it is hashed again and
+        again while no other replica can take part."""
 
     def can_compare(self, replica: Replica) -> bool:
         """Whether the records in the replica's range are exactly those of its applied index."""
@@ -85,6 +88,7 @@ class Participant:
             page = hash_records(scan, region, request.index, request.cursor, request.records_max, request.bytes_max)
         self._pace.end_step()
         self._host.meter.scrub_records += page.records
+        self.later_pages += bool(request.cursor)
         return PageReply(self._store_id, request, page.digest, page.cursor, max(0, self._pace.due_ms - now_ms))
 
     def finish(self, replica: Replica, result: ComparisonResult) -> None:

@@ -126,7 +126,7 @@ class Scrubber(Job):
             is_checked=self._record is not None and self._record.is_checked,
             running=tuple(self._running),
             finished=tuple(self._finished),
-            steps=self._file_steps + meter.scrub_records + meter.scrub_comparisons,
+            steps=self._file_steps + self._participant.later_pages + meter.scrub_comparisons,
             is_damaged=self._host.state.findings.is_damaged,
             differences=tuple(self._differences.values()),
         )

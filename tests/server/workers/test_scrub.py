@@ -10,7 +10,7 @@ from nokv.proto.formats import SCRUB_FORMAT
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.replication.scrub import ScrubStatus
-from nokv.storage.engine import ColumnFamily
+from nokv.storage.engine import ColumnFamily, CorruptionError
 from nokv.workers.replica.replica import Replica
 from nokv.workers.scrub import comparisons, scrubber
 from tests.server.workers.cluster import Cluster
@@ -183,6 +183,21 @@ def test_scrubs_begin_after_their_interval_if_all_nodes_understand_them(data_for
     cluster.run(3000)
 
     assert bool(cluster.sent[Kind.PEER_SCRUB]) == (data_format == SCRUB_FORMAT)
+
+
+def test_a_scrub_shows_no_progress_while_all_other_replicas_are_damaged() -> None:
+    cluster = filled()
+    for store_id in (2, 3):
+        findings = cluster.core(store_id).host.state.findings
+        findings.is_damaged = True
+        findings.found(CorruptionError("simulated damage"))
+    cluster.core(1).scrubber.request(7, cluster.now_ms)
+    cluster.run(1000)
+    before = status(cluster, 1).steps
+
+    cluster.run(3000)
+
+    assert (status(cluster, 1).steps, status(cluster, 1).running) == (before, (7,))
 
 
 def test_a_scrub_logs_its_beginning_its_findings_and_its_end() -> None:

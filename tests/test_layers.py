@@ -316,6 +316,7 @@ PURE = [
     "manifest.bootstrap",
     "manifest.catalog",
     "manifest.former_voters",
+    "manifest.scrub",
     "manifest.stores.founders",
     "manifest.stores.membership",
     "manifest.group_zero.access",

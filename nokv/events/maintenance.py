@@ -22,6 +22,13 @@ SCRUB_ENDED: Final = _scrub(
 SCRUB_FAILED: Final = EventType(
     "scrub_failed", "error", "the scrub of worker {worker} has found damage: {cause}", logger="nokv.worker"
 )
+CONTROL_FILES_INTACT: Final = EventType("control_files_intact", "info", "the files of the control plane are intact")
+CONTROL_FILES_DAMAGED: Final = EventType(
+    "control_files_damaged",
+    "error",
+    "the files of the control plane are damaged: {cause}; the node continues, but may not start again: make a backup, "
+    "then replace the node with nokv-node decommission and --join, or restore the backup if it is the only node",
+)
 REPLICAS_DIFFER: Final = _scrub(
     "replicas_differ", "error", "the replicas of region {region} differ; see nokv-node status"
 )

@@ -35,6 +35,7 @@ This node:
   `moves/`           Moves replicas between the workers of this node.
   `repairs`          Has the replicas of a damaged or full worker replaced; `full_workers` chooses the full worker.
   `former_voters`    Records the votes that this store has given up in a repair, until the regions have them back.
+  `scrub`            Checks the files of this process, and passes an operator's scrub request on to the workers.
   `status`           Keeps the last reports of workers and routers; `status_reporter` adds the state of the cluster.
 The cluster:
   `group_zero/`      The replica of group 0, the work of its leader, and requests of region leaders.

@@ -36,6 +36,7 @@ from nokv.manifest.moves.worker_moves import WorkerMoves
 from nokv.manifest.processes import Processes
 from nokv.manifest.repairs import Repairs
 from nokv.manifest.role_usage import UsageBoard
+from nokv.manifest.scrub import ControlScrub
 from nokv.manifest.status import NodeStatusBoard
 from nokv.manifest.status_reporter import StatusReporter
 from nokv.manifest.stores.addresses import Addresses
@@ -174,6 +175,7 @@ class ManifestCore:
         )
         self.moves: Final = WorkerMoves(catalog, incarnation, workers, host.journal, moved=self.processes.push_routing)
         self._compactions: Final = CompactionRelay(workers)
+        self._scrub: Final = ControlScrub(host, engine, wal)
 
         # 3. Other stores
         self._round_trips: Final = RoundTrips(self.store_id, self._stopwatch_us())
@@ -285,6 +287,7 @@ class ManifestCore:
             access=self._access,
             usage=self._usage,
             repairs=self.repairs,
+            scrub=self._scrub,
             exchange=self._exchange,
             cluster_id=self.cluster_id,
         )
@@ -360,7 +363,7 @@ class ManifestCore:
                 self._format,
                 self._store_lifecycle,
                 self._scheduler,
-                self.processes,
+                self._scrub,
                 self.moves,
                 self._compactions,
             ),
@@ -508,6 +511,7 @@ class ManifestCore:
         periodic = self._safe_point.tick(self.host.effects, self._usage.safe_points, now_ms)
         self.processes.tick(self.host.effects, now_ms)
         self.moves.tick(self.host.effects, now_ms, writable=not self.host.checkpoint.blocks_engine)
+        self._scrub.tick(now_ms)
         self._tick_status(now_ms)
         if self._heartbeat_sender.send_if_due(now_ms):
             self._update_usage(now_ms)

@@ -18,7 +18,6 @@ from nokv.config import advertised_limits
 from nokv.control.change_detector import ChangeDetector
 from nokv.control.directory import Directory
 from nokv.manifest.catalog import Catalog, CatalogError
-from nokv.manifest.client_handlers import ClientCall, Handler, Handlers
 from nokv.manifest.identity import StoreIdentity
 from nokv.manifest.reconciliation import merged_replicas, missing_replicas, place_replicas, removed_replicas
 from nokv.manifest.status import NodeStatusBoard
@@ -30,7 +29,6 @@ from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.replication.cluster_records import ClusterRecords
 from nokv.proto.replication.link import TO_ROUTER, worker_address
 from nokv.proto.replication.region_changes import PeerRemoved
-from nokv.proto.replication.scrub import ScrubReply, ScrubRequest
 from nokv.proto.stores import StoreStart
 from nokv.proto.vitals import StoreSpace
 from nokv.region.membership import without_peers
@@ -94,15 +92,6 @@ class Processes:
         self._next_stores_ms = 0
         self._drain_until_ms = 0
         self._drained: set[WorkerId] = set()
-
-    def client_handlers(self) -> Handlers:
-        """See Service."""
-        return {Kind.SCRUB: Handler(ScrubRequest, self._begin_scrub)}
-
-    def _begin_scrub(self, call: ClientCall, _request: ScrubRequest) -> ScrubReply:
-        for worker in range(self._config.node.workers):
-            call.effects.local.append((worker_address(worker), call.frame.whole))
-        return ScrubReply()
 
     # ---- pushes ----------------------------------------------------------------------------------------------------
 

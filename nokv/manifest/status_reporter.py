@@ -18,6 +18,7 @@ from nokv.manifest.group_zero.state_machine import ControlMachine
 from nokv.manifest.processes import Processes
 from nokv.manifest.repairs import Repairs
 from nokv.manifest.role_usage import UsageBoard
+from nokv.manifest.scrub import ControlScrub
 from nokv.manifest.status import GroupZeroStatus, NodeStatusBoard
 from nokv.manifest.stores.labels import StoreLabels
 from nokv.proto import control, errors
@@ -60,6 +61,7 @@ class StatusReporter:
         access: AccessDriver,
         usage: UsageBoard,
         repairs: Repairs,
+        scrub: ControlScrub,
         exchange: StatusExchange,
         cluster_id: ClusterId,
     ) -> None:
@@ -76,6 +78,7 @@ class StatusReporter:
         self._access: Final = access
         self._usage: Final = usage
         self._repairs: Final = repairs
+        self._scrub: Final = scrub
         self._exchange: Final = exchange
         self._cluster_id: Final = cluster_id
         self._store_id: Final = StoreId(host.config.node.store_id)
@@ -83,13 +86,14 @@ class StatusReporter:
 
     def node_status(self, now_ms: int) -> NodeStatus:
         """The status of this node, which other stores get in heartbeats."""
-        return self._with_maintenance(self._status.node(now_ms, self._group_zero_status()))
+        return self._with_maintenance(self._status.node(now_ms, self._group_zero_status()), now_ms)
 
-    def _with_maintenance(self, node: NodeStatus) -> NodeStatus:
+    def _with_maintenance(self, node: NodeStatus, now_ms: int) -> NodeStatus:
         return msgspec.structs.replace(
             node,
             is_repairing=self._repairs.is_under_way,
             stalled_repairs=self._scheduler.stalled,
+            control_scrub=self._scrub.status(now_ms),
         )
 
     def for_heartbeat(self, now_ms: int) -> NodeReport:
@@ -159,7 +163,7 @@ class StatusReporter:
         peers = [info.id for info in self._processes.stores if info.id != self._store_id]
         reply = self._status.reply(now_ms, self._group_zero_status(), peers, regions=regions)
         layout = Layout(self._replica.region, self._labels.all(), self._scheduler.settings.leader_zone)
-        node = self._with_maintenance(reply.node)
+        node = self._with_maintenance(reply.node, now_ms)
         return msgspec.structs.replace(reply, node=node, layout=layout, rtt_us=self._round_trips.measured_us())
 
     def _group_zero_status(self) -> GroupZeroStatus:

@@ -22,16 +22,18 @@ CALL_MS: Final = 2000
 
 
 class Stage(Enum):
-    """How far a worker has come."""
+    """How far the check of a worker or of the control plane's files has come."""
 
     ASKED = "asked"
     RUNNING = "running"
     FINISHED = "finished"
     DAMAGED = "damaged"
+    UNCHECKED = "unchecked"
+    """The node runs a version that does not check the files of the control plane."""
 
 
 class WorkerScrub(Struct, frozen=True):
-    """The scrub of one worker. `worker_id` is None if the node has never answered."""
+    """The scrub of one worker. `worker_id` is None if the node has never answered, and for the control plane."""
 
     store_id: int
     worker_id: int | None
@@ -47,7 +49,7 @@ class WorkerScrub(Struct, frozen=True):
     @property
     def has_ended(self) -> bool:
         """Whether the worker has a result."""
-        return self.stage in (Stage.FINISHED, Stage.DAMAGED)
+        return self.stage in (Stage.FINISHED, Stage.DAMAGED, Stage.UNCHECKED)
 
 
 class ClusterScrub:
@@ -58,11 +60,13 @@ class ClusterScrub:
         self._addresses: Final = addresses
         self._id: Final = secrets.randbits(63)
         self._workers: Final = {store_id: [WorkerScrub(store_id, None, Stage.ASKED)] for store_id in sorted(addresses)}
+        self.control: Final = {store_id: WorkerScrub(store_id, None, Stage.ASKED) for store_id in sorted(addresses)}
+        """The check of the control plane's files on each node."""
         self.nodes: Final[dict[int, NodeStatus]] = {}
         """The last status of each node."""
 
     def run(self, until: Callable[[WorkerScrub], bool], *, timeout_s: float) -> list[WorkerScrub]:
-        """Return when `until` holds for all workers, or when none has made progress for `timeout_s`.
+        """Return the workers when `until` holds for all checks, or when no check has made progress for `timeout_s`.
 
         Raises:
             AdminError: the user lacks the right.
@@ -73,11 +77,12 @@ class ClusterScrub:
             for store_id in self._addresses:
                 self._poll(store_id)
             workers = [worker for node in self._workers.values() for worker in node]
-            current = [(worker.stage, worker.steps) for worker in workers]
+            checks = [*workers, *self.control.values()]
+            current = [(one.stage, one.steps) for one in checks]
             if current != progress:
                 progress = current
                 progress_at = time.monotonic()
-            if all(map(until, workers)) or time.monotonic() - progress_at >= timeout_s:
+            if all(map(until, checks)) or time.monotonic() - progress_at >= timeout_s:
                 return workers
             time.sleep(POLL_S)
 
@@ -89,7 +94,9 @@ class ClusterScrub:
             node = self._admin.request(request, StatusReply, timeout_ms=CALL_MS).node
             self.nodes[store_id] = node
             self._workers[store_id] = [ended.get(one.worker_id) or self._state(node, one) for one in node.workers]
-            if not all(one.has_begun for one in self._workers[store_id]):
+            if not self.control[store_id].has_ended:
+                self.control[store_id] = self._control_state(node)
+            if not all(one.has_begun for one in (*self._workers[store_id], self.control[store_id])):
                 request = AdminRequest(address, Kind.SCRUB, encode_body(ScrubRequest(self._id)))
                 self._admin.request(request, ScrubReply, timeout_ms=CALL_MS)
         except AdminError as error:
@@ -97,6 +104,16 @@ class ClusterScrub:
                 raise
             known = self._workers[store_id]
             self._workers[store_id] = [one if one.has_ended else replace(one, note=error.reason) for one in known]
+
+    def _control_state(self, node: NodeStatus) -> WorkerScrub:
+        scrub = node.control_scrub
+        if scrub is None:
+            return WorkerScrub(node.store_id, None, Stage.UNCHECKED)
+        if self._id in scrub.finished:
+            stage = Stage.DAMAGED if scrub.is_damaged else Stage.FINISHED
+        else:
+            stage = Stage.RUNNING if self._id in scrub.running else Stage.ASKED
+        return WorkerScrub(node.store_id, None, stage, steps=scrub.steps)
 
     def _state(self, node: NodeStatus, worker: WorkerStatus) -> WorkerScrub:
         scrub = worker.scrub

@@ -331,6 +331,8 @@ class NodeStatus(Struct, array_like=True, frozen=True):
     stalled_repairs: tuple[StoreId, ...] = ()
     """The repairing stores whose regions cannot get their voters back. The leader of group 0 judges all stores, and
     each other node judges itself."""
+    control_scrub: ScrubStatus | None = None
+    """The check of the manifest's files. None if the node runs a version that does not check them."""
 
     @property
     def differences(self) -> list[Difference]:

@@ -36,7 +36,7 @@ from nokv.status.answers import KEY_REFUSED, NOT_ASKED, Answers, Unasked, heard_
 from nokv.status.data_format import FormatState, format_state
 from nokv.status.holds import blocking_holds, described
 from nokv.status.problems import CAUSED_BY_NODE_DOWN, DISK_SLOW, PREVENTS_WRITES, REFUSES, UNHEARD, UNREACHABLE
-from nokv.status.scrub import LOGS_DIFFER, ScrubAge, difference_problems, scrub_age
+from nokv.status.scrub import LOGS_DIFFER, ScrubAge, scrub_age, scrub_problems
 from nokv.status.survival import Placements, Survival, assess_survival, placements_of
 
 
@@ -546,7 +546,7 @@ def _reports(stores: Sequence[StoreInfo], answers: Answers) -> list[tuple[int, P
     included = {0, *(store.id for store in stores), *(reply.node.store_id for reply in replies)}
     reports = [(reply.node.store_id, problem) for reply in replies for problem in reply.node.problems]
     reports += [(problem.store_id, problem) for problem in map(_gateway_problem, replies) if problem is not None]
-    reports[:0] = difference_problems([reply.node for reply in replies])
+    reports[:0] = scrub_problems([reply.node for reply in replies])
     return [(by, problem) for by, problem in reports if problem.store_id in included]
 
 

@@ -1,4 +1,5 @@
-"""What the status of the nodes says about the scrub: the age of the oldest check, and replicas that differ."""
+"""What the status of the nodes says about the scrub: the age of the oldest check, replicas that differ, and damage in
+the files of the control plane."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
@@ -12,6 +13,7 @@ from nokv.proto.stats import NodeStatus, Problem
 REPLICAS_DIFFER: Final = "replicas-differ"
 LOGS_DIFFER: Final = "logs-differ"
 CONTROL_LOG_DIFFERS: Final = "control-log-differs"
+CONTROL_DAMAGED: Final = "control-damaged"
 REGIONS_NAMED_MAX: Final = 8
 """Maximum number of regions that a problem names.
 
@@ -50,8 +52,24 @@ def described(difference: Difference) -> str:
     return f"region {difference.region_id} ({groups})"
 
 
-def difference_problems(nodes: Sequence[NodeStatus]) -> Iterator[tuple[StoreId, Problem]]:
-    """The problems, each with the store that reports it."""
+def scrub_problems(nodes: Sequence[NodeStatus]) -> Iterator[tuple[StoreId, Problem]]:
+    """The findings that no repair resolves, each with the store that reports it."""
+    yield from _difference_problems(nodes)
+    for node in nodes:
+        if node.control_scrub is not None and node.control_scrub.is_damaged:
+            yield node.store_id, _control_damage(node.store_id)
+
+
+def _control_damage(store_id: StoreId) -> Problem:
+    cause = f"node {store_id}: the files of the control plane are damaged, so the node may not start again"
+    remedy = (
+        f"the node's log names the damage; make a backup, then replace the node: nokv-node decommission {store_id}, "
+        "and start it with --join and an empty data directory; restore the backup if it is the only node"
+    )
+    return Problem(CONTROL_DAMAGED, cause, remedy, store_id)
+
+
+def _difference_problems(nodes: Sequence[NodeStatus]) -> Iterator[tuple[StoreId, Problem]]:
     in_data = {one.region_id: one for node in nodes for one in node.differences if not one.in_log}
     for node in nodes:
         in_log = [one for one in node.differences if one.in_log]

@@ -20,7 +20,7 @@ from nokv.cli.common.reach import Reach, address_of
 from nokv.cli.doctor.replica_diff import ReplicaDiff
 from nokv.cli.doctor.replica_facts import oracle_ts
 from nokv.node.admin import AdminError
-from nokv.node.scrubs import CALL_MS, ClusterScrub, Stage
+from nokv.node.scrubs import CALL_MS, ClusterScrub, Stage, WorkerScrub
 from nokv.proto import key_text
 from nokv.proto.access import is_denial
 from nokv.proto.control import StatusReply
@@ -29,13 +29,20 @@ from nokv.proto.ids import StoreId, Ts
 from nokv.proto.region import PeerRole, Region
 from nokv.proto.stats import NodeStatus
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_DENIED, EXIT_FINE, EXIT_UNREACHABLE, EXIT_USAGE
-from nokv.status.scrub import difference_problems
+from nokv.status.scrub import scrub_problems
 
 if TYPE_CHECKING:
     from nokv import Client
 
 CELL_CHARS_MAX: Final = 40
 """Longer values are cut in a table."""
+CONTROL_STAGES: Final = {
+    Stage.ASKED: "not checked yet",
+    Stage.RUNNING: "being checked",
+    Stage.FINISHED: "intact",
+    Stage.DAMAGED: "damaged",
+    Stage.UNCHECKED: "unchecked (older version)",
+}
 
 
 @click.group("scrub", invoke_without_command=True)
@@ -52,32 +59,47 @@ def scrub(ctx: click.Context, url: str, topology: str, wait: bool, timeout: floa
     """
     if ctx.invoked_subcommand is not None:
         return None
+
+    def until(check: WorkerScrub) -> bool:
+        return check.has_ended if wait else check.has_begun
+
     with Reach(url, topology) as reach:
         _need_format(_nodes(reach))
         stores = reach.need(timeout_ms=CALL_MS).stores
         started = ClusterScrub(reach.admin, {store.id: address_of(store) for store in stores})
         try:
-            workers = started.run(lambda one: one.has_ended if wait else one.has_begun, timeout_s=timeout)
+            workers = started.run(until, timeout_s=timeout)
         except AdminError as error:
             raise CommandError(error.reason, EXIT_DENIED) from error
     nodes = list(started.nodes.values())
-    differences = [{"store_id": node.store_id, **asdict(one)} for node in nodes for one in node.differences]
-    if as_json:
-        emit_json("nokv.scrub.v1", {"workers": workers, "differences": differences})
-    else:
-        rows = [
-            (one.store_id, "?" if one.worker_id is None else one.worker_id, one.stage.value, one.note)
-            for one in workers
-        ]
-        click.echo(table(("NODE", "WORKER", "SCRUB", "NOTE"), rows))
-        for problem in dict.fromkeys(problem for _by, problem in difference_problems(nodes)):
-            click.echo(f"problem: {problem.cause}\n  remedy: {complete(problem.remedy)}")
-    if differences or any(one.stage is Stage.DAMAGED for one in workers):
-        return EXIT_DEGRADED
-    if not all(one.has_ended if wait else one.has_begun for one in workers):
+    control = list(started.control.values())
+    _show(workers, control, nodes, as_json=as_json)
+
+    checks = workers + control
+    is_stuck = not all(map(until, checks))
+    if is_stuck:
         click.echo(f"error: the scrub has made no progress for {timeout:g} s; see nokv-node status", err=True)
-        return EXIT_UNREACHABLE
-    return EXIT_FINE
+    if any(node.differences for node in nodes) or any(one.stage is Stage.DAMAGED for one in checks):
+        return EXIT_DEGRADED
+    return EXIT_UNREACHABLE if is_stuck else EXIT_FINE
+
+
+def _show(workers: list[WorkerScrub], control: list[WorkerScrub], nodes: list[NodeStatus], *, as_json: bool) -> None:
+    if as_json:
+        differences = [{"store_id": node.store_id, **asdict(one)} for node in nodes for one in node.differences]
+        control_plane = [{"store_id": one.store_id, "stage": one.stage} for one in control]
+        emit_json("nokv.scrub.v1", {"workers": workers, "differences": differences, "control_plane": control_plane})
+        return
+
+    rows = [
+        (one.store_id, "?" if one.worker_id is None else one.worker_id, one.stage.value, one.note) for one in workers
+    ]
+    click.echo(table(("NODE", "WORKER", "SCRUB", "NOTE"), rows))
+    for stage, text in CONTROL_STAGES.items():
+        if store_ids := [str(one.store_id) for one in control if one.stage is stage]:
+            click.echo(f"files of the control plane on node {', '.join(store_ids)}: {text}")
+    for problem in dict.fromkeys(problem for _by, problem in scrub_problems(nodes)):
+        click.echo(f"problem: {problem.cause}\n  remedy: {complete(problem.remedy)}")
 
 
 def _nodes(reach: Reach) -> list[NodeStatus]:

@@ -30,7 +30,7 @@ class Difference(Struct, array_like=True, frozen=True):
 
 
 class ScrubStatus(Struct, array_like=True, frozen=True):
-    """The scrub of one worker."""
+    """The scrub of one worker, or of the files of the control plane on one node."""
 
     age_ms: int = 0
     """Age of the oldest check. If `is_checked` is False, the time since a scrub of this worker became possible."""

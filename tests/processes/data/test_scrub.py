@@ -1,6 +1,8 @@
 """`nokv-node scrub` against real nodes."""
 
 import json
+import os
+import re
 
 import pytest
 
@@ -62,3 +64,31 @@ def test_a_scrub_finds_a_flipped_bit_in_the_log_of_a_running_node(capsys: pytest
 
     stages = [worker["stage"] for worker in json.loads(capsys.readouterr().out)["workers"]]
     assert (code, stages) == (3, ["finished", "finished", "damaged"])
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("part", ["wal", "lmdb"])
+def test_a_scrub_finds_damage_in_the_files_of_the_control_plane_and_the_node_continues(
+    part: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with LocalCluster(nodes=1, workers=1, regions=1) as cluster:
+        cluster.drain()
+        cluster.start()
+        cluster.wait_ready()
+        node = cluster.nodes[0]
+        pid = cluster.status(node).node.manifest_pid
+        directory = cluster.data_root / "node-1" / "manifest" / part
+        with (min(directory.glob("wal-*")) if part == "wal" else directory / "data.mdb").open("r+b") as file:
+            content = file.read(1 << 20)
+            for at in [40] if part == "wal" else [one.start() for one in re.finditer(b"127.0.0.1", content)]:
+                os.pwrite(file.fileno(), bytes([content[at] ^ 1]), at)
+            os.fsync(file.fileno())
+
+        for command in (["scrub", "--wait"], ["status"]):
+            assert entry.run(node_cli.node, "nokv-node", [*command, "--url", cluster.url]) == 3
+            assert "make a backup, then replace the node" in capsys.readouterr().out
+
+        assert "the files of the control plane are damaged" in node.log_tail(100)
+        with nokv.Client(cluster.url, timeout=20.0) as db:
+            db.put(b"key", b"value")
+        assert cluster.status(node).node.manifest_pid == pid

@@ -683,6 +683,10 @@ class Condition(Struct, frozen=True):
     """How often the files were replaced."""
     repaired_ms: int = 0
     """When damaged files were last replaced, in milliseconds since the epoch; 0 if no repair is known."""
+    failed_entries: dict[int, int] = {}
+    """Maps a region to the index of a log entry that has met the damage. Its replica stops before this entry."""
+    has_new_log: bool = False
+    """Whether `finding` concerns only a log that the worker has replaced since."""
 
 
 def read_condition(part: Path) -> Condition:

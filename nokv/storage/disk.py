@@ -5,6 +5,8 @@ full, while the log uses it like a real disk.
 - An append is complete or has no effect.
 - Bytes are durable only after `sync`, file names only after `sync_directory`.
 - A failed sync is never repeated, because the kernel may have dropped the pages that it could not write.
+- EIO of a read is damage (LogDamageError): a bad sector gives it, and so does btrfs for a wrong checksum. Such a read
+  returns no data, so the log cannot mistake it for a torn end. EIO of any other call proves nothing about stored data.
 - A full disk raises OutOfSpaceError. nokv.workers.loop decides when the disk counts as full, and nokv.workers.admission
   refuses writes from then on.
 """
@@ -20,7 +22,7 @@ from typing import Final, NoReturn, Protocol
 
 from nokv.runtime import files
 from nokv.storage.damage import record_damage
-from nokv.storage.engine import OutOfSpaceError, StorageError
+from nokv.storage.engine import REJOIN_REMEDY, LogDamageError, OutOfSpaceError, StorageError
 
 SECTOR_BYTES: Final = 512
 """The unit that a disk writes completely or not at all."""
@@ -184,7 +186,7 @@ class RealDisk:
             try:
                 os.posix_fadvise(handle, 0, 0, os.POSIX_FADV_RANDOM)
                 os.posix_fadvise(handle, start, span_bytes, os.POSIX_FADV_DONTNEED)
-                data = _read_fully(handle, offset, length)
+                data = _read_fully(self.path / name, handle, offset, length)
                 os.posix_fadvise(handle, start, span_bytes, os.POSIX_FADV_DONTNEED)
                 return data
             finally:
@@ -215,7 +217,7 @@ class RealDisk:
         try:
             handle = os.open(self.path / name, os.O_RDONLY | os.O_CLOEXEC)
             try:
-                return _read_fully(handle, offset, length)
+                return _read_fully(self.path / name, handle, offset, length)
             finally:
                 os.close(handle)
         except OSError as error:
@@ -336,13 +338,18 @@ def _reserve(handle: int, chunk_bytes: int) -> None:
             fallocate(handle, _KEEP_SIZE, chunk * chunk_bytes, chunk_bytes)
 
 
-def _read_fully(handle: int, offset: int, length: int) -> bytes:
-    """Read the whole range. One call of pread may return less."""
+def _read_fully(path: Path, handle: int, offset: int, length: int) -> bytes:
+    """Read the whole range. One call of pread may return less. Raises LogDamageError, OSError."""
     parts = []
-    while length and (part := os.pread(handle, length, offset)):
-        parts.append(part)
-        offset = offset + len(part)
-        length = length - len(part)
+    try:
+        while length and (part := os.pread(handle, length, offset)):
+            parts.append(part)
+            offset = offset + len(part)
+            length = length - len(part)
+    except OSError as error:
+        if error.errno == errno.EIO:
+            raise LogDamageError(f"{path} is damaged: the disk cannot read byte {offset:,}; {REJOIN_REMEDY}") from error
+        raise
     return b"".join(parts)
 
 
@@ -382,8 +389,7 @@ class OverlayDisk:
             return bytes(self._above[name][offset : offset + length])
         try:
             with open(self.path / name, "rb") as file:
-                file.seek(offset)
-                return file.read(length)
+                return _read_fully(self.path / name, file.fileno(), offset, length)
         except OSError as error:
             raise_os_error(error, f"reading {name}")
 

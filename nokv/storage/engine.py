@@ -64,6 +64,10 @@ class InconsistentDataError(CorruptionError):
     damaged: all replicas may have the same records, or the directory may be the wrong one."""
 
 
+class LogDamageError(CorruptionError):
+    """A file of the log is damaged. Applying an entry reads no log, so this error never interrupts an entry."""
+
+
 class OtherVersionError(StorageError):
     """The stored data are valid, but another version of the program is needed to read them."""
 
@@ -90,6 +94,15 @@ class OutOfSpaceError(StorageError):
 class SnapshotExpiredError(Exception):
     """The engine has ended the snapshot, because it had to enlarge its memory map. Take a new snapshot and start
     again."""
+
+
+def raise_unless_guarded(engine: "Engine", error: CorruptionError) -> None:
+    """Handle damage that work has met which can do without the damaged records, such as the upkeep of an index.
+
+    In a guarded engine the damage is known, so the work continues. Otherwise the error must end the process.
+    """
+    if not engine.is_guarded:
+        raise error
 
 
 def decode_stored(raw: bytes, kind: type[T], what: str) -> T:
@@ -365,6 +378,18 @@ class Engine(Reader, Protocol):
         So a scan raises CorruptionError instead of silently omitting a lost record. The scans of a Snapshot always make
         this check.
         """
+        ...
+
+    @property
+    def is_guarded(self) -> bool:
+        """Whether the file is known to be damaged, and the engine checks each page before it uses the page.
+
+        Only a guarded engine is sure to stay usable after a read has raised CorruptionError.
+        """
+        ...
+
+    def set_guarded(self, *, guarded: bool) -> None:
+        """Change `is_guarded`. The calls of a guarded engine take several times as long."""
         ...
 
     def check_file(self) -> Generator[None]:

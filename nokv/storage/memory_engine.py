@@ -109,6 +109,7 @@ class MemoryEngine(_Tables):
         # Settings. The engine itself never changes them.
         self.capacity_bytes = capacity_bytes
         self.manual_checkpoints = manual_checkpoints
+        self.is_guarded = False
         # The value that each changed key had at the last checkpoint, or None if the key was absent. `crash` restores
         # these values.
         self._before: dict[tuple[ColumnFamily, bytes], bytes | None] = {}
@@ -411,6 +412,10 @@ class MemoryEngine(_Tables):
     def checking_scans(self) -> AbstractContextManager[None]:
         """Do nothing, because this engine has no pages to check."""
         return nullcontext()
+
+    def set_guarded(self, *, guarded: bool) -> None:
+        """See Engine. This engine has no pages to check."""
+        self.is_guarded = guarded
 
     def check_file(self) -> Generator[None]:
         """Do nothing, because this engine has no file to check."""

@@ -60,6 +60,7 @@ COLD: Final = (
     "storage.crashes",
     "storage.damage",
     "storage.lmdb_engine.file_check",
+    "storage.lmdb_engine.guard",
     "storage.wal.check",
     "storage.worker_files",
     "workers.compaction",

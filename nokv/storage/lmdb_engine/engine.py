@@ -59,6 +59,7 @@ from nokv.storage.engine import (
 from nokv.storage.keys import ENGINE_KEY_BYTES_MAX, STAMP_KEYS, TS_BYTES
 from nokv.storage.lmdb_engine.borrowed_pages import BorrowedPages
 from nokv.storage.lmdb_engine.compaction import FileCopy, free_file, readers_of, remove_copies
+from nokv.storage.lmdb_engine.guard import GuardedTransaction
 from nokv.storage.lmdb_engine.head import forget_head, keep_head, restore_head
 from nokv.storage.lmdb_engine.holes import CHUNK_BYTES, HolePuncher, fill_holes
 from nokv.storage.lmdb_engine.page_bound import FREE_LIST_SHARE, PageBound, bound_of
@@ -214,6 +215,7 @@ class LmdbEngine(LmdbReads):
         "_written",
         "copy",
         "has_holes",
+        "is_guarded",
     )
 
     def __init__(
@@ -251,6 +253,8 @@ class LmdbEngine(LmdbReads):
         self._tracker: Tracker | None = None
         self._tallies: list[Tally | None] = [None for _ in ColumnFamily]
         self._long_read_bytes = 0
+        self.is_guarded = False
+        """See Engine."""
         # The state of a compaction.
         self.copy: FileCopy | None = None
         """The new file, until a checkpoint has switched to it."""
@@ -280,6 +284,21 @@ class LmdbEngine(LmdbReads):
             self._abort("the engine could not be opened")
             self._release()
             raise
+
+    def set_guarded(self, *, guarded: bool) -> None:
+        """See Engine."""
+        self._assert_open()
+        self.is_guarded = guarded
+        self._use(self._take(AssertionError("not open")))
+
+    def _use(self, txn: Any) -> None:
+        if self.is_guarded and (pages := self._committed_pages()) is not None:
+            txn = GuardedTransaction(txn, pages, {self._dbs[cf]: database_name(cf) for cf in ColumnFamily})
+        super()._use(txn)
+
+    def _take(self, error: Exception) -> Any:
+        txn = super()._take(error)
+        return txn.unguarded if isinstance(txn, GuardedTransaction) else txn
 
     def _failed(self, error: lmdb.Error | StorageError) -> Exception:
         """Record damage that ends the process, so that the supervisor does not restart it in a loop."""

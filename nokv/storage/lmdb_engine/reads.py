@@ -19,9 +19,9 @@ from google_crc32c import extend
 
 from nokv.storage.engine import REJOIN_REMEDY, ColumnFamily, CorruptionError, StorageError
 from nokv.storage.keys import ABOVE_ALL_KEYS, ENGINE_KEY_BYTES_MAX, TS_BYTES
+from nokv.storage.lmdb_engine.checked_tree import CheckedTree
 from nokv.storage.lmdb_engine.pages import TREE, Pages, Tree
 from nokv.storage.lmdb_engine.read_ahead import LONG_VALUE_BYTES, RUN_BYTES, ReadAhead
-from nokv.storage.lmdb_engine.scan_check import ScanCheck
 
 CHECKSUM_BYTES: Final = 4
 UNREAD_RECORD_BYTES: Final = 512
@@ -97,7 +97,7 @@ class LmdbReads:
     The methods update the counters of read_ahead.py inline, because a function call would slow down every request.
     """
 
-    __slots__ = ("_ahead", "_cursors", "_dbs", "_empty", "_pages", "_scan_checks", "_txn")
+    __slots__ = ("_ahead", "_checked_trees", "_cursors", "_dbs", "_empty", "_pages", "_txn")
     _txn: Any
     _cursors: list[Any]
     _copies: ClassVar[bool] = False
@@ -113,7 +113,7 @@ class LmdbReads:
     def _use(self, txn: Any) -> None:
         """Read from `txn` from now on."""
         self._txn = txn
-        self._scan_checks: dict[ColumnFamily, ScanCheck] = {}
+        self._checked_trees: dict[ColumnFamily, CheckedTree] = {}
         try:
             # Empty column families need no lookups: LOCK without open transactions, DEFAULT without long values.
             self._empty = [txn.stat(db)["entries"] == 0 for db in self._dbs]
@@ -216,9 +216,9 @@ class LmdbReads:
     def _checked_scan(self, pages: Pages, cf: ColumnFamily, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         try:
             tree = Tree(*TREE.unpack(self._txn.get(database_name(cf))))
-            if cf not in self._scan_checks:
-                self._scan_checks[cf] = ScanCheck(pages, tree)
-            yield from self._scan_checks[cf].passing(self._scan(cf, start, end, False), start, end)
+            if cf not in self._checked_trees:
+                self._checked_trees[cf] = CheckedTree(pages, tree)
+            yield from self._checked_trees[cf].passing(self._scan(cf, start, end, False), start, end)
         except (lmdb.Error, CorruptionError) as error:
             raise self._failed(error) from None
 

@@ -236,6 +236,8 @@ def joined(left: Bucket, right: Bucket) -> Bucket:
 
 def _estimate(engine: Engine) -> list[Bucket]:
     """Buckets for data that was not counted when it was written."""
+    if engine.is_guarded:
+        return [Bucket(b"", estimated=True)]  # an estimate would read pages that may be damaged
     has_data = any(engine.seek_key(family, b"") is not None for family in COUNTED_FAMILIES)
     by_start = {b"": Bucket(b"", estimated=has_data)}
     if has_data:

@@ -171,6 +171,10 @@ class Wal:
         self.table.add(segment)
         return waiting
 
+    def end_segment(self) -> int:
+        """Continue in a new segment. Returns the number of the last one before it."""
+        return self._begin_segment(self._unflushed[-1].segment + 1).segment - 1
+
     def end_obsolete_segment(self, bytes_min: int) -> None:
         """Continue in a new segment if the current one has at least `bytes_min` and few live records. Reclamation frees
         only segments that have ended."""

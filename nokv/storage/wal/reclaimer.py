@@ -20,6 +20,7 @@ from nokv.storage.wal.records import (
     RecordKind,
     encode_base,
     encode_conf_state,
+    encode_entry,
     encode_hard_state,
     encode_segment_number,
 )
@@ -66,10 +67,39 @@ class LogReclaimer:
             self.unfinished = True
             self._copy_out(oldest, copy_bytes)
             if not self._wal.table.uses[oldest].pins:
-                self._wal.append(RecordKind.RECLAIMED, RegionId(0), encode_segment_number(oldest))
-                self._wal.reclaimed = oldest
+                self._mark_reclaimed(oldest)
                 self._reclaimed = (oldest, self._wal.position)
         return freed
+
+    def replace_all_segments(self) -> None:
+        """Copy all live records to new segments, and remove all present ones. This call waits for the disk, and no
+        other sync may run.
+
+        Votes and the other small records are written from memory, and so are cached entries. So this call removes all
+        damage, unless an uncached live entry has it.
+
+        Raises:
+            CorruptionError: a live entry cannot be read. No segment was removed.
+            StorageError: the disk failed or is full.
+        """
+        wal = self._wal
+        last = wal.end_segment()
+        segments = sorted(segment for segment in wal.table.uses if segment <= last)
+        for segment in segments:
+            while wal.table.uses[segment].pins:
+                self._copy_out(segment, COPY_BYTES)
+                wal.flush()
+
+        self._mark_reclaimed(last)
+        wal.flush()
+        wal.sync()
+        self._reclaimed = None
+        for segment in segments:
+            wal.drop_segment(segment)
+
+    def _mark_reclaimed(self, segment: int) -> None:
+        self._wal.append(RecordKind.RECLAIMED, RegionId(0), encode_segment_number(segment))
+        self._wal.reclaimed = segment
 
     def drop_reclaimed(self) -> int:
         """Remove the segment whose RECLAIMED record is durable, if there is one. Returns its size in bytes.
@@ -105,7 +135,10 @@ class LogReclaimer:
                 if copy_bytes <= 0:
                     return
                 old = group.place(index)
-                payload = self._wal.payload(old, self._wal.read(old.segment, old.offset, old.length), 0)
+                if index in group.cached:
+                    payload = encode_entry(group.cached[index])
+                else:
+                    payload = self._wal.payload(old, self._wal.read(old.segment, old.offset, old.length), 0)
                 group.move(index, self._wal.append(RecordKind.MOVED, region_id, payload))
                 copy_bytes -= max(old.length, RECORD_COST_BYTES)
 

@@ -38,7 +38,7 @@ from google_crc32c import extend
 
 from nokv.proto.ids import RegionId
 from nokv.storage.disk import SECTOR_BYTES
-from nokv.storage.engine import REJOIN_REMEDY, CorruptionError, OtherVersionError
+from nokv.storage.engine import REJOIN_REMEDY, LogDamageError, OtherVersionError
 from nokv.storage.wal.records import (
     HEAD_BYTES,
     RECORD_OVERHEAD_BYTES,
@@ -88,9 +88,14 @@ def encode_header(segment: int, sequence: int) -> bytes:
     return fields + _U32.pack(extend(0, fields))
 
 
-def damage(segment: int, offset: int, what: str) -> CorruptionError:
+def damage(segment: int, offset: int, what: str) -> LogDamageError:
     """The error for a damaged segment: position, fault and remedy."""
-    return CorruptionError(f"log segment {segment_name(segment)} offset {offset}: {what}; {REMEDY}")
+    return LogDamageError(f"log segment {segment_name(segment)} offset {offset}: {what}; {REMEDY}")
+
+
+def without_remedy(error: LogDamageError) -> str:
+    """The position and the fault of damage that needs no remedy any more."""
+    return str(error).removesuffix(f"; {REMEDY}").removesuffix(f"; {REJOIN_REMEDY}")
 
 
 class SegmentScan:

@@ -10,9 +10,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from nokv.storage.disk import SECTOR_BYTES, Disk, RealDisk, free_bytes
-from nokv.storage.engine import OutOfSpaceError, StorageError
-from tests.server.storage.logs import contents
+from nokv.storage.disk import SECTOR_BYTES, Disk, OverlayDisk, RealDisk, free_bytes
+from nokv.storage.engine import CorruptionError, LogDamageError, OutOfSpaceError, StorageError
+from nokv.storage.raft_log import RaftLog
+from nokv.storage.wal.log import Wal
+from tests.server.storage.logs import contents, entries, region, save
 from tests.sim.environment.memory_disk import MemoryDisk
 
 
@@ -125,6 +127,45 @@ def test_short_writes_are_completed(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     disk.append("a", b"0123456789")
     assert disk.read("a", 0, 100) == b"0123456789"
     assert disk.read("a", 1, 7) == b"1234567"
+
+
+@pytest.mark.parametrize("new_disk", [RealDisk, OverlayDisk])
+def test_a_log_whose_end_cannot_be_read_is_damaged_and_not_torn(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, new_disk: type[Disk]
+) -> None:
+    wal = Wal(RealDisk(tmp_path))
+    RaftLog(wal, region(1)).append(entries(1, 10, size=1000))
+    save(wal)
+    wal.close()
+    before = contents(RealDisk(tmp_path))
+    pread = os.pread
+
+    def read_first_page(handle: int, length: int, offset: int) -> bytes:
+        if offset >= 4096:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return pread(handle, min(length, 4096 - offset), offset)
+
+    with monkeypatch.context() as patch:
+        patch.setattr("os.pread", read_first_page)
+        with pytest.raises(LogDamageError, match="cannot read byte 4,096"):
+            Wal(new_disk(tmp_path))
+    assert contents(RealDisk(tmp_path)) == before
+
+
+@pytest.mark.parametrize(("call", "code"), [("pread", errno.ENOMEM), ("fdatasync", errno.EIO), ("open", errno.EIO)])
+def test_no_other_failure_counts_as_damage(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, code: int
+) -> None:
+    Wal(RealDisk(tmp_path)).close()
+
+    def fail(*_: object) -> int:
+        raise OSError(code, os.strerror(code))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, call, fail)
+        with pytest.raises(StorageError) as caught:
+            Wal(RealDisk(tmp_path))
+    assert not isinstance(caught.value, CorruptionError)
 
 
 def test_other_failures_are_not_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

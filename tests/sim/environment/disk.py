@@ -144,10 +144,6 @@ class SimDisk(MemoryDisk):
         """The size of all files."""
         return sum(self.size(name) for name in self.names())
 
-    def flip_bit(self, name: str, offset: int, bit: int) -> None:
-        """Flip a bit of a file. An error that was set for the next call of the process remains set."""
-        self._file(name).data[offset] ^= 1 << bit
-
     def fill(self, free_bytes: int) -> None:
         """Limit the free space of the file system."""
         self.capacity_bytes = self.used_bytes() + free_bytes

@@ -59,6 +59,10 @@ class MemoryDisk:
         self._maybe_fail("read")
         return bytes(self._file(name).data[offset : offset + length])
 
+    def flip_bit(self, name: str, offset: int, bit: int) -> None:
+        """Flip a bit of a file. An error that was set for the next call of the process remains set."""
+        self._file(name).data[offset] ^= 1 << bit
+
     def create(self, name: str) -> None:
         """Make an empty file, which must not exist yet."""
         self._maybe_fail("create")

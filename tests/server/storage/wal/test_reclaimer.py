@@ -1,12 +1,15 @@
 """The reclaimer of log segments removes segments without live records, keeps all live records, and works in limited
 steps."""
 
+from random import Random
+
 import pytest
 
 from nokv.proto.ids import LogIndex
 from nokv.storage.engine import CorruptionError
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal
+from nokv.storage.wal.place import Place
 from nokv.storage.wal.reclaimer import COPY_BYTES, RECORD_COST_BYTES, LogReclaimer
 from nokv.storage.wal.segments import segment_name
 from tests.server.storage.logs import (
@@ -280,3 +283,51 @@ def test_a_damaged_live_record_is_reported_with_its_position() -> None:
         LogReclaimer(wal).step()
     save(wal)
     assert segment_name(1) in disk.names()
+
+
+def damage_record(disk: MemoryDisk, place: Place) -> None:
+    disk.flip_bit(segment_name(place.segment), place.offset + place.length - 6, 0)
+
+
+def test_new_segments_replace_damaged_votes_and_obsolete_entries() -> None:
+    disk = MemoryDisk()
+    wal, busy, quiet = busy_log(disk)
+    damage_record(disk, wal.group(region(1)).place(LogIndex(50)))
+    damage_record(disk, wal.group(region(1)).hard_state_place)
+    damage_record(disk, wal.group(region(2)).base_place)
+    busy.compact(LogIndex(120))
+    expected = [state_of(busy), state_of(quiet)]
+    old_names = disk.names()
+
+    LogReclaimer(wal).replace_all_segments()
+
+    disk.crash(Random(1))
+    reopened = small_wal(disk)
+    assert [state_of(RaftLog(reopened, region(number))) for number in (1, 2)] == expected
+    assert not set(old_names) & set(disk.names())
+
+
+def test_a_damaged_live_entry_is_written_again_from_the_cache() -> None:
+    disk = MemoryDisk()
+    wal = small_wal(disk)
+    RaftLog(wal, region(1)).append(entries(1, 9))
+    save(wal)
+    damage_record(disk, wal.group(region(1)).place(LogIndex(5)))
+
+    LogReclaimer(wal).replace_all_segments()
+
+    assert RaftLog(small_wal(disk), region(1)).entries(LogIndex(1), LogIndex(10), NO_LIMIT) == entries(1, 9)
+
+
+def test_no_segment_is_removed_if_a_live_entry_cannot_be_read() -> None:
+    disk = MemoryDisk()
+    wal, _, _ = busy_log(disk)
+    damage_record(disk, wal.group(region(1)).place(LogIndex(150)))
+    old_names = disk.names()
+
+    with pytest.raises(CorruptionError):
+        LogReclaimer(wal).replace_all_segments()
+
+    assert set(old_names) <= set(disk.names())
+    with pytest.raises(CorruptionError):
+        small_wal(disk)

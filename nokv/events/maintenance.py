@@ -31,6 +31,15 @@ FILES_DAMAGED: Final = EventType(
     "files_damaged", "error", "{path} has damaged data, and stays closed until the repair is decided: {cause}"
 )
 FILES_INTACT: Final = _repair("files_intact", "info", "{path} has passed a new check, and no longer counts as damaged")
+LOG_REPLACED: Final = _repair(
+    "log_replaced", "warning", "the worker has replaced its damaged log, and has lost no write and no vote"
+)
+LOG_NOT_REPLACED: Final = EventType("log_not_replaced", "error", "the worker cannot replace its damaged log: {cause}")
+REPLICA_DAMAGED: Final = _repair(
+    "replica_damaged",
+    "error",
+    "the replica of region {region} serves nothing: entry {index} needs damaged data",
+)
 REPAIR_BLOCKED: Final = _repair("repair_blocked", "warning", "the repair of worker {worker} has to wait: {cause}")
 REPAIR_IMPOSSIBLE: Final = _repair(
     "repair_impossible",

@@ -17,10 +17,18 @@ from nokv.router.curve import node_keys
 from nokv.runtime import exit_codes, process
 from nokv.runtime.clocks import boot_ms
 from nokv.status.process_status import worker_name
-from nokv.storage.crashes import CRASHES_MAX, has_crashed_repeatedly, record_crash
+from nokv.storage.crashes import CRASHES_MAX, forget_crashes, has_crashed_repeatedly, record_crash
 from nokv.storage.damage import record_damage
 from nokv.storage.datadir import DataDirRefusedError, DirectoryKind, worker_directory
-from nokv.storage.engine import CorruptionError, InconsistentDataError, OtherVersionError, OutOfSpaceError, StorageError
+from nokv.storage.engine import (
+    CorruptionError,
+    InconsistentDataError,
+    LogDamageError,
+    OtherVersionError,
+    OutOfSpaceError,
+    StorageError,
+)
+from nokv.storage.wal.segments import without_remedy
 from nokv.workers.admission import mvcc_limits
 from nokv.workers.compaction.turn import Turn
 from nokv.workers.compactor import Compactor
@@ -76,6 +84,8 @@ def run(config: NodeConfig, worker_id: WorkerId) -> int:
             # Like a crash, this error does not prove that the file is damaged. Make the next process check the file.
             record_crash(part / "lmdb", CRASHES_MAX)
             return exit_codes.EXIT_UNEXPECTED
+        # The check after crashes would refuse the file again. The next process guards the file instead.
+        forget_crashes(part / "lmdb")
         return findings.process_ends(error, order)
     except StorageError as error:
         if not isinstance(error, OtherVersionError | OutOfSpaceError):
@@ -120,7 +130,12 @@ def _serve(config: NodeConfig, worker_id: WorkerId, findings: Findings) -> None:
     loop = Loop(core, config, link, transport, compactor.free_bytes, publish=publish, compactor=compactor)
     loop.install_signals()
     process.on_reload(loop.apply_settings)
-    loop.run()
+    try:
+        loop.run()
+    except LogDamageError as error:
+        if core.assigned and loop.replace_damaged_log():
+            raise LogDamageError(f"{without_remedy(error)}; the worker has written a new log") from error
+        raise
     if core.offers_files:
         offer_files(config, worker_id, opened.directory)
     opened.directory.close()

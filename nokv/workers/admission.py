@@ -52,7 +52,6 @@ from nokv.proto.kv import (
 )
 from nokv.proto.region import KEY_BYTES_MAX, Region
 from nokv.proto.replication import memory
-from nokv.storage.engine import Reader
 from nokv.workers.base.pending_request import PendingRequest
 from nokv.workers.fairness.costs import SMALL_COST_MAX
 from nokv.workers.fairness.reply_budget import Allowance
@@ -123,7 +122,6 @@ class Admission:
         self,
         *,
         host: RegionHost,
-        reader: Reader,
         space: SpacePolicy,
         timestamps: TimestampPolicy,
         contention: ContentionPolicy,
@@ -132,7 +130,6 @@ class Admission:
         watchers: Watchers,
     ) -> None:
         self._host: Final = host
-        self._reader: Final = reader
         self._space: Final = space
         self._timestamps: Final = timestamps
         self._contention: Final = contention
@@ -194,8 +191,6 @@ class Admission:
         request = footprint.request
         region_id = RegionId(frame.region_id)
 
-        if self._state.findings.is_damaged and (damaged := self._damage_refusal(frame, footprint, replica)):
-            return damaged
         if (address, frame.request_id) in host.pending:
             return errors.DuplicateRequest(frame.request_id)
         if len(host.pending) >= host.config.limits.requests_waiting_max:
@@ -218,16 +213,7 @@ class Admission:
         data_format = self._state.data_format
         if data_format < NEWEST_FORMAT and (needed := format_of(frame.kind, request)) > data_format:
             return _format_refusal(needed) if replica.leads else replica.not_leader()
-        return None
-
-    def _damage_refusal(self, frame: Frame, footprint: Footprint, replica: Replica | None) -> errors.ErrorDetail | None:
-        """Refuse a write whose keys have damaged data. A read finds damage when it is evaluated."""
-        if frame.kind in READ_KINDS or replica is None or not replica.leads:
-            return None
-        if self._host.checkpoint.blocks_engine:
-            return errors.ServerIsBusy("checkpoint")
-        keys = (key for key in footprint.keys if len(key) <= self._host.limits.key_bytes_max)
-        return self._state.findings.write_refusal(self._reader, keys, replica.region)
+        return replica.damage_refusal(footprint) if self._state.findings.is_damaged else None
 
     def _split_off(self, replica: Replica) -> list[Region]:
         """The regions with a replica in this worker that now have keys of this replica's region."""

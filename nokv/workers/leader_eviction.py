@@ -9,7 +9,7 @@ region is not served.
 - A checkpoint hangs, or none can be written, and the engine cannot be used: leaderships of regions with entries to
   apply are transferred at once.
 - The disk is nearly full, so writes are refused: leaderships go to stores with space. Damaged files are treated like a
-  full disk.
+  full disk, but one intact voter suffices, because damage does not delay the log.
 - Syncs take much longer than on the other stores, and each write waits for this disk: leaderships go to faster
   stores.
 
@@ -254,7 +254,8 @@ class LeaderEviction:
             wait = self._transfer_ticks.get(
                 replica.region_id, TRANSFER_TICKS if own_problem else SIBLING_TRANSFER_TICKS
             )
-            successor = self._better_store(replica) if wait <= 0 else None
+            needs_majority = not self._state.findings.is_damaged
+            successor = self._better_store(replica, needs_majority=needs_majority) if wait <= 0 else None
             if successor is not None:
                 self._touch(replica)
                 replica.transfer_leader(successor, self._problem())

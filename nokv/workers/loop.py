@@ -25,7 +25,7 @@ from typing import Final, Protocol
 from msgspec import structs
 
 from nokv.config import NodeConfig
-from nokv.events import cluster, disks, processes, serving
+from nokv.events import cluster, disks, maintenance, processes, serving
 from nokv.events.writer import EventWriter, log_event
 from nokv.proto.control import Stores
 from nokv.proto.frame import Kind, trace_text
@@ -34,7 +34,7 @@ from nokv.proto.replication.link import TO_OWN_STORE
 from nokv.proto.vitals import SYNC_US, Speed
 from nokv.runtime.fault_sites import site
 from nokv.status.process_status import OUTCOMES
-from nokv.storage.engine import Engine, OutOfSpaceError
+from nokv.storage.engine import Engine, OutOfSpaceError, StorageError
 from nokv.storage.wal.log import Wal
 from nokv.storage.wal.reclaimer import LogReclaimer
 from nokv.workers.base.checkpoint import SMALL_CHECKPOINT_DIVISOR, TRANSACTION_BYTES_MAX, Phase
@@ -569,20 +569,43 @@ class Loop:
 
     def finish(self) -> None:
         """Sync the log and take a final checkpoint, so that the next start has nothing to replay."""
-        core = self._core
-        self._syncer.stop()
         try:
-            if core.host.checkpoint.is_running:
-                core.engine.finish_checkpoint()
-                core.end_checkpoint(committed=True)
-            core.wal.flush()
-            core.wal.sync()
-            self._reclaimer.drop_reclaimed()
-            core.host.begin_checkpoint()
-            core.engine.checkpoint()
+            self._write_last_checkpoint()
         except OutOfSpaceError as error:
             log_event(log, disks.LAST_CHECKPOINT_FAILED, cause=error)
-        core.engine.close()
-        core.wal.close()
+        self._core.engine.close()
+        self._core.wal.close()
         self._transport.close()
         self._link.close()
+
+    def replace_damaged_log(self) -> bool:
+        """Write a new log before a worker ends with LogDamageError, because the next process cannot open a damaged log.
+
+        A checkpoint makes the applied entries unnecessary. All other entries and the votes are kept, so the damaged log
+        stays if such an entry cannot be read. Returns whether the log was replaced.
+        """
+        host = self._core.host
+        try:
+            self._write_last_checkpoint()
+            for replica in host.replicas.values():
+                replica.drop_applied_entries()
+            self._reclaimer.replace_all_segments()
+        except StorageError as error:
+            log_event(log, maintenance.LOG_NOT_REPLACED, cause=error)
+            return False
+        host.state.findings.note_new_log(self._environment.wall_ms())
+        log_event(log, maintenance.LOG_REPLACED)
+        return True
+
+    def _write_last_checkpoint(self) -> None:
+        """Make the log and all applied entries durable, and wait for the disk. No pass may follow."""
+        core = self._core
+        self._syncer.stop()
+        if core.host.checkpoint.is_running:
+            core.engine.finish_checkpoint()
+            core.end_checkpoint(committed=True)
+        core.wal.flush()
+        core.wal.sync()
+        self._reclaimer.drop_reclaimed()
+        core.host.begin_checkpoint()
+        core.engine.checkpoint()

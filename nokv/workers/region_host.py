@@ -106,7 +106,7 @@ class RegionHost(ReplicaHost):
         incarnation = Incarnation(self._rng.getrandbits(63))
         rng = Random(self._rng.getrandbits(64))
         machine = RegionStateMachine(
-            self._engine, region, self.limits, self.meter.txns, self, self.undecided, self.state.findings, incarnation
+            self._engine, region, self.limits, self.meter.txns, self, self.undecided, self.state.findings
         )
         replica = self.start(
             machine, log, incarnation, rng, now_ms, fresh=fresh, first_leader=first_leader, activity=activity

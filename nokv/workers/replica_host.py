@@ -37,7 +37,7 @@ from nokv.workers.leader_eviction import LeaderEviction
 from nokv.workers.replica.events import Event
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.startup import open_replica
-from nokv.workers.replica.states import Activity
+from nokv.workers.replica.states import Activity, State
 from nokv.workers.snapshots.receiver import Neighbours, SnapshotReceiver
 from nokv.workers.snapshots.sender import SnapshotSender
 from nokv.workers.state.state_machine import StateMachine
@@ -256,7 +256,7 @@ class ReplicaHost:
             if message.type is _APP_RESP:
                 self.ranking.acknowledged(StoreId(frame.request_id), replica.region_id, message)
             elif message.type is _TIMEOUT_NOW:
-                if self._cannot_lead:
+                if self._cannot_lead or replica.state is State.DAMAGED:
                     # Decline the leadership transfer. The leader picks another successor after an election timeout.
                     return False
                 replica.leadership.campaigns(message.term, f"node {frame.request_id} has transferred the leadership")

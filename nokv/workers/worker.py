@@ -139,6 +139,8 @@ class Worker:
         self.wal: Final = wal
         self._log_opened: Final = wal.durable_position
 
+        if findings is not None:
+            findings.begin_serving(engine)
         host = RegionHost(config, limits, worker_id, incarnation, engine, wal, clock_ms, rng, findings)
         self.host: Final = host
         self.state: Final = host.state
@@ -158,7 +160,6 @@ class Worker:
         self._contention: Final = ContentionPolicy(host, self.wait_queues, self._held_leases, self._granted_leases)
         self._admission: Final = Admission(
             host=host,
-            reader=engine,
             space=SpacePolicy(host, self.old_versions),
             timestamps=TimestampPolicy(host, self.users),
             contention=self._contention,

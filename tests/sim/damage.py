@@ -4,6 +4,7 @@ three nodes with an odd seed.
 - A store gives up no replica that an intact worker runs.
 - A store gives up no replica after it has learnt that the other replicas are no intact majority.
 - Files are replaced only if they are damaged, and only after their regions have removed all replicas in them.
+- Known damage of records ends a worker only for an entry that has not met it before.
 - A cluster with one damaged node repairs it, and the regions get all voters back.
 - With several damaged nodes, the remaining damage disappears after the faults, as if an operator had replaced a cable.
   The usual checks then prove that no write was lost.
@@ -62,6 +63,9 @@ class DamageWorld(World):
         """The newest description of each region that a replica has applied."""
         self._needs: Final[dict[int, object]] = {}
         self._replaced = 0
+        self._unopenable: Final[set[Part]] = set()
+        """The files whose log was damaged when a process had to open it."""
+        self._rot_rng: Final = Random(f"rot {options.seed}")
         self._homes: Final[dict[int, object]] = {}
         """Peer id -> the engine in which the replica has run last."""
         assert self.cluster.after_turn is not None
@@ -75,6 +79,9 @@ class DamageWorld(World):
         span_us = self.options.seconds * US_PER_S // 2
         for node in self._victims * 2:
             self.loop.after(self._rng.randrange(span_us), self._damage, node)
+        if self.options.seed % 4 == 3:
+            for node in self._victims:
+                self.loop.after(self._rot_rng.randrange(span_us), self._damage_open_log, node)
         super()._run_faults()
         self.cluster.heal()
         if len(self._victims) > 1:
@@ -97,6 +104,7 @@ class DamageWorld(World):
         if segment and part.durable_middle(segment) and self._rng.random() < 0.3:
             self.trace.event(f"n{node.store_id} {name} has a damaged log")
             node.kill_child(name)
+            self._unopenable.add(part)
             self._undos[part] = partial(part.disk.flip_bit, segment, 0, 0)
             self._undos[part]()
         else:
@@ -107,6 +115,22 @@ class DamageWorld(World):
         if self._rng.random() < 0.3:
             crash = power_off_action(self.cluster, node.store_id, 200 * MS)
             self.cluster.sites.arm(node.store_id, "repair.tombstone", 1, crash)
+
+    def _damage_open_log(self, node: Node) -> None:
+        """Damage the log of a running worker, and request a scrub."""
+        name = self._rot_rng.choice(node.names[2:])
+        part = node.parts[name]
+        process = node.children.get(name)
+        if part in self._undos or process not in node.processes() or not process.core.assigned:
+            return
+        segment = part.disk.names()[0]
+        node.damaged = True
+        self.cluster.faults["damage"] += 1
+        self.trace.event(f"n{node.store_id} {name} has a damaged log while it runs")
+        self._undos[part] = partial(_flip_unless_replaced, part, segment)
+        self._undos[part]()
+        self._unopenable.add(part)  # another fault may end the process before the scrub
+        process.core.scrubber.request(self._rot_rng.getrandbits(63), process.clock_ms())
 
     def _scrub(self, node: Node, name: str, part: Part) -> None:
         """Let a worker find the damage that no request has met."""
@@ -130,6 +154,9 @@ class DamageWorld(World):
         self._watch_turn(process)
         core = process.core
         if process.name != MANIFEST:
+            part = self.cluster.nodes[core.store_id].parts[process.name]
+            if part.condition.ends and part not in self._unopenable:
+                raise Broken(f"known damage has ended n{core.store_id} {process.name} again: {part.condition.finding}")
             for replica in core.host.replicas.values():
                 self._homes[replica.peer_id] = core.engine
                 if replica.region.epoch >= self._newest.get(replica.region_id, replica.region).epoch:
@@ -185,3 +212,8 @@ class DamageWorld(World):
                 return f"n{node.store_id} is still damaged"
         short = (one for one in self._regions() if len(conf_state_of(one).voters) < self.options.replicas)
         return next((f"{region.describe()} lacks a voter" for region in short), "")
+
+
+def _flip_unless_replaced(part: Part, segment: str) -> None:
+    if segment in part.disk.names():
+        part.disk.flip_bit(segment, 0, 0)

@@ -36,7 +36,7 @@ from nokv.mvcc.records import NO_TS, WriteKind, decode_commit, is_deletion, is_l
 from nokv.mvcc.scan_index.empty_ranges import PAGE_RANGES_MAX, RANGES_MAX, EmptyRange, EmptyRanges, Page, decode_page
 from nokv.proto.ids import LATEST, Ts, ts_of
 from nokv.proto.region import KEY_BYTES_MAX
-from nokv.storage.engine import ColumnFamily, Engine
+from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, raise_unless_guarded
 from nokv.storage.keys import (
     EMPTY_RANGES_KEY,
     TS_BYTES,
@@ -282,8 +282,12 @@ class RangeIndex:
 
     def _is_new(self, key: bytes) -> bool:
         """Whether a key has only one record."""
-        newest = self._engine.seek_key(_WRITE, key)
-        older = None if newest is None else self._engine.seek_key(_WRITE, newest + b"\0")
+        try:
+            newest = self._engine.seek_key(_WRITE, key)
+            older = None if newest is None else self._engine.seek_key(_WRITE, newest + b"\0")
+        except CorruptionError as error:
+            raise_unless_guarded(self._engine, error)
+            return False
         return older is None or not older.startswith(key)
 
     def _remove_key(self, found: EmptyRange, key: bytes) -> None:
@@ -292,10 +296,13 @@ class RangeIndex:
         ascending order does not split it again with each key.
         """
         bounds = []
-        if (first := self._engine.seek_key(_WRITE, found.start)) is not None and first < key:
-            bounds.append((found.start, key))
-        if (upper := self._engine.seek_key(_WRITE, after_versions(key))) is not None and upper < found.end:
-            bounds.append((upper[:-TS_BYTES], found.end))
+        try:
+            if (first := self._engine.seek_key(_WRITE, found.start)) is not None and first < key:
+                bounds.append((found.start, key))
+            if (upper := self._engine.seek_key(_WRITE, after_versions(key))) is not None and upper < found.end:
+                bounds.append((upper[:-TS_BYTES], found.end))
+        except CorruptionError as error:
+            raise_unless_guarded(self._engine, error)
         self._keep_parts(found, bounds, found.keys)
 
     def _keep_parts(self, found: EmptyRange, bounds: list[tuple[bytes, bytes]], keys: int) -> None:
@@ -340,11 +347,15 @@ class RangeIndex:
         preceding, following = ranges.around(key)
         if preceding is not None and key < preceding.end:
             return 0
-        since = self._key_dead_since(key)
-        if since is None or since > ts:
+        try:
+            since = self._key_dead_since(key)
+            if since is None or since > ts:
+                return 1
+            start, below = self._explore_down(key, BEGIN if preceding is None else preceding.end, ts)
+            end, above = self._explore_up(key, END if following is None else following.start, ts)
+        except CorruptionError as error:
+            raise_unless_guarded(self._engine, error)
             return 1
-        start, below = self._explore_down(key, BEGIN if preceding is None else preceding.end, ts)
-        end, above = self._explore_up(key, END if following is None else following.start, ts)
         if preceding is not None and preceding.end != start:
             preceding = None
         if following is not None and following.start != end:

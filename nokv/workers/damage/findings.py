@@ -2,30 +2,34 @@
 
 The first finding ends the process, so nothing that it has computed from damaged data is stored or sent. The next
 process opens the files only if no repair is possible. Then requests that meet the damage are refused, and background
-work that reads or deletes whole ranges is off.
+work that reads or deletes whole ranges is off. If the damage is in the log, the process first writes a new log
+(`Loop.replace_damaged_log`).
 
-An entry that meets damage cannot be applied. If this process has proposed the entry for a region without other
-replicas, nobody has seen the effects of this entry or of later entries. So their writes are *abandoned*: the next
-process refuses them when it replays the log, as it would after a change of the epoch. In all other cases, an entry that
-meets damage makes the files unusable.
+An entry that meets damage always ends the process without a checkpoint, because a part of the entry may be in the
+transaction that all regions share. The next process must not meet the damage again:
+
+- If this process has proposed the entry for a region without other replicas, nobody has seen the effects of this entry
+  or of later entries. So their writes are *abandoned*: the next process refuses them when it replays the log, as it
+  would after a change of the epoch.
+- Any other entry may have been acknowledged, so it is never skipped. Its replica stops before it (State.DAMAGED).
+
+Any other damage that keeps ending the process is in a structure that all regions need. The files are then unusable.
 """
 
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Generator
 from typing import Final
 
 from msgspec.structs import replace
 
-from nokv.mvcc.key_state import newest_commit, read_lock
 from nokv.proto.errors import ServerFault, ServerIsBusy
-from nokv.proto.ids import LATEST
+from nokv.proto.ids import LogIndex, RegionId
 from nokv.proto.placement.repairs import Action
 from nokv.proto.region import Region
 from nokv.proto.replication.command import Origin
 from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_UNEXPECTED
 from nokv.storage.damage import ENDS_MAX
 from nokv.storage.datadir import Condition
-from nokv.storage.engine import CorruptionError, Engine, InconsistentDataError, Reader, StorageError
-from nokv.storage.keys import encode_key
+from nokv.storage.engine import CorruptionError, Engine, InconsistentDataError, StorageError
 
 CHECK_STEPS: Final = 5
 """Number of steps that `check_again` takes in each tick. A step takes about a millisecond."""
@@ -34,6 +38,14 @@ RETRY_MS: Final = 200
 
 Meanwhile the leader transfers its leadership.
 """
+
+
+def damage_refusal(region: Region) -> ServerFault | ServerIsBusy:
+    """The refusal of a request that needs damaged data. It quotes no finding, which may name a key of another user."""
+    text = f"the request needs damaged data of region {region.id}"
+    if len(region.peers) > 1:
+        return ServerIsBusy(f"{text}; see nokv-node status", RETRY_MS)
+    return ServerFault("damaged-data", f"{text}, which has no other replica: restore a backup")
 
 
 class Findings:
@@ -51,6 +63,10 @@ class Findings:
         self.is_damaged = bool(condition.finding)
         self.abandoned: Final = dict(condition.abandoned)
         """Incarnation of a replica -> sequence number of its first abandoned entry (see Condition)."""
+        self.failed_entries: Final = dict(condition.failed_entries)
+        """Region -> index of the entry before which its replica stops (see Condition)."""
+        self._new_log_ms = 0
+        """When this process has replaced its damaged log, in milliseconds since the epoch; 0 if it has not."""
         self._is_confirmed = False
         """Whether this process has met damage."""
         self._check: Generator[None] | None = None
@@ -81,13 +97,26 @@ class Findings:
         """
         if isinstance(error, InconsistentDataError) and not self.is_damaged:
             return EXIT_DATA_DIR
-        may_recur = self.is_damaged and self.abandoned == self._condition.abandoned
-        ends = self._condition.ends + may_recur
+        known = self._condition
+        learned = replace(
+            known,
+            abandoned=dict(self.abandoned),
+            failed_entries=dict(self.failed_entries),
+            repaired_ms=self._new_log_ms or known.repaired_ms,
+        )
+        may_recur = self.is_damaged and learned == known
+        has_new_log = bool(self._new_log_ms) and not self.is_damaged
         try:
-            self._store(replace(self._condition, finding=str(error), ends=ends, abandoned=self.abandoned))
+            self._store(replace(learned, finding=str(error), ends=known.ends + may_recur, has_new_log=has_new_log))
         except StorageError:
             return EXIT_DATA_DIR  # the damage could not be recorded, so the next process could not repair it
         return EXIT_DATA_DIR if may_recur and order is Action.SERVE_OR_END else EXIT_UNEXPECTED
+
+    def begin_serving(self, engine: Engine) -> None:
+        """Prepare the opened files for use. If they have known damage, the cluster cannot repair them now."""
+        if self._condition.has_new_log:
+            self._store(replace(self._condition, finding="", has_new_log=False))
+        engine.set_guarded(guarded=self.is_damaged)
 
     def _store(self, condition: Condition) -> None:
         self._save(condition)
@@ -101,28 +130,21 @@ class Findings:
         self._is_confirmed = True
 
     def refusal(self, error: CorruptionError, region: Region) -> ServerFault | ServerIsBusy:
-        """Handle damage like `found`, and return the refusal for the client.
-
-        The refusal does not quote `error`, which may name a key of another user.
-        """
+        """Handle damage like `found`, and return the refusal for the client."""
         self.found(error)
-        text = f"the request needs damaged data of region {region.id}"
-        if len(region.peers) > 1:
-            return ServerIsBusy(f"{text}; see nokv-node status", RETRY_MS)
-        return ServerFault("damaged-data", f"{text}, which has no other replica: restore a backup")
+        return damage_refusal(region)
 
-    def write_refusal(self, reader: Reader, keys: Iterable[bytes], region: Region) -> ServerFault | ServerIsBusy | None:
-        """Return a refusal if the stored data of one of the write's keys is damaged.
+    def abandon(self, origin: Origin) -> None:
+        """Record that this entry and the later entries of its proposer must have no effect. The process must end."""
+        self.abandoned[origin.incarnation] = origin.sequence
 
-        Applying such a write would end the process.
-        """
-        try:
-            for key in keys:
-                read_lock(reader, key)
-                newest_commit(reader, encode_key(key), LATEST)
-        except CorruptionError as error:
-            return self.refusal(error, region)
-        return None
+    def note_failed_entry(self, region_id: RegionId, index: LogIndex) -> None:
+        """Record that an entry has met damage, and cannot be abandoned. The process must end."""
+        self.failed_entries[region_id] = index
+
+    def note_new_log(self, wall_ms: int) -> None:
+        """Record that the damaged log was replaced. The process must end."""
+        self._new_log_ms = wall_ms
 
     def is_abandoned(self, origin: Origin) -> bool:
         """Whether the writes of an entry must have no effect."""
@@ -142,7 +164,9 @@ class Findings:
         except CorruptionError as error:
             self.found(error)
         except StopIteration:
-            self._store(replace(self._condition, finding=""))
+            self._store(replace(self._condition, finding="", failed_entries={}))
+            self.failed_entries.clear()
+            engine.set_guarded(guarded=False)
 
     def close(self) -> None:
         """Abandon the check."""

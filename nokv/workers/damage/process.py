@@ -69,7 +69,7 @@ def settle_damage(config: NodeConfig, worker_id: WorkerId, part: Path) -> Action
     if action is Action.REPLACE:
         replace_files(part, wall_ms=wall_ms())
         log_event(log, maintenance.FILES_REPLACED, path=part / ASIDE)
-    else:
+    elif not condition.has_new_log:
         log_event(log, maintenance.REPAIR_IMPOSSIBLE)
     directory.close()
     return action

@@ -10,7 +10,7 @@ from typing import Final
 
 from nokv.mvcc.records import decode_lock
 from nokv.proto.ids import Ts, physical_ms
-from nokv.storage.engine import ColumnFamily, Engine
+from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, raise_unless_guarded
 
 LOCKS_PER_SCAN: Final = 256
 """Number of locks that one update reads. Reading takes about 2 us each, which is half a millisecond per second."""
@@ -34,6 +34,12 @@ class LockWatch:
 
     def update(self) -> None:
         """Continue the scan, and drop locks that no longer exist. REQUIRES: the engine is not blocked."""
+        try:
+            self._update()
+        except CorruptionError as error:
+            raise_unless_guarded(self._engine, error)
+
+    def _update(self) -> None:
         continued = self._cursor
         self._scan()
         while self._oldest and not self._exists(*self._oldest[0]):

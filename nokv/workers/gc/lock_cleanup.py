@@ -18,6 +18,7 @@ from typing import Final
 import msgspec
 
 from nokv.config import GcSection
+from nokv.mvcc.footprint import footprint_of
 from nokv.mvcc.records import NO_TS, LockRecord, WriteKind, decode_lock
 from nokv.proto import errors
 from nokv.proto.formats import LONG_TXN_FORMAT, SECONDARIES_FORMAT
@@ -77,8 +78,14 @@ def propose_command(
     replica: Replica, kind: Kind, request: WriteRequest, now_ms: int, *, reply_address: bytes = b""
 ) -> bool:
     """Propose a command that no client has sent. Returns False if the replica cannot accept the command now."""
+    if _meets_damage(replica, request):
+        return False
     frame = encode(kind, 0, replica.region_id, encode_body(request))
     return replica.offer_write(PendingWrite(reply_address, 0, now_ms + RETRY_MS, frame)) is None
+
+
+def _meets_damage(replica: Replica, request: WriteRequest) -> bool:
+    return replica.has_damaged_files and replica.damage_refusal(footprint_of(request)) is not None
 
 
 def sparing_large_commits(
@@ -359,6 +366,8 @@ class LockCleanup:
             request.current_ts,
             rollback_if_not_exist=bool(request.current_ts),
         )
+        if _meets_damage(replica, command):
+            return False
         command = sparing_large_commits(command, replica, self._undecided, now_ms)
         if not propose_command(replica, Kind.KV_CHECK_TXN_STATUS, command, now_ms, reply_address=address):
             return False

@@ -275,6 +275,8 @@ class MergeRequests(Job):
             return self._different_workers()
         if State.RESTORING in (source.state, target.state):
             return f"store {self._store_id} installs a snapshot of one of the regions"
+        if source.has_damaged_files:
+            return f"store {self._store_id} has damaged files"
         if source.difference is not None or target.difference is not None:
             return "the replicas of one of the regions differ"
         self._reserve(source.region_id, target_id)

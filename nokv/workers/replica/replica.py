@@ -20,11 +20,13 @@ from msgspec.structs import replace
 
 from nokv.config import NodeConfig, lease_ms
 from nokv.events.journal import Journal
+from nokv.events.maintenance import REPLICA_DAMAGED
+from nokv.mvcc.footprint import Footprint
 from nokv.proto import errors
 from nokv.proto.formats import SCRUB_FORMAT
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, LATEST, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, Ts
-from nokv.proto.kv import UNISSUED_START_TS, GcRequest, LookupRequest, ReadMode
+from nokv.proto.kv import UNISSUED_START_TS, GcRequest, LookupRequest, ReadMode, ReadRequest
 from nokv.proto.raft import Entry, EntryType, Message, MessageType, Snapshot, SnapshotMetadata
 from nokv.proto.region import PeerRole, Region, RegionState
 from nokv.proto.replication import command
@@ -41,12 +43,13 @@ from nokv.raft import (
     StepError,
     StepPeerNotFound,
 )
-from nokv.storage.engine import Engine
+from nokv.storage.engine import CorruptionError, Engine
 from nokv.storage.raft_log import RaftLog
 from nokv.workers.base.change_tracker import Change, ChangeTracker
 from nokv.workers.base.checkpoint import Checkpoint
 from nokv.workers.base.effects import Effects
 from nokv.workers.base.meter import CONFLICTS, Meter, Traffic
+from nokv.workers.damage.findings import damage_refusal
 from nokv.workers.fairness.reply_budget import ReplyBudget
 from nokv.workers.replica.conf_changes import apply_change, removes
 from nokv.workers.replica.events import Event, MembersChanged, MergeAwaited, RangeChanged
@@ -60,7 +63,7 @@ from nokv.workers.replica.reads import PendingRead, ReadQueue, StaleRead, evalua
 from nokv.workers.replica.states import ACCEPTS_REQUESTS, NEXT_ACTIVITIES, NEXT_STATES, Activity, State
 from nokv.workers.replica.timestamp_floor import TimestampFloor
 from nokv.workers.state.apply_cost import apply_cost_bytes
-from nokv.workers.state.state_machine import Result, StateMachine
+from nokv.workers.state.state_machine import RegionStateMachine, Result, StateMachine
 from nokv.workers.state.stored_state import commit_up_to, stored_difference, write_applied, write_region
 from nokv.workers.transport.raft_sender import RaftSender
 from nokv.workers.transport.store_ranking import StoreRanking
@@ -115,6 +118,9 @@ SPLIT_OFF_MAX: Final = 64
 """Number of regions that a replica remembers as split off from its region. Clients find regions that were split off
 earlier through the control plane."""
 
+_LEAVES_LEADERSHIP: Final = {State.REMOVED: "this replica is removed", State.DAMAGED: "this replica is damaged"}
+"""The states in which a leader transfers its leadership, with the cause for the log."""
+
 _AWAKE: Final = Activity.AWAKE
 _NORMAL_ENTRY: Final = EntryType.NORMAL
 _OK: Final = int(Kind.OK)
@@ -124,6 +130,7 @@ _PRE_VOTE: Final = MessageType.PRE_VOTE
 _VOTE: Final = MessageType.VOTE
 _MERGING: Final = RegionState.MERGING
 _AWAITING_MERGE: Final = State.AWAITING_MERGE
+_DAMAGED: Final = State.DAMAGED
 _RESTORING: Final = State.RESTORING
 _RUNNING: Final = State.RUNNING
 """Aliases for the code that runs for each log entry, because Python 3.11 looks up the members of an enum slowly."""
@@ -209,6 +216,7 @@ class Replica:
         self.region_id: Final = machine.region.id
         self._host: Final = host
         self._meter: Final = host.meter
+        self._findings: Final = host.state.findings
         self.config = config
         self._vote_grace_until_ms: Final = vote_grace_until_ms
 
@@ -221,6 +229,7 @@ class Replica:
         self.proposals: Final = Proposals(config, machine.region.id, node, incarnation, host.meter)
         self.pipeline: Final = self.proposals.pipeline
         self.reads: Final = ReadQueue(self.lease)
+        self._incarnation: Final = incarnation
         self._asker: Final = b"%x.%x." % (peer_id, incarnation)
 
         # state that is stored, or waits to be stored
@@ -327,6 +336,11 @@ class Replica:
         return (
             self.state in ACCEPTS_REQUESTS and self.machine.region.state is not _MERGING and not self.has_log_conflict
         )
+
+    @property
+    def has_damaged_files(self) -> bool:
+        """Whether the files of this worker are known to be damaged, in this region or another one."""
+        return self._findings.is_damaged
 
     @property
     def awaited_merge(self) -> CommitMerge | None:
@@ -477,6 +491,24 @@ class Replica:
         if 0 < write.start_ts < self._promised_safe_point:
             self._keep_promise(write.deadline_ms)
         return self.proposals.add(write)
+
+    def damage_refusal(self, footprint: Footprint) -> errors.ErrorDetail | None:
+        """Refuse a valid request that the known damage of this worker would stop.
+
+        A write is tried out, because applying it would end the process. A read finds damage when it is evaluated.
+
+        REQUIRES: `has_damaged_files`.
+        """
+        if self.state is _DAMAGED:
+            return damage_refusal(self.region) if self.leads else self.not_leader()
+        if isinstance(footprint.request, ReadRequest):
+            return None
+        if not self.leads:
+            return self.not_leader()
+        if self._host.checkpoint.blocks_engine:
+            return errors.ServerIsBusy("checkpoint")
+        assert isinstance(self.machine, RegionStateMachine)
+        return self.machine.try_out(footprint, max(footprint.read_ts, self.proposals.max_known_ts))
 
     def promise_safe_point(self, ts: Ts) -> bool:
         """Promise that no further write of this leader commits below `ts`.
@@ -751,10 +783,10 @@ class Replica:
         self._expire(effects, now_ms)
         self.sender.is_urgent &= self.leads
         self.sender.tick(self.region, self.term, self.log.last_index(), effects)
-        if self.leads and self.state is State.REMOVED:
+        if self.leads and self.state in _LEAVES_LEADERSHIP:
             successor = self.transfer_target()
             if successor is not None:
-                self.transfer_leader(successor, "this replica is removed")
+                self.transfer_leader(successor, _LEAVES_LEADERSHIP[self.state])
         elif self.leads:
             if not self.frozen:
                 self._propose_compaction()
@@ -871,13 +903,15 @@ class Replica:
         """Apply committed entries, up to the limit of one pass. Returns whether the Raft node has new work."""
         if not self._to_apply or self.state is _RESTORING:
             return False
+        if self.state is _DAMAGED and self.region_id in self._findings.failed_entries:
+            return False
         messages = self._to_apply
         self._to_apply = []
         before = self.applied
         bytes_left = self.config.limits.apply_turn_bytes
         applied_data: bytes | None = None
         self.has_backlog = False
-        if self.state is _AWAITING_MERGE:
+        if self.state is _AWAITING_MERGE or self.state is _DAMAGED:
             self._enter(_RUNNING)  # the entry is tried again
         for at, message in enumerate(messages):
             for entry in message.entries:
@@ -937,6 +971,14 @@ class Replica:
         if not self.frozen:
             self.log_retention.compact(applied, self._host.snapshot_indexes(self.region_id))
 
+    def drop_applied_entries(self) -> None:
+        """Remove all applied entries from the log, even those that lagging replicas need.
+
+        REQUIRES: a durable checkpoint contains these entries.
+        """
+        if not self.frozen and self.applied >= self.log.first_index():  # a merge needs the log of a frozen region
+            self.log.compact(self.applied)
+
     def _propose_compaction(self) -> None:
         """Propose to compact all logs of the region, if this frees enough space."""
         floor = self.log_retention.wanted_floor(self.node.match_indexes(), self._host.snapshot_indexes(self.region_id))
@@ -995,6 +1037,8 @@ class Replica:
         region. A replica never applies its own removal.
         """
         assert entry.index == self.applied + 1, f"entry {entry.index} follows {self.applied}"
+        if self._findings.failed_entries and self._stops_before(entry, effects):
+            return False
         if self.before_entry is not None:
             self.before_entry()
         data = entry.data
@@ -1018,6 +1062,15 @@ class Replica:
         self.applied = entry.index
         self.applied_term = entry.term
         self._meter.applied_entries += 1
+        return True
+
+    def _stops_before(self, entry: Entry, effects: Effects) -> bool:
+        """Become DAMAGED if this entry has ended an earlier process."""
+        if self._findings.failed_entries.get(self.region_id) != entry.index:
+            return False
+        self._enter(_DAMAGED)
+        self._refuse_waiting(self.not_leader(), effects)
+        self._host.journal.add(REPLICA_DAMAGED, region=self.region_id, index=entry.index)
         return True
 
     def _apply_members(self, entry: Entry) -> bool:
@@ -1047,7 +1100,15 @@ class Replica:
             return
         before = self.machine.region
         counted = self.machine.commands
-        results: list[Result] = self.machine.apply(origin, data, answer=bool(waiters))
+        try:
+            results: list[Result] = self.machine.apply(origin, data, answer=bool(waiters))
+        except CorruptionError:
+            is_unseen = origin.incarnation == self._incarnation and len(before.peers) == 1
+            if is_unseen and origin.marker == command.COMMANDS:
+                self._findings.abandon(origin)
+            else:
+                self._findings.note_failed_entry(self.region_id, index)
+            raise
         self._meter.applied_commands += self.machine.commands - counted
         if self.machine.region is not before:
             self._region_changed(index, effects)

@@ -8,6 +8,7 @@
     AWAITING_MERGE  accepted (1)    wait        the source's replica in this worker has applied its last entry
     RESTORING       accepted (1)    wait        the data of the snapshot is installed
     REMOVED         refused         wait        a notice proves that a majority knows of the removal
+    DAMAGED         refused         wait        the files are replaced, or pass a new check
     STOPPED         none arrive     none        never; a replica that returns is a new object
 
     (1) Unless the region is frozen for a merge. That is a replicated state of the region (RegionState.MERGING), which
@@ -22,6 +23,9 @@ also ends when Raft accepts a snapshot, or when the next entry must wait.
 - RESTORING: Raft has accepted a snapshot, which replaces the data and the unapplied entries (snapshots/receiver.py).
 - REMOVED: the next entry removes this replica from its region. The replica never applies this entry, but it still
   votes, and transfers its leadership (region_changes/replica_removal.py).
+- DAMAGED: the next entry has met damaged data and has ended an earlier process (damage/findings.py). The replica still
+  logs entries and votes, so its region keeps its majority. It may have to win an election because its log is the
+  longest, and then transfers the leadership.
 - STOPPED: the replica has moved to another worker, was removed, or its region was merged into another one.
 
 `Activity` says whether a replica gets ticks. A replica in any state passes through these activities, but one that
@@ -48,6 +52,7 @@ class State(IntEnum):
     RESTORING = 3
     REMOVED = 4
     STOPPED = 5
+    DAMAGED = 6
 
 
 class Activity(IntEnum):
@@ -59,11 +64,12 @@ class Activity(IntEnum):
 
 
 NEXT_STATES: Final = {
-    State.RUNNING: {State.LEAVING, State.AWAITING_MERGE, State.RESTORING, State.REMOVED, State.STOPPED},
-    State.LEAVING: {State.RUNNING, State.AWAITING_MERGE, State.RESTORING, State.REMOVED, State.STOPPED},
+    State.RUNNING: {State.LEAVING, State.AWAITING_MERGE, State.RESTORING, State.REMOVED, State.DAMAGED, State.STOPPED},
+    State.LEAVING: {State.RUNNING, State.AWAITING_MERGE, State.RESTORING, State.REMOVED, State.DAMAGED, State.STOPPED},
     State.AWAITING_MERGE: {State.RUNNING, State.RESTORING, State.STOPPED},
     State.RESTORING: {State.RUNNING, State.STOPPED},
     State.REMOVED: {State.STOPPED},
+    State.DAMAGED: {State.RUNNING, State.STOPPED},
     State.STOPPED: set[State](),
 }
 

@@ -26,7 +26,14 @@ import msgspec
 
 from nokv.mvcc.garbage import NEVER, dead_run, due_after_write, due_of, survey
 from nokv.proto.ids import Ts
-from nokv.storage.engine import COUNTED_FAMILIES, ColumnFamily, Engine, decode_stored
+from nokv.storage.engine import (
+    COUNTED_FAMILIES,
+    ColumnFamily,
+    CorruptionError,
+    Engine,
+    decode_stored,
+    raise_unless_guarded,
+)
 from nokv.storage.keys import GARBAGE_PREFIX, TS_BYTES, decode_ts, has_timestamp, next_key, prefix_bounds
 from nokv.storage.sizes.buckets import buckets_of, was_tracked
 
@@ -139,7 +146,14 @@ class GarbageMap:
                 self._changed.add(section.start)
                 keys.append(key)
         for key in sorted(keys):
-            self._mark(key, due_of(self._engine, key))
+            self._mark(key, self._due_of(key))
+
+    def _due_of(self, key: bytes) -> Ts:
+        try:
+            return due_of(self._engine, key)
+        except CorruptionError as error:
+            raise_unless_guarded(self._engine, error)
+            return UNKNOWN
 
     def survey(self, low: bytes, high: bytes, safe_point: Ts) -> None:
         """Read the first keys of a range, and make a section of them that lists all keys that are due."""
@@ -230,7 +244,11 @@ class GarbageMap:
         self._starts[first:last] = starts
 
     def _has_records(self, low: bytes, high: bytes) -> bool:
-        found = [self._engine.seek_key(family, low) for family in COUNTED_FAMILIES]
+        try:
+            found = [self._engine.seek_key(family, low) for family in COUNTED_FAMILIES]
+        except CorruptionError as error:
+            raise_unless_guarded(self._engine, error)
+            return True
         return any(key is not None and (not high or key < high) for key in found)
 
     # ---- storage -----------------------------------------------------------------------------------------------------

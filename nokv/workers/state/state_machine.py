@@ -15,7 +15,9 @@ from typing import Final, Protocol, assert_never
 import msgspec
 
 from nokv.mvcc.evaluate import evaluate, evaluate_read
+from nokv.mvcc.footprint import Footprint
 from nokv.mvcc.gc import read_gc_state, write_gc_state
+from nokv.mvcc.key_state import newest_commit, read_lock
 from nokv.mvcc.limits import Limits
 from nokv.mvcc.lookup import Leaders, NewestValues, newest_lookup
 from nokv.mvcc.scan_index.range_index import index_of
@@ -27,11 +29,13 @@ from nokv.proto.errors import (
     InvalidArgument,
     KeyIsLocked,
     MalformedFrame,
+    ServerFault,
+    ServerIsBusy,
     StaleCommand,
     UnknownKind,
 )
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode_body
-from nokv.proto.ids import LATEST, Incarnation, RegionId, Ts
+from nokv.proto.ids import LATEST, RegionId, Ts
 from nokv.proto.kv import (
     WRITE_DECODERS,
     ChangesRequest,
@@ -64,7 +68,7 @@ from nokv.region.merge import Merging, cancelled
 from nokv.region.split import FIRST_INDEX, FIRST_TERM, split, split_fault, with_fixed_start
 from nokv.runtime.fault_sites import site
 from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, Reader
-from nokv.storage.keys import TS_BYTES, encode_bounds
+from nokv.storage.keys import TS_BYTES, encode_bounds, encode_key
 from nokv.storage.overlay_engine import OverlayEngine
 from nokv.workers.base.meter import TxnStatistics, ends_primary
 from nokv.workers.damage.findings import Findings
@@ -155,11 +159,8 @@ class RegionStateMachine:
         leaders: Leaders | None = None,
         undecided: UndecidedTxns | None = None,
         findings: Findings | None = None,
-        proposer: Incarnation | None = None,
     ) -> None:
-        """`proposer` is the incarnation of the replica that runs this state machine."""
         self._findings: Final = findings or Findings.unrecorded()
-        self._proposer: Final = proposer
         self._leaders: Final = leaders
         self._undecided: Final = undecided or UndecidedTxns(engine)
         self._engine: Final = engine
@@ -217,15 +218,34 @@ class RegionStateMachine:
             if stale:
                 outcome = StaleCommand(self.region.id)
             else:
-                try:
-                    outcome = self._evaluate(frame, commit_ts, origin.ts_limit, answer=answer)
-                except CorruptionError:
-                    if origin.incarnation == self._proposer and len(self.region.peers) == 1:
-                        self._findings.abandoned[origin.incarnation] = origin.sequence
-                    raise
+                outcome = self._evaluate(frame, commit_ts, origin.ts_limit, answer=answer)
             if answer:
                 results.append((_ERROR if type(outcome) in REMEDY else _OK, encode_body(outcome)))
         return results
+
+    def try_out(self, footprint: Footprint, ts: Ts) -> ServerFault | ServerIsBusy | None:
+        """Evaluate a write at `ts` without changing the engine. Returns a refusal if the write meets damage."""
+        request = footprint.request
+        assert not isinstance(request, ReadRequest)
+        region = self.region
+        overlay = OverlayEngine(self._engine)
+        try:
+            if type(request) is SequenceRequest and request.claim is not None:
+                names = free_names(self._engine, request, b"", ts, region.end, self._index)
+                request = msgspec.structs.replace(request, names=names)
+            commit_ts = Ts(ts + 1)
+            evaluate(overlay, request, commit_ts=commit_ts, region_start=region.start, region_end=region.end)
+
+            # The real write may get further than this attempt, for example after a lock has gone.
+            for key in footprint.keys:
+                read_lock(self._engine, key)
+                newest_commit(self._engine, encode_key(key), LATEST)
+            for family in ColumnFamily:
+                for stored in overlay.added_keys(family):
+                    self._engine.seek_key(family, stored)
+        except CorruptionError as error:
+            return self._findings.refusal(error, region)
+        return None
 
     def record_changes(self, recent: RecentChanges | None) -> None:
         """Record all further changes in `recent`. None stops the recording."""
@@ -434,7 +454,16 @@ class RegionStateMachine:
         """
         if self._claim_replies.has(request):  # a repeated claim takes nothing, so leave the items to later claims
             return msgspec.structs.replace(request, names=())
-        after = taken.get(request.prefix, b"")
+        try:
+            names = self._free_names(request, ts, taken.get(request.prefix, b""))
+        except CorruptionError as error:
+            self._findings.found(error)
+            names = ()  # the next claim is refused (`try_out`), or gets the items before the damage
+        if names:
+            taken[request.prefix] = names[-1]
+        return msgspec.structs.replace(request, names=names)
+
+    def _free_names(self, request: SequenceRequest, ts: Ts, after: bytes) -> tuple[bytes, ...]:
         end = self.region.end
         names = free_names(self._engine, request, after, ts, end, self._index)
         # Pending commits of secondary locks precede the claim in the log, so the claim must see the items that they
@@ -445,9 +474,7 @@ class RegionStateMachine:
                 after = max(after, min([*names, *(key[len(request.prefix) :] for key in added)])[:-1])
                 with self._after(self.decided.values()) as reader:
                     names = free_names(reader, request, after, ts, end, self._index) or names
-        if names:
-            taken[request.prefix] = names[-1]
-        return msgspec.structs.replace(request, names=names)
+        return names
 
 
 def decode_change(data: bytes) -> AdminCommand:

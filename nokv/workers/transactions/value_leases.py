@@ -324,7 +324,7 @@ class GrantedLeases:
         key = request.key
         if not replica.region.covers(key) or not defines_table(key):
             return
-        if key not in self.grants and len(self.grants) >= KEYS_MAX:
+        if replica.has_damaged_files or (key not in self.grants and len(self.grants) >= KEYS_MAX):
             self._answer(request, None, 0)
             return
         grant = self.grants.setdefault(key, _Grant(now_ms))

@@ -59,7 +59,7 @@ from nokv.proto.waiting.reservations import (
     decode_await_unlock,
     decode_reserve,
 )
-from nokv.storage.engine import Engine
+from nokv.storage.engine import CorruptionError, Engine, raise_unless_guarded
 from nokv.workers.base.effects import Effects
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.requests import decode_or_refuse, refuse
@@ -383,7 +383,7 @@ class _RegionQueues:
             self._answer(reservation, ReserveReply(lock is None, reservation.contended, lock), effects, now_ms)
 
     def _answer_lock_waits(self, effects: Effects, now_ms: int) -> None:
-        locks = {key: read_lock(self._engine, key) for key in dict.fromkeys([body.key for _, body in self._lock_waits])}
+        locks = {key: self._read_lock(key) for key in dict.fromkeys([body.key for _, body in self._lock_waits])}
         left = []
         for request, body in self._lock_waits:
             lock = locks[body.key]
@@ -410,10 +410,17 @@ class _RegionQueues:
         """
         awaited = reservation.keys if reservation.lock is None else (reservation.lock[0], *reservation.keys)
         for key in awaited:
-            lock = read_lock(self._engine, key)
+            lock = self._read_lock(key)
             if lock is not None and not self._is_being_removed(lock):
                 return lock
         return None
+
+    def _read_lock(self, key: bytes) -> errors.KeyIsLocked | None:
+        try:
+            return read_lock(self._engine, key)
+        except CorruptionError as error:
+            raise_unless_guarded(self._engine, error)
+            return None  # the client's next request for the key reports the damage
 
     def _is_being_removed(self, lock: errors.KeyIsLocked) -> bool:
         machine = self._replica.machine

@@ -1,6 +1,7 @@
 """A cluster replaces the damaged files of a worker. Otherwise it deletes nothing and serves what it can prove."""
 
 import os
+import re
 import subprocess
 import sys
 from contextlib import suppress
@@ -10,7 +11,7 @@ import pytest
 
 import nokv
 from nokv.proto.region import PeerRole
-from nokv.runtime.exit_codes import EXIT_DATA_DIR
+from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_DEGRADED
 from nokv.storage.datadir import read_condition
 from nokv.testing.cluster import LocalCluster
 from ops.cluster_tests.damage.faults import hide_keys
@@ -200,3 +201,58 @@ def test_a_backup_fails_if_a_leaf_of_the_only_replica_has_lost_keys(tmp_path: Pa
         cluster.wait_ready()
 
         assert "damaged" in backup_failure(tmp_path / "running", "--url", cluster.url)
+
+
+def zero_pages(part: Path, marker: bytes) -> None:
+    with open(part / "lmdb" / "data.mdb", "r+b", buffering=0) as file:
+        content = file.read(8 << 20)
+        for found in re.finditer(marker, content):
+            os.pwrite(file.fileno(), bytes(4096), found.start() // 4096 * 4096)
+
+
+def test_a_single_node_with_a_zeroed_page_refuses_its_keys_without_further_restarts(tmp_path: Path) -> None:
+    with LocalCluster(nodes=1, regions=1, data_dir=tmp_path, settings={"storage.checkpoint_ms": 100}) as cluster:
+        fill_and_stop(cluster)
+        zero_pages(part_of(tmp_path, 1), b"value0300")
+        cluster.start()
+        cluster.wait_ready()
+        with nokv.Client(cluster.url, timeout=60.0) as db:
+            with pytest.raises(nokv.ServerError, match="damaged data"):
+                db.get(b"key0300")
+            pid = cluster.status(cluster.node(1)).node.workers[0].pid
+
+            for refused in (
+                lambda: list(db.scan(prefix=b"key")),
+                lambda: list(db.scan(prefix=b"key", reverse=True)),
+                lambda: db.put(b"key0300", b"new"),
+                lambda: db.delete_range(b"key0200", b"key0400"),
+            ):
+                with pytest.raises(nokv.NokvError, match="damaged data"):
+                    refused()
+            deleted = []
+            for key in PAIRS:
+                with suppress(nokv.ServerError):
+                    db.delete(key)
+                    deleted.append(key)
+
+            assert len(deleted) > 500
+            assert db.get_many(deleted) == {}
+            assert cluster.status(cluster.node(1)).node.workers[0].pid == pid
+
+
+def test_a_single_node_replaces_a_log_in_which_a_scrub_finds_damage(tmp_path: Path) -> None:
+    with LocalCluster(nodes=1, regions=2, data_dir=tmp_path) as cluster:
+        with nokv.Client(cluster.url, timeout=30.0) as db:
+            db.put_many(PAIRS)
+        flip_in_log(part_of(tmp_path, 1))
+
+        scrub = node_command(["scrub", "--wait", "--url", cluster.url])
+
+        assert scrub.returncode == EXIT_DEGRADED
+        wait_until(lambda: not read_condition(part_of(tmp_path, 1)).finding, "the check of the data file")
+        cluster.drain()
+        cluster.start()
+        cluster.wait_ready()
+        assert "replaced damaged files" in node_command(["status", "--url", cluster.url]).stdout
+        with nokv.Client(cluster.url, timeout=30.0) as db:
+            assert db.get_many(list(PAIRS)) == PAIRS

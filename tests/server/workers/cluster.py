@@ -7,6 +7,7 @@ milliseconds, and the same seed gives the same run.
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 
 import msgspec
@@ -19,10 +20,12 @@ from nokv.proto.frame import Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, LATEST, ClusterId, Incarnation, PeerId, RegionId, StoreId, Ts, WorkerId, ts_of
 from nokv.proto.region import FIRST_EPOCH, Peer, Region, RegionEpoch
 from nokv.proto.replication import region_changes
+from nokv.storage.datadir import Condition
 from nokv.storage.engine import OutOfSpaceError
 from nokv.storage.memory_engine import MemoryEngine
 from nokv.storage.wal.log import Wal
 from nokv.workers.base.effects import Effects
+from nokv.workers.damage.findings import Findings
 from nokv.workers.loop import TickTimer
 from nokv.workers.worker import Worker
 from tests.sim.environment.memory_disk import MemoryDisk
@@ -59,6 +62,8 @@ class Store:
     distance_ms: int = 0
     """Additional duration of each message from and to the store."""
     flushed: int = 0
+    condition: Condition = field(default_factory=Condition)
+    """What the store's worker has recorded about damage."""
 
 
 @dataclass
@@ -134,6 +139,7 @@ class Cluster:
             clock_ms=lambda: self.now_ms - store.clock_lost_ms,
             rng=Random(self.rng.getrandbits(64)),
             claim=lambda cluster_id, store_id: None,
+            findings=Findings(store.condition, 0, partial(setattr, store, "condition")),
         )
         store.inbox.clear()
         store.ticking = TickTimer(TICK_MS)

@@ -17,10 +17,11 @@ from nokv.proto.frame import split
 from nokv.proto.placement.repairs import Action
 from nokv.proto.replication.link import FROM_CLIENT, FROM_COMBINER
 from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_FINE, EXIT_RETIRED, EXIT_UNEXPECTED
-from nokv.storage.engine import CorruptionError, StorageError
+from nokv.storage.engine import CorruptionError, LogDamageError, StorageError
 from nokv.storage.wal.log import Wal
 from nokv.workers.damage.quarantine import REPORT_MS, Quarantine
 from nokv.workers.loop import Core, Loop
+from nokv.workers.worker import Worker
 from tests.sim.environment.clock import NodeClock
 from tests.sim.environment.disk import SYNC_FD, DiskPace, SimSyncer, run_directly
 from tests.sim.environment.loop import NEVER_US, VirtualLoop
@@ -346,7 +347,12 @@ class LoopProcess(Process):
             if self.stall_us:
                 surroundings.late_ms = self._clock.boot_ms()
                 return self._events.now_us + self.stall_us
-        loop.run_once(ready)
+        try:
+            loop.run_once(ready)
+        except LogDamageError:
+            if isinstance(core, Worker) and core.assigned:  # see nokv.workers.__main__
+                loop.replace_damaged_log()
+            raise
         ready.discard(SYNC_FD)
         if not link.inbox:
             ready.discard(LINK_FD)

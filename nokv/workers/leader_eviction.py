@@ -36,6 +36,7 @@ from nokv.config import RaftSection
 from nokv.proto.ids import LogIndex, RegionId, StoreId
 from nokv.proto.region import PeerRole
 from nokv.proto.vitals import SLOW_SYNC_TICKS, SYNC_US, Speed
+from nokv.workers.base.disk_reserve import DiskReserve
 from nokv.workers.replica.replica import Replica
 from nokv.workers.worker_state import WorkerState
 
@@ -75,11 +76,13 @@ class LeaderEviction:
         self,
         raft: RaftSection,
         state: WorkerState,
+        reserve: DiskReserve,
         replicas: Mapping[RegionId, Replica],
         touch: Callable[[Replica], None],
     ) -> None:
         """`touch` includes a replica in the next pass of the loop."""
         self._state: Final = state
+        self._reserve: Final = reserve
         self._replicas: Final = replicas
         self._touch: Final = touch
         self._tick_ms: Final = raft.tick_ms
@@ -254,13 +257,19 @@ class LeaderEviction:
             wait = self._transfer_ticks.get(
                 replica.region_id, TRANSFER_TICKS if own_problem else SIBLING_TRANSFER_TICKS
             )
-            needs_majority = not self._state.findings.is_damaged
-            successor = self._better_store(replica, needs_majority=needs_majority) if wait <= 0 else None
+            successor = self._better_store(replica, needs_majority=self._needs_majority(replica)) if wait <= 0 else None
             if successor is not None:
                 self._touch(replica)
                 replica.transfer_leader(successor, self._problem())
                 wait = RETRY_TICKS
             self._transfer_ticks[replica.region_id] = wait - 1
+
+    def _needs_majority(self, replica: Replica) -> bool:
+        """Whether a transfer helps only if most voters have no problem. A leader on an exhausted disk refuses all new
+        data, so a majority with space is enough, even if it includes a damaged store."""
+        if self._state.is_disk_exhausted and self._reserve.others_have_space(replica.region):
+            return False
+        return not self._state.findings.is_damaged
 
     def _problem(self) -> str:
         if self._state.is_full_or_damaged:

@@ -129,7 +129,7 @@ class ReplicaHost:
             journal=self.journal,
         )
         self.reserve: Final = DiskReserve(StoreId(config.node.store_id))
-        self.leader_eviction: Final = LeaderEviction(config.raft, self.state, self.replicas, self.touch)
+        self.leader_eviction: Final = LeaderEviction(config.raft, self.state, self.reserve, self.replicas, self.touch)
 
         self._touched: dict[RegionId, Replica] = {}  # replicas to visit in this pass
         self._deferred: dict[RegionId, Replica] = {}  # replicas that were visited while the engine was blocked

@@ -63,6 +63,10 @@ class DiskReserve:
         store_id = min(exhausted)
         return DiskFull(store_id, self.stores[store_id].free_bytes, self.stores[store_id].needed_bytes)
 
+    def others_have_space(self, region: Region) -> bool:
+        """Whether the other stores with enough space are a majority of a region. False while no disk is exhausted."""
+        return is_majority(region, self._others(region, Space.ENOUGH))
+
     def exhausted_peers(self, region: Region) -> set[PeerId]:
         """The replicas of a region that are on exhausted disks."""
         store_ids = {store_id for store_id, space in self.stores.items() if space.level is Space.EXHAUSTED}

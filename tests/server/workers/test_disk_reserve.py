@@ -56,6 +56,17 @@ def test_an_exhausted_follower_stores_nothing_and_catches_up_when_it_has_space()
     assert all(disks.get_a_delete())
 
 
+def test_an_exhausted_leader_hands_over_although_the_majority_with_space_includes_a_damaged_store() -> None:
+    disks = Disks()
+    exhausted, damaged, sound = disks.store_ids
+    disks.set(Space.EXHAUSTED, Space.ENOUGH, Space.ENOUGH)
+    disks.cores[0].host.leader_eviction.set_degraded_stores((exhausted, damaged), exhausted)
+
+    disks.cluster.run(6000)
+
+    assert disks.cluster.leader() == sound
+
+
 def test_an_exhausted_follower_sends_readers_to_the_leader() -> None:
     disks = Disks()
     disks.set(Space.ENOUGH, Space.EXHAUSTED, Space.ENOUGH)

@@ -11,6 +11,7 @@
 - `read_ahead`  lets the kernel read ahead for scans, but not for point reads
 - `reads`       reads of a transaction that verify their results, and checksums of values
 - `reader`      reads the environment of a stopped node, without changing it
+- `salvage`     reads the intact records of a damaged file, without LMDB
 - `scan_check`  checks the pages that a backup or the copy of a replica passes
 - `tree_check`  checks all pages of a file, at rest or in use
 - `tree_sample` estimates the sizes of key ranges from a few pages of the file, and prefetches long values

@@ -33,9 +33,10 @@ OVERFLOW: Final = 4
 IN_OVERFLOW: Final = 1
 """The flag of a node whose value is in overflow pages."""
 META_PAGES: Final = 2
+META: Final = struct.Struct(f"<16xII16x{TREE.size}s{TREE.size}sQQ")
+"""Magic, version, the trees of free pages and of the main database, the last page, and the transaction."""
 
 _OVERFLOW: Final = struct.Struct("<Q2xHI")
-_META: Final = struct.Struct(f"<16xII16x{TREE.size}s{TREE.size}sQQ")
 _BLOCK_BYTES: Final = 4096
 
 
@@ -73,7 +74,7 @@ class Pages:
 
     def has_known_layout(self) -> bool:
         """Whether the file has the format of LMDB 0.9. The other methods require this format."""
-        return _META.unpack_from(self._read(0, _BLOCK_BYTES))[:2] == (MAGIC, 1)
+        return META.unpack_from(self._read(0, _BLOCK_BYTES))[:2] == (MAGIC, 1)
 
     def damage(self, finding: str) -> CorruptionError:
         """The error for a finding in this file."""
@@ -98,6 +99,13 @@ class Pages:
         """Extract a long value from the pages that `overflow_pages` has returned."""
         data = self._read(pages.start * self.page_bytes, len(pages) * self.page_bytes)
         return data[_OVERFLOW.size : _OVERFLOW.size + value_bytes]
+
+    def free_pages(self, value: bytes) -> tuple[int, ...]:
+        """The pages in the value of a record of the list of free pages."""
+        count = int.from_bytes(value[:8], "little")
+        if 8 * (count + 1) > len(value):
+            raise self.damage("a record of the list of free pages has a wrong length")
+        return struct.unpack_from(f"<{count}Q", value, 8)
 
     def check_order(self, number: int, low: bytes, keys: list[bytes], high: bytes) -> None:
         """Check that the keys of a page ascend, with low <= key < high."""
@@ -157,11 +165,11 @@ class PageFile(Pages):
         try:
             if not self.has_known_layout():
                 raise OtherLayoutError
-            first = _META.unpack_from(self._read(0, _BLOCK_BYTES))
+            first = META.unpack_from(self._read(0, _BLOCK_BYTES))
             self.page_bytes = int.from_bytes(first[2][:4], "little")
             if not self.page_bytes or self.page_bytes % _BLOCK_BYTES:
                 raise self.damage("the meta pages are wrong")
-            second = _META.unpack_from(self._read(self.page_bytes, _BLOCK_BYTES))
+            second = META.unpack_from(self._read(self.page_bytes, _BLOCK_BYTES))
             _magic, _version, free, main, self.last_page, _transaction = max(first, second, key=lambda meta: meta[-1])
             if second[0] != MAGIC or self.last_page * self.page_bytes >= os.fstat(fd).st_size:
                 raise self.damage("the meta pages are wrong")

@@ -184,16 +184,10 @@ class _Walk:
             if cf is None or self._checksums:
                 value = self._file.long_value(pages, value_bytes)
         if cf is None:
-            self._check_free(value)
+            for number in self._file.free_pages(value):
+                self._claim(number)
         elif self._checksums:
             unseal(cf, key, value)
-
-    def _check_free(self, value: bytes) -> None:
-        count = int.from_bytes(value[:8], "little")
-        if 8 * (count + 1) > len(value):
-            raise self._file.damage("a record of the list of free pages has a wrong length")
-        for number in struct.unpack_from(f"<{count}Q", value, 8):
-            self._claim(number)
 
     def _claim(self, number: int) -> None:
         if not META_PAGES <= number <= self._file.last_page:

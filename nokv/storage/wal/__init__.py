@@ -9,4 +9,5 @@ sync.
 - `reclaimer`    removes old segments
 - `entry_cache`  keeps recent entries in memory
 - `check`        verifies the segments of a log that is in use
+- `salvage`      reads the intact records of a damaged log, for a backup
 """

@@ -9,7 +9,8 @@ reasons.
 
 - A survey changes nothing, and a plan depends only on the surveys.
 - A rewrite can be repeated after a crash at any point. The store does not start in between.
-- Only `procedure`, `directory` and `kept_copy` use files or a clock, so the simulator runs all other modules unchanged.
+- Only `procedure`, `directory`, `kept_copy` and `salvage` use files or a clock, so the simulator runs all other
+  modules unchanged.
 
 Files:
 
@@ -25,4 +26,5 @@ Files:
     rewrite         changes a store as the plan says
     directory       opens the data directory of a stopped node
     kept_copy       copies a data directory before its rewrite
+    salvage         finds what damaged directories still have, for a backup
 """

@@ -64,6 +64,14 @@ def first_timestamp(surveys: Sequence[Survey], above: Ts) -> Ts:
     return ts_of(max(max(by_clocks_ms, oracle_time_ms(surveys)) + MARGIN_MS, physical_ms(above) + 1))
 
 
+def backup_timestamp(surveys: Sequence[Survey], *, has_control: bool) -> Ts:
+    """The timestamp of a backup of stopped nodes. Unless they are a majority of the control plane (`has_control`),
+    other nodes may have issued later timestamps, so the result needs the safety margin of a recovery."""
+    if not has_control:
+        return first_timestamp(surveys, Ts(0))
+    return ts_of(max(oracle_time_ms(surveys), *(survey.facts.wall_ms for survey in surveys)) + 1)
+
+
 def new_group_zero(old: Region, survivors: Sequence[StoreId]) -> Region:
     """The members of group 0: all survivors, of which an odd number vote."""
     voters = min(VOTERS_MAX, len(survivors) - (len(survivors) + 1) % 2)

@@ -6,7 +6,7 @@ files, which every start makes too: it undoes a commit of a database that a cras
 
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
@@ -68,7 +68,7 @@ def read_node(path: Path, *, untouched: bool = False) -> Iterator[StoppedNode]:
 
         def overlay(name: str, holds: DirectoryKind) -> OpenPart:
             part = path / name
-            _lock(stack, part, holds)
+            lock_part(stack, part, holds)
             if lacks := datadir.missing_files(part, read_only=untouched):
                 raise MissingDataError(part, lacks)
             if not untouched:
@@ -76,12 +76,12 @@ def read_node(path: Path, *, untouched: bool = False) -> Iterator[StoppedNode]:
             reader = stack.enter_context(LmdbReader(part / "lmdb", check=(ColumnFamily.LOCK, *COUNTED_FAMILIES)))
             return OpenPart(OverlayEngine(reader), Wal(OverlayDisk(part / "wal")))
 
-        _lock(stack, path, DirectoryKind.NODE)
+        lock_part(stack, path, DirectoryKind.NODE)
         manifest = overlay(MANIFEST_PART, DirectoryKind.MANIFEST)
-        identity, progress = _identity(path, manifest.engine)
-        worker_ids = _worker_ids(path, manifest.engine, identity)
+        identity, progress = read_node_identity(path, manifest.engine)
+        worker_ids = worker_ids_of(path, manifest.engine, identity)
         workers = {id_: overlay(worker_directory(id_), DirectoryKind.WORKER) for id_ in worker_ids}
-        yield StoppedNode(path, StoppedStore(manifest, workers), identity, datadir.read_start(path), progress)
+        yield StoppedNode(path, _store(path, manifest, workers), identity, datadir.read_start(path), progress)
 
 
 @contextmanager
@@ -103,14 +103,14 @@ def write_node(path: Path) -> Iterator[StoppedNode]:
                 f"{path} belongs to user {owner}, who could not open the new files: run the command as that user"
             )
         manifest = opened(MANIFEST_PART, DirectoryKind.MANIFEST)
-        identity, progress = _identity(path, manifest.engine)
-        worker_ids = _worker_ids(path, manifest.engine, identity)
+        identity, progress = read_node_identity(path, manifest.engine)
+        worker_ids = worker_ids_of(path, manifest.engine, identity)
         workers = {id_: opened(worker_directory(id_), DirectoryKind.WORKER) for id_ in worker_ids}
         for worker in workers.values():
             # Attach the garbage map and the range index, so that the rewrite keeps them and the sizes up to date.
             garbage_map_of(worker.engine)
             index_of(worker.engine)
-        yield StoppedNode(path, StoppedStore(manifest, workers), identity, datadir.read_start(path), progress)
+        yield StoppedNode(path, _store(path, manifest, workers), identity, datadir.read_start(path), progress)
 
 
 def survey_node(node: StoppedNode) -> Survey:
@@ -120,22 +120,38 @@ def survey_node(node: StoppedNode) -> Survey:
         RecoveryRefusedError: a recovery of the node was interrupted.
         StorageError: the disk failed, or data is damaged.
     """
+    facts, former_nonce = node_facts(node)
+    return with_idle_time(survey_store(node.store, node.identity, facts, former_nonce), node)
+
+
+def node_facts(node: StoppedNode) -> tuple[NodeFacts, bytes]:
+    """The facts of a node, and its nonce before its last recovery. Raises RecoveryRefusedError if that recovery was
+    interrupted."""
     if node.progress is not None and node.progress.step is not Step.DONE:
         raise RecoveryRefusedError(
             f"the recovery of {node.path} was interrupted: finish it with nokv-node recover --data-dir DIR --yes"
         )
     stamp = datadir.inspect(node.path, DirectoryKind.NODE)
-    now_ms = clocks.wall_ms()
     assert stamp is not None
     former_nonce = b"" if node.progress is None else node.progress.identity.nonce
-    survey = survey_store(node.store, node.identity, NodeFacts(node.start, stamp.format, now_ms, 0), former_nonce)
+    return NodeFacts(node.start, stamp.format, clocks.wall_ms(), 0), former_nonce
+
+
+def with_idle_time(survey: Survey, node: StoppedNode) -> Survey:
+    """The survey with `NodeFacts.control_idle_ms`, which is known only after the replay of group 0."""
     if survey.control is None:
         return survey
-    idle_ms = window_age_ms(node.store.manifest.engine, survey.control.tso_ahead, now_ms)
+    idle_ms = window_age_ms(node.store.manifest.engine, survey.control.tso_ahead, survey.facts.wall_ms)
     return replace(survey, facts=replace(survey.facts, control_idle_ms=idle_ms))
 
 
-def _lock(stack: ExitStack, path: Path, holds: DirectoryKind) -> None:
+def _store(path: Path, manifest: OpenPart, workers: Mapping[WorkerId, OpenPart]) -> StoppedStore:
+    abandoned = {id_: datadir.read_condition(path / worker_directory(id_)).abandoned for id_ in workers}
+    return StoppedStore(manifest, workers, abandoned=abandoned)
+
+
+def lock_part(stack: ExitStack, path: Path, holds: DirectoryKind) -> None:
+    """Hold the lock of a node's or a process's directory until `stack` is closed. Raises DataDirRefusedError."""
     if datadir.inspect(path, holds) is None:
         raise MissingDataError(path, f"has no data of a {holds.value}")
     # The processes of a killed node end a moment after their supervisor, so wait for the locks of their directories. Do
@@ -152,7 +168,8 @@ def _lock(stack: ExitStack, path: Path, holds: DirectoryKind) -> None:
         time.sleep(datadir.LOCK_AGAIN_S)
 
 
-def _identity(path: Path, manifest: Engine) -> tuple[StoreIdentity, Progress | None]:
+def read_node_identity(path: Path, manifest: Engine) -> tuple[StoreIdentity, Progress | None]:
+    """The identity of a node, and the progress of its last recovery. Raises MissingDataError and IdentityError."""
     progress = read_progress(manifest)
     is_unfinished = progress is not None and progress.step is not Step.DONE
     identity = progress.identity if progress is not None and is_unfinished else read_identity(manifest)
@@ -161,13 +178,15 @@ def _identity(path: Path, manifest: Engine) -> tuple[StoreIdentity, Progress | N
     return identity, progress
 
 
-def _worker_ids(path: Path, manifest: Engine, identity: StoreIdentity) -> list[WorkerId]:
+def worker_ids_of(path: Path, manifest: Engine, identity: StoreIdentity) -> list[WorkerId]:
     """The workers that must have data, and the workers whose directories remain from an interrupted change of the
     number of workers."""
     placed = [entry.worker_id for entry in read_entries(manifest) if entry.exists]
     found = {WorkerId(index) for index in (*range(identity.workers), *placed)}
     for part in path.glob("worker-*"):
         number = part.name.removeprefix("worker-")
-        if number.isdigit() and (stamp := datadir.inspect(part, DirectoryKind.WORKER)) and stamp.cluster_id:
+        if not number.isdigit() or int(number) in found:
+            continue
+        if (stamp := datadir.inspect(part, DirectoryKind.WORKER)) and stamp.cluster_id:
             found.add(WorkerId(int(number)))
     return sorted(found)

@@ -122,13 +122,14 @@ def make_plan(surveys: Sequence[Survey], *, above: Ts, secret: bytes, needs_loss
         RecoveryRefusedError: the surveys do not belong together, or no majority is lost.
     """
     surveys = sorted(surveys, key=lambda survey: survey.store_id)
-    _check_survivors(surveys)
+    check_survivors(surveys)
+    check_histories(surveys)
     survivors = [survey.store_id for survey in surveys]
-    source, control = _best_control(surveys)
+    source, control = best_control(surveys)
     state = control_plane.load_state(control.records)
     lost = tuple(store for store in state.stores() if store.id not in survivors)
 
-    trusted = _trusted_stores(surveys, state)
+    trusted = trusted_stores(surveys, state)
     choices = choose_replicas({survey.store_id: survey.replicas for survey in surveys}, trusted)
     with_control = {survey.store_id for survey in surveys if survey.control}
     has_control = has_majority(control.memberships, with_control & trusted)
@@ -176,8 +177,8 @@ def make_plan(surveys: Sequence[Survey], *, above: Ts, secret: bytes, needs_loss
     )
 
 
-def _check_survivors(surveys: Sequence[Survey]) -> None:
-    """Raise RecoveryRefusedError unless these are different stores of one history."""
+def check_survivors(surveys: Sequence[Survey]) -> None:
+    """Raise RecoveryRefusedError unless these are different stores of one cluster, ordered by their ids."""
     first = surveys[0]
     for before, survey in pairwise(surveys):
         if survey.cluster_id != first.cluster_id:
@@ -193,11 +194,15 @@ def _check_survivors(surveys: Sequence[Survey]) -> None:
                 f"store {survey.store_id} has no data: it was started on an empty disk, and has only waited for the "
                 "other founders; leave it out"
             )
+
+
+def check_histories(surveys: Sequence[Survey]) -> None:
+    """Raise RecoveryRefusedError unless these stores have the same history."""
     if fault := history_fault(surveys):
         raise RecoveryRefusedError(fault)
 
 
-def _best_control(surveys: Sequence[Survey]) -> tuple[StoreId, ControlSurvey]:
+def best_control(surveys: Sequence[Survey]) -> tuple[StoreId, ControlSurvey]:
     """The most advanced replica of group 0, and its store. Raises RecoveryRefusedError."""
     replicas = [(survey.store_id, survey.control) for survey in surveys if survey.control is not None]
     if not replicas:
@@ -205,7 +210,7 @@ def _best_control(surveys: Sequence[Survey]) -> tuple[StoreId, ControlSurvey]:
     return max(replicas, key=lambda one: one[1].last)
 
 
-def _trusted_stores(surveys: Sequence[Survey], state: ControlState) -> set[StoreId]:
+def trusted_stores(surveys: Sequence[Survey], state: ControlState) -> set[StoreId]:
     """The survivors that still have the data directory that group 0 has registered, and not an older image of it.
 
     Raises:

@@ -15,7 +15,7 @@ The replay has two passes over all replicas of the store:
   with the same result.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Final
 
@@ -55,6 +55,12 @@ class StoppedStore(Struct, frozen=True):
     workers: Mapping[WorkerId, Part]
     checkpoint_bytes: int = START_DIRTY_BYTES_MAX
     """Size of the open transaction after which a checkpoint is written."""
+    abandoned: Mapping[WorkerId, Mapping[int, int]] = {}
+    """The entries whose writes each worker has abandoned (see `Condition.abandoned`)."""
+
+
+Apply = Callable[[RegionStateMachine, Origin, bytes], None]
+"""Applies the data of an entry to a state machine."""
 
 
 class ReplayedReplica:
@@ -91,29 +97,41 @@ class ReplayedReplica:
 
 def settle(store: StoppedStore, store_id: StoreId) -> None:
     """Complete or undo interrupted moves and snapshots, as a start does. Raises StorageError."""
+    settle_moves(store, store_id)
+    for part in store.workers.values():
+        restore_all(part.engine, part.wal, store.checkpoint_bytes)
+
+
+def settle_moves(store: StoppedStore, store_id: StoreId) -> None:
+    """Complete or undo interrupted moves. Raises StorageError."""
     catalog = Catalog(store.manifest.engine, store_id)
     for worker_id, part in store.workers.items():
         here = {region_id for region_id, placed in catalog.placement() if placed == worker_id}
         elsewhere = frozenset(catalog.placed_elsewhere(worker_id, store.workers))
         recover_moves(part.engine, part.wal, here=here, elsewhere=elsewhere, checkpoint_bytes=store.checkpoint_bytes)
-        restore_all(part.engine, part.wal, store.checkpoint_bytes)
 
 
-def replay(store: StoppedStore) -> list[ReplayedReplica]:
+def _apply_whole(machine: RegionStateMachine, origin: Origin, data: bytes) -> None:
+    machine.apply(origin, data, answer=False)
+
+
+def replay(store: StoppedStore, apply: Apply = _apply_whole) -> list[ReplayedReplica]:
     """Apply all logs of the workers, and return the replicas that have data. REQUIRES: the store is settled.
 
     Raises:
         StorageError: the disk failed, or data is damaged.
     """
-    return _Replay(store).run()
+    return _Replay(store, apply).run()
 
 
 class _Replay:
     """The replay of all workers of a store. They are replayed together, because the two regions of a merge may be in
     different workers."""
 
-    def __init__(self, store: StoppedStore) -> None:
+    def __init__(self, store: StoppedStore, apply: Apply) -> None:
+        self._apply_data: Final = apply
         self._workers: Final = store.workers
+        self._abandoned: Final = store.abandoned
         self._checkpoint_bytes: Final = store.checkpoint_bytes
         self._replicas: Final = [
             ReplayedReplica(worker_id, part, region)
@@ -165,11 +183,11 @@ class _Replay:
                 machine.region = region_after(machine.region, decode_conf_change(entry.type, entry.data).as_v2())
                 write_region(replica.engine, machine.region)
                 replica.memberships.append(machine.region)
-            elif origin is not None and origin.marker in (COMMANDS, ADMIN):
+            elif origin is not None and self._has_effect(replica, origin):
                 merge = machine.waits_for(entry.data)
                 if merge is not None and not self._provide_source(replica, merge):
                     return False
-                machine.apply(origin, entry.data, answer=False)
+                self._apply_data(machine, origin, entry.data)
         replica.applied = entry.index
         replica.applied_term = entry.term
         write_applied(replica.engine, replica.region.id, entry.index, entry.term)
@@ -177,6 +195,13 @@ class _Replay:
             self._follow_change(replica)
         checkpoint_if_large(replica.engine, self._checkpoint_bytes)
         return True
+
+    def _has_effect(self, replica: ReplayedReplica, origin: Origin) -> bool:
+        """Whether an entry changes the region, or has writes that its worker has not abandoned."""
+        if origin.marker != COMMANDS:
+            return origin.marker == ADMIN
+        first_abandoned = self._abandoned.get(replica.worker_id, {}).get(origin.incarnation)
+        return first_abandoned is None or origin.sequence < first_abandoned
 
     def _follow_change(self, replica: ReplayedReplica) -> None:
         """Add the replicas that a split has created, and drop the replica that a merge has ended."""

@@ -4,7 +4,7 @@ machines exchange only their surveys.
 A survey reads all records once. It lists all locks, and the newest commits that may have keys in other regions.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from heapq import heappush, heappushpop
@@ -162,7 +162,18 @@ def survey_store(store: StoppedStore, identity: StoreIdentity, facts: NodeFacts,
         for region in stored_regions(part.engine):
             if region.state.is_here:
                 RaftLog(part.wal, region.id).check_applied(stored_applied(part.engine, region.id)[0])
-    replayed = replay(store)
+    return survey_replayed(store, replay(store), identity, facts, fingerprint, former_nonce)
+
+
+def survey_replayed(
+    store: StoppedStore,
+    replayed: Sequence[ReplayedReplica],
+    identity: StoreIdentity,
+    facts: NodeFacts,
+    fingerprint: bytes,
+    former_nonce: bytes,
+) -> Survey:
+    """Describe a store after its replay. The survey lists the replicas in the order of `replayed`."""
     sizes: dict[Ts, int] = {}
     for part in store.workers.values():
         for start_ts, size in _logged_sizes(part):

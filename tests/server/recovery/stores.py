@@ -9,6 +9,7 @@ from nokv.control.state import ControlState
 from nokv.manifest.bootstrap import founding_group_zero
 from nokv.manifest.catalog import Catalog
 from nokv.manifest.identity import IDENTITY_FORMAT, StoreIdentity, read_identity, write_identity
+from nokv.manifest.moves.rehoming import Part
 from nokv.mvcc.key_state import newest_commit, read_value
 from nokv.proto.control import PutStore
 from nokv.proto.frame import Kind, encode, encode_body
@@ -58,7 +59,7 @@ def region(id_: int, start: bytes, end: bytes, stores: Sequence[int] = (1, 2, 3,
     return Region(RegionId(id_), start, end, FIRST_EPOCH, peers)
 
 
-def _entry(of: Region, kind: Kind, request: Struct, ts: int) -> bytes:
+def entry(of: Region, kind: Kind, request: Struct, ts: int) -> bytes:
     origin = command.Origin(command.COMMANDS, Incarnation(1), 1, of.epoch.version, of.epoch.conf_ver, Ts(ts + 15))
     return command.encode_commands(origin, [(ts + 1, encode(kind, 1, of.id, encode_body(request)))])
 
@@ -66,18 +67,18 @@ def _entry(of: Region, kind: Kind, request: Struct, ts: int) -> bytes:
 def put(of: Region, key: bytes, ts: Ts, *, has_secondaries: bool = False) -> bytes:
     """A one-phase commit, whose value is its key."""
     mutations = (Mutation(MutationOp.PUT, key, key),)
-    return _entry(
+    return entry(
         of, Kind.KV_ONE_PHASE, OnePhaseRequest(of.epoch, mutations, ts, False, ts if has_secondaries else Ts(0)), ts
     )
 
 
 def prewrite(of: Region, key: bytes, primary: bytes, ts: Ts, size: int) -> bytes:
     request = PrewriteRequest(of.epoch, (Mutation(MutationOp.PUT, key, key),), primary, ts, 3000, txn_size=size)
-    return _entry(of, Kind.KV_PREWRITE, request, ts)
+    return entry(of, Kind.KV_PREWRITE, request, ts)
 
 
 def commit(of: Region, key: bytes, ts: Ts) -> bytes:
-    return _entry(of, Kind.KV_COMMIT, CommitRequest(of.epoch, (key,), ts, Ts(ts + 16)), ts + 16)
+    return entry(of, Kind.KV_COMMIT, CommitRequest(of.epoch, (key,), ts, Ts(ts + 16)), ts + 16)
 
 
 def change(of: Region, body: Struct) -> bytes:
@@ -87,7 +88,8 @@ def change(of: Region, body: Struct) -> bytes:
 
 class Store:
     """A founding store of five. Its replicas are on worker 0, except for those `on_worker_1`. `nonce`: that of its
-    directory. `knows`: the stores that have the same nonce in its registry."""
+    directory. `knows`: the stores that have the same nonce in its registry. `parts`: the manifest and two
+    workers, in place of those in memory."""
 
     def __init__(
         self,
@@ -97,11 +99,12 @@ class Store:
         *,
         nonce: bytes = b"n",
         knows: Container[int] = range(1, 6),
+        parts: Sequence[Part] = (),
     ) -> None:
         self.identity: Final = StoreIdentity(IDENTITY_FORMAT, ClusterId(7), StoreId(store_id), 2, nonce=nonce)
         self.disks: Final = [(MemoryEngine(), MemoryDisk()) for _ in range(3)]
         self.wall_ms, self.idle_ms = NOW_MS, 0
-        manifest, *workers = self._parts = [OpenedPart(engine, Wal(disk)) for engine, disk in self.disks]
+        manifest, *workers = self._parts = parts or [OpenedPart(engine, Wal(disk)) for engine, disk in self.disks]
         write_identity(manifest.engine, self.identity)
         self.control: Final = ControlState.seed(manifest.engine, stores=INFOS, regions=regions)
         for info in INFOS:

@@ -24,6 +24,7 @@ from nokv.backup.index import (
     CONTINUOUS_FORMAT,
     FORMAT,
     PARTIAL_FORMAT,
+    SALVAGE_FORMAT,
     BackupIndex,
     Parent,
     Part,
@@ -156,6 +157,8 @@ def _parent_of(directory: Directory, parents: Chain, cluster_id: int, keys: KeyS
         return None
 
     base_dir, base = parents[-1]
+    if base.format == SALVAGE_FORMAT:
+        raise BackupRefusedError(f"{base_dir.path} was read from damaged files: make a full backup")
     if base.cluster_id != cluster_id:
         raise BackupRefusedError(f"{base_dir.path} is a backup of cluster {base.cluster_id}, not {cluster_id}")
     if not keys.is_everything and base.ranges != ranges_in(keys):
@@ -177,7 +180,7 @@ def _check_continuation(
         raise BackupRefusedError(
             f"{directory.path} was begun with another parent: give the same --since, or another directory"
         )
-    if index.complete or (index.format == PARTIAL_FORMAT and keys.is_everything):
+    if index.complete or index.format == SALVAGE_FORMAT or (index.format == PARTIAL_FORMAT and keys.is_everything):
         raise BackupRefusedError(f"{directory.path} already has a backup of {index.made}: choose another directory")
     if index.ranges != ranges_in(keys):
         raise BackupRefusedError(f"{directory.path} was begun with other keys: give the same --prefix and --table")

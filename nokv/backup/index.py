@@ -24,6 +24,10 @@ PARTIAL_FORMAT: Final = 2
 """The backup may lack ranges: it has only some prefixes, or it was read from stopped nodes (stopped.py)."""
 CONTINUOUS_FORMAT: Final = 3
 """The directory has a continuous backup (continuous/). It has parts only if it continues an ordinary backup."""
+SALVAGE_FORMAT: Final = 4
+"""The backup was read from damaged files, and may lack keys or have older values (stopped.py)."""
+LOSSES_NAME: Final = "losses.json"
+"""The file in which a backup of SALVAGE_FORMAT lists what it may lack, for the operator."""
 BOOK_NAME: Final = "backup.json"
 CHAIN_MAX: Final = 64
 """Maximum number of backups in a chain, including the full backup. More would make a restore slow. The limit also
@@ -112,6 +116,11 @@ def parts_of(regions: Sequence[Region], keys: KeySet = ALL_KEYS) -> tuple[Part, 
     ordered = sorted(regions, key=lambda region: region.start)
     assert all(left.end == right.start for left, right in pairwise(ordered)), "regions tile the key space"
     ranges = [inside for region in ordered for inside in ranges_in(keys, region.start, region.end)]
+    return numbered_parts(ranges)
+
+
+def numbered_parts(ranges: Sequence[KeyRange]) -> tuple[Part, ...]:
+    """One part for each of these ranges, which are in key order."""
     return tuple(Part(f"part-{at:05d}.nkb", one.start.hex(), one.end.hex()) for at, one in enumerate(ranges, start=1))
 
 
@@ -131,10 +140,11 @@ def decode(path: str, data: bytes) -> BackupIndex:
         bounds = [part.bounds() for part in index.parts]
     except (msgspec.DecodeError, ValueError) as error:
         raise BackupDamagedError(f"{path}: {error}") from error
-    if not FORMAT <= index.format <= CONTINUOUS_FORMAT:
-        known = f"formats {FORMAT} to {CONTINUOUS_FORMAT}"
+    if not FORMAT <= index.format <= SALVAGE_FORMAT:
+        known = f"formats {FORMAT} to {SALVAGE_FORMAT}"
         raise BackupDamagedError(f"{path} has format {index.format}, but this version reads {known}")
-    may_lack_parts = index.format == PARTIAL_FORMAT or (index.format == CONTINUOUS_FORMAT and not bounds)
+    is_only_log = index.format == CONTINUOUS_FORMAT and not bounds
+    may_lack_parts = index.format in (PARTIAL_FORMAT, SALVAGE_FORMAT) or is_only_log
     overlap = any(left[1] > right[0] or not left[1] for left, right in pairwise(bounds))
     if overlap or (index.missing and not may_lack_parts):
         raise BackupDamagedError(f"{path}: the listed parts do not cover the key space")

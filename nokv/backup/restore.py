@@ -84,6 +84,7 @@ async def restore(
     overwrite: bool = False,
     replace: bool = False,
     reset_clock: bool = False,
+    accept_loss: bool = False,
     progress: Progress | None = None,
     warn: Warn = lambda _text: None,
 ) -> Restored:
@@ -101,6 +102,7 @@ async def restore(
             overwrite=overwrite,
             replace=replace,
             reset_clock=reset_clock,
+            accept_loss=accept_loss,
             warn=warn,
         )
         return await carry_out(db, plan, jobs=jobs, progress=progress)

@@ -20,7 +20,7 @@ from nokv.backup.clocks import cluster_time, source_time_ms
 from nokv.backup.dump import PAGE, Pair
 from nokv.backup.errors import BackupDamagedError, BackupRefusedError
 from nokv.backup.files import Chain, Directory, state_in
-from nokv.backup.index import outside, ranges_in
+from nokv.backup.index import LOSSES_NAME, SALVAGE_FORMAT, outside, ranges_in
 from nokv.backup.locations.threads import in_thread
 from nokv.backup.renaming import UNCHANGED, Renaming
 from nokv.backup.restore_order import is_definition
@@ -166,6 +166,7 @@ async def plan_restore(
     overwrite: bool = False,
     replace: bool = False,
     reset_clock: bool = False,
+    accept_loss: bool = False,
     warn: Warn = lambda _text: None,
 ) -> RestorePlan:
     """Check a restore, and count its changes.
@@ -179,6 +180,7 @@ async def plan_restore(
         overwrite: replace existing keys, and continue an interrupted restore. Keys that are not in the backup stay.
         replace: like `overwrite`, but keys that are not in the backup are deleted.
         reset_clock: do not move the oracle above the timestamp of the backup.
+        accept_loss: accept a backup that was read from damaged files.
         warn: is called if the selection is implausible, or the cluster lacks rights or settings that the backup notes.
 
     Raises:
@@ -191,6 +193,7 @@ async def plan_restore(
     if replace and renaming.old != renaming.new and renaming.old.startswith(renaming.new):
         raise BackupRefusedError("the new prefix includes the old prefix, whose keys --replace would delete")
     source = await in_thread(open_source, files, directory, at, selection.keys)
+    _check_loss(directory, source, accept_loss=accept_loss)
     origin, now = await history_of(db)
     is_own = bool(origin) and origin == source.origin and now > source.newest.ts
     if at is None and is_own:
@@ -292,6 +295,14 @@ def _check_default_moment(source: Source) -> None:
         raise BackupRefusedError(
             "the newest moment of the backup is from this cluster, and may have the mistake or loss that you want "
             f"to undo: choose a moment with --at; the backup covers {source.choices}"
+        )
+
+
+def _check_loss(directory: Directory, source: Source, *, accept_loss: bool) -> None:
+    if source.chain[-1][1].format == SALVAGE_FORMAT and not accept_loss:
+        raise BackupRefusedError(
+            f"{directory.path} was read from damaged files, and {LOSSES_NAME} lists what it may lack: "
+            "give --accept-loss to restore it"
         )
 
 

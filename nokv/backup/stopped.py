@@ -3,10 +3,14 @@
 It makes the plan of a recovery (nokv.recovery) in memory: the logs are replayed on top of the checkpoints, each range
 is taken from its most advanced replica, and each transaction lock is committed or ignored. So the backup has the keys
 that a recovery of these nodes would have. The index has no part for a range that none of the nodes has.
+
+`salvage_stopped` also reads damaged directories (nokv.recovery.salvage). If the damage has cost anything, the backup
+has SALVAGE_FORMAT, and no part for the missing ranges. So a restore leaves the keys of these ranges alone.
 """
 
+import json
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from itertools import groupby
 from pathlib import Path
@@ -21,24 +25,31 @@ from nokv.backup.clocks import ClusterTime
 from nokv.backup.dump import PAGE, Progress
 from nokv.backup.errors import BackupRefusedError
 from nokv.backup.files import Directory, write_part
-from nokv.backup.index import PARTIAL_FORMAT, BackupIndex, parts_of
+from nokv.backup.index import LOSSES_NAME, PARTIAL_FORMAT, SALVAGE_FORMAT, BackupIndex, Part, numbered_parts, parts_of
 from nokv.backup.locations.location import Location
 from nokv.backup.selection import Warn
-from nokv.backup.setup import Setup
+from nokv.backup.setup import SETUP_NAME, Setup
+from nokv.client.key_range import KeyRange
 from nokv.mvcc.key_state import newest_version, outcome_of, read_value
 from nokv.mvcc.records import decode_commit, decode_lock
 from nokv.mvcc.two_phase.commit import commit_lock
-from nokv.proto.ids import Ts, ts_of
+from nokv.proto.ids import Ts
+from nokv.proto.key_text import encode
 from nokv.proto.region import Region
-from nokv.recovery.control_plane import load_state
+from nokv.recovery.control_plane import backup_timestamp, load_state
 from nokv.recovery.directory import read_node, survey_node
 from nokv.recovery.plan import Loss, Plan, make_plan
+from nokv.recovery.salvage.sources import Salvage, combine
+from nokv.recovery.salvage.store import salvage_store
 from nokv.settings.cluster import settings_in
 from nokv.storage.engine import ColumnFamily, Engine
 from nokv.storage.keys import TS_BYTES, decode_key, decode_ts, encode_bounds, encode_key
 
 Ranges = Sequence[tuple[Region, Engine]]
 """Key ranges in key order, each with the database of its chosen replica."""
+
+FINDINGS_SHOWN_MAX: Final = 10
+"""Number of damages that are shown to the operator. LOSSES_NAME lists all."""
 
 _LOCK: Final = ColumnFamily.LOCK
 
@@ -64,7 +75,8 @@ def back_up_stopped(
     _check_target(directory, data_dirs, warn)
     with ExitStack() as stack:
         nodes = [stack.enter_context(read_node(data_dir, untouched=True)) for data_dir in data_dirs]
-        plan = make_plan([survey_node(node) for node in nodes], above=Ts(0), secret=b"", needs_loss=False)
+        surveys = [survey_node(node) for node in nodes]
+        plan = make_plan(surveys, above=Ts(0), secret=b"", needs_loss=False)
         workers = {node.identity.store_id: node.store.workers for node in nodes}
         ranges = [
             (planned.region, workers[planned.region.peers[0].store_id][planned.workers[0]].engine)
@@ -75,26 +87,94 @@ def back_up_stopped(
             raise BackupRefusedError("these nodes have no replica of any region: give the directories of other nodes")
         _commit_locks(ranges, plan)
 
-        # Without a majority of the control plane, other nodes may have issued later timestamps. In that case the backup
-        # uses `plan.origin`, which has a safety margin above those timestamps.
-        ts = ts_of(max(plan.oracle_ms, plan.wall_ms) + 1) if plan.control.loss is Loss.NONE else plan.origin
+        ts = backup_timestamp(surveys, has_control=plan.control.loss is Loss.NONE)
         all_parts = zip(parts_of([planned.region for planned in plan.ranges]), plan.ranges, strict=True)
         parts = tuple(part for part, planned in all_parts if planned.loss is not Loss.ALL)
         made = ClusterTime(ts, plan.wall_ms).made
         index = BackupIndex(PARTIAL_FORMAT, plan.cluster_id, ts, made, nokv.__version__, parts)
-        records = load_state(plan.control.records).records
-        setup = Setup(is_enabled(records), settings_in(records), policy_of(records) if with_users else None)
+        setup = _setup_of(plan.control.records, with_users=with_users)
+        _begin(directory, index, setup)
+        return _write_parts(directory, index, [engine for _region, engine in ranges], progress), plan
+
+
+def salvage_stopped(
+    data_dirs: Sequence[Path],
+    path: Location,
+    progress: Progress,
+    *,
+    with_users: bool = False,
+    warn: Warn = lambda _text: None,
+) -> tuple[BackupIndex, Salvage]:
+    """Like `back_up_stopped`, but skips damage. Returns the index, and the salvage that says what the backup may lack.
+
+    Raises:
+        BackupRefusedError: no key range is readable. `back_up_stopped` describes the other errors.
+    """
+    directory = Directory(path)
+    _check_target(directory, data_dirs, warn)
+    with ExitStack() as stack:
+        salvage = combine([salvage_store(stack, data_dir) for data_dir in data_dirs])
+        if not salvage.sources:
+            causes = "".join(f"; {text}" for text in salvage.findings[:FINDINGS_SHOWN_MAX])
+            raise BackupRefusedError(f"these nodes have no readable replica of any region{causes}")
+
+        parts = numbered_parts([KeyRange(source.start, source.end) for source in salvage.sources])
+        made = ClusterTime(salvage.ts, salvage.wall_ms).made
+        index = BackupIndex(PARTIAL_FORMAT, salvage.cluster_id, salvage.ts, made, nokv.__version__, parts)
+        if salvage.findings and (index.missing or salvage.doubtful or salvage.control is None):
+            index = replace(index, format=SALVAGE_FORMAT)
+        setup = None if salvage.control is None else _setup_of(salvage.control.records, with_users=with_users)
+        _begin(directory, index, setup)
+        if index.format == SALVAGE_FORMAT:
+            (path / LOSSES_NAME).update(lambda _present: json.dumps(losses_of(index, salvage), indent=2).encode())
+        return _write_parts(directory, index, [source.replica.engine for source in salvage.sources], progress), salvage
+
+
+def losses_of(index: BackupIndex, salvage: Salvage) -> dict[str, object]:
+    """What a salvaged backup may lack, as a JSON object. An empty bound is no bound."""
+    return {
+        "damage": salvage.findings,
+        "missing": [{"start": encode(keys.start), "end": encode(keys.end)} for keys in index.missing],
+        "doubtful": [{"start": encode(start), "end": encode(end)} for start, end in salvage.doubtful],
+        "locks": [
+            {"key": encode(lock.key), "primary": encode(lock.primary), "start_ts": lock.start_ts}
+            for lock in salvage.locks
+        ],
+        "has_setup": salvage.control is not None,
+    }
+
+
+def _setup_of(control_records: Iterable[tuple[bytes, bytes]], *, with_users: bool) -> Setup:
+    records = load_state(control_records).records
+    return Setup(is_enabled(records), settings_in(records), policy_of(records) if with_users else None)
+
+
+def _begin(directory: Directory, index: BackupIndex, setup: Setup | None) -> None:
+    """Write the first files of a backup, and remove those of an interrupted backup. `setup` is None if it is lost."""
+    path = directory.path
+    if setup is None:
+        path.make(private=True)  # access rights may have protected the keys
+    else:
         setup.make_directory(path)
-        directory.write_index(index)
-        setup.write(path)
-        for interrupted in path.entries("part-").files:
+    directory.write_index(index)
+    for prefix in ("part-", LOSSES_NAME, SETUP_NAME):
+        for interrupted in path.entries(prefix).files:
             (path / interrupted).remove()
-        parts = tuple(
-            write_part(directory, part, _reported(_pairs(engine, region, ts), part.file, progress))
-            for part, (region, engine) in zip(parts, ranges, strict=True)
-        )
-    directory.write_index(index := replace(index, parts=parts))
-    return index, plan
+    if setup is not None:
+        setup.write(path)
+
+
+def _write_parts(
+    directory: Directory, index: BackupIndex, engines: Sequence[Engine], progress: Progress
+) -> BackupIndex:
+    """Write each part from its database, and then the complete index."""
+    parts = tuple(
+        write_part(directory, part, _reported(_pairs(engine, part, Ts(index.ts)), part.file, progress))
+        for part, engine in zip(index.parts, engines, strict=True)
+    )
+    complete = replace(index, parts=parts)
+    directory.write_index(complete)
+    return complete
 
 
 def _check_target(directory: Directory, data_dirs: Sequence[Path], warn: Warn) -> None:
@@ -105,7 +185,7 @@ def _check_target(directory: Directory, data_dirs: Sequence[Path], warn: Warn) -
     for data_dir in data_dirs:
         if path.local is not None and path.local.resolve().is_relative_to(data_dir.resolve()):
             raise BackupRefusedError(f"{path} lies in the data directory {data_dir}: choose another directory")
-    if index is not None and index.format == PARTIAL_FORMAT and not index.complete:
+    if index is not None and index.format in (PARTIAL_FORMAT, SALVAGE_FORMAT) and not index.complete:
         warn(f"{path} has an incomplete backup of cluster {index.cluster_id} from {index.made}, which will be replaced")
         return
     if directory.has_other_files():
@@ -130,9 +210,9 @@ def _commit_of(ranges: Ranges, primary: bytes, start_ts: Ts) -> Ts | None:
     return outcome_of(engine, encode_key(primary), start_ts) if region.covers(primary) else None
 
 
-def _pairs(engine: Engine, region: Region, ts: Ts) -> Iterator[Change]:
+def _pairs(engine: Engine, part: Part, ts: Ts) -> Iterator[Change]:
     """The newest values of a range that have not expired at `ts`, in key order."""
-    records = engine.scan(ColumnFamily.WRITE, *encode_bounds(region.start, region.end))
+    records = engine.scan(ColumnFamily.WRITE, *encode_bounds(*part.bounds()))
     for encoded, commits in groupby(records, key=lambda record: record[0][:-TS_BYTES]):
         stored, raw = next(commits)
         version = newest_version(engine, encoded, (decode_ts(stored), decode_commit(raw)))

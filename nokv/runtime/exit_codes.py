@@ -24,6 +24,8 @@ EXIT_DENIED: Final = 10
 CHILD_OTHER_CODE: Final = 11
 """A process of a node exits with this code to tell its supervisor that other code was installed since the node started.
 No command returns this code."""
+EXIT_SALVAGED: Final = 12
+"""A backup has skipped damaged data. It is usable, but may lack keys."""
 EXIT_INTERRUPTED: Final = 130
 
 MEANINGS: Final = {
@@ -37,6 +39,7 @@ MEANINGS: Final = {
     EXIT_PORT: "port taken or not allowed",
     EXIT_RETIRED: "the node has left the cluster for good, or has lost its data",
     EXIT_DENIED: "permission denied",
+    EXIT_SALVAGED: "the backup was written, but has skipped damaged data",
     EXIT_INTERRUPTED: "interrupted",
 }
 """The description of each exit code in help texts and manual pages."""

@@ -36,7 +36,7 @@ from nokv.backup.continuous.moments import time_of
 from nokv.backup.dump import back_up
 from nokv.backup.errors import BackupDamagedError, BackupRefusedError, CredentialsExpiredError, StorageUnavailableError
 from nokv.backup.files import Directory, chain, verify_chain
-from nokv.backup.index import CONTINUOUS_FORMAT, PARTIAL_FORMAT, BackupIndex
+from nokv.backup.index import CONTINUOUS_FORMAT, PARTIAL_FORMAT, SALVAGE_FORMAT, BackupIndex
 from nokv.backup.locations.threads import REPORT, in_thread
 from nokv.backup.setup import setup_of
 from nokv.client.tail import Tail, history_of
@@ -158,7 +158,7 @@ def _usable_index(archive: Archive) -> BackupIndex | None:
     if index is None:
         if archive.directory.has_other_files(FOLLOW_LOCK, READ_LOCK):
             raise BackupRefusedError(f"{archive.path} is not empty and holds no backup: choose an empty directory")
-    elif index.format == PARTIAL_FORMAT:
+    elif index.format in (PARTIAL_FORMAT, SALVAGE_FORMAT):
         raise BackupRefusedError(
             f"{archive.path} has only some prefixes, or was read from stopped nodes: use a new directory"
         )

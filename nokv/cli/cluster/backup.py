@@ -27,7 +27,7 @@ from nokv.backup.continuous.moments import parse_moment, time_of
 from nokv.backup.dump import back_up
 from nokv.backup.errors import BackupDamagedError, BackupRefusedError, StorageConfigError, StorageUnavailableError
 from nokv.backup.files import Directory
-from nokv.backup.index import BackupIndex
+from nokv.backup.index import LOSSES_NAME, SALVAGE_FORMAT, BackupIndex
 from nokv.backup.locations.address import S3Url, open_location, parse_url, read_key
 from nokv.backup.locations.location import Location
 from nokv.backup.locations.threads import REPORT
@@ -47,7 +47,14 @@ from nokv.proto.ids import Ts
 from nokv.proto.key_text import encode, escaped
 from nokv.proto.stats import WALL_OFF_MS_MAX
 from nokv.runtime import clocks
-from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DEGRADED, EXIT_FINE, EXIT_UNEXPECTED, EXIT_UNREACHABLE
+from nokv.runtime.exit_codes import (
+    EXIT_CONFIG,
+    EXIT_DEGRADED,
+    EXIT_FINE,
+    EXIT_SALVAGED,
+    EXIT_UNEXPECTED,
+    EXIT_UNREACHABLE,
+)
 from nokv.settings.cluster import is_cluster_wide
 
 T = TypeVar("T")
@@ -175,6 +182,7 @@ def _address(text: str) -> str:
     type=LocalPath(exists=True, file_okay=False, path_type=Path),
     help="Read this directory of a stopped node instead of a cluster; may be repeated.",
 )
+@click.option("--skip-damaged", is_flag=True, help="With --data-dir: save the intact data, and list what may be lost.")
 @click.option(
     "--prune",
     type=_prune_time,
@@ -201,6 +209,7 @@ def backup(
     status: bool,
     exit_zero: bool,
     data_dirs: tuple[Path, ...],
+    skip_damaged: bool,
     prune: _PruneTime | None,
     dry_run: bool,
     yes: bool,
@@ -218,6 +227,7 @@ def backup(
     With --follow, every later moment can be restored as well. The same command continues after any interruption.
 
     With --data-dir, the exit code is 3 if no directory has a replica of some keys. The backup then has all other keys.
+    With --skip-damaged, it is 12 if damage has cost any data.
     """
     form = _only_form(
         {
@@ -238,14 +248,15 @@ def backup(
         dry_run=dry_run,
     )
     selection = _selection(prefixes, tables, "back up")
-    _check_data_dirs(data_dirs, url)
+    _check_data_dirs(data_dirs, url, skip_damaged=skip_damaged)
 
     location = _opened(folder, key_file, jobs)
     archive = Archive(location)
     connect = partial(nokv.AsyncClient, url, timeout=timeout, client_name="nokv-backup")
     with explained_failures():
         if data_dirs:
-            return _back_up_stopped(location, data_dirs, with_users=with_users, as_json=as_json)
+            back_up_nodes = _salvage_stopped if skip_damaged else _back_up_stopped
+            return back_up_nodes(location, data_dirs, with_users=with_users, as_json=as_json)
         if follow:
             run_with_client(
                 connect,
@@ -306,7 +317,9 @@ def _check_options_of(
         warn_of_ignored(f"with {form}, which uses only the files of DIRECTORY", "--url", "--since", "--with-users")
 
 
-def _check_data_dirs(data_dirs: Sequence[Path], url: str | None) -> None:
+def _check_data_dirs(data_dirs: Sequence[Path], url: str | None, *, skip_damaged: bool) -> None:
+    if skip_damaged and not data_dirs:
+        raise click.UsageError("--skip-damaged needs --data-dir: stop the nodes, and name their directories")
     if data_dirs and url:
         raise click.UsageError("--data-dir reads no cluster: omit --url")
     if len({path.resolve() for path in data_dirs}) < len(data_dirs):
@@ -315,6 +328,8 @@ def _check_data_dirs(data_dirs: Sequence[Path], url: str | None) -> None:
 
 def _verify(folder: Location, *, as_json: bool) -> None:
     indexes = verify(Directory(folder))
+    if indexes[-1][1].format == SALVAGE_FORMAT:
+        warn(f"the backup was read from damaged files, and {LOSSES_NAME} lists what it may lack")
     if as_json:
         emit_json("nokv.backup-verify.v1", {"folder": str(folder), "chain": [index.ts for _at, index in indexes]})
     else:
@@ -332,6 +347,21 @@ def _back_up_stopped(folder: Location, data_dirs: Sequence[Path], *, with_users:
     _report(folder, index, began, stopped_backup.losses_json(plan) if as_json else None)
     if not as_json:
         stopped_backup.print_losses(plan)
+    return EXIT_DEGRADED if index.missing else EXIT_FINE
+
+
+def _salvage_stopped(folder: Location, data_dirs: Sequence[Path], *, with_users: bool, as_json: bool) -> int:
+    from nokv.backup.stopped import losses_of  # imported late, because it loads the code of the nodes
+    from nokv.cli.cluster import stopped_backup
+
+    began = time.monotonic()
+    with Bars("backup") as bars:
+        index, salvage = stopped_backup.read_damaged(data_dirs, folder, bars, with_users=with_users)
+    _report(folder, index, began, losses_of(index, salvage) if as_json else None)
+    if not as_json:
+        stopped_backup.print_salvage(index, salvage)
+    if index.format == SALVAGE_FORMAT:
+        return EXIT_SALVAGED
     return EXIT_DEGRADED if index.missing else EXIT_FINE
 
 
@@ -379,6 +409,7 @@ def _report(folder: Location, index: BackupIndex, began: float, more_json: Mappi
     is_flag=True,
     help="Keep this cluster's time even if the backup is ahead. Timestamps and fencing tokens then decrease.",
 )
+@click.option("--accept-loss", is_flag=True, help="Accept a backup in which --skip-damaged has skipped data.")
 @click.option("--dry-run", is_flag=True, help="Make all checks, and show what would be written and deleted.")
 @yes_option
 @jobs_option
@@ -398,6 +429,7 @@ def restore(
     overwrite: bool,
     replace: bool,
     reset_clock: bool,
+    accept_loss: bool,
     dry_run: bool,
     yes: bool,
     jobs: int,
@@ -430,6 +462,7 @@ def restore(
             overwrite=overwrite,
             replace=replace,
             reset_clock=reset_clock,
+            accept_loss=accept_loss,
             warn=warn,
         )
 

@@ -8,8 +8,11 @@ from typing import Final
 from nokv.proto.ids import LogIndex, RegionId, Term
 from nokv.proto.raft import SnapshotMetadata
 from nokv.proto.region import Region
+from nokv.recovery.salvage.key_ranges import KeyRanges
 from nokv.region.membership import conf_state_of
 from nokv.region.split import FIRST_INDEX
+from nokv.storage import keys
+from nokv.storage.datadir import DirectoryKind
 from nokv.storage.disk import OverlayDisk, raise_os_error
 from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, Reader
 from nokv.storage.lmdb_engine.engine import DATA_FILE
@@ -26,6 +29,13 @@ from nokv.workers.replica.startup import finish_restore
 from nokv.workers.state.move_record import START_DIRTY_BYTES_MAX, begin_log_at, delete_log, read_move_records
 from nokv.workers.state.stored_state import stored_applied, stored_region, stored_regions
 
+_STATES: Final = (
+    keys.APPLY_STATE_PREFIX,
+    keys.REGION_STATE_PREFIX,
+    keys.REGION_RECORDS_PREFIX,
+    keys.MOVE_RECORD_PREFIX,
+)
+
 
 class SalvagedPart:
     """The readable records of a process, and a new log with the readable entries that they have not applied.
@@ -33,12 +43,12 @@ class SalvagedPart:
     The files stay open until `stack` is closed. Raises StorageError if the file system fails, unless that is damage.
     """
 
-    def __init__(self, stack: ExitStack, path: Path) -> None:
+    def __init__(self, stack: ExitStack, path: Path, holds: DirectoryKind) -> None:
         self.path: Final = path
         reader, gaps, findings = _open_database(stack, path / "lmdb")
         self.engine: Final[Engine] = OverlayEngine(reader)
         self.gaps: Final = gaps
-        self.has_all_states: Final = not any(gap.family is ColumnFamily.META for gap in gaps)
+        self.has_all_states: Final = not any(_may_hide_state(gap, holds) for gap in gaps)
         """Whether the descriptions and applied indexes of all replicas are known. Otherwise nothing can be replayed."""
         self.has_newest_states: Final = self.has_all_states and not findings
         """Whether the database is known to have its newest commit."""
@@ -94,6 +104,14 @@ class SalvagedPart:
         begin_log_at(log, SnapshotMetadata(NO_CONF_STATE, index, term))
         log.append(list(self._log.entries(region_id, index)))
         log.set_hard_state(group.hard_state)
+
+
+def _may_hide_state(gap: Gap, holds: DirectoryKind) -> bool:
+    """Whether a gap may have records that a replay needs. A worker's other records in META are derived data."""
+    if gap.family is not ColumnFamily.META:
+        return False
+    between = KeyRanges([(gap.after, gap.before)])
+    return holds is not DirectoryKind.WORKER or any(between.overlaps(keys.prefix_bounds(one)) for one in _STATES)
 
 
 def _open_database(stack: ExitStack, directory: Path) -> tuple[Reader, list[Gap], list[str]]:

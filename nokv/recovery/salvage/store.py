@@ -123,7 +123,7 @@ class _Salvage:
             raise
         except (DataDirRefusedError, StorageError) as error:
             self._losses.findings.append(str(error))
-        return SalvagedPart(self._stack, self._path / name)
+        return SalvagedPart(self._stack, self._path / name, holds)
 
     def _open_node(self) -> tuple[StoppedNode, dict[WorkerId, SalvagedPart]]:
         """The node with the workers whose logs can be replayed, and all workers."""

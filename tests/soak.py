@@ -184,6 +184,7 @@ def chaos(rng: Random) -> Iterator[Command]:
             ("schedules", "--seconds", "60", "--schedules", "100", "--period-s", "5"),
             ("large-region", "--mebibytes", "32", "--set", "raft.snapshot_bytes_per_s=2M"),
             ("damage", "--damages", "8", *seed),
+            ("damage", "--damages", "6", "--layout", rng.choice(("single", "one-down")), *seed),
             ("split-pauses", "--splits", "5", *seed),
             ("idle-cost", "--regions", "200", "--settle", "5", "--seconds", "15"),
             ("steady", "--minutes", "1", "--delivered", "0"),

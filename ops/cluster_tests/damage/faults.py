@@ -2,12 +2,13 @@
 random offset would rarely matter."""
 
 import os
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from random import Random
 from typing import Final
 
-from nokv.storage.lmdb_engine.pages import IN_OVERFLOW, PAGE, TREE, PageFile, Tree
+from nokv.storage.lmdb_engine.pages import IN_OVERFLOW, PAGE, TREE, PageFile, Record, Tree
 
 PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 TREE_PLACES: Final = ("leaf", "inner", "overflow", "free list")
@@ -42,13 +43,51 @@ def used_pages(data_file: Path) -> dict[str, list[int]]:
     return found
 
 
+def file_of(part: Path, place: str) -> Path:
+    """The file of a worker that has one of PLACES."""
+    return max((part / "wal").glob("wal-*")) if place == "log" else part / "lmdb" / "data.mdb"
+
+
+def pages_of(file: Path, place: str) -> list[int]:
+    """The pages of one of PLACES in its file."""
+    if place == "log":
+        return list(range(-(-len(file.read_bytes().rstrip(b"\0")) // PAGE_BYTES)))
+    return used_pages(file)[place]
+
+
+def pages_of_records(data_file: Path) -> dict[bytes, list[tuple[bytes, set[int]]]]:
+    """For the name of each database, its keys in order, each with the pages that a read of its record needs."""
+
+    def records(number: int, height: int, above: set[int]) -> Iterator[tuple[Record, set[int]]]:
+        path = above | {number}
+        if height > 1:
+            for _key, child in file.branch(number):
+                yield from records(child, height - 1, path)
+        elif height:
+            yield from ((record, path) for record in file.leaf(number))
+
+    found: dict[bytes, list[tuple[bytes, set[int]]]] = {}
+    with open(data_file, "rb") as opened, closing(PageFile(data_file, opened.fileno())) as file:
+        for (name, _flags, _bytes, description), _path in records(file.main.root, file.main.depth, set()):
+            tree = Tree(*TREE.unpack(description))
+            found[name] = []
+            for (key, flags, value_bytes, value), path in records(tree.root, tree.depth, set()):
+                long = file.overflow_pages(int.from_bytes(value, "little"), value_bytes) if flags else ()
+                found[name].append((key, path.union(long)))
+    return found
+
+
+def changed_pages(path: Path, pages: list[int], earlier: bytes) -> list[int]:
+    """The pages that had another content in `earlier`, or all if none had. A new page had zeros, which is another
+    way."""
+    content = path.read_bytes()
+    return [one for one in pages if _page(earlier, one) not in (_page(content, one), bytes(PAGE_BYTES), b"")] or pages
+
+
 def damage_page(path: Path, pages: list[int], way: str, earlier: bytes, random: Random) -> str:
     """Damage one of these pages in one of WAYS, and describe the place. `earlier`: an earlier content of the file."""
     content = path.read_bytes()
-    if way == "stale":  # a page that was new has had zeros, which is another way
-        changed = [one for one in pages if _page(earlier, one) not in (_page(content, one), bytes(PAGE_BYTES), b"")]
-        pages = changed or pages
-    number = random.choice(pages)
+    number = random.choice(changed_pages(path, pages, earlier) if way == "stale" else pages)
     page, place = bytearray(_page(content, number)), f"page {number}"
     if way == "zeros":
         page[:] = bytes(len(page))

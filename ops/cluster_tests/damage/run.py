@@ -5,6 +5,10 @@ none, and is stopped or running. The round then reads all keys in several ways, 
 
 The run passes if each round ends without an operator, either with equal and right replicas or with a reported
 difference. Wrong answers before the scrub are counted. After a difference or a failure, a new cluster begins.
+
+With --layout single or one-down, no repair is possible. Each round then starts from the same directories, provokes the
+damage, and measures what stays readable and what backup --skip-damaged saves. The run passes if the undamaged regions
+serve, unless a shared structure is damaged, and if the backup lists every key that it lacks or has in an older state.
 """
 
 import time
@@ -12,7 +16,6 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import cycle, islice, product
-from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple
 
@@ -25,7 +28,8 @@ from nokv.proto.region import PeerRole
 from nokv.storage.datadir import read_condition
 from nokv.storage.engine import CorruptionError
 from nokv.testing.cluster import ClusterError, LocalCluster
-from ops.cluster_tests.damage.faults import PAGE_BYTES, PLACES, WAYS, damage_page, used_pages
+from ops.cluster_tests.damage import unrepaired
+from ops.cluster_tests.damage.faults import PLACES, WAYS, damage_page, file_of, pages_of
 from ops.cluster_tests.load import unequal_regions
 from ops.cluster_tests.program import SETTINGS, Log, Program, settings_of
 
@@ -34,6 +38,7 @@ CHANGES: Final = 60
 CHECKPOINT_S: Final = 0.3
 TIMEOUT_S: Final = 60.0
 DAMAGED_STORE: Final = 3
+THREE: Final = "three"
 EQUAL: Final = "equal and right"
 DIFFERENT: Final = "difference reported"
 
@@ -45,6 +50,7 @@ class Options(Struct, frozen=True):
     seed: int = 1
     place: str = ""
     settings: tuple[str, ...] = ()
+    layout: str = THREE
 
 
 class Damage(NamedTuple):
@@ -109,7 +115,7 @@ class Rounds:
         return EQUAL
 
     def _inflict(self, damage: Damage) -> None:
-        earlier = self._file_of(damage).read_bytes()
+        earlier = file_of(self._part, damage.place).read_bytes()
         self._write(CHANGES)
         self._place_leaders(damage)
         if damage.state == "stopped":
@@ -117,12 +123,8 @@ class Rounds:
         else:
             time.sleep(2 * CHECKPOINT_S)
             self._node.pause()  # so that the page is still in use when it is damaged
-        file = self._file_of(damage)
-        if damage.place == "log":
-            pages = list(range(-(-len(file.read_bytes().rstrip(b"\0")) // PAGE_BYTES)))
-        else:
-            pages = used_pages(file)[damage.place]
-        self.place = damage_page(file, pages, damage.way, earlier, self._random)
+        file = file_of(self._part, damage.place)
+        self.place = damage_page(file, pages_of(file, damage.place), damage.way, earlier, self._random)
         if damage.state == "running":
             self._node.resume()
             return
@@ -132,9 +134,6 @@ class Rounds:
         if not self.first:
             with suppress(nokv.NokvError):  # the node may meet the damage meanwhile
                 self._place_leaders(damage)
-
-    def _file_of(self, damage: Damage) -> Path:
-        return max((self._part / "wal").glob("wal-*")) if damage.place == "log" else self._part / "lmdb" / "data.mdb"
 
     def _place_leaders(self, damage: Damage) -> None:
         for route in self._cluster.routes():
@@ -182,10 +181,13 @@ class Rounds:
         raise ClusterError("the replicas have not returned")
 
 
-def run(options: Options, *, log: Log) -> Report:
+def run(options: Options, *, log: Log) -> Report | unrepaired.Report:
     """Run the rounds on new clusters. Raises ClusterError if one does not start."""
     random, report = Random(options.seed), Report(Counter(), Counter())
     places = [options.place] if options.place else PLACES
+    if options.layout != THREE:
+        return unrepaired.run(options.layout, places, options.damages, random, settings_of(options.settings), log)
+
     cases = [Damage(*case) for case in product(places, WAYS, ("leader", "follower"), ("stopped", "running"))]
     damages = islice(cycle(random.sample(cases, len(cases))), options.damages)
     settings = {"storage.checkpoint_ms": int(CHECKPOINT_S * 1000)}
@@ -225,5 +227,12 @@ PROGRAM: Final = Program(
     Options,
     run,
     __doc__,
-    {"place": {"choices": PLACES, "help": "damage only this"}, "settings": SETTINGS},
+    {
+        "place": {"choices": PLACES, "help": "damage only this"},
+        "layout": {
+            "choices": (THREE, *unrepaired.LAYOUTS),
+            "help": "three nodes, a single node, or three nodes of which one is down",
+        },
+        "settings": SETTINGS,
+    },
 )

@@ -101,7 +101,7 @@ def fail_reads(monkeypatch: pytest.MonkeyPatch, path: Path, page: int) -> None:
     monkeypatch.setattr(os, "pread", failing)
 
 
-def pages_of(part: Path, place: str, random: Random) -> tuple[Path, list[int]]:
+def target_of(part: Path, place: str, random: Random) -> tuple[Path, list[int]]:
     if place in TREE_PLACES or place == "meta":
         file = part / "lmdb" / "data.mdb"
         return file, [0, 1] if place == "meta" else used_pages(file)[place]
@@ -118,7 +118,7 @@ def test_each_missing_or_older_key_lies_in_a_listed_range(
         random = Random(f"{place} {way} {seed}")
         root = tmp_path / str(seed)
         (node,) = single.copy(root)
-        file, pages = pages_of(node / random.choice(["worker-00", "worker-01"]), place, random)
+        file, pages = target_of(node / random.choice(["worker-00", "worker-01"]), place, random)
         earlier = single.earlier / file.relative_to(node)
         if way == "read error":
             fail_reads(monkeypatch, file, random.choice(pages))

@@ -6,8 +6,8 @@ the most advanced replica that can read it.
 """
 
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
-from itertools import groupby, pairwise
+from collections.abc import Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 from nokv.mvcc.key_state import outcome_of
@@ -100,30 +100,29 @@ def _trusted(surveys: Sequence[Survey], control: ControlSurvey | None) -> set[St
     return trusted_stores(surveys, load_state(control.records))
 
 
-def _sources(choice: Choice, replicas: Sequence[SalvagedReplica], doubtful: KeyRanges) -> Iterator[Source]:
+def _sources(choice: Choice, replicas: Sequence[SalvagedReplica], doubtful: KeyRanges) -> list[Source]:
     """The sources of the keys of a choice. The doubtful ranges among them are added to `doubtful`."""
     whole = KeyRanges([(choice.start, choice.end)])
     candidates = [one for one in replicas if whole.overlaps((one.region.start, one.region.end))]
-    pieces = []
+    sources: list[Source] = []
     for start, end in pairwise([*_boundaries(choice, candidates), choice.end]):
-        readable = [one for one in candidates if one.region.covers(start) and start not in one.losses.missing]
-        ranked = [
-            (_is_current(one, choice) and start not in one.losses.doubtful, one.progress, -at)
-            for at, one in enumerate(readable)
-        ]
-        if not ranked:
-            pieces.append((start, end, None))
+        best, is_intact = _best_for(start, choice, candidates)
+        if best is None:
             continue
-        is_intact, _progress, at = max(ranked)
-        pieces.append((start, end, readable[-at]))
         if not is_intact:
             doubtful.add((start, end))
+        continues = bool(sources) and sources[-1].replica is best and sources[-1].end == start
+        sources.append(Source(sources.pop().start if continues else start, end, best))
+    return sources
 
-    for _identity, group in groupby(pieces, key=lambda piece: id(piece[2])):
-        joined = list(group)
-        start, _end, replica = joined[0]
-        if replica is not None:
-            yield Source(start, joined[-1][1], replica)
+
+def _best_for(key: bytes, choice: Choice, candidates: Sequence[SalvagedReplica]) -> tuple[SalvagedReplica | None, bool]:
+    """The replica from which to save a key, or None if the key is missing, and whether the key is intact there."""
+    readable = [one for one in candidates if one.region.covers(key) and key not in one.losses.missing]
+    intact = [one for one in readable if _is_current(one, choice) and key not in one.losses.doubtful]
+    if intact:
+        return intact[0], True
+    return max(readable, key=lambda one: (one.progress, key not in one.losses.doubtful), default=None), False
 
 
 def _boundaries(choice: Choice, candidates: Sequence[SalvagedReplica]) -> list[bytes]:

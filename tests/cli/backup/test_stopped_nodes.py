@@ -128,6 +128,18 @@ async def test_a_majority_gives_every_commit_and_stays_unchanged(
         assert await db.now() > stopped.last_ts
 
 
+@pytest.mark.parametrize(("stores", "code"), [((1, 2, 3), 0), ((1,), 0), ((3,), 3)])
+async def test_skipping_damage_changes_nothing_for_intact_nodes(
+    stopped: Stopped, tmp_path: Path, stores: tuple[int, ...], code: int
+) -> None:
+    data_dirs = [stopped.data_dirs[store - 1] for store in stores]
+
+    assert back_up(tmp_path / "plain", *data_dirs) == code
+    assert back_up(tmp_path / "skipping", *data_dirs, options=("--skip-damaged",)) == code
+
+    assert await restored(tmp_path / "skipping") == await restored(tmp_path / "plain")
+
+
 async def test_the_command_of_the_manual_reads_one_survivor(
     stopped: Stopped, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

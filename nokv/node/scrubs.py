@@ -59,6 +59,7 @@ class ClusterScrub:
         self._admin: Final = admin
         self._addresses: Final = addresses
         self._id: Final = secrets.randbits(63)
+        self._began_at: Final = time.monotonic()
         self._workers: Final = {store_id: [WorkerScrub(store_id, None, Stage.ASKED)] for store_id in sorted(addresses)}
         self.control: Final = {store_id: WorkerScrub(store_id, None, Stage.ASKED) for store_id in sorted(addresses)}
         """The check of the control plane's files on each node."""
@@ -115,12 +116,19 @@ class ClusterScrub:
             stage = Stage.RUNNING if self._id in scrub.running else Stage.ASKED
         return WorkerScrub(node.store_id, None, stage, steps=scrub.steps)
 
+    def _was_repaired(self, worker: WorkerStatus) -> bool:
+        """Whether damaged files were replaced during this scrub. Such damage may come and go between two polls."""
+        age_ms = worker.stats.repair_age_ms
+        return age_ms >= 0 and age_ms + worker.age_ms < 1000 * (time.monotonic() - self._began_at)
+
     def _state(self, node: NodeStatus, worker: WorkerStatus) -> WorkerScrub:
         scrub = worker.scrub
         damage = [one.cause for one in node.problems if one.kind == "damaged-data" and one.store_id == node.store_id]
         keeps_files_closed = bool(damage) and worker.state not in SERVING
         if keeps_files_closed or (scrub is not None and scrub.is_damaged):
             return WorkerScrub(node.store_id, worker.worker_id, Stage.DAMAGED, "; ".join(damage))
+        if self._was_repaired(worker):
+            return WorkerScrub(node.store_id, worker.worker_id, Stage.DAMAGED, "the damaged files were replaced")
         if scrub is not None and self._id in scrub.finished:
             return WorkerScrub(node.store_id, worker.worker_id, Stage.FINISHED, steps=scrub.steps)
         note = "" if worker.state in SERVING else f"the worker is {worker.state}"

@@ -58,7 +58,10 @@ from nokv.workers.replica.replica import Replica
 
 DECIDE_MS: Final = 500
 """Time between two decisions. Each decision examines all regions."""
-RESTORE: Final = "restore the newest backup into a new data directory: nokv-node restore"
+RESTORE: Final = (
+    "restore the newest backup into a new data directory: nokv-node restore (nokv-node backup --skip-damaged saves the "
+    "intact data of a stopped node)"
+)
 KEEP_DATA: Final = (
     "delete no data directory, and start the nodes that are down; if a majority is damaged, stop all nodes and run "
     f"nokv-node recover with all data directories that it can read, which keeps the newest data, or {RESTORE}"

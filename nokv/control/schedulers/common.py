@@ -9,6 +9,7 @@ from nokv.control.work import Work, select
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, OperationKind, RegionLoad
 from nokv.proto.vitals import FRESH_MS
+from nokv.region.membership import is_majority
 from nokv.region.spread import Spread
 from nokv.region.structures import structure_cut_by
 
@@ -124,7 +125,7 @@ def may_split(region: RegionView, view: ClusterView) -> bool:
     A learner may be permanent, so it delays these changes only briefly. The delay is longer while the learner is still
     receiving its snapshot.
     """
-    if region.differs or not can_change(region, view):
+    if region.differs or not can_change(region, view) or _needs_damaged_replica(region, view):
         return False
     if len(region.voters) == len(region.description.peers):
         return True
@@ -132,6 +133,16 @@ def may_split(region: RegionView, view: ClusterView) -> bool:
         return False
     is_copied = region.load is not None and region.load.copied_bytes > 0
     return region.members_age_ms >= (LEARNER_STAYS_MS if is_copied else LEARNER_COPIES_MS)
+
+
+def _needs_damaged_replica(region: RegionView, view: ClusterView) -> bool:
+    """Whether the majority of a region includes a damaged replica. That replica may apply no entries, so it would never
+    create its part of a split, and the new region would have no majority."""
+    stores = [view.stores[id_] for id_ in region.voters if id_ in view.stores]
+    intact = [store for store in stores if region.id not in store.repairs.damaged]
+    return len(intact) < len(stores) and not is_majority(
+        region.description, {one.id for one in intact if is_fresh(one)}
+    )
 
 
 def may_change_stores(region: RegionView, view: ClusterView, settings: ScheduleSection) -> bool:

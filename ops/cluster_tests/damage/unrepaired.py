@@ -227,9 +227,10 @@ class Rounds:
                 await asyncio.gather(*(provoke() for provoke in wave))
                 if unserved := await probes.wait_until_served(undamaged, timeout_s):
                     break
-            if not undamaged:
-                await probes.wait_for_any(intact, SERVE_S)
             readable = await probes.readable(intact, self._regions)
+            if readable != intact:  # a scrub may have found the damage only now, so that the worker restarts
+                await probes.wait_for_any(intact, timeout_s)
+                readable = await probes.readable(intact, self._regions)
         return probes, len(readable) / len(intact) if intact else None, unserved
 
 

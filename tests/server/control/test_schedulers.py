@@ -21,6 +21,7 @@ from nokv.control.schedulers.repair import ABANDONED_MS
 from nokv.control.steps import AddLearner, GiveVotes, RemovePeer, Replace, Step, TransferLeader, view_after
 from nokv.control.work import finish
 from nokv.proto.ids import PeerId, RegionId, StoreId, WorkerId
+from nokv.proto.placement.repairs import RepairNeeds
 from nokv.proto.placement.scheduling import OperationKind, OperationState
 from nokv.proto.region import Peer, PeerRole
 from nokv.proto.vitals import FRESH_MS
@@ -172,6 +173,24 @@ def test_regions_with_too_many_keys_are_split() -> None:
     settle(model, "split-by-size", "merge-small", split_keys=300_000, merge_after_s=0.0, merge_bytes=64 * MIB)
     assert max(one.keys for one in model.view().regions.values()) <= 300_000
     assert len(model.regions) == 4
+
+
+@pytest.mark.parametrize(("is_third_store_down", "regions"), [(False, 2), (True, 1)])
+def test_a_region_is_not_split_while_its_majority_needs_a_damaged_replica(
+    is_third_store_down: bool, regions: int
+) -> None:
+    model = Model(1, stores=3, regions=1, replicas=3)
+    model.bytes_total = 150 * MIB
+    (region,) = model.regions.values()
+    model.leaders[region.id] = StoreId(1)
+    needs = RepairNeeds((WorkerId(0),), {region.id: region.peer_on(StoreId(2)).id})
+    model.stores[StoreId(2)] = msgspec.structs.replace(model.stores[StoreId(2)], repairs=needs)
+    if is_third_store_down:
+        lose(model, 3)
+
+    settle(model, "split-by-size", split_bytes=96 * MIB)
+
+    assert len(model.regions) == regions
 
 
 def test_regions_without_measurements_are_not_split() -> None:

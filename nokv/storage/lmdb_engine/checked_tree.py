@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from nokv.storage.keys import ABOVE_ALL_KEYS
-from nokv.storage.lmdb_engine.pages import IN_OVERFLOW, Pages, Tree
+from nokv.storage.lmdb_engine.pages import IN_OVERFLOW, NODE, Pages, Tree
 
-KEPT_PAGES_MAX: Final = 4096
-"""Number of checked pages of each kind that a tree remembers. They take a few megabytes."""
+SCAN_PAGES_MAX: Final = 8
+"""Number of checked pages of each kind that a tree remembers for a scan, which needs only its present path."""
 
 
 class Leaf(NamedTuple):
@@ -24,21 +24,23 @@ class Leaf(NamedTuple):
     high: bytes
     first_key: bytes
     last_key: bytes
+    used_bytes: int
     long_values: dict[bytes, tuple[int, int]]
     """Key -> first page and length of its value."""
 
 
-_EMPTY_TREE: Final = Leaf(b"", ABOVE_ALL_KEYS, b"", b"", {})
+_EMPTY_TREE: Final = Leaf(b"", ABOVE_ALL_KEYS, b"", b"", 0, {})
 
 
 class CheckedTree:
     """One tree in one commit. Its pages are checked when they are first needed. The methods raise CorruptionError."""
 
-    def __init__(self, pages: Pages, tree: Tree) -> None:
+    def __init__(self, pages: Pages, tree: Tree, kept_pages_max: int = SCAN_PAGES_MAX) -> None:
         if bool(tree.depth) != bool(tree.records):
             raise pages.damage(f"a tree with {tree.depth} levels has {tree.records:,} records")
         self.pages: Final = pages
         self._tree: Final = tree
+        self._kept_pages_max: Final = kept_pages_max
         self._branches: Final[dict[tuple[int, bytes], tuple[list[bytes], list[int]]]] = {}
         self._leaves: Final[dict[tuple[int, bytes], Leaf]] = {}
         """The checked pages by their number and lower bound. A wrong reference may lead to a page twice."""
@@ -86,7 +88,7 @@ class CheckedTree:
         separators = [lowest for lowest, _child in nodes[1:]]
         self.pages.check_order(number, low, separators, high)
 
-        if len(self._branches) >= KEPT_PAGES_MAX:
+        if len(self._branches) >= self._kept_pages_max:
             self._branches.clear()
         branch = self._branches[number, low] = (separators, [child for _lowest, child in nodes])
         return branch
@@ -106,7 +108,8 @@ class CheckedTree:
         if any(first + size_bytes // pages.page_bytes > pages.last_page for first, size_bytes in long_values.values()):
             raise pages.damage(f"page {number} refers to a long value beyond the end of the file")
 
-        if len(self._leaves) >= KEPT_PAGES_MAX:
+        if len(self._leaves) >= self._kept_pages_max:
             self._leaves.clear()
-        leaf = self._leaves[number, low] = Leaf(low, high, keys[0], keys[-1], long_values)
+        used_bytes = sum([NODE.size + len(key) + len(value) for key, _flags, _bytes, value in records])
+        leaf = self._leaves[number, low] = Leaf(low, high, keys[0], keys[-1], used_bytes, long_values)
         return leaf

@@ -5,8 +5,9 @@ The classes here stand in for LMDB's transaction and cursors. Before each call, 
 touch, and raise CorruptionError instead of calling LMDB. So a refused call changes nothing.
 
 - A search may end in the next leaf, and a step back in the preceding leaf.
-- A deletion may move records between a leaf and either neighbour. So the leaves beside a damaged page lose no records,
-  and no cursor reaches that page from further away.
+- If a deletion leaves less than a quarter of a leaf, LMDB takes records from a neighbour or merges the two. So on each
+  side of a damaged page, records of half a page cannot be deleted. However the leaves are merged, the neighbour of that
+  page then has either all these records, or no record that can be deleted.
 - The main database and the list of free pages are not guarded, because no region can do without them.
 """
 
@@ -16,6 +17,9 @@ from typing import Any, Final
 from nokv.storage.keys import ABOVE_ALL_KEYS
 from nokv.storage.lmdb_engine.checked_tree import CheckedTree
 from nokv.storage.lmdb_engine.pages import TREE, Pages, Tree
+
+KEPT_PAGES_MAX: Final = 512
+"""Number of checked pages of each kind that a tree remembers. A page takes up to 20 kB."""
 
 
 class GuardedTransaction:
@@ -121,7 +125,7 @@ class _Guard:
     """The checks for one tree. They raise CorruptionError."""
 
     def __init__(self, pages: Pages, tree: Tree) -> None:
-        self._tree: Final = CheckedTree(pages, tree)
+        self._tree: Final = CheckedTree(pages, tree, KEPT_PAGES_MAX)
 
     def before_search(self, key: bytes) -> None:
         leaf = self._tree.leaf_of(key)
@@ -142,6 +146,9 @@ class _Guard:
 
     def before_deletion(self, key: bytes) -> None:
         self.before_write(key)
-        leaf = self._tree.leaf_of(key)
-        self._tree.leaf_before(leaf)
-        self._tree.leaf_after(leaf)
+        tree = self._tree
+        for neighbour_of in (tree.leaf_before, tree.leaf_after):
+            leaf = neighbour_of(tree.leaf_of(key))
+            kept_bytes = 0
+            while leaf is not None and (kept_bytes := kept_bytes + leaf.used_bytes) < tree.pages.page_bytes // 2:
+                leaf = neighbour_of(leaf)

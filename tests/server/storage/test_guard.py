@@ -1,6 +1,6 @@
 """A guarded engine refuses the calls that need a damaged page, and answers all others as a dict does."""
 
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import islice
 from pathlib import Path
 from random import Random
@@ -9,8 +9,9 @@ import pytest
 
 from nokv.storage.engine import ColumnFamily, CorruptionError
 from nokv.storage.lmdb_engine.engine import LmdbEngine
+from nokv.storage.lmdb_engine.reads import database_name
 from nokv.storage.sizes.buckets import buckets_of
-from ops.cluster_tests.damage.faults import damage_page, used_pages
+from ops.cluster_tests.damage.faults import damage_page, pages_of_records, used_pages
 
 WRITE = ColumnFamily.WRITE
 KEYS = [b"%05d" % number + b"." * 100 for number in range(4000)]
@@ -99,3 +100,32 @@ def test_a_zeroed_leaf_costs_only_its_own_records(tmp_path: Path) -> None:
 
     assert 0 < len(unreadable) <= 4096 // 160
     assert unreadable == list(range(unreadable[0], unreadable[-1] + 1))
+
+
+@pytest.mark.parametrize("seed", range(100, 120))
+def test_deletions_in_a_sparse_tree_merge_no_leaf_with_a_zeroed_page(tmp_path: Path, seed: int) -> None:
+    random = Random(seed)
+    keys = [b"%05d" % number + b"." * 20 for number in range(800)]
+    with closing(LmdbEngine(tmp_path, preallocate_bytes=1 << 20)) as engine:
+        for key in random.sample(keys, len(keys)):
+            engine.put(WRITE, key, b"v" * 50)
+        for key in random.sample(keys, 480):
+            engine.delete(WRITE, key)
+        engine.checkpoint()
+    file = tmp_path / "data.mdb"
+    records = pages_of_records(file)[database_name(WRITE)]
+    zeroed = [one for one in used_pages(file)["leaf"] if any(one in pages for _key, pages in records)][3]
+    damaged = [at for at, (_key, pages) in enumerate(records) if zeroed in pages]
+    below = [key for key, _pages in records[: damaged[0]]]
+    above = [key for key, _pages in records[damaged[-1] + 1 :]]
+    damage_page(file, [zeroed], "zeros", b"", random)
+
+    with closing(LmdbEngine(tmp_path, preallocate_bytes=1 << 20)) as engine:
+        engine.set_guarded(guarded=True)
+        for key in random.sample(above, len(above)) if seed % 2 else above:
+            with suppress(CorruptionError):
+                engine.delete(WRITE, key)
+        engine.checkpoint()
+
+        assert all(engine.get(WRITE, key) for key in below)
+        assert engine.statistics().entries < len(records) - len(above) // 2

@@ -23,6 +23,9 @@ SCRUB_FAILED: Final = EventType(
     "scrub_failed", "error", "the scrub of worker {worker} has found damage: {cause}", logger="nokv.worker"
 )
 CONTROL_FILES_INTACT: Final = EventType("control_files_intact", "info", "the files of the control plane are intact")
+CONTROL_FILES_UNCHECKED: Final = EventType(
+    "control_files_unchecked", "warning", "the files of the control plane cannot be checked now: {cause}"
+)
 CONTROL_FILES_DAMAGED: Final = EventType(
     "control_files_damaged",
     "error",

@@ -14,7 +14,7 @@ from nokv.manifest.client_handlers import ClientCall, Handler, Handlers
 from nokv.proto.frame import Kind
 from nokv.proto.replication.link import worker_address
 from nokv.proto.replication.scrub import ScrubReply, ScrubRequest, ScrubStatus
-from nokv.storage.engine import REJOIN_REMEDY, Engine, StorageError
+from nokv.storage.engine import REJOIN_REMEDY, CorruptionError, Engine, StorageError
 from nokv.storage.wal.log import Wal
 from nokv.workers.base.effects import Effects
 from nokv.workers.base.jobs import Job
@@ -68,7 +68,9 @@ class ControlScrub(Job):
         """Begin a check if it is due."""
         interval_ms = self._host.config.schedule.scrub_interval_s * 1000
         pause_ms = interval_ms if self._is_checked else min(START_DELAY_MS, interval_ms)
-        if interval_ms and self._check is None and now_ms - self._began_ms >= pause_ms:
+        if self._running:  # the requested check has failed
+            pause_ms = START_DELAY_MS
+        if pause_ms and self._check is None and now_ms - self._began_ms >= pause_ms:
             self._begin(now_ms)
 
     def _begin(self, now_ms: int) -> None:
@@ -109,10 +111,14 @@ class ControlScrub(Job):
         except StopIteration:
             self._host.journal.add(maintenance.CONTROL_FILES_INTACT)
             self._end(is_damaged=False)
-        except StorageError as error:  # a file that cannot be read is as useless as a damaged file
+        except CorruptionError as error:
             cause = str(error).removesuffix(f"; {REJOIN_REMEDY}")
             self._host.journal.add(maintenance.CONTROL_FILES_DAMAGED, cause=cause)
             self._end(is_damaged=True)
+        except StorageError as error:  # such as a lack of file handles, which says nothing about the files
+            self._host.journal.add(maintenance.CONTROL_FILES_UNCHECKED, cause=str(error))
+            self._check = None
+            self._is_checked = False
         self._pace.end_step()
         self._steps += 1
         return False

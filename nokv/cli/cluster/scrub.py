@@ -97,7 +97,7 @@ def _show(workers: list[WorkerScrub], control: list[WorkerScrub], nodes: list[No
     click.echo(table(("NODE", "WORKER", "SCRUB", "NOTE"), rows))
     for stage, text in CONTROL_STAGES.items():
         if store_ids := [str(one.store_id) for one in control if one.stage is stage]:
-            click.echo(f"files of the control plane on node {', '.join(store_ids)}: {text}")
+            click.echo(f"files of the control plane on node {', '.join(store_ids)}: {text}", err=True)
     for problem in dict.fromkeys(problem for _by, problem in scrub_problems(nodes)):
         click.echo(f"problem: {problem.cause}\n  remedy: {complete(problem.remedy)}")
 

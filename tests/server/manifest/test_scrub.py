@@ -4,6 +4,7 @@ from nokv.manifest.core import ManifestCore
 from nokv.proto.frame import Kind
 from nokv.proto.replication.scrub import ScrubRequest, ScrubStatus
 from nokv.status.scrub import CONTROL_DAMAGED, scrub_problems
+from nokv.storage.engine import StorageError
 from nokv.workers.scrub.scrubber import START_DELAY_MS
 from tests.server.manifest.cores import Cores
 
@@ -43,3 +44,15 @@ def test_the_files_are_checked_once_soon_after_the_start() -> None:
     cores.run(3000)
 
     assert events(cores.core(1)) == ["control_files_intact"]
+
+
+def test_a_check_that_fails_for_another_reason_reports_no_damage_and_is_repeated() -> None:
+    cores = Cores(1)
+    cores.leader()
+    cores.nodes[1].disk.fail_next("read", StorageError("Too many open files"))
+
+    cores.ask_store(1, Kind.SCRUB, ScrubRequest(7))
+    cores.run(START_DELAY_MS + 2000)
+
+    assert events(cores.core(1)) == ["control_files_unchecked", "control_files_intact"]
+    assert status(cores, 1).finished == (7,)

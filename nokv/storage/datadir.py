@@ -685,6 +685,8 @@ class Condition(Struct, frozen=True):
     """When damaged files were last replaced, in milliseconds since the epoch; 0 if no repair is known."""
     failed_entries: dict[int, int] = {}
     """Maps a region to the index of a log entry that has met the damage. Its replica stops before this entry."""
+    retried_entries: dict[int, int] = {}
+    """The failed entries that were tried again since the node was started, because the files had passed a check."""
     has_new_log: bool = False
     """Whether `finding` concerns only a log that the worker has replaced since."""
 

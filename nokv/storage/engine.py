@@ -65,7 +65,7 @@ class InconsistentDataError(CorruptionError):
 
 
 class LogDamageError(CorruptionError):
-    """A file of the log is damaged. Applying an entry reads no log, so this error never interrupts an entry."""
+    """A file of the log is damaged. This error never falls between two changes that an entry makes in the engine."""
 
 
 class OtherVersionError(StorageError):

@@ -13,6 +13,8 @@ transaction that all regions share. The next process must not meet the damage ag
   would after a change of the epoch.
 - Any other entry may have been acknowledged, so it is never skipped. Its replica stops before it (State.DAMAGED).
 
+While the damage is known, writes are first tried out on an overlay, so further entries seldom end a process.
+
 Any other damage that keeps ending the process is in a structure that all regions need. The files are then unusable.
 """
 
@@ -58,7 +60,7 @@ class Findings:
             run: how often the node has been started.
             save: stores a changed condition durably.
         """
-        self._condition = condition if condition.run == run else replace(condition, run=run, ends=0)
+        self._condition = condition if condition.run == run else replace(condition, run=run, ends=0, retried_entries={})
         self._save: Final = save
         self.is_damaged = bool(condition.finding)
         self.abandoned: Final = dict(condition.abandoned)
@@ -67,8 +69,9 @@ class Findings:
         """Region -> index of the entry before which its replica stops (see Condition)."""
         self._new_log_ms = 0
         """When this process has replaced its damaged log, in milliseconds since the epoch; 0 if it has not."""
-        self._is_confirmed = False
-        """Whether this process has met damage."""
+        self._is_confirmed = bool(condition.failed_entries.items() & self._condition.retried_entries.items())
+        """Whether a check cannot withdraw the finding: this process has met damage, or an entry has failed again after
+        a check. A check does not see damage in the page cache."""
         self._check: Generator[None] | None = None
 
     @classmethod
@@ -139,7 +142,7 @@ class Findings:
         self.abandoned[origin.incarnation] = origin.sequence
 
     def note_failed_entry(self, region_id: RegionId, index: LogIndex) -> None:
-        """Record that an entry has met damage, and cannot be abandoned. The process must end."""
+        """Record that an entry meets damage, and cannot be abandoned."""
         self.failed_entries[region_id] = index
 
     def note_new_log(self, wall_ms: int) -> None:
@@ -164,7 +167,8 @@ class Findings:
         except CorruptionError as error:
             self.found(error)
         except StopIteration:
-            self._store(replace(self._condition, finding="", failed_entries={}))
+            retried = self._condition.retried_entries | self.failed_entries
+            self._store(replace(self._condition, finding="", failed_entries={}, retried_entries=retried))
             self.failed_entries.clear()
             engine.set_guarded(guarded=False)
 

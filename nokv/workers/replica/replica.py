@@ -1037,7 +1037,7 @@ class Replica:
         region. A replica never applies its own removal.
         """
         assert entry.index == self.applied + 1, f"entry {entry.index} follows {self.applied}"
-        if self._findings.failed_entries and self._stops_before(entry, effects):
+        if self._findings.is_damaged and self._stops_before(entry, effects):
             return False
         if self.before_entry is not None:
             self.before_entry()
@@ -1065,13 +1065,20 @@ class Replica:
         return True
 
     def _stops_before(self, entry: Entry, effects: Effects) -> bool:
-        """Become DAMAGED if this entry has ended an earlier process."""
-        if self._findings.failed_entries.get(self.region_id) != entry.index:
+        """Become DAMAGED if this entry has ended an earlier process, or would end this one."""
+        if self._findings.failed_entries.get(self.region_id) != entry.index and not self._would_meet_damage(entry):
             return False
+        self._findings.note_failed_entry(self.region_id, entry.index)
         self._enter(_DAMAGED)
         self._refuse_waiting(self.not_leader(), effects)
         self._host.journal.add(REPLICA_DAMAGED, region=self.region_id, index=entry.index)
         return True
+
+    def _would_meet_damage(self, entry: Entry) -> bool:
+        """Try an entry out. A sole replica does not, because it can abandon its own entries instead of stopping."""
+        assert isinstance(self.machine, RegionStateMachine)
+        has_writes = entry.type is _NORMAL_ENTRY and bool(entry.data) and entry.data[0] == command.COMMANDS
+        return has_writes and len(self.region.peers) > 1 and self.machine.meets_damage(entry.data)
 
     def _apply_members(self, entry: Entry) -> bool:
         """Apply a change of members. Returns False if the entry removes this replica."""

@@ -20,6 +20,7 @@ from nokv.mvcc.gc import read_gc_state, write_gc_state
 from nokv.mvcc.key_state import newest_commit, read_lock
 from nokv.mvcc.limits import Limits
 from nokv.mvcc.lookup import Leaders, NewestValues, newest_lookup
+from nokv.mvcc.records import NO_TS
 from nokv.mvcc.scan_index.range_index import index_of
 from nokv.mvcc.sequence import free_names
 from nokv.mvcc.watch.recent_changes import RecentChanges
@@ -50,6 +51,7 @@ from nokv.proto.kv import (
     ResolveLockRequest,
     SequenceReply,
     SequenceRequest,
+    WriteRequest,
 )
 from nokv.proto.region import KEY_BYTES_MAX, Region, RegionState
 from nokv.proto.replication.command import ADMIN, COMMANDS, ORIGIN_BYTES, EntryError, Origin, commands_of, decode_origin
@@ -227,25 +229,52 @@ class RegionStateMachine:
         """Evaluate a write at `ts` without changing the engine. Returns a refusal if the write meets damage."""
         request = footprint.request
         assert not isinstance(request, ReadRequest)
-        region = self.region
-        overlay = OverlayEngine(self._engine)
         try:
             if type(request) is SequenceRequest and request.claim is not None:
-                names = free_names(self._engine, request, b"", ts, region.end, self._index)
+                names = free_names(self._engine, request, b"", ts, self.region.end, self._index)
                 request = msgspec.structs.replace(request, names=names)
-            commit_ts = Ts(ts + 1)
-            evaluate(overlay, request, commit_ts=commit_ts, region_start=region.start, region_end=region.end)
+            self._evaluate_aside([(Ts(ts + 1), request)], NO_TS)
 
             # The real write may get further than this attempt, for example after a lock has gone.
             for key in footprint.keys:
                 read_lock(self._engine, key)
                 newest_commit(self._engine, encode_key(key), LATEST)
-            for family in ColumnFamily:
-                for stored in overlay.added_keys(family):
-                    self._engine.seek_key(family, stored)
         except CorruptionError as error:
-            return self._findings.refusal(error, region)
+            return self._findings.refusal(error, self.region)
         return None
+
+    def meets_damage(self, data: bytes) -> bool:
+        """Evaluate an entry with writes without changing the engine. Returns whether it meets damage."""
+        try:
+            origin = decode_origin(data)
+            if not self._is_stale(origin) and not self.frozen:
+                writes = [(ts, WRITE_DECODERS[frame.kind].decode(frame.body)) for ts, frame in commands_of(data)]
+                self._evaluate_aside(writes, origin.ts_limit)
+        except (EntryError, KeyError, *DECODE_ERRORS):
+            return False  # `apply` refuses what is invalid
+        except CorruptionError as error:
+            self._findings.found(error)
+            return True
+        return False
+
+    def _evaluate_aside(self, writes: list[tuple[Ts, WriteRequest]], ts_limit: Ts) -> None:
+        """Evaluate writes at their commit timestamps on an overlay, and read the places of their new records. Raises
+        CorruptionError."""
+        overlay = OverlayEngine(self._engine)
+        for commit_ts, request in writes:
+            evaluate(
+                overlay,
+                request,
+                commit_ts=commit_ts,
+                ts_limit=ts_limit,
+                safe_point=self.gc_state.safe_point,
+                collected=self.gc_state.collected,
+                region_start=self.region.start,
+                region_end=self.region.end,
+            )
+        for family in ColumnFamily:
+            for stored in overlay.added_keys(family):
+                self._engine.seek_key(family, stored)
 
     def record_changes(self, recent: RecentChanges | None) -> None:
         """Record all further changes in `recent`. None stops the recording."""

@@ -8,6 +8,7 @@ from nokv.proto import errors, kv
 from nokv.proto.frame import Kind
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.region import FIRST_EPOCH
+from nokv.storage.datadir import Condition
 from nokv.storage.engine import ColumnFamily, CorruptionError
 from nokv.storage.keys import encode_key
 from nokv.storage.memory_engine import MemoryEngine
@@ -23,6 +24,7 @@ class Engine(MemoryEngine):
     """While `is_damaged` is set, the versions of the key BAD cannot be read."""
 
     is_damaged = False
+    passes_checks = False
 
     def seek(self, cf: ColumnFamily, key: bytes) -> tuple[bytes, bytes] | None:
         self._meet_damage(cf, key)
@@ -39,7 +41,7 @@ class Engine(MemoryEngine):
             raise CorruptionError("simulated damage")
 
     def check_file(self) -> Generator[None]:
-        while self.is_damaged:
+        while self.is_damaged and not self.passes_checks:
             yield
 
 
@@ -113,6 +115,30 @@ def test_a_stopped_replica_continues_when_the_file_passes_its_check() -> None:
     cluster.until(lambda: replica_on(cluster, 1).applied == replica_on(cluster, 2).applied)
     assert data_on(cluster, 1) == data_on(cluster, 2)
     assert not cluster.stores[StoreId(1)].condition.failed_entries
+
+
+def test_an_entry_that_fails_again_after_a_check_is_not_tried_a_third_time() -> None:
+    cluster = with_stopped_replica_on_store_1()
+    cluster.stores[StoreId(1)].engine.passes_checks = True
+
+    restart_after_damage(cluster, 1)
+
+    cluster.run(3000)
+    assert replica_on(cluster, 1).state is State.DAMAGED
+
+
+def test_a_follower_with_known_damage_stops_without_ending_its_process() -> None:
+    cluster = two_regions()
+    transfer_leadership(cluster, 1, 2)
+    store = cluster.stores[StoreId(1)]
+    store.engine.is_damaged = True
+    store.condition = Condition(finding="found by a scrub")
+    cluster.kill(1)
+    cluster.restart(1)
+
+    put(cluster, BAD, 1)
+
+    cluster.until(lambda: replica_on(cluster, 1).state is State.DAMAGED)
 
 
 def test_a_sole_replica_abandons_its_own_entry_and_then_refuses_such_writes() -> None:

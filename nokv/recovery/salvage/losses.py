@@ -5,7 +5,7 @@ write. So the replay skips a write that names a key whose records are incomplete
 doubtful. They keep an earlier value. No value is ever computed from incomplete records.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import groupby
 from typing import Final
@@ -42,14 +42,14 @@ class Losses:
         self.doubtful.add(bounds)
         self.incomplete.add(bounds)
 
-    def add_gaps(self, reader: Reader, gaps: Iterable[Gap], regions: Iterable[Region]) -> None:
+    def add_gaps(self, reader: Reader, gaps: Sequence[Gap], regions: Iterable[Region]) -> None:
         """Note the gaps of a worker's database, as far as they concern the worker's regions."""
         own = KeyRanges((region.start, region.end) for region in regions)
+        explained = self._explain_by_values(reader, [gap for gap in gaps if gap.family is ColumnFamily.DEFAULT], own)
         for gap in gaps:
-            if gap.family is ColumnFamily.META:
+            if gap.family is ColumnFamily.META or (gap.family is ColumnFamily.DEFAULT and explained):
                 continue
-            start = _user_key(gap.family, gap.after)
-            end = key_after(_user_key(gap.family, gap.before)) if gap.before else b""
+            start, end = _bounds_of(gap)
             for bounds in own.within((start, end)):
                 self.incomplete.add(bounds)
                 # A lost lock may belong to a committed transaction. `find_lost_values` handles lost long values.
@@ -58,6 +58,19 @@ class Losses:
             if gap.is_lost and gap.family is ColumnFamily.WRITE:
                 for bounds in own.within((_first_lost_key(reader, start), end)):
                     self.missing.add(bounds)
+
+    def _explain_by_values(self, reader: Reader, gaps: Sequence[Gap], own: KeyRanges) -> bool:
+        """Whether the gaps of DEFAULT have lost nothing but long values to which commits refer. Then only the keys of
+        these values are incomplete. Long values may be far apart, so a gap can span many intact keys."""
+        if not gaps or not gaps[0].lost_in_family:
+            return False
+        ranges = KeyRanges(bounds for gap in gaps for bounds in own.within(_bounds_of(gap)))
+        keys = [key for bounds in ranges for key in _keys_of_lost_values(reader, bounds)]
+        if len(keys) != gaps[0].lost_in_family:
+            return False
+        for key in keys:
+            self.incomplete.add(only(key))
+        return True
 
     def apply(self, machine: RegionStateMachine, origin: Origin, data: bytes) -> None:
         """Apply an entry without the writes that depend on incomplete records."""
@@ -101,6 +114,21 @@ class Losses:
             if key not in self.incomplete:
                 self.findings.append(f"the value of {encoded.hex()} written by {start_ts} is missing")
             self.missing.add(only(key))
+
+
+def _bounds_of(gap: Gap) -> Bounds:
+    end = key_after(_user_key(gap.family, gap.before)) if gap.before else b""
+    return _user_key(gap.family, gap.after), end
+
+
+def _keys_of_lost_values(reader: Reader, bounds: Bounds) -> Iterator[bytes]:
+    """The key of each commit in a range whose long value cannot be read, also of old commits."""
+    for stored, raw in reader.scan(ColumnFamily.WRITE, *encode_bounds(*bounds)):
+        commit = decode_commit(raw)
+        encoded = stored[:-TS_BYTES]
+        is_long = commit.kind is WriteKind.PUT and commit.value is None
+        if is_long and read_txn_record(reader, encoded, commit.start_ts) is None:
+            yield decode_key(encoded)
 
 
 def _user_key(family: ColumnFamily, stored: bytes) -> bytes:

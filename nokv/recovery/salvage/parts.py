@@ -67,6 +67,16 @@ class SalvagedPart:
         last = max(applied, RaftLog(self.wal, region_id).last_index())
         return group.has_known_end and group.last_possible <= last and not self._is_cut
 
+    def check_log_ends(self) -> None:
+        """Note if the log has lost its end. REQUIRES: moves are settled, because a move deletes its source's log."""
+        for region in stored_regions(self.engine):
+            if region.state.is_here:
+                group = self._log.groups[region.id]
+                applied, _term = stored_applied(self.engine, region.id)
+                if group.has_known_end and max(group.last_possible, FIRST_INDEX) < applied:
+                    self.findings.append(f"{self.path}: the log of region {region.id} ends before its applied entries")
+                    self._is_cut = True
+
     def finish_restores(self) -> None:
         """Complete interrupted installations of snapshots. If a log begins after the applied index for another reason,
         drop that log."""
@@ -91,11 +101,6 @@ class SalvagedPart:
 
         for region_id in sorted({*self._log.groups, *applied}):
             self._copy_log(region_id, applied.get(region_id, (LogIndex(0), Term(0))))
-        for region_id in stored:
-            group = self._log.groups[region_id]
-            if group.has_known_end and max(group.last_possible, FIRST_INDEX) < applied[region_id][0]:
-                self.findings.append(f"{self.path}: the log of region {region_id} ends before its applied entries")
-                self._is_cut = True
 
     def _copy_log(self, region_id: RegionId, applied: tuple[LogIndex, Term]) -> None:
         group = self._log.groups[region_id]

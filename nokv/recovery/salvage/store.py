@@ -172,11 +172,13 @@ class _Salvage:
         """Complete interrupted moves and snapshots, and note the gaps in the replicas that remain."""
         replayable = [workers[worker_id] for worker_id in node.store.workers]
         if self._manifest.has_all_states:
+            self._manifest.check_log_ends()
             self._manifest.finish_restores()
         # An older catalog could choose the outdated copy of a replica that has moved.
         if self._manifest.has_newest_states:
             settle_moves(node.store, node.identity.store_id)
         for part in replayable:
+            part.check_log_ends()
             part.finish_restores()
             for record in read_move_records(part.engine).values():
                 if record.arrived is not None:

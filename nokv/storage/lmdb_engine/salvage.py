@@ -41,6 +41,8 @@ class Gap(NamedTuple):
     before: bytes
     is_lost: bool
     """True if the gap has no readable record. Otherwise it has records, but they may be old or incomplete."""
+    lost_in_family: int = 0
+    """The number of records in all gaps of the column family together; 0 if it is unknown."""
 
 
 class _Run(NamedTuple):
@@ -207,6 +209,8 @@ class _Commit:
         leaves = sorted(self._leaves_in_file(cf, without=foreign))
         if _count(leaves) == tree.records and all(left.last < right.first for left, right in pairwise(leaves)):
             return leaves, []
+        if all(gap.is_lost for gap in gaps):
+            gaps = [gap._replace(lost_in_family=max(tree.records - _count(runs), 0)) for gap in gaps]
         return runs, gaps
 
     def _walk(self, cf: ColumnFamily, number: int, height: int, low: bytes, high: bytes) -> Iterator[_Run | None]:

@@ -242,6 +242,20 @@ def test_a_write_that_names_an_unreadable_key_is_not_replayed(small: Nodes, tmp_
     assert list(saved.doubtful) == [(b"k0600", b"k0600\0")]
 
 
+def test_a_damaged_long_value_costs_no_later_write_of_another_key(tmp_path: Path) -> None:
+    with Nodes(tmp_path) as nodes:
+        nodes.write({KEYS[5]: b"x" * 50_000, KEYS[6]: b"old"})
+        nodes.checkpoint()
+        nodes.write({KEYS[6]: b"new"})
+    file = nodes.paths[0] / DATA
+    zero(file, used_pages(file)["overflow"][1])
+
+    saved = salvage(nodes.paths, tmp_path / "backup")
+
+    assert saved.pairs == {KEYS[6]: b"new"}
+    assert (list(saved.missing), list(saved.doubtful)) == ([(KEYS[5], KEYS[5] + b"\0")], [])
+
+
 def test_a_lock_whose_primary_is_unreadable_is_listed(small: Nodes, tmp_path: Path) -> None:
     with small:
         small.leave_locks(b"k0300", b"k1500", commit_primary=True)

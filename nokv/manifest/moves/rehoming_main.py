@@ -24,7 +24,7 @@ from nokv.mvcc.scan_index.range_index import index_of
 from nokv.proto.ids import ClusterId, StoreId, WorkerId
 from nokv.runtime import exit_codes, process
 from nokv.runtime.fault_sites import site
-from nokv.storage.datadir import GONE, DataDirRefusedError, DirectoryKind, worker_directory
+from nokv.storage.datadir import GONE, DataDirRefusedError, DirectoryKind, read_condition, worker_directory
 from nokv.storage.disk import raise_os_error, sync_directory
 from nokv.storage.engine import CorruptionError, OtherVersionError, StorageError
 from nokv.workers.process_setup import Opened, open_part
@@ -99,6 +99,7 @@ class _Parts:
         is_new = worker_id >= self._identity.workers
         opened = open_part(self._config, worker_directory(worker_id), DirectoryKind.WORKER, make=is_new)
         opened.directory.claim(self._identity.cluster_id, self._identity.store_id)
+        opened.engine.set_guarded(guarded=bool(read_condition(opened.directory.path).finding))
         # Open the garbage map (with the sizes) and the range index before the first write, so that the moves update
         # them.
         garbage_map_of(opened.engine)

@@ -20,7 +20,7 @@ from nokv.manifest.catalog import read_offline
 from nokv.manifest.moves.placement import Progress, needs_rehoming
 from nokv.node.supervision.children import before_exec, module_command
 from nokv.runtime import clocks
-from nokv.runtime.exit_codes import EXIT_INTERRUPTED, EXIT_UNEXPECTED
+from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_INTERRUPTED, EXIT_UNEXPECTED
 from nokv.runtime.process import ProcessRefused
 from nokv.storage.datadir import ENDING_S, DataDir, DirectoryKind
 from nokv.storage.lmdb_engine.engine import DATA_FILE
@@ -113,6 +113,8 @@ def run(
         ) from None
     if code:
         reason = f"regions could not be moved to {config.node.workers} workers; the next start continues the move"
+        if code == EXIT_DATA_DIR:
+            reason += f"; damaged data cannot be moved, so after damage start with --workers {before}"
         # A negative code means that a signal has killed the process. Report EXIT_UNEXPECTED for it, so that a service
         # manager starts the node again.
         raise ProcessRefused(reason, code if code > 0 else EXIT_UNEXPECTED)

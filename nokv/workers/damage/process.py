@@ -43,7 +43,8 @@ def with_repair_hint(finding: str) -> str:
 
     The cluster may repair the worker by itself, so the manual remedy may be unnecessary.
     """
-    return finding.replace(REJOIN_REMEDY, f"unless nokv-node status shows a repair, {REJOIN_REMEDY}")
+    single = "a single node needs a backup, and nokv-node backup --data-dir --skip-damaged saves its intact data"
+    return finding.replace(REJOIN_REMEDY, f"unless nokv-node status shows a repair, {REJOIN_REMEDY}; {single}")
 
 
 def settle_damage(config: NodeConfig, worker_id: WorkerId, part: Path) -> Action | None:

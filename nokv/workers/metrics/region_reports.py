@@ -18,11 +18,12 @@ from typing import Final
 from nokv.control.resync_backoff import ResyncBackoff
 from nokv.proto.control import RegionStatus
 from nokv.proto.ids import Incarnation, RegionId, WorkerId
+from nokv.proto.raft import NO_PEER
 from nokv.proto.region import Region
 from nokv.raft import Role
 from nokv.workers.base.change_tracker import Change
 from nokv.workers.replica.replica import Replica
-from nokv.workers.replica.states import Activity
+from nokv.workers.replica.states import Activity, State
 from nokv.workers.replica_host import ReplicaHost
 
 TOMBSTONES_MAX: Final = 1024
@@ -113,7 +114,7 @@ def status_of(replica: Replica, worker_id: WorkerId) -> RegionStatus:
     """The description of one replica, for the manifest, status commands and tools.
 
     A leader is reported as leader only after it has applied an entry of its term. By then, a quorum knows the
-    membership that the leader reports.
+    membership that the leader reports. A DAMAGED leader serves nothing, so it reports that the region has no leader.
     """
     role = replica.node.basic_status().role
     return RegionStatus(
@@ -121,7 +122,7 @@ def status_of(replica: Replica, worker_id: WorkerId) -> RegionStatus:
         peer_id=replica.peer_id,
         worker_id=worker_id,
         role=(Role.CANDIDATE if role is Role.LEADER and not replica.serves_reads else role).name.lower(),
-        leader_peer=replica.leader,
+        leader_peer=NO_PEER if replica.leads and replica.state is State.DAMAGED else replica.leader,
         term=replica.term,
         commit=replica.commit,
         applied=replica.applied,

@@ -1070,6 +1070,7 @@ class Replica:
             return False
         self._findings.note_failed_entry(self.region_id, entry.index)
         self._enter(_DAMAGED)
+        self.note_status_change()
         self._refuse_waiting(self.not_leader(), effects)
         self._host.journal.add(REPLICA_DAMAGED, region=self.region_id, index=entry.index)
         return True

@@ -6,12 +6,13 @@ import pytest
 
 from nokv.proto import errors, kv
 from nokv.proto.frame import Kind
-from nokv.proto.ids import RegionId, StoreId
+from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.region import FIRST_EPOCH
 from nokv.storage.datadir import Condition
 from nokv.storage.engine import ColumnFamily, CorruptionError
 from nokv.storage.keys import encode_key
 from nokv.storage.memory_engine import MemoryEngine
+from nokv.workers.metrics.region_reports import status_of
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.states import State
 from tests.server.workers.cluster import Cluster, region
@@ -166,3 +167,4 @@ def test_a_sole_replica_stops_before_an_acknowledged_entry_and_the_other_region_
     put(cluster, b"z", 2)
     assert isinstance(cluster.answer(cluster.get(1, b"a")).detail, errors.ServerFault)
     assert not cluster.stores[StoreId(1)].condition.abandoned
+    assert not status_of(replica_on(cluster, 1), WorkerId(0)).leader_peer

@@ -23,9 +23,9 @@ also ends when Raft accepts a snapshot, or when the next entry must wait.
 - RESTORING: Raft has accepted a snapshot, which replaces the data and the unapplied entries (snapshots/receiver.py).
 - REMOVED: the next entry removes this replica from its region. The replica never applies this entry, but it still
   votes, and transfers its leadership (region_changes/replica_removal.py).
-- DAMAGED: the next entry needs damaged data (damage/findings.py). The replica still
-  logs entries and votes, so its region keeps its majority. If its log is the longest, it wins an election and transfers
-  the leadership. Raft does not let it campaign once it has left a change of members unapplied.
+- DAMAGED: the next entry needs damaged data (damage/findings.py). The replica still logs entries and votes, so its
+  region keeps its majority. If its log is the longest, it wins an election and transfers the leadership. Raft does not
+  let it campaign once it has left a change of members unapplied.
 - STOPPED: the replica has moved to another worker, was removed, or its region was merged into another one.
 
 `Activity` says whether a replica gets ticks. A replica in any state passes through these activities, but one that

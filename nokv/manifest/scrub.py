@@ -14,7 +14,7 @@ from nokv.manifest.client_handlers import ClientCall, Handler, Handlers
 from nokv.proto.frame import Kind
 from nokv.proto.replication.link import worker_address
 from nokv.proto.replication.scrub import ScrubReply, ScrubRequest, ScrubStatus
-from nokv.storage.engine import REJOIN_REMEDY, CorruptionError, Engine, StorageError
+from nokv.storage.engine import CorruptionError, Engine, StorageError, without_remedy
 from nokv.storage.wal.log import Wal
 from nokv.workers.base.effects import Effects
 from nokv.workers.base.jobs import Job
@@ -112,8 +112,7 @@ class ControlScrub(Job):
             self._host.journal.add(maintenance.CONTROL_FILES_INTACT)
             self._end(is_damaged=False)
         except CorruptionError as error:
-            cause = str(error).removesuffix(f"; {REJOIN_REMEDY}")
-            self._host.journal.add(maintenance.CONTROL_FILES_DAMAGED, cause=cause)
+            self._host.journal.add(maintenance.CONTROL_FILES_DAMAGED, cause=without_remedy(error))
             self._end(is_damaged=True)
         except StorageError as error:  # such as a lack of file handles, which says nothing about the files
             self._host.journal.add(maintenance.CONTROL_FILES_UNCHECKED, cause=str(error))

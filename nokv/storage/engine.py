@@ -87,6 +87,11 @@ votes and entries. If it started empty with its old id, it could help to elect a
 writes."""
 
 
+def without_remedy(error: StorageError) -> str:
+    """The text of an error without REJOIN_REMEDY, for a report that names another remedy."""
+    return str(error).removesuffix(f"; {REJOIN_REMEDY}")
+
+
 class OutOfSpaceError(StorageError):
     """The disk or the quota is full. The refused write had no effect and may be repeated later."""
 

@@ -28,7 +28,7 @@ from nokv.storage.engine import (
     OutOfSpaceError,
     StorageError,
 )
-from nokv.storage.wal.segments import without_remedy
+from nokv.storage.wal.segments import describe_damage
 from nokv.workers.admission import mvcc_limits
 from nokv.workers.compaction.turn import Turn
 from nokv.workers.compactor import Compactor
@@ -134,7 +134,7 @@ def _serve(config: NodeConfig, worker_id: WorkerId, findings: Findings) -> None:
         loop.run()
     except LogDamageError as error:
         if core.assigned and loop.replace_damaged_log():
-            raise LogDamageError(f"{without_remedy(error)}; the worker has written a new log") from error
+            raise LogDamageError(f"{describe_damage(error)}; the worker has written a new log") from error
         raise
     if core.offers_files:
         offer_files(config, worker_id, opened.directory)

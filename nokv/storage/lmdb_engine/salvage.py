@@ -17,7 +17,7 @@ from itertools import groupby, pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from nokv.storage.engine import REJOIN_REMEDY, ColumnFamily, CorruptionError, StorageError
+from nokv.storage.engine import ColumnFamily, CorruptionError, StorageError, without_remedy
 from nokv.storage.keys import ABOVE_ALL_KEYS
 from nokv.storage.lmdb_engine.engine import DATA_FILE
 from nokv.storage.lmdb_engine.file_check import MAGIC
@@ -94,7 +94,7 @@ class SalvageReader:
             head = head_to_restore(directory, self._path)
             is_newest_durable = True
         except StorageError as error:
-            self.findings.append(_without_remedy(error))
+            self.findings.append(without_remedy(error))
             head = b""
             is_newest_durable = False
 
@@ -117,7 +117,7 @@ class SalvageReader:
             try:
                 commit = _Commit(self._pages, meta, self.findings)
             except CorruptionError as error:
-                self.findings.append(_without_remedy(error))
+                self.findings.append(without_remedy(error))
                 continue
             if not commit.read(ColumnFamily.META)[1]:
                 return commit
@@ -274,7 +274,7 @@ class _Commit:
                     yield _run_of(leaf, number, range(len(leaf)))
 
     def _note(self, error: CorruptionError) -> None:
-        self._findings.append(_without_remedy(error))
+        self._findings.append(without_remedy(error))
 
 
 def _between_runs(found: Sequence[_Run | None]) -> Iterator[tuple[bytes, bytes]]:
@@ -323,7 +323,3 @@ def _read_or_zeros(fd: int, offset: int, size_bytes: int) -> bytes:
         return os.pread(fd, size_bytes, offset).ljust(size_bytes, b"\0")
     except OSError:
         return bytes(size_bytes)
-
-
-def _without_remedy(error: StorageError) -> str:
-    return str(error).removesuffix(f"; {REJOIN_REMEDY}")

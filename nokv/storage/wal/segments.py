@@ -38,7 +38,7 @@ from google_crc32c import extend
 
 from nokv.proto.ids import RegionId
 from nokv.storage.disk import SECTOR_BYTES
-from nokv.storage.engine import REJOIN_REMEDY, LogDamageError, OtherVersionError
+from nokv.storage.engine import REJOIN_REMEDY, LogDamageError, OtherVersionError, without_remedy
 from nokv.storage.wal.records import (
     HEAD_BYTES,
     RECORD_OVERHEAD_BYTES,
@@ -65,7 +65,8 @@ _SYNCED_START: Final = encode_record(RecordKind.SYNCED, RegionId(0), 0, b"")[:13
 
 assert _HEADER.size + 4 == SEGMENT_HEADER_BYTES
 
-REMEDY: Final = f"acknowledged writes may be lost: do not edit the file; {REJOIN_REMEDY}"
+_WARNING: Final = "acknowledged writes may be lost: do not edit the file"
+REMEDY: Final = f"{_WARNING}; {REJOIN_REMEDY}"
 
 
 @lru_cache(maxsize=16)  # each write and sync of the log needs the name
@@ -93,9 +94,9 @@ def damage(segment: int, offset: int, what: str) -> LogDamageError:
     return LogDamageError(f"log segment {segment_name(segment)} offset {offset}: {what}; {REMEDY}")
 
 
-def without_remedy(error: LogDamageError) -> str:
-    """The position and the fault of damage that needs no remedy any more."""
-    return str(error).removesuffix(f"; {REMEDY}").removesuffix(f"; {REJOIN_REMEDY}")
+def describe_damage(error: LogDamageError) -> str:
+    """The position and the fault, without the warning and the remedy, which a replaced log does not need."""
+    return without_remedy(error).removesuffix(f"; {_WARNING}")
 
 
 class SegmentScan:

@@ -26,7 +26,7 @@ from nokv.proto.replication.scrub import (
     ScrubMessage,
     ScrubStatus,
 )
-from nokv.storage.engine import REJOIN_REMEDY, ColumnFamily, CorruptionError, Engine, decode_stored
+from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, decode_stored, without_remedy
 from nokv.storage.keys import SCRUB_KEY
 from nokv.storage.wal.log import Wal
 from nokv.workers.base.change_tracker import Change
@@ -320,9 +320,7 @@ class Scrubber(Job):
                 self._check_next(self._scrub)
         except CorruptionError as error:
             self._end()
-            self._host.journal.add(
-                maintenance.SCRUB_FAILED, worker=self._worker_id, cause=str(error).removesuffix(f"; {REJOIN_REMEDY}")
-            )
+            self._host.journal.add(maintenance.SCRUB_FAILED, worker=self._worker_id, cause=without_remedy(error))
             self._damage_found(error)
         return False
 

@@ -5,8 +5,8 @@ process opens the files only if no repair is possible. Then requests that meet t
 work that reads or deletes whole ranges is off. If the damage is in the log, the process first writes a new log
 (`Loop.replace_damaged_log`).
 
-An entry that meets damage always ends the process without a checkpoint, because a part of the entry may be in the
-transaction that all regions share. The next process must not meet the damage again:
+A failed apply always ends the process without a checkpoint, because a part of the entry may be in the transaction
+that all regions share. The next process must not meet the damage again:
 
 - If this process has proposed the entry for a region without other replicas, nobody has seen the effects of this entry
   or of later entries. So their writes are *abandoned*: the next process refuses them when it replays the log, as it

@@ -266,6 +266,7 @@ class _Typed(Generic[T]):
         self.strict: Final = strict
         self.keeps_order: Final = kind in (date, UUID)  # these become texts of a fixed width, which sort correctly
         self._encode_untyped: Callable[[object], bytes] = encoding.Encoder().encode
+        self._encoding = encoding
         self._round_trip: Callable[[T], tuple[bytes, T]]
         self._decode: Callable[[bytes], T]
         self._exact: Convert | None
@@ -340,7 +341,12 @@ class _Typed(Generic[T]):
 
     def _checked(self, form: Callable[[T], bytes], value: T) -> tuple[bytes, T]:
         try:
-            data = form(value)
+            try:
+                data = form(value)
+            except TypeError as error:
+                if form is not self._encode_untyped:
+                    raise
+                data = self._encoding.encode(value, enc_hook=partial(_plain_text, error))
         except _FAILURES as error:
             raise CodecError(f"{place(self._unencodable(value))} cannot be encoded: {error}") from error
         try:
@@ -375,6 +381,13 @@ class _Typed(Generic[T]):
 
 _NOT_FINITE: Final = "stores NaN or infinity as null, which is read as None"
 _MERGED_KEYS: Final = 'stores a dict with keys such as 1 and "1", of which only the last one is read'
+
+
+def _plain_text(refusal: TypeError, value: Any) -> str:
+    """Convert a subclass of str, such as a rendered template of Django. msgspec has refused a value with `refusal`."""
+    if not issubclass(type(value), str):
+        raise refusal
+    return str.__str__(value)
 
 
 def _has_duplicate_keys(data: bytes) -> bool:

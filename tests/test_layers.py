@@ -157,7 +157,7 @@ ORDER: dict[str, str] = {
         transactional tail
     """,
     "recipes": """
-        errors queue_layout arguments local_copy leases jobs _async _sync
+        errors queue_layout arguments local_copy leases jobs _async _sync prometheus
     """,
     "workers": """
         base environment process_setup transport fairness damage worker_state state replica waiting timestamps snapshots

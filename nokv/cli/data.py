@@ -31,6 +31,7 @@ from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE
 if TYPE_CHECKING:
     from nokv import Client
     from nokv.client.limits import ReadModeName
+    from nokv.recipes.jobs.states import JobState
 
 FROM_STDIN = "-"
 DOUBTED_TTL_S = 10 * 365 * 86_400
@@ -43,16 +44,21 @@ def data() -> None:
     """Read and write keys of a NoKV cluster."""
 
 
-def _reaching(command: Command) -> Command:
+def _connecting(command: Command) -> Command:
     """Options of every command."""
     options = (
         click.option("--url", help=f"{NODES}  [default: $NOKV_URL, else the local node]"),
         click.option("--timeout", type=timeout_type(5), help="Longest time to wait.  [default: the URL's, else 5]"),
-        click.option("--json", "as_json", is_flag=True, help="Print JSON, one object on each line."),
     )
     for option in reversed(options):
         command = option(command)
     return command
+
+
+def _reaching(command: Command) -> Command:
+    """Options of every command whose output has no fixed format."""
+    as_json = click.option("--json", "as_json", is_flag=True, help="Print JSON, one object on each line.")
+    return _connecting(as_json(command))
 
 
 def _common(command: Command) -> Command:
@@ -422,18 +428,54 @@ def drop_table(name: str, index: str | None, yes: bool, url: str | None, timeout
 
 @data.group()
 def queue() -> None:
-    """Show the queues of programs, cancel jobs and schedules, and requeue dead jobs."""
+    """Show the jobs of queues with their errors, run them again, and cancel them."""
 
 
 @queue.command("show")
 @click.argument("prefix")
+@click.option("--limit", type=click.IntRange(min=1), help="Count at most this many due, delayed and dead jobs each.")
 @_reaching
-def show_queue(prefix: str, url: str | None, timeout: float | None, as_json: bool) -> None:
-    """Print the numbers of ready, running, delayed and dead jobs, and the oldest job that is due."""
+def show_queue(prefix: str, limit: int | None, url: str | None, timeout: float | None, as_json: bool) -> None:
+    """Print the numbers of ready, running, delayed, retrying and dead jobs, and the oldest job that is due."""
     from nokv.cli import queue_reports
 
     with _client(url, timeout) as db, db.snapshot() as snapshot:
-        queue_reports.print_queue(snapshot, key_from_argument(prefix, as_hex=False), as_json=as_json)
+        queue_reports.print_queue(snapshot, key_from_argument(prefix, as_hex=False), limit, as_json=as_json)
+
+
+@queue.command("list")
+@click.argument("prefix")
+@click.option(
+    "--state",
+    type=click.Choice(["ready", "running", "delayed", "retrying", "dead"]),
+    help="Only jobs in this state. Retrying jobs are delayed, too.",
+)
+@click.option("--limit", type=click.IntRange(min=1), help="Largest number of jobs.")
+@_reaching
+def list_jobs(
+    prefix: str, state: "JobState | None", limit: int | None, url: str | None, timeout: float | None, as_json: bool
+) -> None:
+    """Print the jobs with their attempts and last errors, in the order of the queue."""
+    from nokv.cli import queue_reports
+
+    with _client(url, timeout) as db:
+        queue_reports.print_jobs(db, key_from_argument(prefix, as_hex=False), state, limit, as_json=as_json)
+
+
+@queue.command()
+@click.argument("prefix")
+@click.argument("ids", nargs=-1, metavar="[ID]...")
+@click.option("--all", "every", is_flag=True, help="All jobs that wait for a retry, as without an ID.")
+@_reaching
+def retry(prefix: str, ids: tuple[str, ...], every: bool, url: str | None, timeout: float | None, as_json: bool) -> int:
+    """Make jobs that wait for a retry due now; exit code 3 if an ID does not wait for a retry."""
+    from nokv.cli import queue_reports
+
+    if every and ids:
+        raise click.UsageError("give either the ids of jobs or --all")
+    with _client(url, timeout) as db:
+        is_complete = queue_reports.print_retry(db, key_from_argument(prefix, as_hex=False), ids, as_json=as_json)
+    return EXIT_FINE if is_complete else EXIT_DEGRADED
 
 
 @queue.command()
@@ -464,6 +506,51 @@ def requeue(
     with _client(url, timeout) as db:
         is_complete = queue_reports.print_requeue(db, key_from_argument(prefix, as_hex=False), ids, as_json=as_json)
     return EXIT_FINE if is_complete else EXIT_DEGRADED
+
+
+@queue.command()
+@click.argument("prefix")
+@click.argument("ids", nargs=-1, metavar="[ID]...")
+@click.option("--all", "every", is_flag=True, help="All dead jobs.")
+@_reaching
+def discard(
+    prefix: str, ids: tuple[str, ...], every: bool, url: str | None, timeout: float | None, as_json: bool
+) -> int:
+    """Delete dead jobs; exit code 3 if an ID is not a dead job."""
+    from nokv.cli import queue_reports
+
+    if every == bool(ids):
+        raise click.UsageError("give either the ids of dead jobs or --all")
+    with _client(url, timeout) as db:
+        is_complete = queue_reports.print_discard(db, key_from_argument(prefix, as_hex=False), ids, as_json=as_json)
+    return EXIT_FINE if is_complete else EXIT_DEGRADED
+
+
+@queue.command("metrics")
+@click.argument("prefixes", nargs=-1, required=True, metavar="PREFIX...")
+@click.option("--metrics-addr", metavar="HOST:PORT", help="Serve /metrics here until the process is stopped.")
+@click.option(
+    "--limit",
+    type=click.IntRange(min=1),
+    default=10_000,
+    show_default=True,
+    help="Count at most this many due, delayed and dead jobs each.",
+)
+@_connecting
+def queue_metrics(
+    prefixes: tuple[str, ...], metrics_addr: str | None, limit: int, url: str | None, timeout: float | None
+) -> None:
+    """Print the metrics of queues for Prometheus, or serve them."""
+    from nokv.cli import queue_reports
+
+    address = None
+    if metrics_addr is not None:
+        host, _, port = metrics_addr.rpartition(":")
+        if not host or not port.isdecimal() or not 0 < int(port) < 1 << 16:
+            raise click.UsageError(f"--metrics-addr is {metrics_addr!r:.80}: give HOST:PORT, such as 127.0.0.1:6391")
+        address = host.strip("[]"), int(port)
+    with _client(url, timeout) as db:
+        queue_reports.print_metrics(db, [key_from_argument(one, as_hex=False) for one in prefixes], limit, address)
 
 
 @queue.command("keys")

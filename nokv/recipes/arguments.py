@@ -1,16 +1,16 @@
 """Checks the arguments of recipes before anything is sent."""
 
 import math
-from datetime import UTC, datetime, timedelta
-from typing import Final, Protocol, TypeVar
+from collections.abc import Iterable
+from datetime import datetime, timedelta
+from typing import Final, Protocol, TypeVar, cast
 
 from nokv.client.errors import UsageError
 from nokv.client.limits import VALUE_TTL_MS_MAX, checked_seconds
-from nokv.recipes.queue_layout import NOW, Due
+from nokv.recipes.queue_layout import EPOCH, NOW, Due
 
 NAME_CHARACTERS_MAX: Final = 1000
 """The longest key of a job or name of a schedule. The limit exists because workers read many names in one request."""
-_EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 CLASS_HINT: Final = "with asyncio, use the classes that begin with Async, and otherwise none of them"
 WORK_HINT: Final = "use work() with a Queue and a plain function, or async_work() with an AsyncQueue and `async def`"
@@ -41,6 +41,18 @@ def checked_kind(name: str, given: T, expected: type[T], *, hint: str = CLASS_HI
     return given
 
 
+def checked_queues(queues: T | Iterable[T], expected: type[T], *, hint: str) -> list[T]:
+    """Check an argument that is one queue or several. Raises TypeError or UsageError."""
+    # Recognise a single queue by its method `get_many`. A blocking queue is iterable like a list of queues, but
+    # iterating over it would claim its jobs.
+    is_single = hasattr(queues, "get_many") or not isinstance(queues, Iterable) or isinstance(queues, str | bytes)
+    given = cast("Iterable[T]", [queues] if is_single else queues)
+    checked = [checked_kind("each queue", queue, expected, hint=hint) for queue in given]
+    if not checked:
+        raise UsageError("the list of queues is empty: give at least one queue")
+    return checked
+
+
 def checked_delay(name: str, seconds: float) -> float:
     """Check a time for which a job waits. Raises TypeError or UsageError."""
     if not checked_seconds(name, seconds) >= 0:
@@ -48,6 +60,13 @@ def checked_delay(name: str, seconds: float) -> float:
     if seconds * 1000 > VALUE_TTL_MS_MAX:
         raise UsageError(f"{name} must be at most {VALUE_TTL_MS_MAX // 1000} seconds (34 years), not {seconds!r}")
     return seconds
+
+
+def checked_limit(limit: int | None) -> int | None:
+    """Check the most jobs that a call reads. Raises UsageError."""
+    if limit is not None and (not isinstance(limit, int) or isinstance(limit, bool) or limit < 1):
+        raise UsageError(f"limit must be an int above 0, not {limit!r:.80}; None means no limit")
+    return limit
 
 
 def checked_due(delay: float, at: datetime | None) -> Due:
@@ -62,7 +81,7 @@ def checked_due(delay: float, at: datetime | None) -> Due:
         raise TypeError(f"at must be a datetime with a zone, not {type(at).__name__}; delay takes seconds")
     if at.utcoffset() is None:
         raise UsageError(f"at={at.isoformat()} has no time zone: use for example datetime.now(UTC)")
-    return Due(at_ms=max(0, math.ceil((at - _EPOCH) / timedelta(milliseconds=1))))
+    return Due(at_ms=max(0, math.ceil((at - EPOCH) / timedelta(milliseconds=1))))
 
 
 def checked_text(name: str, text: str) -> str:

@@ -64,11 +64,19 @@ def error_text(error: BaseException) -> str:
     return type(error).__name__
 
 
-def decoded(decode: Callable[..., V], *stored: bytes) -> V:
-    """Call a decoder. Raises ValueError also for a codec of the program that raises other errors, as pickle does."""
+def call_program(function: Callable[..., V], *arguments: object) -> V:
+    """Call a function of the program, such as a decoder. Raises ValueError also for other errors of the function."""
     try:
-        return decode(*stored)
+        return function(*arguments)
     except Exception as error:
         if isinstance(error, ValueError):
             raise
         raise ValueError(error_text(error)) from error
+
+
+def decoded_or_none(decode: Callable[[bytes], V], stored: bytes) -> V | None:
+    """Call a decoder. Returns None if it fails."""
+    try:
+        return call_program(decode, stored)
+    except ValueError:
+        return None

@@ -12,18 +12,23 @@
     intake:label:SUFFIX  the `Label` of a job with a key. SUFFIX is the end of its ID
     intake:label:ffHASH  the `Label` of a schedule, which names its next job
     intake:when:ID       empty. These keys list the labels in the order of their jobs
+    intake:moved:ID      the `History` of a job that has moved
+    intake:past:ID       the `History` of a dead job, unless its ID tells the same
 
 A job that is tried again gets a new ID, which moves it to the end of the queue. The part after the timestamp stays,
-and programs know it as the `id` of the job.
+and programs know it as the `id` of the job. The new timestamp ends with the digit MOVED, so a worker knows without a
+request which jobs may have a history. Workers up to 0.7 move a job without this digit, and leave its history behind.
 
 The suffix of a job with a label begins with KEYED or SCHEDULED and a hash of the name. So one short scan finds the jobs
-of a name, and a worker can remove a label without reading it. Labels use the prefix `intake:` because nodes of all
-versions recognise it as a part of a queue, and keep it in the region of the claims.
+of a name, and a worker can remove a label without reading it. Labels and histories use the prefix `intake:` because
+nodes of all versions recognise it as a part of a queue, and keep it in the region of the claims.
 """
 
+import logging
 import math
 import os
-from datetime import datetime
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from itertools import count
 from time import time
@@ -32,7 +37,9 @@ from zlib import crc32
 
 from msgspec import Struct, msgpack
 
+from nokv.client.limits import VALUE_TTL_MS_MAX
 from nokv.proto.ids import Ts, physical_ms, ts_of
+from nokv.recipes.errors import call_program
 
 ATTEMPT: Final = b":attempt"
 DELAYED: Final = b"delayed"
@@ -41,6 +48,10 @@ KEYED: Final = b"fe"
 SCHEDULED: Final = b"ff"
 KIND: Final = slice(TS_DIGITS, TS_DIGITS + 2)
 """The part of an ID that may be KEYED or SCHEDULED. A job with such an ID may still have no label."""
+MOVED: Final = b"e"
+MARK: Final = slice(TS_DIGITS - 1, TS_DIGITS)
+"""The digit of an ID that may be MOVED. It is the position of the timestamp in its step (`proto.ids.TS_STEP`), so it
+does not change when the job is due. A new job has this digit very rarely, and then costs a needless read."""
 HASH_DIGITS: Final = 7
 """The length of the hash of a job's key. A collision only makes a scan longer, because each label also stores the whole
 key."""
@@ -49,9 +60,13 @@ SCHEDULE_DIGITS: Final = 16
 SUFFIX_DIGITS: Final = 24
 BACKOFF_S_MAX: Final = 600.0
 """The pause before a retry doubles up to this limit."""
+ERROR_CHARACTERS_MAX: Final = 1000
+"""The longest error text that is stored with a job."""
+EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 V = TypeVar("V")
 
+_log: Final = logging.getLogger("nokv.recipes")
 _numbers: Final = count()
 """The counter of `new_suffix`.
 
@@ -63,6 +78,7 @@ class QueueKeys:
     """The prefixes of the keys of one queue."""
 
     def __init__(self, prefix: bytes) -> None:
+        self.prefix = prefix
         self.jobs = prefix + b"job:"
         self.claims = prefix + b"claim:"
         self.markers = prefix + b"held:"
@@ -71,6 +87,8 @@ class QueueKeys:
         self.tickets = prefix + b"idle-worker:"
         self.labels = prefix + b"intake:label:"
         self.label_times = prefix + b"intake:when:"
+        self.histories = prefix + b"intake:moved:"
+        self.dead_histories = prefix + b"intake:past:"
         self._receipts = prefix + b"intake:"
 
     def new_receipt(self, beside: bytes = b"") -> bytes:
@@ -82,6 +100,11 @@ class QueueKeys:
         """
         prefix = self.claims + beside + b":" if beside else self._receipts
         return b"%s%011x%s" % (prefix, int(time() * 1000), os.urandom(10).hex().encode())
+
+    @staticmethod
+    def unused_key(prefix: bytes) -> bytes:
+        """A key with this prefix that never has a value."""
+        return prefix + b"~" + os.urandom(8).hex().encode()
 
     def attempts(self, job_id: bytes) -> bytes:
         """The key that counts the attempts of a job."""
@@ -99,6 +122,22 @@ class QueueKeys:
     def scheduled_suffix(self, name: str, time_ms: int) -> bytes:
         """The suffix of the job for one time of a schedule. It differs between queues that use the same name."""
         return b"%s%08x" % (_schedule_prefix(name), (time_ms // 1000 + crc32(self.jobs)) & 0xFFFFFFFF)
+
+    def implied_history(
+        self, job_id: bytes, attempts: int, label: "Label | None" = None, *, was_moved: bool = False
+    ) -> "History":
+        """The history of a job that has none stored, and has used `attempts`.
+
+        The ID has the first due time unless the job has moved, which every second attempt does. A job with one attempt
+        counts as not moved, because its worker may have died.
+        """
+        if job_id[KIND] == SCHEDULED:
+            time_s = (int(job_id[TS_DIGITS + SCHEDULE_DIGITS :] or b"0", 16) - crc32(self.jobs)) & 0xFFFFFFFF
+            return History(time_s * 1000 if time_s * 1000 <= due_ms(job_id) else None)
+        was_moved |= attempts > 1 or (attempts > 0 and job_id[MARK] == MOVED)
+        if label is None:
+            return History(None if was_moved else due_ms(job_id))
+        return History(None if was_moved or label.was_taken else due_ms(job_id), label.name)
 
     def of_label(self, job_id: bytes) -> tuple[bytes, bytes]:
         """Both keys that a label needs."""
@@ -139,6 +178,16 @@ def job_id_at(ts: int, suffix: bytes, delay_s: float = 0.0) -> bytes:
     return b"%016x%s" % (ts + ts_of(math.ceil(delay_s * 1000)), suffix)
 
 
+def marked_as_moved(job_id: bytes) -> bytes:
+    """The ID for a job that has moved."""
+    return job_id[: MARK.start] + MOVED + job_id[MARK.stop :]
+
+
+def time_of(time_ms: int) -> datetime:
+    """A time of the oracle in UTC."""
+    return EPOCH + timedelta(milliseconds=time_ms)
+
+
 def due_ms(job_id: bytes) -> int:
     """When a job is due, in the oracle's milliseconds."""
     return physical_ms(Ts(int(job_id[:TS_DIGITS], 16)))
@@ -171,6 +220,59 @@ encode_label: Final = msgpack.encode
 decode_label: Final = msgpack.Decoder(Label).decode
 
 
+def label_of(job_id: bytes, stored: bytes | None) -> Label | None:
+    """The label of a job, from the value of its key. It names an earlier ID if an older worker has moved the job."""
+    if stored is None:
+        return None
+    label = decode_label(stored)
+    # Another suffix means that the label belongs to a schedule, and has moved on to the schedule's next job.
+    return label if label.job_id[TS_DIGITS:] == job_id[TS_DIGITS:] else None
+
+
+class History(Struct, frozen=True, omit_defaults=True):
+    """What a job keeps when it gets a new ID or becomes dead. It is stored as a MessagePack map."""
+
+    due_ms: int | None = None
+    """When the job was first due. None if that time is lost."""
+    key: str | None = None
+    error: str = ""
+    """The error of the last attempt that has failed. For a dead job, `dead-reason:` has the error instead."""
+    attempts: int = 0
+    """The number of that attempt."""
+
+    @property
+    def due(self) -> datetime | None:
+        """`due_ms` in UTC."""
+        return None if self.due_ms is None else time_of(self.due_ms)
+
+    def after_failure(self, attempts: int, error: str) -> "History":
+        """The history after the attempt with this number has failed."""
+        return History(self.due_ms, self.key, _stored_text(error).decode(), attempts)
+
+    def without_failure(self) -> "History":
+        """The history of a job that is dead, or begins again."""
+        return History(self.due_ms, self.key)
+
+
+encode_history: Final = msgpack.encode
+decode_history: Final = msgpack.Decoder(History).decode
+
+
+def encode_reason(attempts: int, error: str) -> bytes:
+    """The value of a key `dead-reason:ID`."""
+    return b"%d %s" % (attempts, _stored_text(error))
+
+
+def decode_reason(stored: bytes | None) -> tuple[int, str]:
+    """The attempts and the error of a dead job."""
+    attempts, _, error = (stored or b"0").partition(b" ")
+    return int(attempts), error.decode()
+
+
+def _stored_text(error: str) -> bytes:
+    return error[:ERROR_CHARACTERS_MAX].encode(errors="backslashreplace")
+
+
 class Schedule(NamedTuple):
     """A stored schedule with its `name`, `cron` expression and `zone`."""
 
@@ -188,6 +290,8 @@ class RetryPolicy(NamedTuple):
 
     backoff_s: float
     max_attempts: int | None = None
+    backoff: Callable[[int], float | timedelta] | None = None
+    """The program's function for the pause. If it fails, `backoff_s` applies."""
 
     def is_exhausted(self, attempts: int) -> bool:
         """Whether a job is dead after this many attempts."""
@@ -195,11 +299,23 @@ class RetryPolicy(NamedTuple):
 
     def delay_s(self, attempts: int) -> float:
         """The pause after this many attempts."""
+        if self.backoff is not None:
+            try:
+                return _checked_pause(call_program(self.backoff, attempts))
+            except ValueError:  # a fault in the program's function must not prevent the retry
+                _log.exception("the function `backoff` has failed for attempt %d, so the default applies", attempts)
         return min(math.ldexp(self.backoff_s, min(attempts - 1, 64)), max(self.backoff_s, BACKOFF_S_MAX))
 
 
+def _checked_pause(pause: float | timedelta) -> float:
+    seconds = pause.total_seconds() if isinstance(pause, timedelta) else pause
+    if not isinstance(seconds, int | float) or not 0 <= seconds * 1000 <= VALUE_TTL_MS_MAX:
+        raise ValueError(f"it has returned {pause!r:.80} instead of a number of seconds from 0 to 34 years")
+    return seconds
+
+
 class DeadJob(NamedTuple, Generic[V]):
-    """A job that has reached `max_attempts` or cannot be decoded, with its number of `attempts` and last `error`."""
+    """A job that is not tried again, with its number of `attempts` and its last `error`."""
 
     id: str
     """The id to pass to `requeue` and `discard`."""

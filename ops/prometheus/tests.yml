@@ -1,6 +1,6 @@
 # promtool test rules ops/prometheus/tests.yml
 # The instance "bad" has the fault. The instance "good" is healthy, or recovers in time. Samples are a minute apart.
-rule_files: [alerts.yml, backup-alerts.yml]
+rule_files: [alerts.yml, backup-alerts.yml, queue-alerts.yml]
 tests:
   - name: NoKVNodeDown
     interval: 1m
@@ -333,3 +333,58 @@ tests:
       - expr: count by (instance) (ALERTS{alertname="NoKVBackupGap", alertstate="firing"})
         eval_time: 70m
         exp_samples: [{labels: '{instance="bad"}', value: 1}, {labels: '{instance="restarted"}', value: 1}]
+  - name: NoKVQueueJobOld
+    interval: 1m
+    input_series:
+      - {series: 'nokv_queue_oldest_age_seconds{instance="bad"}', values: 900+60x10}
+      - {series: 'nokv_queue_oldest_age_seconds{instance="good"}', values: 30x10}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVQueueJobOld", alertstate="firing"})
+        eval_time: 8m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVQueueManyRetries
+    interval: 1m
+    input_series:
+      - {series: 'nokv_queue_retrying_jobs{instance="bad"}', values: 6 6 0 6 6 6 4 6x8}
+      - {series: 'nokv_queue_retrying_jobs{instance="good"}', values: 0x5 6 0x8}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVQueueManyRetries", alertstate="firing"})
+        eval_time: 12m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVQueueJobKeepsFailing
+    interval: 1m
+    input_series:
+      - {series: 'nokv_queue_attempts_max{instance="bad"}', values: 1+1x10}
+      - {series: 'nokv_queue_attempts_max{instance="good"}', values: 1 2 3 0x8}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVQueueJobKeepsFailing", alertstate="firing"})
+        eval_time: 8m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVQueueDeadJobs
+    interval: 1m
+    input_series:
+      - {series: 'nokv_queue_jobs{instance="bad", state="dead"}', values: 0 1x10}
+      - {series: 'nokv_queue_jobs{instance="good", state="dead"}', values: 0x10}
+      - {series: 'nokv_queue_jobs{instance="good", state="ready"}', values: 5x10}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVQueueDeadJobs", alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVQueueNotCounted
+    interval: 1m
+    input_series:
+      - {series: 'nokv_queue_up{instance="bad"}', values: 0x10}
+      - {series: 'nokv_queue_up{instance="good"}', values: 0x3 1x6}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVQueueNotCounted", alertstate="firing"})
+        eval_time: 6m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVQueueExporterDown
+    interval: 1m
+    input_series:
+      - {series: 'up{instance="bad", job="nokv-queues"}', values: 0x10}
+      - {series: 'up{instance="good", job="nokv-queues"}', values: 0x3 1x6}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVQueueExporterDown", alertstate="firing"})
+        eval_time: 6m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]

@@ -6,6 +6,7 @@ import sys
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
+from unittest.mock import ANY
 from uuid import UUID
 
 import msgspec
@@ -158,6 +159,49 @@ def test_jobs_are_counted_by_their_state(db, clock, command):
     assert "another prefix" in command("queue", "dead", "q")[1]
 
 
+def test_failing_jobs_are_found_and_run_again(db, command):
+    queue = Queue(db, b"q:", nokv.Utf8(), backoff=600)
+    first, second = queue.put("a", key="bill:1"), queue.put("b")
+    queue.put("timer", delay=60)
+    for _ in range(2):
+        with suppress(OSError), queue.get(0):
+            raise OSError("no route")
+
+    assert command("queue", "show", "q:")[1].splitlines()[2:] == [
+        "delayed  3",
+        "dead     0",
+        "keys     1",
+        "retrying 2",
+    ]
+    assert "delayed  2 or more\n" in command("queue", "show", "q:", "--limit", "2")[1]
+    assert json.loads(command("queue", "show", "q:", "--limit", "3", "--json")[1])["lower_bounds"] == []
+    assert json.loads(command("queue", "list", "q:", "--state", "retrying", "--limit", "1", "--json")[1]) == {
+        "schema": "nokv.queue.list.v1",
+        "ts": ANY,
+        "id": first,
+        "state": "retrying",
+        "key": "bill:1",
+        "time": "2027-01-15T08:10:00+00:00",
+        "due": "2027-01-15T08:00:00+00:00",
+        "attempts": 1,
+        "error": "OSError: no route",
+        "value": "a",
+    }
+    assert 'nokv_queue_retrying_jobs{queue="q:"} 2.0' in command("queue", "metrics", "q:")[1]
+
+    assert command("queue", "retry", "q:", second) == (0, "1 retried\n")
+    assert command("queue", "retry", "q:", second)[0] == 3
+    assert command("queue", "retry", "q:") == (0, "1 retried\n")
+    assert ids(command("queue", "list", "q:", "--state", "ready", "--json")) == [second, first]
+
+
+def test_dead_jobs_are_discarded_by_id_or_all_together(db, command):
+    _, (first, *_) = with_dead_jobs(db, ["a", "b", "c"])
+    assert [command("queue", "discard", "q:", *more)[0] for more in ([], [first], [first])] == [2, 0, 3]
+    assert command("queue", "discard", "q:", "--all") == (0, "2 discarded\n")
+    assert list(db.scan()) == []
+
+
 def test_dead_jobs_are_listed_and_requeued(db, command):
     queue, (first, *_) = with_dead_jobs(db, ["a", "b", "c"])
     assert command("queue", "dead", "q:", "--limit", "1")[1].split()[4:] == [first, "1", "OSError:", "a", "a"]
@@ -172,7 +216,8 @@ def test_dead_jobs_are_listed_and_requeued(db, command):
 
 
 @pytest.mark.parametrize(
-    "line", ["queue show q:", "queue dead q:", "queue dead q: --json", "table get t 1", "table find t --json"]
+    "line",
+    ["queue show q:", "queue list q:", "queue dead q:", "queue dead q: --json", "table get t 1", "table find t --json"],
 )
 def test_stored_text_cannot_control_the_terminal(db, command, monkeypatch, line):
     with_dead_jobs(db, [CONTROLS])[0].put(CONTROLS)

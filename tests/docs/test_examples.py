@@ -18,6 +18,7 @@ from nokv.backup.continuous.metrics import FollowerMetrics
 from nokv.cli import data
 from nokv.cli import node as node_cli
 from nokv.cli.common import entry
+from nokv.recipes import Queue, QueueCollector
 from nokv.testing.cluster import LocalCluster
 from tests.docs.conftest import running
 from tests.docs.pages import NAMES, blocks, console_steps, glob_of, prose, spaced
@@ -155,6 +156,8 @@ def test_metrics_and_paths_that_are_named_exist(node: LocalCluster) -> None:
     text = "".join(prose(name) for name in NAMES)
     metrics, known = set(re.findall(r"\b(nokv_\w+_\w+)\b(?![.(])", text)), asked("/metrics")
     known += FollowerMetrics().page("/metrics", "").body.decode()
+    with nokv.Client(node.url) as db:
+        known += "".join(f"# HELP {one.name} " for one in QueueCollector(Queue(db, b"q:", nokv.Raw())).describe())
     assert len(metrics) > 5
     assert {name for name in metrics if f"# HELP {name} " not in known and name not in FIXTURES} == set()
     for path in {"/livez", "/readyz?verbose", *re.findall(r"`(/api/v1/\w+)", text)} - {"/api/v1/stream"}:

@@ -9,10 +9,13 @@ import pytest
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
+import nokv
 from nokv.backup.continuous.metrics import FollowerMetrics
 from nokv.gateway.metrics import GatewayMetrics
+from nokv.recipes import Queue, QueueCollector
 from nokv.status.metrics import render
 from nokv.status.node_monitor import NodeMonitor
+from nokv.testing import MemoryClient
 from tests.server.status.node_maker import cluster_state, healthy
 
 TESTS = Path(__file__).parents[2] / "ops/prometheus/tests.yml"
@@ -31,6 +34,8 @@ def exported() -> dict[str, set[str]]:
     healthy(monitor, 1000)
     text = render(monitor, cluster_state(1000, heard={2: 1000, 3: 1000})).decode()
     families = [*text_string_to_metric_families(text), *FollowerMetrics().collect(), *GatewayMetrics().collect()]
+    with MemoryClient() as db:
+        families += QueueCollector(Queue(db, b"q:", nokv.Raw())).collect()
     gauges = {family.name: set[str]() for family in families if family.type == "gauge"}
     counters = {f"{family.name}_total": set[str]() for family in families if family.type == "counter"}
     return gauges | counters | {sample.name: set(sample.labels) for family in families for sample in family.samples}

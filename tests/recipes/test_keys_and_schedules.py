@@ -102,7 +102,7 @@ def test_a_job_is_not_finished_after_a_failed_postpone(db, queue, clock):
         job.postpone(5)
 
 
-def test_a_key_costs_its_worker_no_request_and_its_producer_as_many_as_a_delay(clock):
+def test_a_key_costs_its_worker_one_read_and_its_producer_as_many_as_a_delay(clock):
     class Store(MemoryStore):
         requests = 0
 
@@ -122,7 +122,8 @@ def test_a_key_costs_its_worker_no_request_and_its_producer_as_many_as_a_delay(c
     with MemoryClient(store) as db:
         queue = Queue(db, b"queue:", nokv.Int())
         cost()
-        assert cost(key="k") == cost(key="k", delay=0.001) == cost(delay=0.001) == (2, 2)
+        assert cost(delay=0.001) == (2, 2)
+        assert cost(key="k") == cost(key="k", delay=0.001) == (2, 3)
 
 
 def test_a_worker_removes_the_keys_that_older_workers_have_left(db, queue):

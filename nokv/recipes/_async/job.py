@@ -3,24 +3,29 @@
 import os
 from asyncio import CancelledError
 from collections.abc import Awaitable, Callable
-from functools import partial
+from datetime import datetime
+from functools import cached_property, partial
 from types import TracebackType
-from typing import Final, Generic, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, NamedTuple, Self, TypeVar
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
-from nokv.client.errors import NokvError
+from nokv.client.errors import NokvError, UsageError
 from nokv.client.hooks import observed
 from nokv.client.transactions.write import Write
 from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import printable
-from nokv.recipes._async.jobs.job_writes import fail_job, give_back_job, move_job
+from nokv.recipes._async.jobs.histories import Histories
+from nokv.recipes._async.jobs.job_writes import Stored, fail_job, give_back_job, make_dead, move_job
 from nokv.recipes._async.leases.lease import AsyncLease, remove_lease
 from nokv.recipes._async.retries import Retries, clean_up, commit_if, log, transact
 from nokv.recipes.arguments import checked_delay, checked_kind
 from nokv.recipes.errors import WrongHandler, error_text
 from nokv.recipes.leases.lease_terms import TTL_S
-from nokv.recipes.queue_layout import TS_DIGITS, Due, QueueKeys, RetryPolicy
+from nokv.recipes.queue_layout import MARK, MOVED, TS_DIGITS, Due, History, QueueKeys, RetryPolicy
+
+if TYPE_CHECKING:
+    from nokv.recipes._async.queue import AsyncQueue
 
 DEFAULT_POLICY: Final = RetryPolicy(TTL_S)
 SHUTDOWNS: Final = (KeyboardInterrupt, SystemExit, CancelledError, WrongHandler)
@@ -67,6 +72,8 @@ class AsyncJob(Generic[V]):
         *,
         policy: RetryPolicy = DEFAULT_POLICY,
         raises_if_lost: bool = True,
+        queue: "AsyncQueue[V] | None" = None,
+        history: History | None = None,
     ) -> None:
         """Programs get jobs from a queue. With `raises_if_lost`, the end of the block raises an error if the claim was
         lost."""
@@ -80,6 +87,8 @@ class AsyncJob(Generic[V]):
         self._policy = policy
         self._raises_if_lost = raises_if_lost
         self._attempts = b"%d" % attempt
+        self._queue = queue
+        self._read_history = history
         self.id = self._id[TS_DIGITS:].decode("latin-1")
         """The id that `put` has returned."""
         self.value = value
@@ -93,6 +102,8 @@ class AsyncJob(Generic[V]):
         """Whether this object has sent a commit that removes or postpones the job."""
         self._is_given_back = False
         self._postponement: Postponement | None = None
+        self._failure: str | None = None
+        """The error of the last call of `fail`, which may have failed itself."""
         self._entered_pid = 0
         self._open_blocks = 0
         self._nested_error: BaseException | None = None
@@ -102,6 +113,39 @@ class AsyncJob(Generic[V]):
     def is_held(self) -> bool:
         """Whether nobody else can have the job, as far as this object knows without a request."""
         return self._lease.is_held
+
+    # The following attributes are computed on first use, because most handlers need none of them.
+
+    @cached_property
+    def queue(self) -> "AsyncQueue[V]":
+        """The queue object that has returned the job."""
+        if self._queue is None:
+            raise UsageError("the job was not made by a queue")
+        return self._queue
+
+    @cached_property
+    def key(self) -> str | None:
+        """The key that `put` has given the job, also after `requeue`. None for other jobs and for schedules."""
+        return self._history.key
+
+    @cached_property
+    def due(self) -> datetime | None:
+        """The time for which the job was first planned, in UTC, also after a retry, `postpone` or `requeue`. None if
+        that time is known to be lost."""
+        return self._history.due
+
+    @cached_property
+    def is_last_attempt(self) -> bool:
+        """Whether the job becomes a dead job if this attempt fails."""
+        return self._policy.is_exhausted(int(self._attempts))
+
+    @cached_property
+    def _history(self) -> History:
+        return self._read_history or self._keys.implied_history(self._id, int(self._attempts) - 1)
+
+    @cached_property
+    def _histories(self) -> Histories:
+        return Histories(self._db, self._keys) if self._queue is None else self._queue._histories
 
     async def finish(self, tx: AsyncTxn | None = None) -> None:
         """Remove the job from the queue. With `tx` this happens when that transaction commits, with all its writes.
@@ -118,9 +162,10 @@ class AsyncJob(Generic[V]):
         elif await self._is_ours(checked_kind("tx", tx, AsyncTxn), needs_claim=True):
             # Deleting the claim here would conflict with its renewals, so the claim is removed later. If another worker
             # takes the job, this transaction still conflicts on the job's count of attempts.
-            await tx.delete_many(self._keys.of_job(self._id))
+            await tx.delete_many((*self._keys.of_job(self._id), *await self._histories.keys_of(self._id)))
             self._lease.ends_with = tx
             self._postponement = None
+            self._failure = None
         else:
             raise self._lease.lost()
 
@@ -136,27 +181,59 @@ class AsyncJob(Generic[V]):
         """
         due = Due(checked_delay("seconds", seconds))
 
-        async def move(tx: AsyncTxn) -> None:
+        async def move(tx: AsyncTxn, value: bytes) -> None:
+            await move_job(tx, self._histories, self._stored(value, uses_attempt=False), due)
+
+        self._postponement = Postponement(due, tx if isinstance(tx, AsyncTxn) else None)
+        self._failure = None
+        await self._end_with(move, tx)
+
+    async def fail(self, error: str | BaseException, *, tx: AsyncTxn | None = None) -> None:
+        """Make the job a dead job now, whatever attempts it has left. With `tx` this happens when that transaction
+        commits. If the job does not become dead, the end of its block counts a failed attempt.
+
+        Args:
+            error: a text or an exception, which is stored with the dead job.
+
+        Raises:
+            LeaseLostError: the job has ended, or its claim has expired. Nothing is changed.
+            NokvError: the request has failed.
+        """
+        reason = error_text(error) if isinstance(error, BaseException) else str(error)
+
+        async def move(tx: AsyncTxn, value: bytes) -> None:
+            await make_dead(tx, self._histories, self._stored(value, uses_attempt=True), reason)
+
+        self._postponement = None
+        self._failure = reason
+        await self._end_with(move, tx)
+
+    async def _end_with(self, move: Callable[[AsyncTxn, bytes], Awaitable[None]], tx: AsyncTxn | None) -> None:
+        """Call `move` with the stored value if the job is still ours, in the program's transaction or in a new one."""
+
+        async def move_if_ours(tx: AsyncTxn) -> None:
             value = await tx.get(self._key, isolation="snapshot")
             if value is None or not await self._is_ours(tx, needs_claim=True):
                 raise self._lease.lost()
-            await move_job(tx, self._keys, self._id, value, int(self._attempts) - 1, due)
+            await move(tx, value)
 
         async def move_and_release(tx: AsyncTxn) -> None:
             await tx.get_many((self._key, *self._ownership(needs_claim=True)))  # one request for all reads
-            await move(tx)
+            await move_if_ours(tx)
             await remove_lease(tx, self._lease.terms)
 
-        self._postponement = Postponement(due, tx if isinstance(tx, AsyncTxn) else None)
         if tx is None:
             if not self._has_committed:
                 self._lease.ends_with = None
             self._lease.stop()
-            await transact(self._db, move_and_release)
+            await self._histories.transact(move_and_release)
             self._is_finished = True
         else:
-            await move(checked_kind("tx", tx, AsyncTxn))
+            await move_if_ours(checked_kind("tx", tx, AsyncTxn))
             self._lease.ends_with = tx
+
+    def _stored(self, value: bytes, *, uses_attempt: bool) -> Stored:
+        return Stored(self._id, value, int(self._attempts) - (not uses_attempt), self._history)
 
     async def __aenter__(self) -> Self:
         self._entered_pid = os.getpid()
@@ -193,7 +270,9 @@ class AsyncJob(Generic[V]):
         """End the job after a block without an error. docs/reference/recipes.md has these cases as a table."""
         tx = self._lease.ends_with
         postponement = self._postponement
-        if tx is None and postponement is None:
+        if self._failure is not None and (tx is None or tx.outcome != "open"):
+            await self._end_unfinished(self._failure, None)
+        elif tx is None and postponement is None:
             await self._complete(self._remove)
         elif tx is None:
             await self._end_unfinished("postponing the job has failed", None)
@@ -255,15 +334,15 @@ class AsyncJob(Generic[V]):
         # After a KeyboardInterrupt, a cancellation or the like, the program may be about to exit. So end the job with
         # `clean_up`, which works in the background and waits only briefly.
         if error is not None and not isinstance(error, Exception):
-            await clean_up(partial(transact, self._db, end), after=error, within_s=within_s)
+            await clean_up(partial(self._histories.transact, end), after=error, within_s=within_s)
             return
         terms = self._lease.terms
         removal = Write(terms.removal(), [Condition(terms.key, terms.value)])
         try:
             if not (self._has_committed and await commit_if(self._db, removal)):
-                await transact(self._db, end)
+                await self._histories.transact(end)
         except BaseException as failure:
-            await clean_up(partial(transact, self._db, end), after=failure, within_s=within_s)
+            await clean_up(partial(self._histories.transact, end), after=failure, within_s=within_s)
             if not isinstance(failure, NokvError):  # a NokvError is ignored, because the claim expires by itself
                 raise
 
@@ -288,6 +367,8 @@ class AsyncJob(Generic[V]):
         """Remove the job with its claim, if it is still ours."""
         values = self._ownership(needs_claim=needs_claim)
         keys = self._keys.of_job(self._id)
+        if self._id[MARK] == MOVED:  # saves two calls for every other job
+            keys += await self._histories.keys_of(self._id)
         deletes = [*[Mutation(MutationOp.DELETE, key) for key in keys], *self._lease.terms.removal()]
         write = Write(deletes, list(map(Condition, values, values.values())))
         try:
@@ -304,15 +385,15 @@ class AsyncJob(Generic[V]):
             await remove_lease(tx, self._lease.terms)
             if value is None or not is_ours:
                 return False
-            await move_job(tx, self._keys, self._id, value, int(self._attempts) - 1, due)
+            await move_job(tx, self._histories, self._stored(value, uses_attempt=False), due)
             self._may_be_finished = True
             return True
 
-        return await transact(self._db, move)
+        return await self._histories.transact(move)
 
     async def _move(self, tx: AsyncTxn, reason: str) -> None:
         if (value := await tx.get(self._key)) is not None:
-            await fail_job(tx, self._keys, self._policy, self._id, value, int(self._attempts), reason)
+            await fail_job(tx, self._histories, self._policy, self._stored(value, uses_attempt=True), reason)
 
 
 class AsyncJobs(list[AsyncJob[V]]):
@@ -350,13 +431,13 @@ class AsyncJobs(list[AsyncJob[V]]):
 
         if not unused:
             return
-        db = unused[0]._db
+        give_back_all = partial(unused[0]._histories.transact, give_back)
         within_s = unused[0]._lease.terms.ttl
         try:
             if error is None:
-                await transact(db, give_back)
+                await give_back_all()
                 return
         except BaseException as failure:
-            await clean_up(partial(transact, db, give_back), after=failure, within_s=within_s)
+            await clean_up(give_back_all, after=failure, within_s=within_s)
             raise
-        await clean_up(partial(transact, db, give_back), after=error, within_s=within_s)
+        await clean_up(give_back_all, after=error, within_s=within_s)

@@ -5,9 +5,9 @@ claim: a lease (`claiming`). `job_keys` and `schedules` add jobs that have a nam
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from datetime import datetime, tzinfo
+from datetime import datetime, timedelta, tzinfo
 from functools import partial
-from typing import Final, Self, TypeVar
+from typing import Final, Self, TypeVar, get_args
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
@@ -20,16 +20,20 @@ from nokv.proto.kv import CLAIMED_ITEMS_MAX
 from nokv.proto.region import printable
 from nokv.recipes._async.job import AsyncJob, AsyncJobs
 from nokv.recipes._async.jobs.claiming import NextJobs
+from nokv.recipes._async.jobs.histories import REFUSALS, Histories
+from nokv.recipes._async.jobs.inspection import count_jobs, find_entries, list_jobs, read_dead
 from nokv.recipes._async.jobs.job_keys import cancel_keyed, put_keyed
-from nokv.recipes._async.jobs.job_writes import add_job
+from nokv.recipes._async.jobs.job_writes import Stored, add_job, make_due, remove_dead, revive_job
 from nokv.recipes._async.jobs.schedules import count_future_jobs, list_schedules, remove_schedule, set_schedule
 from nokv.recipes._async.jobs.sweeping import Sweeper
 from nokv.recipes._async.leases.lease import AsyncLease, Keeper
 from nokv.recipes._async.leases.line import Waiter
 from nokv.recipes._async.retries import ISOLATION, Gate, Retries, log, transact
-from nokv.recipes.arguments import checked_delay, checked_due, checked_kind, checked_text
-from nokv.recipes.errors import DeclinedError, decoded
+from nokv.recipes.arguments import checked_delay, checked_due, checked_kind, checked_limit, checked_text
+from nokv.recipes.errors import DeclinedError, decoded_or_none
 from nokv.recipes.jobs.claims import Hints, LastCall, Undecodable
+from nokv.recipes.jobs.cron import oversized_step, without_alias
+from nokv.recipes.jobs.states import JobState, QueuedJob, QueueStats
 from nokv.recipes.leases.lease_terms import TTL_S, checked_lease_ttl
 from nokv.recipes.queue_layout import (
     KEYED,
@@ -47,6 +51,8 @@ from nokv.recipes.queue_layout import (
 
 KEYS_PER_JOB: Final = 8
 """The most keys that the claim of a job writes."""
+RETRIED_TOGETHER_MAX: Final = 64
+"""The most jobs that one transaction of `retry` moves. It conflicts with a worker that takes one of them."""
 
 R = TypeVar("R")
 V = TypeVar("V")
@@ -78,7 +84,7 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         value: Codec[V],
         *,
         ttl: float = TTL_S,
-        backoff: float | None = None,
+        backoff: float | Callable[[int], float | timedelta] | None = None,
         max_attempts: int | None = None,
     ) -> None:
         """The constructor sends no request.
@@ -88,7 +94,8 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
             value: the codec of the jobs.
             ttl: seconds after which others can take the job of a worker that has died.
             backoff: seconds before a job that has failed is tried again. The default is `ttl`. The pause doubles with
-                each further attempt, up to 10 minutes.
+                each further attempt, up to 10 minutes. A function gets the number of the failed attempt, from 1, and
+                returns the pause.
             max_attempts: how often the workers of this object try a job before it is dead. None means no limit.
 
         Raises:
@@ -106,12 +113,16 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
             raise TypeError(f"max_attempts must be an int, not {type(max_attempts).__name__}")
         if max_attempts is not None and max_attempts < 1:
             raise UsageError(f"max_attempts must be 1 or more, not {max_attempts}; None means no limit")
-        self._policy = RetryPolicy(ttl if backoff is None else checked_delay("backoff", backoff), max_attempts)
+        if callable(backoff):
+            self._policy = RetryPolicy(ttl, max_attempts, backoff)
+        else:
+            self._policy = RetryPolicy(ttl if backoff is None else checked_delay("backoff", backoff), max_attempts)
 
         # Volatile
         self._may_write_receipts = True
         self._hints = Hints()
         self._sweeper = Sweeper(db, self._keys)
+        self._histories = Histories(db, self._keys)
 
     async def put(
         self,
@@ -216,6 +227,63 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
                 found += 1
             return found - await count_future_jobs(snapshot, self._keys)
 
+    # ---- inspection -------------------------------------------------------------------------------------------------
+
+    async def stats(self, limit: int | None = None) -> QueueStats:
+        """Count the jobs in each state, and find the age of the oldest due job. Each job takes about 10 µs.
+
+        Args:
+            limit: count at most this many due jobs, as many delayed jobs, and as many dead jobs. The result names the
+                numbers that are then only `lower_bounds`.
+
+        Raises:
+            UsageError: the limit is invalid.
+            NokvError: the request has failed.
+        """
+        checked_limit(limit)
+        async with self._db.snapshot() as snapshot:
+            stats, _oldest_id = await count_jobs(snapshot, self._keys, limit)
+        return stats
+
+    async def jobs(self, state: JobState | None = None, limit: int | None = None) -> list[QueuedJob[V]]:
+        """The first `limit` jobs with their errors, in the order of the queue. Dead jobs come last.
+
+        Args:
+            state: only "ready", "running", "delayed", "retrying" or "dead" jobs. Retrying jobs are delayed, too.
+
+        Raises:
+            UsageError: an argument is invalid.
+            NokvError: the request has failed.
+        """
+        if state is not None and state not in get_args(JobState):
+            raise UsageError(f"state must be one of {', '.join(get_args(JobState))}, not {state!r:.80}")
+        checked_limit(limit)
+        async with self._db.snapshot() as snapshot:
+            return await list_jobs(snapshot, self._keys, self._codec, state, limit)
+
+    async def retry(self, job: QueuedJob[V] | str | None = None) -> int:
+        """Make all jobs that wait for a retry due now, or only this job or the one with this id. Returns their number.
+        The jobs keep their attempts. After an error, some jobs may be due already, and the call can be repeated.
+
+        Raises:
+            NokvError: a request has failed.
+        """
+        if not isinstance(job, QueuedJob | str | None):
+            raise TypeError(f"the job must be a result of jobs() or its id, not {type(job).__name__}")
+        wanted = job.id if isinstance(job, QueuedJob) else job
+        async with self._db.snapshot() as snapshot:
+            entries = await find_entries(snapshot, self._keys, "retrying", None)
+        job_ids = [entry.job_id for entry in entries if wanted in (None, entry.job_id[TS_DIGITS:].decode())]
+
+        size = min(RETRIED_TOGETHER_MAX, max(1, self._db.limits.txn_keys_max // (2 * KEYS_PER_JOB)))
+        position = 0
+        count = 0
+        while batch := job_ids[position : position + size]:
+            handled, moved = await self._histories.transact(partial(make_due, histories=self._histories, job_ids=batch))
+            position += handled
+            count += moved
+        return count
+
     # ---- keys and schedules -----------------------------------------------------------------------------------------
 
     async def cancel(self, key: str, *, tx: AsyncTxn | None = None) -> bool:
@@ -225,7 +293,8 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         Raises:
             NokvError: the request has failed.
         """
-        return await self._remove_labelled(tx, partial(cancel_keyed, keys=self._keys, key=checked_text("key", key)))
+        remove = partial(cancel_keyed, histories=self._histories, key=checked_text("key", key))
+        return await self._remove_labelled(tx, remove)
 
     async def schedule(
         self, name: str, value: V, *, cron: str, zone: str | tzinfo = "UTC", tx: AsyncTxn | None = None
@@ -234,10 +303,11 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         job was not taken yet.
 
         Calling this again with the same arguments changes nothing. A call with the same name and other arguments
-        replaces the schedule.
+        replaces the schedule, and logs a warning.
 
         Args:
             cron: minute, hour, day, month and weekday, such as "0 7 * * MON-FRI". A sixth field in front is the second.
+                The aliases are "@hourly", "@daily", "@weekly", "@monthly" and "@yearly".
             zone: the time zone of the expression, such as "Europe/Oslo" or a `ZoneInfo`.
 
         Raises:
@@ -247,10 +317,12 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         """
         wanted = Label(
             checked_text("name", name),
-            cron=checked_text("cron", cron),
+            cron=without_alias(checked_text("cron", cron)),
             zone=checked_text("zone", str(zone) if isinstance(zone, tzinfo) else zone),
             value=frozen(self._codec.encode(value)),
         )
+        if (doubt := oversized_step(wanted.cron)) is not None:
+            log.warning("the schedule %r has cron=%r: %s", wanted.name, wanted.cron, doubt)
         await self._add_labelled(tx, partial(set_schedule, keys=self._keys, wanted=wanted))
 
     async def unschedule(self, name: str, *, tx: AsyncTxn | None = None) -> bool:
@@ -352,6 +424,7 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
             limit,
             self._hints,
             self._sweeper,
+            self._histories,
             skips_leader=self._hints.met_repeated,
         )
         was_idle = self._hints.last_call is LastCall.WAITED
@@ -362,6 +435,9 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
                 # The unanswered request was meant to join the line of idle workers, and `Waiter` undoes its effects in
                 # the background. So report "not_applied", as for a worker that was already waiting in the line.
                 report(outage, Outcome.NOT_APPLIED)
+            raise
+        except REFUSALS as refusal:
+            self._histories.note_refusal(refusal)
             raise
         self._hints.met_repeated = wanted.met_repeated
         if result is None:
@@ -387,6 +463,8 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
                         lease,
                         policy=self._policy,
                         raises_if_lost=raises_if_lost,
+                        queue=self,
+                        history=job.history,
                     )
                 )
                 continue
@@ -401,29 +479,20 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
     # ---- dead jobs --------------------------------------------------------------------------------------------------
 
     async def dead(self, limit: int | None = None) -> list[DeadJob[V]]:
-        """The jobs that have reached `max_attempts` or could not be decoded, oldest first, at most `limit`.
+        """The first `limit` jobs that have reached `max_attempts`, have called `fail`, or could not be decoded, oldest
+        first.
 
         Raises:
             NokvError: the request has failed.
         """
-        keys = self._keys
-        found = list[DeadJob[V]]()
         async with self._db.snapshot() as snapshot:
-            values = {
-                key.removeprefix(keys.dead_jobs): raw
-                async for key, raw in snapshot.scan(prefix=keys.dead_jobs, limit=limit)
-            }
-            reasons = await snapshot.get_many(keys.dead_reasons + job_id for job_id in values)
-        for job_id, raw in values.items():
-            attempts, _, error = reasons.get(keys.dead_reasons + job_id, b"0").partition(b" ")
-            try:
-                value = decoded(self._codec.decode, raw)
-            except ValueError:
-                value = None
-            found.append(DeadJob(job_id.decode(), value, raw, int(attempts), error.decode()))
-        return found
+            found = await read_dead(snapshot, self._keys, limit)
+        return [
+            DeadJob(job_id.decode(), decoded_or_none(self._codec.decode, raw), raw, attempts, error)
+            for job_id, raw, attempts, error in found
+        ]
 
-    async def requeue(self, job: DeadJob[V] | str) -> bool:
+    async def requeue(self, job: DeadJob[V] | QueuedJob[V] | str) -> bool:
         """Move a dead job, or the one with this id, to the end of the queue. Its attempts count from 1 again.
 
         Returns False if it is not among the dead jobs. With the id from `put`, this reads the keys of the dead jobs.
@@ -435,21 +504,23 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         async def move(tx: AsyncTxn) -> bool:
             removed = await self._remove_dead(tx, job)
             if removed is not None:
-                await add_job(tx, self._keys, *removed)
+                await revive_job(tx, self._histories, removed)
             return removed is not None
 
-        return await transact(self._db, move)
+        return await self._histories.transact(move)
 
-    async def discard(self, job: DeadJob[V] | str) -> bool:
+    async def discard(self, job: DeadJob[V] | QueuedJob[V] | str) -> bool:
         """Delete a dead job, or the one with this id. Returns False if it is not among the dead jobs.
 
         Raises:
             NokvError: the request has failed.
         """
-        return await transact(self._db, self._remove_dead, job) is not None
+        return await self._histories.transact(partial(self._remove_dead, job=job)) is not None
 
-    async def _remove_dead(self, tx: AsyncTxn, job: DeadJob[V] | str) -> tuple[bytes, bytes] | None:
-        """Delete a dead job. Returns its id from `put` and its value, or None if there is no such dead job."""
+    async def _remove_dead(self, tx: AsyncTxn, job: DeadJob[V] | QueuedJob[V] | str) -> Stored | None:
+        """Delete a dead job. Returns None if there is no such dead job."""
+        if isinstance(job, QueuedJob):
+            job = job.id
         if not isinstance(job, DeadJob | str):
             raise TypeError(f"a dead job must be a result of dead() or its id, not {type(job).__name__}")
         prefix = self._keys.dead_jobs
@@ -461,7 +532,4 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
                     job_id = key.removeprefix(prefix)
                     raw = await tx.get(key)
                     break
-        if raw is None:
-            return None
-        await tx.delete_many((prefix + job_id, self._keys.dead_reasons + job_id))
-        return job_id[TS_DIGITS:], raw
+        return None if raw is None else await remove_dead(tx, self._histories, job_id, raw)

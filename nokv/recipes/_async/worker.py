@@ -5,11 +5,11 @@ thread or task runs no job itself. So it can return after the grace period even 
 """
 
 import math
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Final, Generic, TypeVar, cast, get_args
+from typing import Any, Final, Generic, TypeVar, get_args
 
 from nokv.client.background.async_helper import CANCEL_S, AsyncHelper
 from nokv.client.deadline import deadline
@@ -19,7 +19,7 @@ from nokv.proto.region import printable
 from nokv.recipes._async.job import AsyncJob, AsyncJobs
 from nokv.recipes._async.queue import AsyncQueue
 from nokv.recipes._async.retries import log
-from nokv.recipes.arguments import WORK_HINT, Event, checked_kind
+from nokv.recipes.arguments import WORK_HINT, Event, checked_queues
 from nokv.recipes.errors import DeclinedError, WrongHandler, overdue
 from nokv.recipes.jobs.async_handler import call_handler, check_handler
 from nokv.recipes.jobs.sigterm import Sigterm
@@ -36,8 +36,8 @@ V = TypeVar("V")
 
 
 async def async_work(
-    queues: AsyncQueue[V] | Iterable[AsyncQueue[V]],
-    handler: Callable[[AsyncJob[V]], Awaitable[object]],
+    queues: AsyncQueue[V] | Iterable[AsyncQueue[V]] | Mapping[AsyncQueue[Any], Callable[[Any], Awaitable[object]]],
+    handler: Callable[[AsyncJob[V]], Awaitable[object]] | None = None,
     *,
     concurrency: int = 1,
     timeout: float | None = None,
@@ -53,6 +53,8 @@ async def async_work(
     it waits for them.
 
     Args:
+        queues: a queue, a list of queues, or a mapping from each queue to its handler.
+        handler: the handler of all queues. With this argument, only the keys of a mapping count.
         concurrency: how many jobs may run at the same time.
         timeout: seconds after which an attempt has failed. A task is cancelled then. A thread cannot be stopped: its
             calls of NoKV raise TimeoutError, and it keeps its job until the handler returns.
@@ -66,10 +68,11 @@ async def async_work(
         NokvError: a retry cannot help, or the worker has started without the rights for a queue. With `until_idle`,
             also an outage or lost rights.
     """
-    served = _checked_queues(queues)
-    if not callable(handler):
-        raise TypeError(f"the handler must be a function that takes a job, not {type(handler).__name__}")
-    check_handler(handler)
+    served: list[AsyncQueue[V]] = checked_queues(queues, AsyncQueue, hint=WORK_HINT)
+    if handler is None and isinstance(queues, Mapping):
+        handlers = [_checked_handler(queues[queue]) for queue in served]
+    else:
+        handlers = [_checked_handler(handler)] * len(served)
     if not isinstance(concurrency, int) or isinstance(concurrency, bool) or concurrency < 1:
         raise UsageError(f"concurrency must be an int above 0, not {concurrency!r:.80}")
     if timeout is not None and not checked_seconds("timeout", timeout) > 0:
@@ -80,18 +83,16 @@ async def async_work(
         raise UsageError(f"grace must be 0 or more seconds, not {grace!r}")
     if stop is not None and not hasattr(stop, "is_set"):
         raise TypeError(f"stop must be an Event of threading or asyncio, not {type(stop).__name__}")
-    await Worker(served, handler, concurrency, timeout, order, stop, until_idle=until_idle).run(grace)
+    await Worker(served, handlers, concurrency, timeout, order, stop, until_idle=until_idle).run(grace)
 
 
-def _checked_queues(queues: AsyncQueue[V] | Iterable[AsyncQueue[V]]) -> list[AsyncQueue[V]]:
-    # Recognise a single queue by its method `get_many`. A blocking queue is iterable like a list of queues, but
-    # iterating over it would claim its jobs.
-    is_single = hasattr(queues, "get_many") or not isinstance(queues, Iterable) or isinstance(queues, str | bytes)
-    given = cast("Iterable[AsyncQueue[V]]", [queues] if is_single else queues)
-    served = [checked_kind("each queue", queue, AsyncQueue, hint=WORK_HINT) for queue in given]
-    if not served:
-        raise UsageError("the list of queues is empty: give at least one queue")
-    return served
+def _checked_handler(
+    handler: Callable[[AsyncJob[V]], Awaitable[object]] | None,
+) -> Callable[[AsyncJob[V]], Awaitable[object]]:
+    if not callable(handler):
+        raise TypeError(f"the handler must be a function that takes a job, not {type(handler).__name__}")
+    check_handler(handler)
+    return handler
 
 
 class Worker(Generic[V]):
@@ -100,7 +101,7 @@ class Worker(Generic[V]):
     def __init__(
         self,
         queues: list[AsyncQueue[V]],
-        handler: Callable[[AsyncJob[V]], Awaitable[object]],
+        handlers: list[Callable[[AsyncJob[V]], Awaitable[object]]],
         concurrency: int,
         timeout: float | None,
         order: QueueOrder,
@@ -110,7 +111,7 @@ class Worker(Generic[V]):
     ) -> None:
         # Constant
         self._queues = queues
-        self._handler = handler
+        self._handlers = handlers
         self._timeout = timeout
         self._stop = stop
         self._until_idle = until_idle
@@ -207,6 +208,7 @@ class Worker(Generic[V]):
 
     async def _take_and_run(self, runner: Runner) -> None:
         queue = self._queues[runner.source.index]
+        handler = self._handlers[runner.source.index]
         jobs = await self._take(runner, queue)
         if jobs is None:
             return
@@ -220,7 +222,7 @@ class Worker(Generic[V]):
         name = f"attempt {job.attempt} of job {job.id} in {printable(queue._prefix)}"
         try:
             async with job:
-                await self._call(job, name)
+                await self._call(handler, job, name)
         except Exception:  # noqa: BLE001 - the handler is code of the program
             log.exception("%s has failed", name)
 
@@ -251,12 +253,12 @@ class Worker(Generic[V]):
             log.warning("the worker has lost access to %s, and waits for it: %s", printable(queue._prefix), error)
         await self._runners[runner].wait_for(lambda: False, DENIED_PAUSE_S)
 
-    async def _call(self, job: AsyncJob[V], name: str) -> None:
+    async def _call(self, handler: Callable[[AsyncJob[V]], Awaitable[object]], job: AsyncJob[V], name: str) -> None:
         timeout_s = self._timeout or math.inf
         overdue_at = self._caller.now() + timeout_s
         self._overdue_at[name] = overdue_at
         try:
-            await call_handler(self._handler, job, self._timeout)
+            await call_handler(handler, job, self._timeout)
         except WrongHandler:
             self._has_stopped = True  # stop now, so that no other runner takes the job when it is given back
             raise

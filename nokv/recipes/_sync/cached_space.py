@@ -37,7 +37,7 @@ from nokv.client.errors import (
 from nokv.client.results import Change
 from nokv.proto.region import printable
 from nokv.recipes._sync.retries import log
-from nokv.recipes.errors import decoded
+from nokv.recipes.errors import call_program
 from nokv.recipes.local_copy import LocalCopy
 
 K = TypeVar("K")
@@ -285,8 +285,8 @@ class CachedSpace(LocalCopy[K, V]):
     def _decode(self, raw_key: bytes, raw: bytes | None, written: dict[K, V], changed: set[K]) -> None:
         """Add a key to `changed`, and its value to `written` unless it is deleted or cannot be decoded."""
         try:
-            changed.add(key := decoded(self._space.decoded_key, raw_key))
+            changed.add(key := call_program(self._space.decoded_key, raw_key))
             if raw is not None:
-                written[key] = decoded(self._space.decoded_value, raw_key, raw)
+                written[key] = call_program(self._space.decoded_value, raw_key, raw)
         except ValueError as error:
             log.warning("%r skips the key %s, which cannot be decoded: %s", self, printable(raw_key), error)

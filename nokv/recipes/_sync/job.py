@@ -6,24 +6,29 @@
 import os
 from asyncio import CancelledError
 from collections.abc import Awaitable, Callable
-from functools import partial
+from datetime import datetime
+from functools import cached_property, partial
 from types import TracebackType
-from typing import Final, Generic, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, NamedTuple, Self, TypeVar
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
-from nokv.client.errors import NokvError
+from nokv.client.errors import NokvError, UsageError
 from nokv.client.hooks import observed
 from nokv.client.transactions.write import Write
 from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import printable
-from nokv.recipes._sync.jobs.job_writes import fail_job, give_back_job, move_job
+from nokv.recipes._sync.jobs.histories import Histories
+from nokv.recipes._sync.jobs.job_writes import Stored, fail_job, give_back_job, make_dead, move_job
 from nokv.recipes._sync.leases.lease import Lease, remove_lease
 from nokv.recipes._sync.retries import Retries, clean_up, commit_if, log, transact
 from nokv.recipes.arguments import checked_delay, checked_kind
 from nokv.recipes.errors import WrongHandler, error_text
 from nokv.recipes.leases.lease_terms import TTL_S
-from nokv.recipes.queue_layout import TS_DIGITS, Due, QueueKeys, RetryPolicy
+from nokv.recipes.queue_layout import MARK, MOVED, TS_DIGITS, Due, History, QueueKeys, RetryPolicy
+
+if TYPE_CHECKING:
+    from nokv.recipes._sync.queue import Queue
 
 DEFAULT_POLICY: Final = RetryPolicy(TTL_S)
 SHUTDOWNS: Final = (KeyboardInterrupt, SystemExit, CancelledError, WrongHandler)
@@ -70,6 +75,8 @@ class Job(Generic[V]):
         *,
         policy: RetryPolicy = DEFAULT_POLICY,
         raises_if_lost: bool = True,
+        queue: "Queue[V] | None" = None,
+        history: History | None = None,
     ) -> None:
         """Programs get jobs from a queue. With `raises_if_lost`, the end of the block raises an error if the claim was
         lost."""
@@ -83,6 +90,8 @@ class Job(Generic[V]):
         self._policy = policy
         self._raises_if_lost = raises_if_lost
         self._attempts = b"%d" % attempt
+        self._queue = queue
+        self._read_history = history
         self.id = self._id[TS_DIGITS:].decode("latin-1")
         """The id that `put` has returned."""
         self.value = value
@@ -96,6 +105,8 @@ class Job(Generic[V]):
         """Whether this object has sent a commit that removes or postpones the job."""
         self._is_given_back = False
         self._postponement: Postponement | None = None
+        self._failure: str | None = None
+        """The error of the last call of `fail`, which may have failed itself."""
         self._entered_pid = 0
         self._open_blocks = 0
         self._nested_error: BaseException | None = None
@@ -105,6 +116,39 @@ class Job(Generic[V]):
     def is_held(self) -> bool:
         """Whether nobody else can have the job, as far as this object knows without a request."""
         return self._lease.is_held
+
+    # The following attributes are computed on first use, because most handlers need none of them.
+
+    @cached_property
+    def queue(self) -> "Queue[V]":
+        """The queue object that has returned the job."""
+        if self._queue is None:
+            raise UsageError("the job was not made by a queue")
+        return self._queue
+
+    @cached_property
+    def key(self) -> str | None:
+        """The key that `put` has given the job, also after `requeue`. None for other jobs and for schedules."""
+        return self._history.key
+
+    @cached_property
+    def due(self) -> datetime | None:
+        """The time for which the job was first planned, in UTC, also after a retry, `postpone` or `requeue`. None if
+        that time is known to be lost."""
+        return self._history.due
+
+    @cached_property
+    def is_last_attempt(self) -> bool:
+        """Whether the job becomes a dead job if this attempt fails."""
+        return self._policy.is_exhausted(int(self._attempts))
+
+    @cached_property
+    def _history(self) -> History:
+        return self._read_history or self._keys.implied_history(self._id, int(self._attempts) - 1)
+
+    @cached_property
+    def _histories(self) -> Histories:
+        return Histories(self._db, self._keys) if self._queue is None else self._queue._histories
 
     def finish(self, tx: Txn | None = None) -> None:
         """Remove the job from the queue. With `tx` this happens when that transaction commits, with all its writes.
@@ -121,9 +165,10 @@ class Job(Generic[V]):
         elif self._is_ours(checked_kind("tx", tx, Txn), needs_claim=True):
             # Deleting the claim here would conflict with its renewals, so the claim is removed later. If another worker
             # takes the job, this transaction still conflicts on the job's count of attempts.
-            tx.delete_many(self._keys.of_job(self._id))
+            tx.delete_many((*self._keys.of_job(self._id), *self._histories.keys_of(self._id)))
             self._lease.ends_with = tx
             self._postponement = None
+            self._failure = None
         else:
             raise self._lease.lost()
 
@@ -139,27 +184,59 @@ class Job(Generic[V]):
         """
         due = Due(checked_delay("seconds", seconds))
 
-        def move(tx: Txn) -> None:
+        def move(tx: Txn, value: bytes) -> None:
+            move_job(tx, self._histories, self._stored(value, uses_attempt=False), due)
+
+        self._postponement = Postponement(due, tx if isinstance(tx, Txn) else None)
+        self._failure = None
+        self._end_with(move, tx)
+
+    def fail(self, error: str | BaseException, *, tx: Txn | None = None) -> None:
+        """Make the job a dead job now, whatever attempts it has left. With `tx` this happens when that transaction
+        commits. If the job does not become dead, the end of its block counts a failed attempt.
+
+        Args:
+            error: a text or an exception, which is stored with the dead job.
+
+        Raises:
+            LeaseLostError: the job has ended, or its claim has expired. Nothing is changed.
+            NokvError: the request has failed.
+        """
+        reason = error_text(error) if isinstance(error, BaseException) else str(error)
+
+        def move(tx: Txn, value: bytes) -> None:
+            make_dead(tx, self._histories, self._stored(value, uses_attempt=True), reason)
+
+        self._postponement = None
+        self._failure = reason
+        self._end_with(move, tx)
+
+    def _end_with(self, move: Callable[[Txn, bytes], None], tx: Txn | None) -> None:
+        """Call `move` with the stored value if the job is still ours, in the program's transaction or in a new one."""
+
+        def move_if_ours(tx: Txn) -> None:
             value = tx.get(self._key, isolation="snapshot")
             if value is None or not self._is_ours(tx, needs_claim=True):
                 raise self._lease.lost()
-            move_job(tx, self._keys, self._id, value, int(self._attempts) - 1, due)
+            move(tx, value)
 
         def move_and_release(tx: Txn) -> None:
             tx.get_many((self._key, *self._ownership(needs_claim=True)))  # one request for all reads
-            move(tx)
+            move_if_ours(tx)
             remove_lease(tx, self._lease.terms)
 
-        self._postponement = Postponement(due, tx if isinstance(tx, Txn) else None)
         if tx is None:
             if not self._has_committed:
                 self._lease.ends_with = None
             self._lease.stop()
-            transact(self._db, move_and_release)
+            self._histories.transact(move_and_release)
             self._is_finished = True
         else:
-            move(checked_kind("tx", tx, Txn))
+            move_if_ours(checked_kind("tx", tx, Txn))
             self._lease.ends_with = tx
+
+    def _stored(self, value: bytes, *, uses_attempt: bool) -> Stored:
+        return Stored(self._id, value, int(self._attempts) - (not uses_attempt), self._history)
 
     def __enter__(self) -> Self:
         self._entered_pid = os.getpid()
@@ -196,7 +273,9 @@ class Job(Generic[V]):
         """End the job after a block without an error. docs/reference/recipes.md has these cases as a table."""
         tx = self._lease.ends_with
         postponement = self._postponement
-        if tx is None and postponement is None:
+        if self._failure is not None and (tx is None or tx.outcome != "open"):
+            self._end_unfinished(self._failure, None)
+        elif tx is None and postponement is None:
             self._complete(self._remove)
         elif tx is None:
             self._end_unfinished("postponing the job has failed", None)
@@ -258,15 +337,15 @@ class Job(Generic[V]):
         # After a KeyboardInterrupt, a cancellation or the like, the program may be about to exit. So end the job with
         # `clean_up`, which works in the background and waits only briefly.
         if error is not None and not isinstance(error, Exception):
-            clean_up(partial(transact, self._db, end), after=error, within_s=within_s)
+            clean_up(partial(self._histories.transact, end), after=error, within_s=within_s)
             return
         terms = self._lease.terms
         removal = Write(terms.removal(), [Condition(terms.key, terms.value)])
         try:
             if not (self._has_committed and commit_if(self._db, removal)):
-                transact(self._db, end)
+                self._histories.transact(end)
         except BaseException as failure:
-            clean_up(partial(transact, self._db, end), after=failure, within_s=within_s)
+            clean_up(partial(self._histories.transact, end), after=failure, within_s=within_s)
             if not isinstance(failure, NokvError):  # a NokvError is ignored, because the claim expires by itself
                 raise
 
@@ -291,6 +370,8 @@ class Job(Generic[V]):
         """Remove the job with its claim, if it is still ours."""
         values = self._ownership(needs_claim=needs_claim)
         keys = self._keys.of_job(self._id)
+        if self._id[MARK] == MOVED:  # saves two calls for every other job
+            keys += self._histories.keys_of(self._id)
         deletes = [*[Mutation(MutationOp.DELETE, key) for key in keys], *self._lease.terms.removal()]
         write = Write(deletes, list(map(Condition, values, values.values())))
         try:
@@ -307,15 +388,15 @@ class Job(Generic[V]):
             remove_lease(tx, self._lease.terms)
             if value is None or not is_ours:
                 return False
-            move_job(tx, self._keys, self._id, value, int(self._attempts) - 1, due)
+            move_job(tx, self._histories, self._stored(value, uses_attempt=False), due)
             self._may_be_finished = True
             return True
 
-        return transact(self._db, move)
+        return self._histories.transact(move)
 
     def _move(self, tx: Txn, reason: str) -> None:
         if (value := tx.get(self._key)) is not None:
-            fail_job(tx, self._keys, self._policy, self._id, value, int(self._attempts), reason)
+            fail_job(tx, self._histories, self._policy, self._stored(value, uses_attempt=True), reason)
 
 
 class Jobs(list[Job[V]]):
@@ -353,13 +434,13 @@ class Jobs(list[Job[V]]):
 
         if not unused:
             return
-        db = unused[0]._db
+        give_back_all = partial(unused[0]._histories.transact, give_back)
         within_s = unused[0]._lease.terms.ttl
         try:
             if error is None:
-                transact(db, give_back)
+                give_back_all()
                 return
         except BaseException as failure:
-            clean_up(partial(transact, db, give_back), after=failure, within_s=within_s)
+            clean_up(give_back_all, after=failure, within_s=within_s)
             raise
-        clean_up(partial(transact, db, give_back), after=error, within_s=within_s)
+        clean_up(give_back_all, after=error, within_s=within_s)

@@ -8,11 +8,11 @@ thread or task runs no job itself. So it can return after the grace period even 
 """
 
 import math
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Final, Generic, TypeVar, cast, get_args
+from typing import Any, Final, Generic, TypeVar, get_args
 
 from nokv.client.background.blocking_helper import CANCEL_S, BlockingHelper
 from nokv.client.deadline import deadline
@@ -22,7 +22,7 @@ from nokv.proto.region import printable
 from nokv.recipes._sync.job import Job, Jobs
 from nokv.recipes._sync.queue import Queue
 from nokv.recipes._sync.retries import log
-from nokv.recipes.arguments import WORK_HINT, Event, checked_kind
+from nokv.recipes.arguments import WORK_HINT, Event, checked_queues
 from nokv.recipes.errors import DeclinedError, WrongHandler, overdue
 from nokv.recipes.jobs.blocking_handler import call_handler, check_handler
 from nokv.recipes.jobs.sigterm import Sigterm
@@ -39,8 +39,8 @@ V = TypeVar("V")
 
 
 def work(
-    queues: Queue[V] | Iterable[Queue[V]],
-    handler: Callable[[Job[V]], object],
+    queues: Queue[V] | Iterable[Queue[V]] | Mapping[Queue[Any], Callable[[Any], object]],
+    handler: Callable[[Job[V]], object] | None = None,
     *,
     concurrency: int = 1,
     timeout: float | None = None,
@@ -56,6 +56,8 @@ def work(
     it waits for them.
 
     Args:
+        queues: a queue, a list of queues, or a mapping from each queue to its handler.
+        handler: the handler of all queues. With this argument, only the keys of a mapping count.
         concurrency: how many jobs may run at the same time.
         timeout: seconds after which an attempt has failed. A task is cancelled then. A thread cannot be stopped: its
             calls of NoKV raise TimeoutError, and it keeps its job until the handler returns.
@@ -69,10 +71,11 @@ def work(
         NokvError: a retry cannot help, or the worker has started without the rights for a queue. With `until_idle`,
             also an outage or lost rights.
     """
-    served = _checked_queues(queues)
-    if not callable(handler):
-        raise TypeError(f"the handler must be a function that takes a job, not {type(handler).__name__}")
-    check_handler(handler)
+    served: list[Queue[V]] = checked_queues(queues, Queue, hint=WORK_HINT)
+    if handler is None and isinstance(queues, Mapping):
+        handlers = [_checked_handler(queues[queue]) for queue in served]
+    else:
+        handlers = [_checked_handler(handler)] * len(served)
     if not isinstance(concurrency, int) or isinstance(concurrency, bool) or concurrency < 1:
         raise UsageError(f"concurrency must be an int above 0, not {concurrency!r:.80}")
     if timeout is not None and not checked_seconds("timeout", timeout) > 0:
@@ -83,18 +86,16 @@ def work(
         raise UsageError(f"grace must be 0 or more seconds, not {grace!r}")
     if stop is not None and not hasattr(stop, "is_set"):
         raise TypeError(f"stop must be an Event of threading or asyncio, not {type(stop).__name__}")
-    Worker(served, handler, concurrency, timeout, order, stop, until_idle=until_idle).run(grace)
+    Worker(served, handlers, concurrency, timeout, order, stop, until_idle=until_idle).run(grace)
 
 
-def _checked_queues(queues: Queue[V] | Iterable[Queue[V]]) -> list[Queue[V]]:
-    # Recognise a single queue by its method `get_many`. A blocking queue is iterable like a list of queues, but
-    # iterating over it would claim its jobs.
-    is_single = hasattr(queues, "get_many") or not isinstance(queues, Iterable) or isinstance(queues, str | bytes)
-    given = cast("Iterable[Queue[V]]", [queues] if is_single else queues)
-    served = [checked_kind("each queue", queue, Queue, hint=WORK_HINT) for queue in given]
-    if not served:
-        raise UsageError("the list of queues is empty: give at least one queue")
-    return served
+def _checked_handler(
+    handler: Callable[[Job[V]], object] | None,
+) -> Callable[[Job[V]], object]:
+    if not callable(handler):
+        raise TypeError(f"the handler must be a function that takes a job, not {type(handler).__name__}")
+    check_handler(handler)
+    return handler
 
 
 class Worker(Generic[V]):
@@ -103,7 +104,7 @@ class Worker(Generic[V]):
     def __init__(
         self,
         queues: list[Queue[V]],
-        handler: Callable[[Job[V]], object],
+        handlers: list[Callable[[Job[V]], object]],
         concurrency: int,
         timeout: float | None,
         order: QueueOrder,
@@ -113,7 +114,7 @@ class Worker(Generic[V]):
     ) -> None:
         # Constant
         self._queues = queues
-        self._handler = handler
+        self._handlers = handlers
         self._timeout = timeout
         self._stop = stop
         self._until_idle = until_idle
@@ -210,6 +211,7 @@ class Worker(Generic[V]):
 
     def _take_and_run(self, runner: Runner) -> None:
         queue = self._queues[runner.source.index]
+        handler = self._handlers[runner.source.index]
         jobs = self._take(runner, queue)
         if jobs is None:
             return
@@ -223,7 +225,7 @@ class Worker(Generic[V]):
         name = f"attempt {job.attempt} of job {job.id} in {printable(queue._prefix)}"
         try:
             with job:
-                self._call(job, name)
+                self._call(handler, job, name)
         except Exception:  # noqa: BLE001 - the handler is code of the program
             log.exception("%s has failed", name)
 
@@ -254,12 +256,12 @@ class Worker(Generic[V]):
             log.warning("the worker has lost access to %s, and waits for it: %s", printable(queue._prefix), error)
         self._runners[runner].wait_for(lambda: False, DENIED_PAUSE_S)
 
-    def _call(self, job: Job[V], name: str) -> None:
+    def _call(self, handler: Callable[[Job[V]], object], job: Job[V], name: str) -> None:
         timeout_s = self._timeout or math.inf
         overdue_at = self._caller.now() + timeout_s
         self._overdue_at[name] = overdue_at
         try:
-            call_handler(self._handler, job, self._timeout)
+            call_handler(handler, job, self._timeout)
         except WrongHandler:
             self._has_stopped = True  # stop now, so that no other runner takes the job when it is given back
             raise

@@ -14,7 +14,7 @@ from nokv.proto.ids import Ts
 from nokv.proto.kv import Claim, Line, Mark, MutationOp
 from nokv.proto.updates import Add, encode_steps
 from nokv.recipes.leases.lease_terms import Terms, new_token, seconds_until
-from nokv.recipes.queue_layout import ATTEMPT, DELAYED, KEYED, KIND, SCHEDULED, QueueKeys, due_ms
+from nokv.recipes.queue_layout import ATTEMPT, DELAYED, KEYED, KIND, SCHEDULED, History, QueueKeys, due_ms
 
 PAGE: Final = 256
 """The most keys in one request."""
@@ -87,6 +87,8 @@ class Claimed(Struct, Generic[V], frozen=True):
     value: V
     attempt: int
     claim: Terms
+    history: History | None = None
+    """None if the ID tells the history, as for most first attempts."""
 
 
 class Undecodable(NamedTuple):

@@ -5,9 +5,37 @@ This module only computes times. The rule that several missed times give only on
 recipes/_async/jobs/schedules.py, which asks for the first time after the previous job was taken.
 """
 
+import re
 from datetime import UTC, datetime, tzinfo
+from typing import Final
 
 from nokv.client.errors import UsageError
+
+ALIASES: Final = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+_FIELDS: Final = (("weekday", 7), ("month", 12), ("day", 31), ("hour", 24), ("minute", 60), ("second", 60))
+"""The fields of an expression from the last to the first, and how many values each has."""
+
+
+def without_alias(cron: str) -> str:
+    """The expression that is stored. Workers up to 0.7 know no aliases."""
+    return ALIASES.get(cron.strip().lower(), cron)
+
+
+def oversized_step(cron: str) -> str | None:
+    """Describe a step that exceeds its field, such as */90 for minutes. Cron then matches only the first value."""
+    for text, (field, size) in zip(reversed(cron.split()), _FIELDS, strict=False):
+        for step in map(int, re.findall(r"/([0-9]{1,9})", text)):
+            if step > size:
+                return f"the step {step} exceeds the {size} values of the field {field}, so it matches only the first"
+    return None
 
 
 def next_time_ms(cron: str, zone: str, after_ms: int) -> int:
@@ -22,7 +50,7 @@ def next_time_ms(cron: str, zone: str, after_ms: int) -> int:
     try:
         seconds = sorted(CronSim(cron, start).seconds)
     except CronSimError as error:
-        hint = 'give minute, hour, day, month and weekday, such as "0 7 * * MON-FRI"'
+        hint = 'give minute, hour, day, month and weekday, such as "0 7 * * MON-FRI", or an alias such as "@daily"'
         raise UsageError(f"cron={cron!r:.80} is invalid ({str(error).lower()}): {hint}") from None
     # cronsim applies its rules for daylight saving time only to expressions without seconds. So let it compute the
     # minutes from the last five fields, and add the seconds here.

@@ -2,10 +2,13 @@
 
     python -m ops.bench.scaling.queue_costs steady [--minutes 30]
     python -m ops.bench.scaling.queue_costs cuts [--blocking]
+    python -m ops.bench.scaling.queue_costs scrape
 
 `steady` saturates one queue without a backlog on a node with default settings, and prints a line for each minute. The
 rate of the last minutes must keep 0.9 of that of the first ones. `cuts` empties a backlog that has a border at each of
-several places, where a job may cost three times as much as in one region. The exit code is 1 if a limit is missed.
+several places, where a job may cost three times as much as in one region. `scrape` collects the metrics of a queue
+with 20,000 jobs and of a queue with a million jobs in turns, where the second may cost twice as much. The exit code is
+1 if a limit is missed.
 """
 
 import argparse
@@ -23,7 +26,7 @@ from typing import Final, NamedTuple
 import psutil
 
 import nokv
-from nokv.recipes import AsyncQueue, Queue
+from nokv.recipes import AsyncQueue, Queue, QueueCollector
 from nokv.testing.cluster import LocalCluster
 from ops.bench.comparison.cpu_time import cpu_seconds
 from ops.cluster_tests.program import SETTINGS, settings_of
@@ -33,6 +36,8 @@ BORDERS: Final = (b"", b"job:", b"intake:8", b"held:", b"dead-job:", b"claim:0")
 """The borders of `cuts`, after the prefix. b"": none. A border among the jobs acts like "job:" behind the head."""
 KEPT_RATE_MIN: Final = 0.9
 CUT_COST_MAX: Final = 3.0
+SCRAPED_JOBS: Final = (20_000, 1_000_000)
+SCRAPE_COST_MAX: Final = 2.0
 BLOCKING_PROCESSES: Final = 8
 ASYNC_PROCESSES: Final = 2
 TASKS: Final = 8
@@ -150,10 +155,39 @@ def cuts(job: str, options: argparse.Namespace) -> bool:
     return max(costs) <= CUT_COST_MAX * costs[0]
 
 
+def scrape(_job: str, options: argparse.Namespace) -> bool:
+    """Run `scrape`. Half of the jobs are due, and the others are delayed. Returns whether the cost is low enough."""
+    with (
+        LocalCluster(1, options.workers, settings=settings_of(options.set)) as cluster,
+        nokv.Client(cluster.url, timeout=60, txn_timeout=60) as db,
+    ):
+        collectors = {}
+        for count in SCRAPED_JOBS:
+            queue = Queue(db, b"jobs-%d:" % count, nokv.Int())
+            for _ in range(count // 10_000):
+                queue.put_many(range(5000))
+                queue.put_many(range(5000), delay=86_400)
+            collectors[count] = QueueCollector(queue)
+
+        seconds: dict[int, list[float]] = {count: [] for count in SCRAPED_JOBS}
+        for _ in range(15):
+            for count, collector in collectors.items():
+                start = time.perf_counter()
+                is_up, *_ = collector.collect()
+                seconds[count].append(time.perf_counter() - start)
+                assert is_up.samples[0].value, "a scrape has failed"
+    few, many = map(median, seconds.values())
+    print(f"median of a scrape: {few * 1000:.0f} ms and {many * 1000:.0f} ms, {many / few:.2f} times the cost")
+    return many <= SCRAPE_COST_MAX * few
+
+
+PROGRAMS: Final = {"steady": steady, "cuts": cuts, "scrape": scrape}
+
+
 def main(arguments: Sequence[str] | None = None) -> bool:
     """Run the command. Returns whether a limit was missed."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("program", choices=("steady", "cuts"))
+    parser.add_argument("program", choices=PROGRAMS)
     parser.add_argument("--job-bytes", type=int, default=5000)
     parser.add_argument("--workers", type=int, default=2)
     parser.add_argument("--blocking", action="store_true", help=f"{BLOCKING_PROCESSES} blocking processes as consumers")
@@ -165,7 +199,7 @@ def main(arguments: Sequence[str] | None = None) -> bool:
     parser.add_argument("--seconds", type=float, default=3, help="cuts: of each measurement")
     options = parser.parse_args(arguments)
     job = os.urandom(options.job_bytes // 2 + 1).hex()
-    return not (steady if options.program == "steady" else cuts)(job, options)
+    return not PROGRAMS[options.program](job, options)
 
 
 if __name__ == "__main__":

@@ -49,7 +49,8 @@ PAGES: Final = {
         "Recipes",
         "queues of jobs, locks, elections, registries and local copies",
         "[Recipes](../../recipes.md)",
-        "Queue Job nokv.recipes._sync.job.Jobs DeadJob Schedule work async_work Lock Election Registration CachedSpace",
+        "Queue Job nokv.recipes._sync.job.Jobs DeadJob QueuedJob QueueStats Schedule work async_work QueueCollector "
+        "Lock Election Registration CachedSpace",
     ),
     "testing": Page(
         "Testing",

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.key_range import KeyRange, prefix_end
 from nokv.client.lookup import Query
+from nokv.recipes._async.jobs.histories import Histories
 from nokv.recipes._async.jobs.job_writes import add_job, remove_job
 from nokv.recipes.queue_layout import (
     DELAYED,
@@ -59,12 +60,14 @@ async def put_keyed(tx: AsyncTxn, keys: QueueKeys, key: str, value: bytes, due: 
     return suffix
 
 
-async def cancel_keyed(tx: AsyncTxn, keys: QueueKeys, key: str) -> bool:
+async def cancel_keyed(tx: AsyncTxn, histories: Histories, key: str) -> bool:
     """Remove the waiting jobs of a key, and return whether there were any."""
+    keys = histories.keys
     jobs = await _waiting_jobs(tx, keys, await _find_labels(tx, keys, key))
     await _lock_key(tx, keys, key)
     for job in jobs:
         await remove_job(tx, keys, job.job_id)
+        await tx.delete_many(await histories.keys_of(job.job_id))
     return bool(jobs)
 
 

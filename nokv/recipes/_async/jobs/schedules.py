@@ -9,7 +9,6 @@ like any other delayed job. So workers need no timers or requests for schedules 
   schedules. `sweeping` then continues the schedule.
 """
 
-from datetime import UTC, datetime
 from typing import Final
 
 from msgspec.structs import replace
@@ -20,6 +19,7 @@ from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import UsageError
 from nokv.client.key_range import KeyRange, prefix_end
 from nokv.client.lookup import Query
+from nokv.proto.region import printable
 from nokv.recipes._async.jobs.job_writes import add_job, now_ms, remove_job
 from nokv.recipes._async.retries import log
 from nokv.recipes.jobs.cron import next_time_ms
@@ -34,6 +34,7 @@ from nokv.recipes.queue_layout import (
     due_ms,
     encode_label,
     job_id_at,
+    time_of,
 )
 
 CHECKED_SCHEDULES: Final = 128
@@ -57,12 +58,22 @@ async def set_schedule(tx: AsyncTxn, keys: QueueKeys, wanted: Label) -> None:
     wanted = replace(wanted, job_id=stored.job_id)
     if wanted == stored:
         return
+    # Warn, because an old process that restarts stores its old schedule again.
+    log.warning("%s", _describe_change(keys, stored, wanted))
     if due_ms(stored.job_id) <= now_ms(tx):
         await tx.put(keys.schedule(wanted.name), encode_label(wanted))
     elif await _add_next_job(tx, keys, wanted, first_ms) != stored.job_id:
         await _remove_next_job(tx, keys, stored.job_id)
     else:
         await tx.lock(keys.attempts(stored.job_id))  # no worker may take the job with its old value
+
+
+def _describe_change(keys: QueueKeys, old: Label, new: Label) -> str:
+    value = "" if old.value == new.value else ", with another value"
+    return (
+        f"replacing the schedule {new.name!r} of {printable(keys.prefix)}: "
+        f"{old.cron!r} in {old.zone} becomes {new.cron!r} in {new.zone}{value}"
+    )
 
 
 async def remove_schedule(tx: AsyncTxn, keys: QueueKeys, name: str) -> bool:
@@ -121,7 +132,7 @@ async def list_schedules(db: AsyncClient, keys: QueueKeys) -> list[Schedule]:
     found = []
     async for _, encoded in db.scan(prefix=keys.labels + SCHEDULED):
         label = decode_label(encoded)
-        due = datetime.fromtimestamp(due_ms(label.job_id) / 1000, UTC)
+        due = time_of(due_ms(label.job_id))
         found.append(Schedule(label.name, label.cron, label.zone, due, label.value))
     return sorted(found)
 

@@ -4,6 +4,9 @@ sweep removes the labels of finished jobs, and continues schedules.
 Labels are listed in the order of their jobs, and workers take jobs in that order. So leftover labels come before the
 label of the first waiting job. A sweep therefore ends at that job. The periods decide only how soon a label is found.
 No job is lost or repeated if a sweep comes late.
+
+Older workers also leave histories behind, which are listed in the same order. Their keys lie just before the list of
+the labels, so one read shows that all three lists are empty.
 """
 
 import math
@@ -39,6 +42,8 @@ class Page(NamedTuple):
     has_added_job: bool
     resume: bytes | None
     """The key at which the sweep continues, or None if the sweep is complete."""
+    ends_list: bool = False
+    """Whether `resume` is the start of another list."""
 
 
 class Sweeper:
@@ -54,7 +59,9 @@ class Sweeper:
         """When a busy worker calls `sweep_before_claim` next, by the client's expiry clock."""
         self._may_have_labels = True
         self._denied_until: float | None = None
-        self._start = keys.label_times
+        self._first = keys.histories
+        """The start of the lists that the user may sweep."""
+        self._start = self._first
         self._check_at: float | None = None
         self._check_start = b""
 
@@ -95,6 +102,10 @@ class Sweeper:
             await self._check_schedules_if_due(now)
             swept = await self._sweep_pages()
         except PermissionDeniedError:
+            if self._first != self._keys.label_times:  # the user may still have the permission for the labels
+                self._first = self._start = self._keys.label_times
+                return await self.sweep()
+            self._first = self._start = self._keys.histories
             self.due_at = self._denied_until = now + DENIED_PERIOD_S
             return None
         if swept.resume is not None:
@@ -113,19 +124,23 @@ class Sweeper:
     async def _sweep_pages(self) -> Page:
         start = self._start
         has_added_job = False
-        for size in PAGE_SIZES:
-            page = await transact(self._db, self._sweep_page, start, size)
+        pages = 0
+        while pages < len(PAGE_SIZES):
+            page = await transact(self._db, self._sweep_page, start, PAGE_SIZES[pages])
+            pages = 0 if page.ends_list else pages + 1
             has_added_job |= page.has_added_job
             if page.resume is None:
                 break
             start = page.resume
-        self._start = page.resume or self._keys.label_times
+        self._start = page.resume or self._first
         return page._replace(has_added_job=has_added_job)
 
     async def _sweep_page(self, tx: AsyncTxn, start: bytes, size: int) -> Page:
         keys = self._keys
         found = await tx.lookup(Query((), KeyRange(start, prefix_end(keys.label_times)), size))
-        if start == keys.label_times:
+        if found.pairs and found.pairs[0].key < keys.label_times:
+            return await self._sweep_histories(tx, [pair.key for pair in found.pairs])
+        if start <= keys.label_times:
             self._may_have_labels = bool(found.pairs)
         listed = [pair.key.removeprefix(keys.label_times) for pair in found.pairs]
         due = [job_id for job_id in listed if due_ms(job_id) <= now_ms(tx)]
@@ -139,6 +154,27 @@ class Sweeper:
                 return Page(tx.start_ts, has_added_job, resume=None)
             has_added_job |= await self._repair(tx, job_id, is_claimed=keys.claims + job_id in stored)
         return Page(tx.start_ts, has_added_job, found.pairs[-1].key + b"\0" if len(due) == size else None)
+
+    async def _sweep_histories(self, tx: AsyncTxn, page: list[bytes]) -> Page:
+        """Remove the histories whose jobs are gone, up to the first job that waits or is dead."""
+        keys = self._keys
+        is_dead = not page[0].startswith(keys.histories)
+        prefix = keys.dead_histories if is_dead else keys.histories
+        jobs = keys.dead_jobs if is_dead else keys.jobs
+        listed = [key.removeprefix(prefix) for key in page if key.startswith(prefix)]
+        due = [job_id for job_id in listed if due_ms(job_id) <= now_ms(tx)]
+        stored = await tx.get_many([] if is_dead else [keys.claims + job_id for job_id in due])
+        unclaimed = [job_id for job_id in due if keys.claims + job_id not in stored]
+        stored = await tx.get_many(jobs + job_id for job_id in unclaimed)
+
+        next_list = keys.label_times if is_dead else keys.dead_histories
+        for job_id in unclaimed:
+            if jobs + job_id in stored:
+                return Page(tx.start_ts, has_added_job=False, resume=next_list, ends_list=True)
+            await tx.delete(prefix + job_id)
+        if len(due) < len(page):
+            return Page(tx.start_ts, has_added_job=False, resume=next_list, ends_list=True)
+        return Page(tx.start_ts, has_added_job=False, resume=page[-1] + b"\0")
 
     async def _repair(self, tx: AsyncTxn, job_id: bytes, *, is_claimed: bool) -> bool:
         """Handle the label of a job that is claimed or gone. Returns whether a schedule has got a new job."""

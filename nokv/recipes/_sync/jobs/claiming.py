@@ -29,7 +29,7 @@ from operator import attrgetter
 from random import SystemRandom
 from typing import Final, Generic, TypeVar
 
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
@@ -40,7 +40,17 @@ from nokv.client.results import Change
 from nokv.client.spaces.codecs import Codec
 from nokv.proto.formats import LINE_FORMAT
 from nokv.proto.kv import Line, SequenceReply
-from nokv.recipes._sync.jobs.job_writes import fail_job, give_back_job, make_dead, move_job, now_ms, read_label
+from nokv.recipes._sync.jobs.histories import Histories
+from nokv.recipes._sync.jobs.job_writes import (
+    Stored,
+    fail_job,
+    give_back_job,
+    make_dead,
+    move_job,
+    now_ms,
+    read_history,
+    read_label,
+)
 from nokv.recipes._sync.jobs.listing import Listing
 from nokv.recipes._sync.jobs.schedules import continue_schedule
 from nokv.recipes._sync.jobs.search import JobSearch
@@ -49,7 +59,7 @@ from nokv.recipes._sync.leases.lease import remove_lease, run_timed
 from nokv.recipes._sync.leases.line import TICKET_TTL_S
 from nokv.recipes._sync.leases.turns import Turns
 from nokv.recipes._sync.retries import add_to, transact
-from nokv.recipes.errors import decoded
+from nokv.recipes.errors import call_program
 from nokv.recipes.jobs.claims import (
     Claimed,
     Free,
@@ -65,6 +75,8 @@ from nokv.recipes.queue_layout import (
     ATTEMPT,
     KEYED,
     KIND,
+    MARK,
+    MOVED,
     SCHEDULED,
     QueueKeys,
     RetryPolicy,
@@ -94,6 +106,7 @@ class NextJobs(Generic[V]):
     limit: int
     hints: Hints
     sweeper: Sweeper
+    histories: Histories
     was_empty: bool = False
     """Whether the call has found no free job at some time."""
     met_repeated: bool = False
@@ -234,13 +247,17 @@ class NextJobs(Generic[V]):
         jobs = [Free(job_id, raw, int(attempt) - 1) for job_id, raw, (attempt,) in map(astuple, reply.claimed)]
         batch = self._batch_of(jobs)
         to_move = []
+        has_histories = False
         for job in batch:
             with suppress(ValueError):
                 if not job.attempts and job.job_id[KIND] != SCHEDULED:
-                    value = decoded(self.codec.decode, job.raw)
+                    value = call_program(self.codec.decode, job.raw)
                     taken.jobs.append(Claimed(job.job_id, value, 1, self._terms(taken, job.job_id)))
+                    has_histories |= job.job_id[KIND] == KEYED or job.job_id[MARK] == MOVED
                     continue
             to_move.append(job)
+        if has_histories:
+            taken.jobs[:] = transact(self.db, self._with_histories, taken.jobs)
         written = Written(since, reply.commit_ts)
         if to_move or len(batch) < len(jobs):
             move = partial(self._move, taken=taken, jobs=to_move, surplus=jobs[len(batch) :])
@@ -249,6 +266,23 @@ class NextJobs(Generic[V]):
             taken.jobs.sort(key=attrgetter("job_id"))
             written = Written(since, math.inf)
         return (taken, written) if taken.jobs else None
+
+    def _with_histories(
+        self, tx: Txn, jobs: list[Claimed[V] | Undecodable]
+    ) -> list[Claimed[V] | Undecodable]:
+        """Add the keys and first due times to first attempts. This takes one read."""
+        tx.get_many([key for job in jobs for key in self._described_by(job.job_id)])
+        return [
+            replace(job, history=read_history(tx, self.histories, job.job_id, 0))
+            if isinstance(job, Claimed)
+            else job
+            for job in jobs
+        ]
+
+    def _described_by(self, job_id: bytes) -> tuple[bytes, ...]:
+        """The keys of a job's label and history, as far as its ID shows that it may have them."""
+        label = (self.keys.label(job_id),) if job_id[KIND] in (KEYED, SCHEDULED) else ()
+        return label + self.histories.keys_of(job_id)
 
     def _claim_listed(self) -> SequenceReply | None:
         # No earlier request has claimed a job, so there is nothing to give back.
@@ -302,7 +336,8 @@ class NextJobs(Generic[V]):
         keys = self.keys
         moved = list[Claimed[V] | Undecodable]()
         read = [prefix + job.job_id for job in (*jobs, *surplus) for prefix in (keys.claims, keys.jobs)]
-        read += [keys.label(job.job_id) for job in jobs if job.job_id[KIND] in (KEYED, SCHEDULED)]
+        for job in jobs:
+            read += self._described_by(job.job_id)
         tx.get_many(read)
         for job_id, _raw, attempts in surplus:
             give_back_job(tx, keys, job_id, self._terms(taken, job_id), attempts + 1)
@@ -321,28 +356,41 @@ class NextJobs(Generic[V]):
         job_id, raw, attempts = job
         if job_id[KIND] == SCHEDULED and (schedule := read_label(tx, keys, job_id)) is not None:
             continue_schedule(tx, keys, schedule, now_ms(tx))
+        history = read_history(tx, self.histories, job_id, attempts)
+        stored = Stored(job_id, raw, attempts, history)
         if self.policy.is_exhausted(attempts):
-            make_dead(tx, keys, job_id, raw, attempts, NO_RESULT)
+            self._make_dead(tx, stored, NO_RESULT)
             return []
         try:
-            value = decoded(self.codec.decode, raw)
+            value = call_program(self.codec.decode, raw)
         except ValueError as error:
-            policy = self.policy
-            reason = f"cannot be decoded: {error}"
-            if policy.max_attempts is None:  # without a limit, an undecodable job would be retried for ever
-                make_dead(tx, keys, job_id, raw, attempts, reason)
-            else:  # retry the job, because a worker of a newer release may be able to decode it
-                fail_job(tx, keys, policy, job_id, raw, attempts + 1, reason)
-            return [Undecodable(job_id, error, policy.max_attempts is None or policy.is_exhausted(attempts + 1))]
+            return [self._set_aside(tx, stored, error)]
+
         # A job that was taken before may have killed its worker. Move it to the end of the queue, so that it cannot
         # block the other jobs.
         if attempts:
+            if job_id[MARK] == MOVED and history.due_ms is not None and history.attempts < attempts:
+                history = history.after_failure(attempts, NO_RESULT)
             tx.delete(keys.claims + job_id)
-            job_id = move_job(tx, keys, job_id, raw, attempts)
+            job_id = move_job(tx, self.histories, stored._replace(history=history))
         claim = self._terms(taken, job_id)
         add_to(tx, claim.puts())
         tx.put(keys.attempts(job_id), b"%d" % (attempts + 1))
-        return [Claimed(job_id, value, attempts + 1, claim)]
+        return [Claimed(job_id, value, attempts + 1, claim, history)]
+
+    def _set_aside(self, tx: Txn, job: Stored, error: ValueError) -> Undecodable:
+        """Fail a job that the codec cannot decode."""
+        reason = f"cannot be decoded: {error}"
+        if self.policy.max_attempts is None:  # without a limit, an undecodable job would be retried for ever
+            self._make_dead(tx, job, reason)
+            return Undecodable(job.job_id, error, is_dead=True)
+        # Retry the job, because a worker of a newer release may be able to decode it.
+        fail_job(tx, self.histories, self.policy, job._replace(attempts=job.attempts + 1), reason)
+        return Undecodable(job.job_id, error, self.policy.is_exhausted(job.attempts + 1))
+
+    def _make_dead(self, tx: Txn, job: Stored, error: str) -> None:
+        tx.delete(self.keys.claims + job.job_id)
+        make_dead(tx, self.histories, job, error)
 
     def is_free(self) -> bool:
         self.repair()

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.key_range import KeyRange, prefix_end
 from nokv.client.lookup import Query
+from nokv.recipes._sync.jobs.histories import Histories
 from nokv.recipes._sync.jobs.job_writes import add_job, remove_job
 from nokv.recipes.queue_layout import (
     DELAYED,
@@ -62,12 +63,14 @@ def put_keyed(tx: Txn, keys: QueueKeys, key: str, value: bytes, due: Due, *, rep
     return suffix
 
 
-def cancel_keyed(tx: Txn, keys: QueueKeys, key: str) -> bool:
+def cancel_keyed(tx: Txn, histories: Histories, key: str) -> bool:
     """Remove the waiting jobs of a key, and return whether there were any."""
+    keys = histories.keys
     jobs = _waiting_jobs(tx, keys, _find_labels(tx, keys, key))
     _lock_key(tx, keys, key)
     for job in jobs:
         remove_job(tx, keys, job.job_id)
+        tx.delete_many(histories.keys_of(job.job_id))
     return bool(jobs)
 
 

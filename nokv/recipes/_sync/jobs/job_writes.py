@@ -3,12 +3,14 @@
 # ruff: noqa
 """The writes that add, move and remove a job within a transaction. `queue_layout` describes the keys."""
 
-from typing import Final
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from nokv.client._sync.transactions.txn import Txn
 from nokv.proto.ids import Ts, physical_ms, ts_of
+from nokv.recipes._sync.jobs.histories import Histories
 from nokv.recipes._sync.leases.lease import remove_lease
 from nokv.recipes.arguments import checked_delay
 from nokv.recipes.leases.lease_terms import Terms, seconds_until
@@ -17,18 +19,33 @@ from nokv.recipes.queue_layout import (
     KEYED,
     KIND,
     NOW,
+    SCHEDULED,
     TS_DIGITS,
     Due,
+    History,
     Label,
     QueueKeys,
     RetryPolicy,
-    decode_label,
+    decode_history,
+    decode_reason,
     encode_label,
+    encode_reason,
     job_id_at,
+    label_of,
+    marked_as_moved,
 )
 
-ERROR_CHARACTERS_MAX: Final = 1000
-"""The longest error text that is stored with a dead job."""
+MOVED_BYTES_MAX: Final = 256 << 10
+"""A transaction of `make_due` takes no further job once it has written this much."""
+
+
+class Stored(NamedTuple):
+    """A job that a transaction moves. `attempts` is the count with which the job arrives."""
+
+    job_id: bytes
+    value: bytes
+    attempts: int
+    history: History
 
 
 def now_ms(tx: Txn) -> int:
@@ -37,7 +54,14 @@ def now_ms(tx: Txn) -> int:
 
 
 def add_job(
-    tx: Txn, keys: QueueKeys, suffix: bytes, value: bytes, due: Due = NOW, label: Label | None = None
+    tx: Txn,
+    keys: QueueKeys,
+    suffix: bytes,
+    value: bytes,
+    due: Due = NOW,
+    label: Label | None = None,
+    *,
+    has_moved: bool = False,
 ) -> bytes:
     """Add a job, and return its ID."""
     tx.start()
@@ -47,6 +71,8 @@ def add_job(
         job_id = job_id_at(ts_of(due.at_ms), suffix)
     else:
         job_id = job_id_at(tx.start_ts, suffix, due.delay_s)
+    if has_moved:
+        job_id = marked_as_moved(job_id)
     if label is None:
         tx.put(keys.jobs + job_id, value)
     else:
@@ -60,13 +86,14 @@ def add_job(
 
 
 def read_label(tx: Txn, keys: QueueKeys, job_id: bytes) -> Label | None:
-    """The label of a job. It names an earlier ID if a worker of an older version has moved the job."""
-    encoded = tx.get(keys.label(job_id), isolation="snapshot")
-    if encoded is None:
-        return None
-    label = decode_label(encoded)
-    # Another suffix means that the label belongs to a schedule, and has moved on to the schedule's next job.
-    return label if label.job_id[TS_DIGITS:] == job_id[TS_DIGITS:] else None
+    """The label of a job, see `label_of`."""
+    return label_of(job_id, tx.get(keys.label(job_id), isolation="snapshot"))
+
+
+def read_history(tx: Txn, histories: Histories, job_id: bytes, attempts: int) -> History:
+    """The history of a job that waits or runs, and has used `attempts`."""
+    label = read_label(tx, histories.keys, job_id) if job_id[KIND] == KEYED else None
+    return histories.read(tx, job_id, attempts, label)
 
 
 def remove_job(tx: Txn, keys: QueueKeys, job_id: bytes) -> None:
@@ -74,36 +101,86 @@ def remove_job(tx: Txn, keys: QueueKeys, job_id: bytes) -> None:
     tx.delete_many((*keys.of_job(job_id), keys.claims + job_id))
 
 
-def move_job(tx: Txn, keys: QueueKeys, job_id: bytes, value: bytes, attempts: int, due: Due = NOW) -> bytes:
+def move_job(tx: Txn, histories: Histories, job: Stored, due: Due = NOW) -> bytes:
     """Move a job that was taken to the end of the queue, and return its new ID. The caller removes the old claim."""
-    label = read_label(tx, keys, job_id) if job_id[KIND] == KEYED else None
-    tx.delete_many(keys.of_job(job_id))
+    keys = histories.keys
+    label = read_label(tx, keys, job.job_id) if job.job_id[KIND] == KEYED else None
+    tx.delete_many((*keys.of_job(job.job_id), *histories.keys_of(job.job_id)))
     if label is not None:
         tx.delete_many(keys.of_label(label.job_id))
         label = replace(label, was_taken=True)
-    job_id = add_job(tx, keys, job_id[TS_DIGITS:], value, due, label)
-    if attempts:
-        tx.put(keys.attempts(job_id), b"%d" % attempts)
+    job_id = add_job(tx, keys, job.job_id[TS_DIGITS:], job.value, due, label, has_moved=True)
+    if job.attempts:
+        tx.put(keys.attempts(job_id), b"%d" % job.attempts)
+    histories.write(tx, keys.histories + job_id, job.history)
     return job_id
 
 
-def make_dead(tx: Txn, keys: QueueKeys, job_id: bytes, value: bytes, attempts: int, error: str) -> None:
-    """Move a job to the dead jobs."""
-    remove_job(tx, keys, job_id)
-    tx.put(keys.dead_jobs + job_id, value)
-    text = error[:ERROR_CHARACTERS_MAX].encode(errors="backslashreplace")
-    tx.put(keys.dead_reasons + job_id, b"%d %s" % (attempts, text))
+def make_dead(tx: Txn, histories: Histories, job: Stored, error: str) -> None:
+    """Move a job to the dead jobs. The caller removes the claim."""
+    keys = histories.keys
+    tx.delete_many((*keys.of_job(job.job_id), *histories.keys_of(job.job_id)))
+    tx.put(keys.dead_jobs + job.job_id, job.value)
+    tx.put(keys.dead_reasons + job.job_id, encode_reason(job.attempts, error))
+    history = job.history.without_failure()
+    if history != keys.implied_history(job.job_id, job.attempts):
+        histories.write(tx, keys.dead_histories + job.job_id, history)
 
 
-def fail_job(
-    tx: Txn, keys: QueueKeys, policy: RetryPolicy, job_id: bytes, value: bytes, attempts: int, error: str
-) -> None:
+def fail_job(tx: Txn, histories: Histories, policy: RetryPolicy, job: Stored, error: str) -> None:
     """Move a job to the end of the queue, or after its last attempt to the dead jobs."""
-    if policy.is_exhausted(attempts):
-        make_dead(tx, keys, job_id, value, attempts, error)
+    tx.delete(histories.keys.claims + job.job_id)
+    if policy.is_exhausted(job.attempts):
+        make_dead(tx, histories, job, error)
     else:
-        tx.delete(keys.claims + job_id)
-        move_job(tx, keys, job_id, value, attempts, Due(policy.delay_s(attempts)))
+        failed = job._replace(history=job.history.after_failure(job.attempts, error))
+        move_job(tx, histories, failed, Due(policy.delay_s(job.attempts)))
+
+
+def make_due(tx: Txn, histories: Histories, job_ids: Sequence[bytes]) -> tuple[int, int]:
+    """End the pauses of those of these jobs that still wait for a retry. Stops early if the transaction is large.
+
+    Returns how many IDs were handled, and how many jobs were moved.
+    """
+    keys = histories.keys
+    wanted = list[bytes]()
+    for job_id in job_ids:
+        wanted += (keys.claims + job_id, keys.attempts(job_id), *histories.keys_of(job_id))
+    found = tx.get_many(wanted)
+
+    moved = 0
+    for handled, job_id in enumerate(job_ids):
+        if tx.size_bytes >= MOVED_BYTES_MAX:
+            return handled, moved
+        value = tx.get(keys.jobs + job_id) if found.get(keys.claims + job_id) == DELAYED else None
+        if value is not None:
+            attempts = int(found[keys.attempts(job_id)])
+            history = read_history(tx, histories, job_id, attempts)
+            if keys.histories + job_id not in found and job_id[KIND] != SCHEDULED:
+                history = replace(history, due_ms=None)  # the ID has the time of the retry
+            tx.delete(keys.claims + job_id)
+            move_job(tx, histories, Stored(job_id, value, attempts, history))
+            moved += 1
+    return len(job_ids), moved
+
+
+def remove_dead(tx: Txn, histories: Histories, job_id: bytes, value: bytes) -> Stored:
+    """Delete a dead job, and return what a new start of the job needs."""
+    keys = histories.keys
+    history_key = keys.dead_histories + job_id
+    wanted = [keys.dead_reasons + job_id, *([history_key] if histories.are_permitted() else [])]
+    found = tx.get_many(wanted)
+    tx.delete_many((keys.dead_jobs + job_id, *found))
+    if history_key in found:
+        return Stored(job_id, value, 0, decode_history(found[history_key]))
+    attempts, _ = decode_reason(found.get(keys.dead_reasons + job_id))
+    return Stored(job_id, value, 0, keys.implied_history(job_id, attempts))
+
+
+def revive_job(tx: Txn, histories: Histories, job: Stored) -> None:
+    """Add a job from `remove_dead` at the end of the queue."""
+    job_id = add_job(tx, histories.keys, job.job_id[TS_DIGITS:], job.value, has_moved=True)
+    histories.write(tx, histories.keys.histories + job_id, job.history)
 
 
 def give_back_job(tx: Txn, keys: QueueKeys, job_id: bytes, claim: Terms, attempt: int) -> None:

@@ -12,7 +12,6 @@ like any other delayed job. So workers need no timers or requests for schedules 
   schedules. `sweeping` then continues the schedule.
 """
 
-from datetime import UTC, datetime
 from typing import Final
 
 from msgspec.structs import replace
@@ -23,6 +22,7 @@ from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import UsageError
 from nokv.client.key_range import KeyRange, prefix_end
 from nokv.client.lookup import Query
+from nokv.proto.region import printable
 from nokv.recipes._sync.jobs.job_writes import add_job, now_ms, remove_job
 from nokv.recipes._sync.retries import log
 from nokv.recipes.jobs.cron import next_time_ms
@@ -37,6 +37,7 @@ from nokv.recipes.queue_layout import (
     due_ms,
     encode_label,
     job_id_at,
+    time_of,
 )
 
 CHECKED_SCHEDULES: Final = 128
@@ -60,12 +61,22 @@ def set_schedule(tx: Txn, keys: QueueKeys, wanted: Label) -> None:
     wanted = replace(wanted, job_id=stored.job_id)
     if wanted == stored:
         return
+    # Warn, because an old process that restarts stores its old schedule again.
+    log.warning("%s", _describe_change(keys, stored, wanted))
     if due_ms(stored.job_id) <= now_ms(tx):
         tx.put(keys.schedule(wanted.name), encode_label(wanted))
     elif _add_next_job(tx, keys, wanted, first_ms) != stored.job_id:
         _remove_next_job(tx, keys, stored.job_id)
     else:
         tx.lock(keys.attempts(stored.job_id))  # no worker may take the job with its old value
+
+
+def _describe_change(keys: QueueKeys, old: Label, new: Label) -> str:
+    value = "" if old.value == new.value else ", with another value"
+    return (
+        f"replacing the schedule {new.name!r} of {printable(keys.prefix)}: "
+        f"{old.cron!r} in {old.zone} becomes {new.cron!r} in {new.zone}{value}"
+    )
 
 
 def remove_schedule(tx: Txn, keys: QueueKeys, name: str) -> bool:
@@ -124,7 +135,7 @@ def list_schedules(db: Client, keys: QueueKeys) -> list[Schedule]:
     found = []
     for _, encoded in db.scan(prefix=keys.labels + SCHEDULED):
         label = decode_label(encoded)
-        due = datetime.fromtimestamp(due_ms(label.job_id) / 1000, UTC)
+        due = time_of(due_ms(label.job_id))
         found.append(Schedule(label.name, label.cron, label.zone, due, label.value))
     return sorted(found)
 

@@ -1,0 +1,97 @@
+"""Reads and writes the `History` of jobs, see `queue_layout`. A history only informs, so a job never depends on it.
+
+- A user may lack the permission for the keys of histories. A refused commit would also undo the writes of a program,
+  so a queue object tests the permission before it uses the first history.
+- If there is no space for a history, the job moves without it.
+"""
+
+import math
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
+
+from nokv.client._async.client import AsyncClient
+from nokv.client._async.transactions.txn import AsyncTxn
+from nokv.client.errors import LimitError, NokvError, PermissionDeniedError, QuotaExceededError
+from nokv.proto.region import printable
+from nokv.recipes._async.retries import log, transact
+from nokv.recipes.queue_layout import MARK, MOVED, History, Label, QueueKeys, decode_history, encode_history
+
+PAUSE_S: Final = 60.0
+"""How long a queue object does without histories after a refusal."""
+REFUSALS: Final = (PermissionDeniedError, QuotaExceededError, LimitError)
+"""The errors that a history can cause. Nothing is written after such an error."""
+
+R = TypeVar("R")
+
+
+class Histories:
+    """The histories of one queue object. Threads may share it: a race costs only a further test."""
+
+    def __init__(self, db: AsyncClient, keys: QueueKeys) -> None:
+        # Constant
+        self._db = db
+        self.keys = keys
+
+        # Volatile
+        self._is_permitted = False
+        self._test_at = -math.inf
+        """When the permission is tested next, by the client's expiry clock."""
+        self._full_until = -math.inf
+
+    async def are_permitted(self) -> bool:
+        """Whether the user may write histories. The first call sends a request."""
+        now = self._db.expiry_clock().now()
+        if now < self._test_at:
+            return self._is_permitted
+
+        async def lock(tx: AsyncTxn) -> None:
+            await tx.lock(self.keys.unused_key(self.keys.histories))
+            await tx.lock(self.keys.unused_key(self.keys.dead_histories))
+
+        try:
+            await transact(self._db, lock)
+        except PermissionDeniedError as error:
+            if self._test_at == -math.inf:
+                log.warning("the jobs of %s keep no error and no due time: %s", printable(self.keys.prefix), error)
+            self._is_permitted = False
+            self._test_at = now + PAUSE_S
+        else:
+            self._is_permitted = True
+            self._test_at = math.inf
+        return self._is_permitted
+
+    def note_refusal(self, error: NokvError) -> None:
+        """Record that a transaction which may have written a history was refused."""
+        if isinstance(error, PermissionDeniedError):
+            self._test_at = -math.inf
+        else:
+            self._full_until = self._db.expiry_clock().now() + PAUSE_S
+
+    async def transact(self, function: Callable[[AsyncTxn], Awaitable[R]]) -> R:
+        """Run a transaction that moves jobs. After a refusal, repeat it once without the refused histories."""
+        try:
+            return await transact(self._db, function)
+        except REFUSALS as error:
+            self.note_refusal(error)
+        return await transact(self._db, function)
+
+    async def keys_of(self, job_id: bytes) -> tuple[bytes, ...]:
+        """The key of a waiting or running job's history, if it may have one and the user may write it."""
+        return (self.keys.histories + job_id,) if job_id[MARK] == MOVED and await self.are_permitted() else ()
+
+    async def read(self, tx: AsyncTxn, job_id: bytes, attempts: int, label: Label | None) -> History:
+        """The history of a job that waits or runs, and has used `attempts`."""
+        for key in await self.keys_of(job_id):
+            stored = await tx.get(key, isolation="snapshot")
+            if stored is not None:
+                return decode_history(stored)
+        is_unreadable = job_id[MARK] == MOVED and not self._is_permitted
+        return self.keys.implied_history(job_id, attempts, label, was_moved=is_unreadable)
+
+    async def write(self, tx: AsyncTxn, key: bytes, history: History) -> None:
+        """Store a history, unless there is no permission or space for it."""
+        if self._db.expiry_clock().now() < self._full_until or not await self.are_permitted():
+            return
+        encoded = encode_history(history)
+        if len(encoded) <= self._db.limits.value_bytes_max:
+            await tx.put(key, encoded)

@@ -146,9 +146,12 @@ def print_metrics(db: nokv.Client, prefixes: Sequence[bytes], limit: int, addres
 
     registry = prometheus_client.CollectorRegistry()
     registry.register(QueueCollector([Queue(db, prefix, nokv.Raw()) for prefix in prefixes], limit=limit))
-    with suppress(*(() if address is None else (nokv.UnreachableError,))):  # a server may start before the cluster
+    try:
         for prefix in prefixes:
             _warn_if_empty(db, prefix)
+    except nokv.UnreachableError:
+        if address is None:  # a server may start before the cluster
+            raise
     if address is None:
         click.echo(prometheus_client.generate_latest(registry), nl=False)
         return

@@ -4,6 +4,7 @@ A scrape has a bounded cost (`limit`), and does not fail if the cluster is down:
 prometheus_client is imported on first use, because clients on Windows and macOS do not install it.
 """
 
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, Self
 
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
     from prometheus_client.core import Metric
 
 LIMIT: Final = 10_000
+HURRIED_LIMIT: Final = 100
+"""The limit after half of the timeout, so that the backlogs of some queues do not leave the others uncounted."""
 TIMEOUT_S: Final = 5.0
 """Half of the time that Prometheus gives a scrape by default."""
 HINT: Final = "use QueueCollector with a Queue, or AsyncQueueCollector with an AsyncQueue"
@@ -50,7 +53,8 @@ class QueueCollector:
 
         Args:
             limit: as in `Queue.stats`.
-            timeout: seconds for counting all queues. A queue that is not counted by then has `nokv_queue_up` 0.
+            timeout: seconds for counting all queues. After half of this time, the limit falls to 100. A queue that is
+                not counted in time has `nokv_queue_up` 0.
 
         Raises:
             TypeError, UsageError: an argument is invalid.
@@ -66,10 +70,11 @@ class QueueCollector:
     def collect(self) -> Iterator["Metric"]:
         """Count the jobs. The registry calls this method."""
         counted = dict[str, QueueStats | None].fromkeys(self._queues)
+        hurry_at = time.monotonic() + self._timeout / 2
         with deadline(self._timeout):
             for name, queue in self._queues.items():
                 try:
-                    counted[name] = queue.stats(self._limit)
+                    counted[name] = queue.stats(_limit_now(self._limit, hurry_at))
                 except NokvError as error:
                     _log_failure(name, error)
         return _metrics(counted)
@@ -142,13 +147,18 @@ class AsyncQueueCollector:
 
     async def _count(self) -> None:
         counted = dict[str, QueueStats | None].fromkeys(self._queues)
+        hurry_at = time.monotonic() + self._timeout / 2
         with deadline(self._timeout):
             for name, queue in self._queues.items():
                 try:
-                    counted[name] = await queue.stats(self._limit)
+                    counted[name] = await queue.stats(_limit_now(self._limit, hurry_at))
                 except NokvError as error:
                     _log_failure(name, error)
         self._counted = counted
+
+
+def _limit_now(limit: int | None, hurry_at: float) -> int | None:
+    return limit if time.monotonic() < hurry_at else min(limit or HURRIED_LIMIT, HURRIED_LIMIT)
 
 
 def _checked_time(name: str, seconds: float) -> float:

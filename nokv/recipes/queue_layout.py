@@ -51,7 +51,8 @@ KIND: Final = slice(TS_DIGITS, TS_DIGITS + 2)
 MOVED: Final = b"e"
 MARK: Final = slice(TS_DIGITS - 1, TS_DIGITS)
 """The digit of an ID that may be MOVED. It is the position of the timestamp in its step (`proto.ids.TS_STEP`), so it
-does not change when the job is due. A new job has this digit very rarely, and then costs a needless read."""
+does not change when the job is due. A new job gets this digit only if a client has just read at the 13th commit of
+a step. Such a job costs a needless read, and its first due time counts as lost."""
 HASH_DIGITS: Final = 7
 """The length of the hash of a job's key. A collision only makes a scan longer, because each label also stores the whole
 key."""
@@ -134,7 +135,7 @@ class QueueKeys:
         if job_id[KIND] == SCHEDULED:
             time_s = (int(job_id[TS_DIGITS + SCHEDULE_DIGITS :] or b"0", 16) - crc32(self.jobs)) & 0xFFFFFFFF
             return History(time_s * 1000 if time_s * 1000 <= due_ms(job_id) else None)
-        was_moved |= attempts > 1 or (attempts > 0 and job_id[MARK] == MOVED)
+        was_moved |= attempts > 1 or job_id[MARK] == MOVED
         if label is None:
             return History(None if was_moved else due_ms(job_id))
         return History(None if was_moved or label.was_taken else due_ms(job_id), label.name)
@@ -237,17 +238,17 @@ class History(Struct, frozen=True, omit_defaults=True):
     key: str | None = None
     error: str = ""
     """The error of the last attempt that has failed. For a dead job, `dead-reason:` has the error instead."""
-    attempts: int = 0
-    """The number of that attempt."""
+    attempts: int | None = None
+    """The job's count of attempts when it has moved. A higher count shows that a later attempt has left no result."""
 
     @property
     def due(self) -> datetime | None:
         """`due_ms` in UTC."""
         return None if self.due_ms is None else time_of(self.due_ms)
 
-    def after_failure(self, attempts: int, error: str) -> "History":
-        """The history after the attempt with this number has failed."""
-        return History(self.due_ms, self.key, _stored_text(error).decode(), attempts)
+    def after_failure(self, error: str) -> "History":
+        """The history after an attempt has failed."""
+        return History(self.due_ms, self.key, _stored_text(error).decode())
 
     def without_failure(self) -> "History":
         """The history of a job that is dead, or begins again."""

@@ -8,26 +8,26 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A job of {{ $labels.queue }} has been due for {{ $value | humanizeDuration }}."
-          description: "Run `nokv queue show` for the queue. If no job is running, start a worker; else add workers."
+          description: "Run `nokv queue show {{ $labels.queue }}`. If no job is running, start a worker; else add workers."
       - alert: NoKVQueueManyRetries
         expr: avg_over_time(nokv_queue_retrying_jobs[5m]) > 3 # raise this for a busy queue with some normal failures
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "About {{ $value | printf \"%.0f\" }} jobs of {{ $labels.queue }} wait for a retry."
-          description: "`nokv queue list --state retrying` shows the errors. After the fix, run `nokv queue retry`."
+          description: "`nokv queue list {{ $labels.queue }} --state retrying` shows the errors. After the fix, run `nokv queue retry {{ $labels.queue }}`."
       - alert: NoKVQueueJobKeepsFailing
         expr: nokv_queue_attempts_max > 5
         labels: {severity: warning}
         annotations:
           summary: "A job of {{ $labels.queue }} has used {{ $value }} attempts."
-          description: "`nokv queue list --state retrying` shows the error. After the fix, run `nokv queue retry`."
+          description: "`nokv queue list {{ $labels.queue }} --state retrying` shows the error. After the fix, run `nokv queue retry {{ $labels.queue }}`."
       - alert: NoKVQueueDeadJobs
         expr: nokv_queue_jobs{state="dead"} > 0
         labels: {severity: warning}
         annotations:
           summary: "The queue {{ $labels.queue }} has {{ $value }} dead jobs."
-          description: "`nokv queue dead` shows the errors. Then run `nokv queue requeue` or `nokv queue discard`."
+          description: "`nokv queue dead {{ $labels.queue }}` shows the errors. Then run `nokv queue requeue` or `discard` with this prefix."
       - alert: NoKVQueueNotCounted
         expr: nokv_queue_up == 0
         for: 5m

@@ -5,6 +5,7 @@ import logging
 import subprocess
 import sys
 from contextlib import suppress
+from copy import deepcopy
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -85,6 +86,49 @@ def test_a_job_is_retried_even_if_its_error_cannot_be_stored(clock, refusal, is_
         with queue.get(0) as job:
             assert (job.attempt, job.key, job.due) == (3, "k", None)
         assert queue.size() == 0
+
+
+@pytest.mark.parametrize("refusal", [denial("no right"), FULL_QUOTA], ids=["permission", "space"])
+@pytest.mark.parametrize("polls", [False, True], ids=["claim by the leader", "claim by a transaction"])
+@pytest.mark.parametrize("is_running", [False, True])
+def test_a_retry_runs_and_ends_if_histories_are_refused_meanwhile(clock, refusal, polls, is_running):
+    store = StoreWithoutHistories(clock=clock)
+    with MemoryClient(store) as db:
+        queue = Queue(db, b"q:", nokv.Int(), backoff=1)
+        queue.put(1)
+        fail_next(queue)
+        if polls:
+            with pytest.raises(nokv.TimeoutError):
+                queue.get(0)
+        clock.advance(1)
+        store.refusal = None if is_running else refusal
+        with queue.get(0) as job:
+            store.refusal = refusal
+        assert (job.attempt, queue.size()) == (2, 0)
+
+
+def test_a_postponed_job_without_a_history_has_no_due_time_instead_of_a_wrong_one(clock):
+    store = StoreWithoutHistories(clock=clock)
+    store.refusal = FULL_QUOTA
+    with MemoryClient(store) as db:
+        queue = Queue(db, b"q:", nokv.Int())
+        queue.put(1)
+        queue.get(0).postpone(3600)
+        clock.advance(3600)
+        with queue.get(0) as job:
+            assert job.due is None
+
+
+def test_the_histories_of_discarded_jobs_are_swept_behind_other_dead_jobs(db, queue, clock):
+    for number in range(20):
+        queue.put(number, key=str(number))
+        queue.get(0).fail("hopeless")
+    for dead in queue.dead()[10:]:  # as a command of 0.7 discards them
+        db.delete_many([b"q:dead-job:" + dead.id.encode(), b"q:dead-reason:" + dead.id.encode()])
+    for _ in range(4):
+        clock.advance(30)
+        work(queue, print, until_idle=True)
+    assert len(list(db.scan(prefix=b"q:intake:"))) == 10
 
 
 def test_a_job_keeps_its_time_and_tells_the_cause_when_its_workers_die(queue, clock):
@@ -199,7 +243,7 @@ def test_a_subclass_of_str_is_stored_as_its_text(codec, strict):
             return self
 
     for kind, value in (str, Safe("a")), (dict, {"html": [Safe("a")]}), (dict[str, int], {Safe("a"): 1}):
-        one = codec(kind, strict=strict)
+        one = deepcopy(codec(kind, strict=strict))
         assert one.decode(one.encode(value)) == value
     with pytest.raises(TypeError, match="unsupported"):
         codec(list).encode([Safe("a"), object()])
@@ -225,6 +269,14 @@ def test_the_cost_of_a_scrape_does_not_grow_with_the_backlog(clock):
             list(collector.collect())
             costs.append((store.requests, store.replied_bytes))
     assert costs[0] == costs[1]
+
+
+def test_timers_beyond_the_limit_do_not_hide_retries(queue):
+    queue.put(1)
+    fail_next(queue)
+    queue.put_many([2] * 20, delay=30)
+    stats = queue.stats(limit=10)
+    assert (stats.delayed, stats.retrying, stats.attempts_max) == (11, 1, 1)
 
 
 def test_a_scrape_has_the_numbers_and_survives_a_failure(clock):

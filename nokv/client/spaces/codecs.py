@@ -266,7 +266,7 @@ class _Typed(Generic[T]):
         self.strict: Final = strict
         self.keeps_order: Final = kind in (date, UUID)  # these become texts of a fixed width, which sort correctly
         self._encode_untyped: Callable[[object], bytes] = encoding.Encoder().encode
-        self._encoding = encoding
+        self._encode_with_options: Callable[..., bytes] = encoding.encode
         self._round_trip: Callable[[T], tuple[bytes, T]]
         self._decode: Callable[[bytes], T]
         self._exact: Convert | None
@@ -346,7 +346,7 @@ class _Typed(Generic[T]):
             except TypeError as error:
                 if form is not self._encode_untyped:
                     raise
-                data = self._encoding.encode(value, enc_hook=partial(_plain_text, error))
+                data = self._encode_with_options(value, enc_hook=partial(_plain_text, error))
         except _FAILURES as error:
             raise CodecError(f"{place(self._unencodable(value))} cannot be encoded: {error}") from error
         try:

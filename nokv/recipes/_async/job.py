@@ -15,7 +15,7 @@ from nokv.client.hooks import observed
 from nokv.client.transactions.write import Write
 from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import printable
-from nokv.recipes._async.jobs.histories import Histories
+from nokv.recipes._async.jobs.histories import REFUSALS, Histories
 from nokv.recipes._async.jobs.job_writes import Stored, fail_job, give_back_job, make_dead, move_job
 from nokv.recipes._async.leases.lease import AsyncLease, remove_lease
 from nokv.recipes._async.retries import Retries, clean_up, commit_if, log, transact
@@ -162,7 +162,7 @@ class AsyncJob(Generic[V]):
         elif await self._is_ours(checked_kind("tx", tx, AsyncTxn), needs_claim=True):
             # Deleting the claim here would conflict with its renewals, so the claim is removed later. If another worker
             # takes the job, this transaction still conflicts on the job's count of attempts.
-            await tx.delete_many((*self._keys.of_job(self._id), *await self._histories.keys_of(self._id)))
+            await tx.delete_many((*self._keys.of_job(self._id), *await self._histories.keys_to_delete(self._id)))
             self._lease.ends_with = tx
             self._postponement = None
             self._failure = None
@@ -367,14 +367,19 @@ class AsyncJob(Generic[V]):
         """Remove the job with its claim, if it is still ours."""
         values = self._ownership(needs_claim=needs_claim)
         keys = self._keys.of_job(self._id)
-        if self._id[MARK] == MOVED:  # saves two calls for every other job
-            keys += await self._histories.keys_of(self._id)
+        history_keys = await self._histories.keys_to_delete(self._id) if self._id[MARK] == MOVED else ()
+        keys += history_keys
         deletes = [*[Mutation(MutationOp.DELETE, key) for key in keys], *self._lease.terms.removal()]
         write = Write(deletes, list(map(Condition, values, values.values())))
         try:
             return await commit_if(self._db, write)
+        except REFUSALS as refusal:
+            if not history_keys:
+                raise
+            self._histories.note_refusal(refusal)
         finally:
             self._may_be_finished |= write.progress.state != "rolled_back"
+        return await self._remove(needs_claim)
 
     async def _put_back(self, due: Due, needs_claim: bool) -> bool:
         """Postpone the job and remove its claim, if the job is still ours."""

@@ -24,7 +24,13 @@ from nokv.recipes._async.jobs.histories import REFUSALS, Histories
 from nokv.recipes._async.jobs.inspection import count_jobs, find_entries, list_jobs, read_dead
 from nokv.recipes._async.jobs.job_keys import cancel_keyed, put_keyed
 from nokv.recipes._async.jobs.job_writes import Stored, add_job, make_due, remove_dead, revive_job
-from nokv.recipes._async.jobs.schedules import count_future_jobs, list_schedules, remove_schedule, set_schedule
+from nokv.recipes._async.jobs.schedules import (
+    count_future_jobs,
+    describe_change,
+    list_schedules,
+    remove_schedule,
+    set_schedule,
+)
 from nokv.recipes._async.jobs.sweeping import Sweeper
 from nokv.recipes._async.leases.lease import AsyncLease, Keeper
 from nokv.recipes._async.leases.line import Waiter
@@ -50,7 +56,7 @@ from nokv.recipes.queue_layout import (
 )
 
 KEYS_PER_JOB: Final = 8
-"""The most keys that the claim of a job writes."""
+"""The most keys that the claim of a job in a batch writes. A retried job needs more, but comes alone."""
 RETRIED_TOGETHER_MAX: Final = 64
 """The most jobs that one transaction of `retry` moves. It conflicts with a worker that takes one of them."""
 
@@ -233,7 +239,7 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         """Count the jobs in each state, and find the age of the oldest due job. Each job takes about 10 µs.
 
         Args:
-            limit: count at most this many due jobs, as many delayed jobs, and as many dead jobs. The result names the
+            limit: count at most this many due jobs, and as many delayed, retrying and dead jobs. The result names the
                 numbers that are then only `lower_bounds`.
 
         Raises:
@@ -323,7 +329,9 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         )
         if (doubt := oversized_step(wanted.cron)) is not None:
             log.warning("the schedule %r has cron=%r: %s", wanted.name, wanted.cron, doubt)
-        await self._add_labelled(tx, partial(set_schedule, keys=self._keys, wanted=wanted))
+        replaced = await self._add_labelled(tx, partial(set_schedule, keys=self._keys, wanted=wanted))
+        if replaced is not None:  # warn, because an old process that restarts stores its old schedule again
+            log.warning("%s", describe_change(self._keys, replaced, wanted))
 
     async def unschedule(self, name: str, *, tx: AsyncTxn | None = None) -> bool:
         """Remove a schedule, and return whether it existed. The jobs of its past times stay.
@@ -437,8 +445,11 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
                 report(outage, Outcome.NOT_APPLIED)
             raise
         except REFUSALS as refusal:
+            if not wanted.has_moved_job or self._histories.is_paused:
+                raise
             self._histories.note_refusal(refusal)
-            raise
+            left_s = None if timeout is None else retries.left_s
+            return await self._get(limit, left_s, raises_if_lost=raises_if_lost, gate=gate)
         self._hints.met_repeated = wanted.met_repeated
         if result is None:
             self._hints.last_call = LastCall.TIMED_OUT

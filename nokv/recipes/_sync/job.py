@@ -18,7 +18,7 @@ from nokv.client.hooks import observed
 from nokv.client.transactions.write import Write
 from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import printable
-from nokv.recipes._sync.jobs.histories import Histories
+from nokv.recipes._sync.jobs.histories import REFUSALS, Histories
 from nokv.recipes._sync.jobs.job_writes import Stored, fail_job, give_back_job, make_dead, move_job
 from nokv.recipes._sync.leases.lease import Lease, remove_lease
 from nokv.recipes._sync.retries import Retries, clean_up, commit_if, log, transact
@@ -165,7 +165,7 @@ class Job(Generic[V]):
         elif self._is_ours(checked_kind("tx", tx, Txn), needs_claim=True):
             # Deleting the claim here would conflict with its renewals, so the claim is removed later. If another worker
             # takes the job, this transaction still conflicts on the job's count of attempts.
-            tx.delete_many((*self._keys.of_job(self._id), *self._histories.keys_of(self._id)))
+            tx.delete_many((*self._keys.of_job(self._id), *self._histories.keys_to_delete(self._id)))
             self._lease.ends_with = tx
             self._postponement = None
             self._failure = None
@@ -370,14 +370,19 @@ class Job(Generic[V]):
         """Remove the job with its claim, if it is still ours."""
         values = self._ownership(needs_claim=needs_claim)
         keys = self._keys.of_job(self._id)
-        if self._id[MARK] == MOVED:  # saves two calls for every other job
-            keys += self._histories.keys_of(self._id)
+        history_keys = self._histories.keys_to_delete(self._id) if self._id[MARK] == MOVED else ()
+        keys += history_keys
         deletes = [*[Mutation(MutationOp.DELETE, key) for key in keys], *self._lease.terms.removal()]
         write = Write(deletes, list(map(Condition, values, values.values())))
         try:
             return commit_if(self._db, write)
+        except REFUSALS as refusal:
+            if not history_keys:
+                raise
+            self._histories.note_refusal(refusal)
         finally:
             self._may_be_finished |= write.progress.state != "rolled_back"
+        return self._remove(needs_claim)
 
     def _put_back(self, due: Due, needs_claim: bool) -> bool:
         """Postpone the job and remove its claim, if the job is still ours."""

@@ -52,7 +52,7 @@ from nokv.recipes._async.jobs.listing import Listing
 from nokv.recipes._async.jobs.schedules import continue_schedule
 from nokv.recipes._async.jobs.search import JobSearch
 from nokv.recipes._async.jobs.sweeping import Sweeper
-from nokv.recipes._async.leases.lease import remove_lease, run_timed
+from nokv.recipes._async.leases.lease import remove_lease
 from nokv.recipes._async.leases.line import TICKET_TTL_S
 from nokv.recipes._async.leases.turns import Turns
 from nokv.recipes._async.retries import add_to, transact
@@ -113,6 +113,8 @@ class NextJobs(Generic[V]):
     skips_leader: bool = False
     """Whether only a transaction can choose the next jobs."""
     tried: Taken[V] | None = None
+    has_moved_job: bool = False
+    """Whether `take` has moved a job, and so may have written a history."""
 
     @cached_property
     def _search(self) -> JobSearch:
@@ -258,8 +260,7 @@ class NextJobs(Generic[V]):
         written = Written(since, reply.commit_ts)
         if to_move or len(batch) < len(jobs):
             move = partial(self._move, taken=taken, jobs=to_move, surplus=jobs[len(batch) :])
-            moved, _ = await run_timed(self.db, move)
-            taken.jobs.extend(moved)
+            taken.jobs.extend(await self.histories.transact(move))
             taken.jobs.sort(key=attrgetter("job_id"))
             written = Written(since, math.inf)
         return (taken, written) if taken.jobs else None
@@ -303,6 +304,7 @@ class NextJobs(Generic[V]):
             return blocked._replace(retry_s=min(blocked.retry_s, self.sweeper.pause_s_max))
         taken = Taken[V].new(self.keys)
         for job in self._batch_of(sorted(SystemRandom().sample(free, min(len(free), self.limit)))):
+            self.has_moved_job |= job.attempts > 0
             taken.jobs.extend(await self._claim(tx, taken, job))
         await tx.lock(taken.receipt)
         return taken if taken.jobs else Blocked(tx.start_ts, retry_s=0.0)
@@ -366,8 +368,8 @@ class NextJobs(Generic[V]):
         # A job that was taken before may have killed its worker. Move it to the end of the queue, so that it cannot
         # block the other jobs.
         if attempts:
-            if job_id[MARK] == MOVED and history.due_ms is not None and history.attempts < attempts:
-                history = history.after_failure(attempts, NO_RESULT)
+            if history.attempts is not None and history.attempts < attempts:
+                history = history.after_failure(NO_RESULT)
             await tx.delete(keys.claims + job_id)
             job_id = await move_job(tx, self.histories, stored._replace(history=history))
         claim = self._terms(taken, job_id)

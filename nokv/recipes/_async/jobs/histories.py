@@ -2,7 +2,8 @@
 
 - A user may lack the permission for the keys of histories. A refused commit would also undo the writes of a program,
   so a queue object tests the permission before it uses the first history.
-- If there is no space for a history, the job moves without it.
+- After a refusal, a queue object writes and deletes no history for a while, and repeats its transaction. Sweeps remove
+  the histories that it leaves behind.
 """
 
 import math
@@ -34,9 +35,15 @@ class Histories:
 
         # Volatile
         self._is_permitted = False
+        self._has_warned = False
         self._test_at = -math.inf
         """When the permission is tested next, by the client's expiry clock."""
-        self._full_until = -math.inf
+        self._paused_until = -math.inf
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether there was a refusal a short time ago."""
+        return self._db.expiry_clock().now() < self._paused_until
 
     async def are_permitted(self) -> bool:
         """Whether the user may write histories. The first call sends a request."""
@@ -51,7 +58,8 @@ class Histories:
         try:
             await transact(self._db, lock)
         except PermissionDeniedError as error:
-            if self._test_at == -math.inf:
+            if not self._has_warned:
+                self._has_warned = True
                 log.warning("the jobs of %s keep no error and no due time: %s", printable(self.keys.prefix), error)
             self._is_permitted = False
             self._test_at = now + PAUSE_S
@@ -64,8 +72,7 @@ class Histories:
         """Record that a transaction which may have written a history was refused."""
         if isinstance(error, PermissionDeniedError):
             self._test_at = -math.inf
-        else:
-            self._full_until = self._db.expiry_clock().now() + PAUSE_S
+        self._paused_until = self._db.expiry_clock().now() + PAUSE_S
 
     async def transact(self, function: Callable[[AsyncTxn], Awaitable[R]]) -> R:
         """Run a transaction that moves jobs. After a refusal, repeat it once without the refused histories."""
@@ -73,11 +80,19 @@ class Histories:
             return await transact(self._db, function)
         except REFUSALS as error:
             self.note_refusal(error)
-        return await transact(self._db, function)
+        try:
+            return await transact(self._db, function)
+        except REFUSALS:
+            self._paused_until = -math.inf  # the histories were not the cause
+            raise
 
     async def keys_of(self, job_id: bytes) -> tuple[bytes, ...]:
-        """The key of a waiting or running job's history, if it may have one and the user may write it."""
+        """The key of a waiting or running job's history, if it may have one and the user may use it."""
         return (self.keys.histories + job_id,) if job_id[MARK] == MOVED and await self.are_permitted() else ()
+
+    async def keys_to_delete(self, job_id: bytes) -> tuple[bytes, ...]:
+        """Like `keys_of`, but empty after a refusal."""
+        return () if job_id[MARK] != MOVED or self.is_paused else await self.keys_of(job_id)
 
     async def read(self, tx: AsyncTxn, job_id: bytes, attempts: int, label: Label | None) -> History:
         """The history of a job that waits or runs, and has used `attempts`."""
@@ -85,12 +100,11 @@ class Histories:
             stored = await tx.get(key, isolation="snapshot")
             if stored is not None:
                 return decode_history(stored)
-        is_unreadable = job_id[MARK] == MOVED and not self._is_permitted
-        return self.keys.implied_history(job_id, attempts, label, was_moved=is_unreadable)
+        return self.keys.implied_history(job_id, attempts, label)
 
     async def write(self, tx: AsyncTxn, key: bytes, history: History) -> None:
         """Store a history, unless there is no permission or space for it."""
-        if self._db.expiry_clock().now() < self._full_until or not await self.are_permitted():
+        if self.is_paused or not await self.are_permitted():
             return
         encoded = encode_history(history)
         if len(encoded) <= self._db.limits.value_bytes_max:

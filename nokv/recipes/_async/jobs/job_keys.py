@@ -67,7 +67,7 @@ async def cancel_keyed(tx: AsyncTxn, histories: Histories, key: str) -> bool:
     await _lock_key(tx, keys, key)
     for job in jobs:
         await remove_job(tx, keys, job.job_id)
-        await tx.delete_many(await histories.keys_of(job.job_id))
+        await tx.delete_many(await histories.keys_to_delete(job.job_id))
     return bool(jobs)
 
 

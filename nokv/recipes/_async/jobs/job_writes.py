@@ -102,21 +102,21 @@ async def move_job(tx: AsyncTxn, histories: Histories, job: Stored, due: Due = N
     """Move a job that was taken to the end of the queue, and return its new ID. The caller removes the old claim."""
     keys = histories.keys
     label = await read_label(tx, keys, job.job_id) if job.job_id[KIND] == KEYED else None
-    await tx.delete_many((*keys.of_job(job.job_id), *await histories.keys_of(job.job_id)))
+    await tx.delete_many((*keys.of_job(job.job_id), *await histories.keys_to_delete(job.job_id)))
     if label is not None:
         await tx.delete_many(keys.of_label(label.job_id))
         label = replace(label, was_taken=True)
     job_id = await add_job(tx, keys, job.job_id[TS_DIGITS:], job.value, due, label, has_moved=True)
     if job.attempts:
         await tx.put(keys.attempts(job_id), b"%d" % job.attempts)
-    await histories.write(tx, keys.histories + job_id, job.history)
+    await histories.write(tx, keys.histories + job_id, replace(job.history, attempts=job.attempts))
     return job_id
 
 
 async def make_dead(tx: AsyncTxn, histories: Histories, job: Stored, error: str) -> None:
     """Move a job to the dead jobs. The caller removes the claim."""
     keys = histories.keys
-    await tx.delete_many((*keys.of_job(job.job_id), *await histories.keys_of(job.job_id)))
+    await tx.delete_many((*keys.of_job(job.job_id), *await histories.keys_to_delete(job.job_id)))
     await tx.put(keys.dead_jobs + job.job_id, job.value)
     await tx.put(keys.dead_reasons + job.job_id, encode_reason(job.attempts, error))
     history = job.history.without_failure()
@@ -130,7 +130,7 @@ async def fail_job(tx: AsyncTxn, histories: Histories, policy: RetryPolicy, job:
     if policy.is_exhausted(job.attempts):
         await make_dead(tx, histories, job, error)
     else:
-        failed = job._replace(history=job.history.after_failure(job.attempts, error))
+        failed = job._replace(history=job.history.after_failure(error))
         await move_job(tx, histories, failed, Due(policy.delay_s(job.attempts)))
 
 
@@ -177,7 +177,7 @@ async def remove_dead(tx: AsyncTxn, histories: Histories, job_id: bytes, value: 
 async def revive_job(tx: AsyncTxn, histories: Histories, job: Stored) -> None:
     """Add a job from `remove_dead` at the end of the queue."""
     job_id = await add_job(tx, histories.keys, job.job_id[TS_DIGITS:], job.value, has_moved=True)
-    await histories.write(tx, histories.keys.histories + job_id, job.history)
+    await histories.write(tx, histories.keys.histories + job_id, replace(job.history, attempts=0))
 
 
 async def give_back_job(tx: AsyncTxn, keys: QueueKeys, job_id: bytes, claim: Terms, attempt: int) -> None:

@@ -41,8 +41,8 @@ CHECKED_SCHEDULES: Final = 128
 """The number of schedules that one call of `add_missing_jobs` reads, between two jobs of a worker."""
 
 
-async def set_schedule(tx: AsyncTxn, keys: QueueKeys, wanted: Label) -> None:
-    """Store a schedule unless it is stored already. A job that is due stays.
+async def set_schedule(tx: AsyncTxn, keys: QueueKeys, wanted: Label) -> Label | None:
+    """Store a schedule unless it is stored already, and return the schedule that it replaces. A job that is due stays.
 
     Raises:
         UsageError: the expression or the zone is invalid.
@@ -51,24 +51,27 @@ async def set_schedule(tx: AsyncTxn, keys: QueueKeys, wanted: Label) -> None:
     if stored is not None and stored.name != wanted.name:
         raise UsageError(f"the schedules {wanted.name!r} and {stored.name!r} have the same hash: choose another name")
     first_ms = next_time_ms(wanted.cron, wanted.zone, now_ms(tx))
-    # After a restore, a stored schedule may have no job: see `add_missing_jobs`.
-    if stored is None or not await tx.exists(keys.label_times + stored.job_id, isolation="snapshot"):
+    if stored is None:
         await _add_next_job(tx, keys, wanted, first_ms)
-        return
+        return None
+
     wanted = replace(wanted, job_id=stored.job_id)
-    if wanted == stored:
-        return
-    # Warn, because an old process that restarts stores its old schedule again.
-    log.warning("%s", _describe_change(keys, stored, wanted))
-    if due_ms(stored.job_id) <= now_ms(tx):
+    # After a restore, a stored schedule may have no job: see `add_missing_jobs`.
+    if not await tx.exists(keys.label_times + stored.job_id, isolation="snapshot"):
+        await _add_next_job(tx, keys, wanted, first_ms)
+    elif wanted == stored:
+        return None
+    elif due_ms(stored.job_id) <= now_ms(tx):
         await tx.put(keys.schedule(wanted.name), encode_label(wanted))
     elif await _add_next_job(tx, keys, wanted, first_ms) != stored.job_id:
         await _remove_next_job(tx, keys, stored.job_id)
     else:
         await tx.lock(keys.attempts(stored.job_id))  # no worker may take the job with its old value
+    return None if wanted == stored else stored
 
 
-def _describe_change(keys: QueueKeys, old: Label, new: Label) -> str:
+def describe_change(keys: QueueKeys, old: Label, new: Label) -> str:
+    """The log line for a schedule that is replaced."""
     value = "" if old.value == new.value else ", with another value"
     return (
         f"replacing the schedule {new.name!r} of {printable(keys.prefix)}: "

@@ -10,6 +10,7 @@ the labels, so one read shows that all three lists are empty.
 """
 
 import math
+from itertools import takewhile
 from typing import Final, NamedTuple
 
 from nokv.client._async.client import AsyncClient
@@ -30,7 +31,7 @@ PLAIN_PERIOD_S: Final = 30.0
 DENIED_PERIOD_S: Final = 600.0
 """The time between sweeps if the user has no right for the keys of the labels."""
 CHECK_PERIOD_S: Final = 30.0
-"""How often a sweep also checks a page of the schedules that are not due."""
+"""How often a sweep also checks a page of the schedules that are not due, and of the histories of dead jobs."""
 PAGE_SIZES: Final = (4, 32, *[128] * 16)
 """How many labels each transaction of a sweep reads. The total limits how long a sweep delays a worker."""
 
@@ -64,6 +65,8 @@ class Sweeper:
         self._start = self._first
         self._check_at: float | None = None
         self._check_start = b""
+        self._dead_check_at = -math.inf
+        self._dead_start = keys.dead_histories
 
     @property
     def pause_s_max(self) -> float:
@@ -92,7 +95,8 @@ class Sweeper:
         return swept is not None and swept.has_added_job
 
     async def sweep(self) -> Page | None:
-        """Sweep now. This takes one read if no label is due. Returns None if the user has no right for the labels."""
+        """Sweep now. This takes one read if no label is due and there is no history. Returns None if the user has no
+        permission for the labels."""
         now = self._db.expiry_clock().now()
         if self._denied_until is not None and now < self._denied_until:
             return None
@@ -138,11 +142,16 @@ class Sweeper:
     async def _sweep_page(self, tx: AsyncTxn, start: bytes, size: int) -> Page:
         keys = self._keys
         found = await tx.lookup(Query((), KeyRange(start, prefix_end(keys.label_times)), size))
-        if found.pairs and found.pairs[0].key < keys.label_times:
-            return await self._sweep_histories(tx, [pair.key for pair in found.pairs])
+        page = [pair.key for pair in found.pairs]
+        if page and page[0] < keys.dead_histories:
+            return await self._sweep_histories(tx, page)
+        if page and page[0] < keys.label_times:
+            return await self._sweep_dead_histories(tx, page)
+        if start < keys.label_times:  # no further history of a dead job follows
+            self._dead_start = keys.dead_histories
         if start <= keys.label_times:
             self._may_have_labels = bool(found.pairs)
-        listed = [pair.key.removeprefix(keys.label_times) for pair in found.pairs]
+        listed = [key.removeprefix(keys.label_times) for key in page]
         due = [job_id for job_id in listed if due_ms(job_id) <= now_ms(tx)]
         if not due:
             return Page(tx.start_ts, has_added_job=False, resume=None)
@@ -156,25 +165,41 @@ class Sweeper:
         return Page(tx.start_ts, has_added_job, found.pairs[-1].key + b"\0" if len(due) == size else None)
 
     async def _sweep_histories(self, tx: AsyncTxn, page: list[bytes]) -> Page:
-        """Remove the histories whose jobs are gone, up to the first job that waits or is dead."""
+        """Remove the histories whose jobs are gone, up to the first job that waits."""
         keys = self._keys
-        is_dead = not page[0].startswith(keys.histories)
-        prefix = keys.dead_histories if is_dead else keys.histories
-        jobs = keys.dead_jobs if is_dead else keys.jobs
-        listed = [key.removeprefix(prefix) for key in page if key.startswith(prefix)]
+        listed = [key.removeprefix(keys.histories) for key in page if key.startswith(keys.histories)]
         due = [job_id for job_id in listed if due_ms(job_id) <= now_ms(tx)]
-        stored = await tx.get_many([] if is_dead else [keys.claims + job_id for job_id in due])
-        unclaimed = [job_id for job_id in due if keys.claims + job_id not in stored]
-        stored = await tx.get_many(jobs + job_id for job_id in unclaimed)
+        claims = await tx.get_many(keys.claims + job_id for job_id in due)
+        unclaimed = [job_id for job_id in due if keys.claims + job_id not in claims]
+        jobs = await tx.get_many(keys.jobs + job_id for job_id in unclaimed)
+        gone = list(takewhile(lambda job_id: keys.jobs + job_id not in jobs, unclaimed))
+        await tx.delete_many(keys.histories + job_id for job_id in gone)
+        if len(gone) == len(unclaimed) and len(due) == len(page):
+            return Page(tx.start_ts, has_added_job=False, resume=page[-1] + b"\0")
+        return self._after_histories(tx)
 
-        next_list = keys.label_times if is_dead else keys.dead_histories
-        for job_id in unclaimed:
-            if jobs + job_id in stored:
-                return Page(tx.start_ts, has_added_job=False, resume=next_list, ends_list=True)
-            await tx.delete(prefix + job_id)
-        if len(due) < len(page):
-            return Page(tx.start_ts, has_added_job=False, resume=next_list, ends_list=True)
-        return Page(tx.start_ts, has_added_job=False, resume=page[-1] + b"\0")
+    def _after_histories(self, tx: AsyncTxn) -> Page:
+        is_due = self._db.expiry_clock().now() >= self._dead_check_at
+        resume = self._dead_start if is_due else self._keys.label_times
+        return Page(tx.start_ts, has_added_job=False, resume=resume, ends_list=True)
+
+    async def _sweep_dead_histories(self, tx: AsyncTxn, page: list[bytes]) -> Page:
+        """Remove the histories whose dead jobs are gone. Dead jobs end in any order, so each check continues the last
+        one. It ends with the first page that has nothing to remove."""
+        keys = self._keys
+        now = self._db.expiry_clock().now()
+        if now < self._dead_check_at or page[0] < self._dead_start:
+            return self._after_histories(tx)
+
+        listed = [key.removeprefix(keys.dead_histories) for key in page if key.startswith(keys.dead_histories)]
+        reasons = await tx.get_many(keys.dead_reasons + job_id for job_id in listed)
+        gone = [job_id for job_id in listed if keys.dead_reasons + job_id not in reasons]
+        await tx.delete_many(keys.dead_histories + job_id for job_id in gone)
+        self._dead_start = keys.dead_histories + listed[-1] + b"\0"
+        if gone:
+            return Page(tx.start_ts, has_added_job=False, resume=self._dead_start)
+        self._dead_check_at = now + CHECK_PERIOD_S
+        return self._after_histories(tx)
 
     async def _repair(self, tx: AsyncTxn, job_id: bytes, *, is_claimed: bool) -> bool:
         """Handle the label of a job that is claimed or gone. Returns whether a schedule has got a new job."""

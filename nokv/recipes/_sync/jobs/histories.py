@@ -5,7 +5,8 @@
 
 - A user may lack the permission for the keys of histories. A refused commit would also undo the writes of a program,
   so a queue object tests the permission before it uses the first history.
-- If there is no space for a history, the job moves without it.
+- After a refusal, a queue object writes and deletes no history for a while, and repeats its transaction. Sweeps remove
+  the histories that it leaves behind.
 """
 
 import math
@@ -37,9 +38,15 @@ class Histories:
 
         # Volatile
         self._is_permitted = False
+        self._has_warned = False
         self._test_at = -math.inf
         """When the permission is tested next, by the client's expiry clock."""
-        self._full_until = -math.inf
+        self._paused_until = -math.inf
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether there was a refusal a short time ago."""
+        return self._db.expiry_clock().now() < self._paused_until
 
     def are_permitted(self) -> bool:
         """Whether the user may write histories. The first call sends a request."""
@@ -54,7 +61,8 @@ class Histories:
         try:
             transact(self._db, lock)
         except PermissionDeniedError as error:
-            if self._test_at == -math.inf:
+            if not self._has_warned:
+                self._has_warned = True
                 log.warning("the jobs of %s keep no error and no due time: %s", printable(self.keys.prefix), error)
             self._is_permitted = False
             self._test_at = now + PAUSE_S
@@ -67,8 +75,7 @@ class Histories:
         """Record that a transaction which may have written a history was refused."""
         if isinstance(error, PermissionDeniedError):
             self._test_at = -math.inf
-        else:
-            self._full_until = self._db.expiry_clock().now() + PAUSE_S
+        self._paused_until = self._db.expiry_clock().now() + PAUSE_S
 
     def transact(self, function: Callable[[Txn], R]) -> R:
         """Run a transaction that moves jobs. After a refusal, repeat it once without the refused histories."""
@@ -76,11 +83,19 @@ class Histories:
             return transact(self._db, function)
         except REFUSALS as error:
             self.note_refusal(error)
-        return transact(self._db, function)
+        try:
+            return transact(self._db, function)
+        except REFUSALS:
+            self._paused_until = -math.inf  # the histories were not the cause
+            raise
 
     def keys_of(self, job_id: bytes) -> tuple[bytes, ...]:
-        """The key of a waiting or running job's history, if it may have one and the user may write it."""
+        """The key of a waiting or running job's history, if it may have one and the user may use it."""
         return (self.keys.histories + job_id,) if job_id[MARK] == MOVED and self.are_permitted() else ()
+
+    def keys_to_delete(self, job_id: bytes) -> tuple[bytes, ...]:
+        """Like `keys_of`, but empty after a refusal."""
+        return () if job_id[MARK] != MOVED or self.is_paused else self.keys_of(job_id)
 
     def read(self, tx: Txn, job_id: bytes, attempts: int, label: Label | None) -> History:
         """The history of a job that waits or runs, and has used `attempts`."""
@@ -88,12 +103,11 @@ class Histories:
             stored = tx.get(key, isolation="snapshot")
             if stored is not None:
                 return decode_history(stored)
-        is_unreadable = job_id[MARK] == MOVED and not self._is_permitted
-        return self.keys.implied_history(job_id, attempts, label, was_moved=is_unreadable)
+        return self.keys.implied_history(job_id, attempts, label)
 
     def write(self, tx: Txn, key: bytes, history: History) -> None:
         """Store a history, unless there is no permission or space for it."""
-        if self._db.expiry_clock().now() < self._full_until or not self.are_permitted():
+        if self.is_paused or not self.are_permitted():
             return
         encoded = encode_history(history)
         if len(encoded) <= self._db.limits.value_bytes_max:

@@ -4,7 +4,8 @@
 """Counts and lists the jobs of a queue in a snapshot. It writes nothing, so it needs only the permission to read.
 
 The jobs that are due, those that are not, and the dead jobs lie in three ranges of keys. A limit applies to each range,
-so a backlog in one range does not hide the others. The cost of a count depends only on the limit.
+so a backlog in one range does not hide the others. Retries behind many timers are found by their histories. The cost
+of a count depends only on the limit.
 """
 
 import re
@@ -16,7 +17,7 @@ from typing import Final, NamedTuple, TypeVar
 from nokv.client._sync.snapshot import Snapshot
 from nokv.client.errors import PermissionDeniedError
 from nokv.client.spaces.codecs import Codec
-from nokv.proto.ids import Ts, physical_ms
+from nokv.proto.ids import Ts, physical_ms, ts_of
 from nokv.recipes.errors import decoded_or_none
 from nokv.recipes.jobs.states import JobState, QueuedJob, QueueStats, state_of
 from nokv.recipes.queue_layout import (
@@ -96,6 +97,23 @@ class Walk:
                 entries.append(Entry(job_id, state_of(claims.get(job_id), attempts), attempts))
         return entries
 
+    def further_retries(self, limit: int | None) -> list[Entry]:
+        """The retrying jobs among the first `limit` jobs that were not read yet and have a history."""
+        keys = self.keys
+        prefix = keys.histories
+        try:
+            scan = self.snapshot.scan(prefix + self.start, prefix + self.end, limit=limit, keys_only=True, page=PAGE)
+            ids = [key.removeprefix(prefix) for key, _ in scan]
+        except PermissionDeniedError:
+            return []
+        found = self.snapshot.get_many(key for one in ids for key in (keys.claims + one, keys.attempts(one)))
+        entries = []
+        for job_id in ids:
+            attempts = int(found.get(keys.attempts(job_id), b"0"))
+            if state_of(found.get(keys.claims + job_id), attempts) == "retrying":
+                entries.append(Entry(job_id, "retrying", attempts))
+        return entries
+
     def has_further_claims(self) -> bool:
         """Whether a job that was not read yet may be claimed or delayed, or has used an attempt."""
         prefix = self.keys.claims
@@ -105,7 +123,7 @@ class Walk:
 
 def first_future_id(snapshot: Snapshot) -> bytes:
     """The IDs of the jobs that are due lie below this bound."""
-    return job_id_at(snapshot.ts, b"~")
+    return job_id_at(ts_of(physical_ms(Ts(snapshot.ts)) + 1), b"")
 
 
 # ---- counting --------------------------------------------------------------------------------------------------------
@@ -122,12 +140,16 @@ class _Tally:
         left = limit
         while not walk.is_complete and left != 0:
             size = PAGE if left is None else min(left, PAGE)
-            for job_id, state, attempts in walk.page(size):
-                self.states[state] += 1
-                self.attempts_max = max(self.attempts_max, attempts)
-                if not self.oldest_id and state in ("ready", "running"):
-                    self.oldest_id = job_id
+            self.count(walk.page(size))
             left = None if left is None else left - size
+
+    def count(self, entries: list[Entry]) -> None:
+        """Count jobs, which come in the order of the queue."""
+        for job_id, state, attempts in entries:
+            self.states[state] += 1
+            self.attempts_max = max(self.attempts_max, attempts)
+            if not self.oldest_id and state in ("ready", "running"):
+                self.oldest_id = job_id
 
 
 def count_jobs(snapshot: Snapshot, keys: QueueKeys, limit: int | None) -> tuple[QueueStats, bytes]:
@@ -144,6 +166,7 @@ def count_jobs(snapshot: Snapshot, keys: QueueKeys, limit: int | None) -> tuple[
     future = Walk(snapshot, keys, first_future_id(snapshot))
     tally.add(future, limit)
     if not future.is_complete:
+        tally.count(future.further_retries(limit))
         lower_bounds |= {"delayed", "retrying", "attempts_max"}
 
     dead, has_more = count_keys(snapshot, keys.dead_jobs, limit)

@@ -70,7 +70,7 @@ def cancel_keyed(tx: Txn, histories: Histories, key: str) -> bool:
     _lock_key(tx, keys, key)
     for job in jobs:
         remove_job(tx, keys, job.job_id)
-        tx.delete_many(histories.keys_of(job.job_id))
+        tx.delete_many(histories.keys_to_delete(job.job_id))
     return bool(jobs)
 
 

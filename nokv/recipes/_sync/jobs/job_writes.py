@@ -105,21 +105,21 @@ def move_job(tx: Txn, histories: Histories, job: Stored, due: Due = NOW) -> byte
     """Move a job that was taken to the end of the queue, and return its new ID. The caller removes the old claim."""
     keys = histories.keys
     label = read_label(tx, keys, job.job_id) if job.job_id[KIND] == KEYED else None
-    tx.delete_many((*keys.of_job(job.job_id), *histories.keys_of(job.job_id)))
+    tx.delete_many((*keys.of_job(job.job_id), *histories.keys_to_delete(job.job_id)))
     if label is not None:
         tx.delete_many(keys.of_label(label.job_id))
         label = replace(label, was_taken=True)
     job_id = add_job(tx, keys, job.job_id[TS_DIGITS:], job.value, due, label, has_moved=True)
     if job.attempts:
         tx.put(keys.attempts(job_id), b"%d" % job.attempts)
-    histories.write(tx, keys.histories + job_id, job.history)
+    histories.write(tx, keys.histories + job_id, replace(job.history, attempts=job.attempts))
     return job_id
 
 
 def make_dead(tx: Txn, histories: Histories, job: Stored, error: str) -> None:
     """Move a job to the dead jobs. The caller removes the claim."""
     keys = histories.keys
-    tx.delete_many((*keys.of_job(job.job_id), *histories.keys_of(job.job_id)))
+    tx.delete_many((*keys.of_job(job.job_id), *histories.keys_to_delete(job.job_id)))
     tx.put(keys.dead_jobs + job.job_id, job.value)
     tx.put(keys.dead_reasons + job.job_id, encode_reason(job.attempts, error))
     history = job.history.without_failure()
@@ -133,7 +133,7 @@ def fail_job(tx: Txn, histories: Histories, policy: RetryPolicy, job: Stored, er
     if policy.is_exhausted(job.attempts):
         make_dead(tx, histories, job, error)
     else:
-        failed = job._replace(history=job.history.after_failure(job.attempts, error))
+        failed = job._replace(history=job.history.after_failure(error))
         move_job(tx, histories, failed, Due(policy.delay_s(job.attempts)))
 
 
@@ -180,7 +180,7 @@ def remove_dead(tx: Txn, histories: Histories, job_id: bytes, value: bytes) -> S
 def revive_job(tx: Txn, histories: Histories, job: Stored) -> None:
     """Add a job from `remove_dead` at the end of the queue."""
     job_id = add_job(tx, histories.keys, job.job_id[TS_DIGITS:], job.value, has_moved=True)
-    histories.write(tx, histories.keys.histories + job_id, job.history)
+    histories.write(tx, histories.keys.histories + job_id, replace(job.history, attempts=0))
 
 
 def give_back_job(tx: Txn, keys: QueueKeys, job_id: bytes, claim: Terms, attempt: int) -> None:

@@ -13,6 +13,7 @@ the labels, so one read shows that all three lists are empty.
 """
 
 import math
+from itertools import takewhile
 from typing import Final, NamedTuple
 
 from nokv.client._sync.client import Client
@@ -33,7 +34,7 @@ PLAIN_PERIOD_S: Final = 30.0
 DENIED_PERIOD_S: Final = 600.0
 """The time between sweeps if the user has no right for the keys of the labels."""
 CHECK_PERIOD_S: Final = 30.0
-"""How often a sweep also checks a page of the schedules that are not due."""
+"""How often a sweep also checks a page of the schedules that are not due, and of the histories of dead jobs."""
 PAGE_SIZES: Final = (4, 32, *[128] * 16)
 """How many labels each transaction of a sweep reads. The total limits how long a sweep delays a worker."""
 
@@ -67,6 +68,8 @@ class Sweeper:
         self._start = self._first
         self._check_at: float | None = None
         self._check_start = b""
+        self._dead_check_at = -math.inf
+        self._dead_start = keys.dead_histories
 
     @property
     def pause_s_max(self) -> float:
@@ -95,7 +98,8 @@ class Sweeper:
         return swept is not None and swept.has_added_job
 
     def sweep(self) -> Page | None:
-        """Sweep now. This takes one read if no label is due. Returns None if the user has no right for the labels."""
+        """Sweep now. This takes one read if no label is due and there is no history. Returns None if the user has no
+        permission for the labels."""
         now = self._db.expiry_clock().now()
         if self._denied_until is not None and now < self._denied_until:
             return None
@@ -141,11 +145,16 @@ class Sweeper:
     def _sweep_page(self, tx: Txn, start: bytes, size: int) -> Page:
         keys = self._keys
         found = tx.lookup(Query((), KeyRange(start, prefix_end(keys.label_times)), size))
-        if found.pairs and found.pairs[0].key < keys.label_times:
-            return self._sweep_histories(tx, [pair.key for pair in found.pairs])
+        page = [pair.key for pair in found.pairs]
+        if page and page[0] < keys.dead_histories:
+            return self._sweep_histories(tx, page)
+        if page and page[0] < keys.label_times:
+            return self._sweep_dead_histories(tx, page)
+        if start < keys.label_times:  # no further history of a dead job follows
+            self._dead_start = keys.dead_histories
         if start <= keys.label_times:
             self._may_have_labels = bool(found.pairs)
-        listed = [pair.key.removeprefix(keys.label_times) for pair in found.pairs]
+        listed = [key.removeprefix(keys.label_times) for key in page]
         due = [job_id for job_id in listed if due_ms(job_id) <= now_ms(tx)]
         if not due:
             return Page(tx.start_ts, has_added_job=False, resume=None)
@@ -159,25 +168,41 @@ class Sweeper:
         return Page(tx.start_ts, has_added_job, found.pairs[-1].key + b"\0" if len(due) == size else None)
 
     def _sweep_histories(self, tx: Txn, page: list[bytes]) -> Page:
-        """Remove the histories whose jobs are gone, up to the first job that waits or is dead."""
+        """Remove the histories whose jobs are gone, up to the first job that waits."""
         keys = self._keys
-        is_dead = not page[0].startswith(keys.histories)
-        prefix = keys.dead_histories if is_dead else keys.histories
-        jobs = keys.dead_jobs if is_dead else keys.jobs
-        listed = [key.removeprefix(prefix) for key in page if key.startswith(prefix)]
+        listed = [key.removeprefix(keys.histories) for key in page if key.startswith(keys.histories)]
         due = [job_id for job_id in listed if due_ms(job_id) <= now_ms(tx)]
-        stored = tx.get_many([] if is_dead else [keys.claims + job_id for job_id in due])
-        unclaimed = [job_id for job_id in due if keys.claims + job_id not in stored]
-        stored = tx.get_many(jobs + job_id for job_id in unclaimed)
+        claims = tx.get_many(keys.claims + job_id for job_id in due)
+        unclaimed = [job_id for job_id in due if keys.claims + job_id not in claims]
+        jobs = tx.get_many(keys.jobs + job_id for job_id in unclaimed)
+        gone = list(takewhile(lambda job_id: keys.jobs + job_id not in jobs, unclaimed))
+        tx.delete_many(keys.histories + job_id for job_id in gone)
+        if len(gone) == len(unclaimed) and len(due) == len(page):
+            return Page(tx.start_ts, has_added_job=False, resume=page[-1] + b"\0")
+        return self._after_histories(tx)
 
-        next_list = keys.label_times if is_dead else keys.dead_histories
-        for job_id in unclaimed:
-            if jobs + job_id in stored:
-                return Page(tx.start_ts, has_added_job=False, resume=next_list, ends_list=True)
-            tx.delete(prefix + job_id)
-        if len(due) < len(page):
-            return Page(tx.start_ts, has_added_job=False, resume=next_list, ends_list=True)
-        return Page(tx.start_ts, has_added_job=False, resume=page[-1] + b"\0")
+    def _after_histories(self, tx: Txn) -> Page:
+        is_due = self._db.expiry_clock().now() >= self._dead_check_at
+        resume = self._dead_start if is_due else self._keys.label_times
+        return Page(tx.start_ts, has_added_job=False, resume=resume, ends_list=True)
+
+    def _sweep_dead_histories(self, tx: Txn, page: list[bytes]) -> Page:
+        """Remove the histories whose dead jobs are gone. Dead jobs end in any order, so each check continues the last
+        one. It ends with the first page that has nothing to remove."""
+        keys = self._keys
+        now = self._db.expiry_clock().now()
+        if now < self._dead_check_at or page[0] < self._dead_start:
+            return self._after_histories(tx)
+
+        listed = [key.removeprefix(keys.dead_histories) for key in page if key.startswith(keys.dead_histories)]
+        reasons = tx.get_many(keys.dead_reasons + job_id for job_id in listed)
+        gone = [job_id for job_id in listed if keys.dead_reasons + job_id not in reasons]
+        tx.delete_many(keys.dead_histories + job_id for job_id in gone)
+        self._dead_start = keys.dead_histories + listed[-1] + b"\0"
+        if gone:
+            return Page(tx.start_ts, has_added_job=False, resume=self._dead_start)
+        self._dead_check_at = now + CHECK_PERIOD_S
+        return self._after_histories(tx)
 
     def _repair(self, tx: Txn, job_id: bytes, *, is_claimed: bool) -> bool:
         """Handle the label of a job that is claimed or gone. Returns whether a schedule has got a new job."""

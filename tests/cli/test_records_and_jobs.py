@@ -173,7 +173,7 @@ def test_failing_jobs_are_found_and_run_again(db, command):
         "keys     1",
         "retrying 2",
     ]
-    assert "delayed  2 or more\n" in command("queue", "show", "q:", "--limit", "2")[1]
+    assert "delayed  3 or more\n" in command("queue", "show", "q:", "--limit", "2")[1]
     assert json.loads(command("queue", "show", "q:", "--limit", "3", "--json")[1])["lower_bounds"] == []
     assert json.loads(command("queue", "list", "q:", "--state", "retrying", "--limit", "1", "--json")[1]) == {
         "schema": "nokv.queue.list.v1",

@@ -84,6 +84,12 @@ class RequestTimer:
         """Whether a request that has failed without an effect has time for another attempt."""
         return self.left_s() > REQUEST_S + CLOSED_S
 
+    @property
+    def may_repeat(self) -> bool:
+        """Whether the gateway may repeat a failed request once more for its client. Signs of life suspend the client's
+        own timeout meanwhile, so the gateway must end the wait."""
+        return self.left_s() > 0 and self.quiet_s() < QUEUE_REQUEST_S
+
     def left_s(self) -> float:
         """Seconds that the next request may take. 0 means that the request must not start."""
         due_s = self._active_s + self.limit_s

@@ -160,7 +160,7 @@ class Session(SessionState):
             return False
         self.timer.prolong(RETRY_S)
         await asyncio.sleep(RETRY_S)
-        return self.timer.left_s() > 0 and self._sends_signs()
+        return self.timer.may_repeat and self._sends_signs()
 
     def _answered(self, requests: Sequence[Request], replies: Sequence[Reply]) -> Sequence[Reply]:
         """Record the replies of requests that have run together, and return the replies to send."""

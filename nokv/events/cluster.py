@@ -13,7 +13,7 @@ NETWORK_LOSSY: Final = EventType(
 SOCKET_FAILED: Final = EventType("socket_failed", "error", "cannot open a socket to store {node}: {cause}")
 ADDRESS_INVALID: Final = EventType("address_invalid", "error", "store {node} cannot be reached at {address!r}: {cause}")
 
-NODE_DOWN: Final = EventType("node_down", "error", "node {node} is DOWN: silent", kind="node", details=("silent_ms",))
+NODE_DOWN: Final = EventType("node_down", "warning", "node {node} is DOWN: silent", kind="node", details=("silent_ms",))
 NODE_UP: Final = EventType("node_up", "info", "node {node} is up", kind="node")
 NODE_RESTARTED: Final = EventType(
     "node_restarted", "info", "node {node} or its manifest process has restarted", kind="nodes"

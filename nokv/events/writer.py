@@ -97,7 +97,7 @@ class EventWriter:
                 self._write(self._log, Record(SUMMARY, fields))
 
     def _is_omitted(self, record: Record, now_ms: int) -> bool:
-        if "region" not in record.fields or record.type.level == "debug":
+        if "region" not in record.fields or record.type.level in ("debug", "error"):
             return False
         key = (record.type.name, str(record.fields.get("cause", "as above")))
         burst = self._bursts.setdefault(key, _Burst(now_ms + BURST_MS))

@@ -263,7 +263,9 @@ class EventDetector:
 
     def _add(self, event: EventType, /, **fields: object) -> None:
         self.journal.add(event, **fields)
-        self._show(event.level, event.kind, self.journal.records[-1].message, self._wall_ms)
+        # A planned restart must not put errors into the logs of the other nodes, but the page highlights it.
+        level = "error" if event is cluster_events.NODE_DOWN else event.level
+        self._show(level, event.kind, self.journal.records[-1].message, self._wall_ms)
 
     def _show(self, level: str, kind: str, text: str, wall_ms: int) -> None:
         self._last_number = max(self._last_number + 1, self._wall_ms * 1000)

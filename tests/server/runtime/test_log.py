@@ -11,6 +11,7 @@ import pytest
 
 import nokv
 from nokv.events.journal import EventType, Record
+from nokv.events.maintenance import REPLICAS_DIFFER
 from nokv.events.writer import BURST_MS, LINES_MAX, EventWriter, log_event, recent_events
 from nokv.runtime.process import ConsoleHandler, JsonLines, TextLines
 from ops.docs.reference import EVENT_MODULES, events_of
@@ -101,3 +102,11 @@ def test_a_process_drops_and_counts_the_lines_that_its_supervisor_does_not_read(
         notice, _line = map(json.loads, stream.read(4 << 20).splitlines())
 
     assert (notice["event"], notice["count"]) == ("lines_dropped", 2000 - len(written))
+
+
+def test_errors_are_never_left_to_a_summary(caplog):
+    writer = EventWriter(log)
+
+    writer.write([Record(REPLICAS_DIFFER, {"region": region}) for region in range(2 * LINES_MAX)], 0)
+
+    assert [record.levelname for record in caplog.records] == ["ERROR"] * 2 * LINES_MAX

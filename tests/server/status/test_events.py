@@ -40,7 +40,9 @@ def test_a_silent_node_causes_one_event_when_it_is_down_and_one_when_it_is_back(
     down_ms = 1000 + SILENT_MS
     healthy(monitor, down_ms)
     heard = {2: 1000, 3: down_ms}
-    assert texts(watch.detect(monitor, cluster_state(down_ms, heard=heard))) == ["node 2 is DOWN: silent"]
+    (down,) = watch.detect(monitor, cluster_state(down_ms, heard=heard))
+    assert (down.text, down.level) == ("node 2 is DOWN: silent", "error")
+    assert "error" not in [record.type.level for record in watch.journal.records]  # it may be a planned restart
     assert watch.detect(monitor, cluster_state(down_ms, heard=heard)) == []
     assert texts(watch.detect(monitor, cluster_state(down_ms, heard={2: down_ms, 3: down_ms}))) == ["node 2 is up"]
 

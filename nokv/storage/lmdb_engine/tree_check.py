@@ -5,7 +5,7 @@ must match its checksum. A snapshot for the whole check would prevent the reuse 
 no snapshot. After a commit, it continues from its last key in the new state.
 
 Two further checks need an unchanged state, so they are complete only if no commit interrupts them. A tree must have as
-many records as its description says. And no page may be used twice, or be both used and free.
+many records and leaves as its description says. And no page may be used twice, or be both used and free.
 """
 
 import struct
@@ -123,9 +123,11 @@ class _Walk:
         there might never end.
         """
         records = 0
+        leaves = 0
         checked = after
         for leaf in self._leaves(tree, after, has_numbers=cf is None):
             records += len(leaf)
+            leaves += 1
             for record in leaf:
                 key, flags, _value_bytes, _value = record
                 if key > after:
@@ -136,6 +138,8 @@ class _Walk:
         if not after and records != tree.records:
             name = "the list of free pages" if cf is None else cf.name
             raise self._file.damage(f"{name} has {records:,} records instead of {tree.records:,}")
+        if not after and cf is not None and not self._checksums and leaves != tree.leaf_pages:
+            raise self._file.damage(f"{cf.name} has {leaves:,} leaves instead of {tree.leaf_pages:,}")
 
     def _descriptions(self) -> dict[ColumnFamily | None, Tree]:
         """Read the descriptions of the file's trees. A file that was never used does not have all trees yet."""

@@ -37,14 +37,18 @@ def print_queue(snapshot: nokv.Snapshot, prefix: bytes, limit: int | None, *, as
     if not any(counts.values()):
         _warn_empty(keys)
 
-    shown = counts | ({"retrying": stats.retrying} if stats.retrying else {})
-    lines = [f"{name:8} {count:,}{' or more' if name in lower_bounds else ''}" for name, count in shown.items()]
+    def line(name: str, count: int) -> str:
+        return f"{name:8} {count:,}{' or more' if name in lower_bounds else ''}"
+
+    lines = [line(name, count) for name, count in counts.items()]
     oldest = None
     if oldest_id:
         age_ms = round(stats.oldest_age * 1000)
         raw = snapshot.get(keys.jobs + oldest_id, b"")
         oldest = {"id": oldest_id[TS_DIGITS:].decode(), "age_ms": age_ms, "value": in_json(raw, as_hex=False)}
         lines.append(f"oldest   {oldest['id']}, due for {duration(age_ms)}: {escaped(raw)}")
+    if stats.retrying:  # last, so that the other lines keep their places
+        lines.append(line("retrying", stats.retrying))
     if as_json:
         fields = {**counts, "oldest": oldest, "retrying": stats.retrying}
         if limit is not None:

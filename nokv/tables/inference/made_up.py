@@ -1,6 +1,7 @@
 """Calls migrations with made-up records. A migration may never end for a value that no record has, so each call has a
 limited number of steps, and a migration with regular expressions gets only short texts."""
 
+import gc
 import re
 import sys
 from collections.abc import Iterator
@@ -101,11 +102,16 @@ def _limited() -> Iterator[None]:
             raise _TooLong
         return count
 
+    # A finalizer of an unrelated object would swallow _TooLong, and Python would then stop counting.
+    collects = gc.isenabled()
+    gc.disable()
     sys.settrace(count)
     try:
         yield
     finally:
         sys.settrace(outer)
+        if collects:
+            gc.enable()
 
 
 def _place(document: Any, field: str) -> tuple[Any, str | int]:

@@ -8,6 +8,7 @@
 - The other tests of a file run in one process, which creates their fixtures once.
 - A test leaves logging as it has found it.
 - Processes that tests start obey SIGINT, even if the tests run in the background.
+- With `--dist each`, each process collects and runs only its own share of the modules.
 - The garbage collector skips the collected tests, and runs seldom.
 """
 
@@ -15,10 +16,11 @@ import gc
 import logging
 import signal
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import cache
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
+from zlib import crc32
 
 import pytest
 from hypothesis import settings
@@ -37,12 +39,48 @@ def pytest_configure(config: pytest.Config) -> None:
     """Let `-m seeded` choose these tests, and let Hypothesis obey `--hypothesis-seed` everywhere."""
     gc.set_threshold(20_000)
     config.option.loadscopereorder = False  # xdist would start with the groups that have the most tests
+    if config.getoption("dist", None) == "each":
+        config.pluginmanager.register(OwnModules())
     settings.register_profile("nokv", derandomize=False, deadline=None, database=None, print_blob=True)
     settings.load_profile("nokv")
     config.addinivalue_line("markers", "seeded: has a parameter `seed`; set by tests/conftest.py")
     # A shell ignores SIGINT for jobs in the background. Their children inherit that, but not a handler.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_collection() -> None:
+    """Collecting creates millions of objects and almost no garbage."""
+    gc.disable()
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """With `--dist each`, give each module to one process. In the other modes of xdist, every process imports and
+    collects all modules before the first test can start."""
+    worker = getattr(config, "workerinput", {})
+    if not worker.get("has_own_modules") or not collection_path.match("test_*.py"):
+        return None
+    owner = crc32(bytes(collection_path.relative_to(config.rootpath))) % worker["workercount"]
+    return True if worker["workerid"] != f"gw{owner}" else None
+
+
+class OwnModules:
+    """The part of `--dist each` in the main process."""
+
+    def __init__(self) -> None:
+        self._collected = 0
+
+    def pytest_sessionstart(self, session: pytest.Session) -> None:
+        self._session = session
+
+    def pytest_configure_node(self, node: Any) -> None:
+        node.workerinput["has_own_modules"] = True
+
+    def pytest_xdist_node_collection_finished(self, ids: Sequence[str]) -> None:
+        self._collected += len(ids)
+
+    def pytest_runtest_logstart(self) -> None:
+        self._session.testscollected = self._collected  # xdist takes the number of one process for the total
 
 
 LONG_FIRST: Final = (
@@ -95,8 +133,8 @@ def mark_cases_outside_samples(items: list[pytest.Item]) -> None:
 
 def pytest_collection_finish() -> None:
     """Keep thousands of tests and their modules out of later collections, one of which follows each simulator run."""
-    gc.collect()
     gc.freeze()
+    gc.enable()
 
 
 @pytest.fixture(autouse=True)

@@ -566,6 +566,7 @@ def private_members(place: str) -> set[str]:
     return {member for member in found if member.startswith("_") and not member.endswith("__")}
 
 
+@pytest.mark.slow
 def test_packages_above_the_client_use_none_of_its_private_members() -> None:
     """The test knows no types. So a name counts as the client's unless the module that uses it defines it, or imports
     it with a module of its own package."""
@@ -659,6 +660,7 @@ def test_only_process_mains_catch_all_exceptions() -> None:
     assert not wrong, "\n".join(wrong)
 
 
+@pytest.mark.slow
 def test_no_module_uses_eval_exec_pickle_or_a_shell() -> None:
     """No eval, exec, pickle or shell: each could run text that came from outside."""
     wrong = []

@@ -120,6 +120,7 @@ def test_the_first_records_are_requested_as_often_as_in_ycsb() -> None:
     assert zeta(50_000) == pytest.approx(sum(1 / number**THETA for number in range(1, 50_001)), rel=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workload", MIXES)
 async def test_every_ycsb_workload_gets_right_answers(workload: str) -> None:
     spec = msgspec.structs.replace(SPEC, workload=workload, warmup_s=0.0, duration_s=0.05, process=1, processes=3)

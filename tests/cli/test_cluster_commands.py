@@ -135,6 +135,7 @@ def test_with_one_of_three_nodes_down_writes_continue_in_a_degraded_cluster(
     assert str(found["sentence"]).endswith("writes OK")
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("arguments", "code"),

@@ -180,6 +180,7 @@ def test_start_check_reports_invalid_settings(tmp_path: Path) -> None:
         assert refused.stderr.count("\n") == 1
 
 
+@pytest.mark.slow
 def test_a_node_does_not_start_if_python_runs_without_assertions(tmp_path: Path) -> None:
     command = [sys.executable, "-O", "-m", "nokv.cli.node", "start", "--check"]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60, cwd=tmp_path)

@@ -252,6 +252,7 @@ def test_completion_scripts_cover_both_commands(shell: str, capsys: pytest.Captu
     assert "_NOKV_NODE_COMPLETE" in text and "_NOKV_COMPLETE" in text
 
 
+@pytest.mark.slow
 def test_completion_returns_the_matching_commands() -> None:
     done = nokv_node(_NOKV_NODE_COMPLETE="bash_complete", COMP_WORDS="nokv-node do", COMP_CWORD="1")
     assert done.stdout.split() == ["plain,doctor"]

@@ -29,6 +29,7 @@ def warnings_of_doctor(*options: str) -> list[str]:
     return [one["text"] for one in findings if (one["check"], one["level"]) == ("settings", "warn")]
 
 
+@pytest.mark.slow
 def test_describe_explains_the_usual_settings_or_those_that_are_named() -> None:
     assert described() == list(USUAL)
     assert described("raft.tick_ms") == ["raft.tick_ms"]
@@ -56,6 +57,7 @@ def test_config_check_and_doctor_warn_of_old_rules_in_a_file(switch: str, tmp_pa
     assert warning in CliRunner().invoke(node, ["config", "check", str(path)]).stderr
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_doctor_warns_only_of_the_old_rules_that_a_running_node_uses() -> None:
     with LocalCluster(nodes=1, workers=1, fixed_layout=False, settings={"schedule.merge_small": True}) as cluster:

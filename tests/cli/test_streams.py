@@ -23,6 +23,7 @@ def shell(command: str, cwd: Path | None = None, **env: str) -> subprocess.Compl
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "code", "message"),
     [
@@ -60,6 +61,7 @@ def test_an_argument_that_cannot_be_encoded_is_a_usage_error(capsys: pytest.Capt
     assert "error: b'caf\\xe9' is not UTF-8" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_deleted_working_directory_is_reported(tmp_path: Path) -> None:
     done = shell(f"mkdir gone; cd gone; rmdir ../gone; {NODE} start --check", tmp_path)
     assert done.returncode == 1

@@ -54,6 +54,7 @@ def test_output_to_a_pipe_is_raw(capfdbinary: Bytes, cluster: FakeCluster) -> No
     assert call(capfdbinary, "get", "k") == (0, b"\x00\xff\n\x1b[2J", b"")
 
 
+@pytest.mark.slow
 def test_output_to_a_terminal_is_escaped(cluster: FakeCluster) -> None:
     """A value must not be able to control the terminal."""
     cluster.put([(b"k", b"caf\xc3\xa9 \x00\xff\n\x1b[2J\\")])
@@ -77,6 +78,7 @@ def test_hex_is_accepted_and_printed(capfdbinary: Bytes, cluster: FakeCluster) -
     assert b"hexadecimal" in err
 
 
+@pytest.mark.slow
 def test_put_reads_the_value_from_stdin(cluster: FakeCluster, capfdbinary: Bytes) -> None:
     for arguments in (["put", "k"], ["put", "k", "-"]):
         subprocess.run(
@@ -172,6 +174,7 @@ def test_help_does_not_import_the_client() -> None:
     subprocess.run([sys.executable, "-c", code], check=True, timeout=20, stdout=subprocess.DEVNULL)
 
 
+@pytest.mark.slow
 def test_a_closed_pipe_is_not_an_error(cluster: FakeCluster) -> None:
     cluster.put((b"%05d" % i, b"x" * 100) for i in range(3000))
     command = f"{sys.executable} -m nokv.cli.data scan"

@@ -171,6 +171,7 @@ async def test_a_large_write_keeps_its_keys():
         assert await waiting == [1, 2]
 
 
+@pytest.mark.slow
 async def test_a_command_changes_more_elements_than_one_request_up_to_the_limit_of_a_commit(monkeypatch):
     gateway = MemoryGateway()
     async with gateway.db:

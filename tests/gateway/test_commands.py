@@ -178,6 +178,7 @@ async def test_pipelined_increments_take_one_write_and_keep_the_expiry(keys: str
         assert await gateway("GET a", "PTTL a") == [b"60", 5000]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 async def test_pipelined_increments_get_the_same_replies_as_single_ones(seed: int) -> None:
     random = Random(seed)

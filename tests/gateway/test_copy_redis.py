@@ -77,6 +77,7 @@ def target() -> Iterator[str]:
     thread.join()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page_items", [1, 2, 1000])
 def test_all_types_and_databases_are_copied(source, target, monkeypatch, capsys, page_items) -> None:
     monkeypatch.setattr(values, "PAGE_ITEMS", page_items)
@@ -104,6 +105,7 @@ def test_each_change_of_the_source_is_found_and_copied(source, target, capsys) -
     assert ask(target, READS) == ask(source, READS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [b"RPUSH", b"XCLAIM"])
 @pytest.mark.parametrize(("fault", "code"), [(KeyboardInterrupt(), 130), (BusyError("it may have been applied"), 0)])
 def test_a_copy_recovers_from_a_fault_within_a_key(source, target, monkeypatch, command, fault, code) -> None:
@@ -123,6 +125,7 @@ def test_a_copy_recovers_from_a_fault_within_a_key(source, target, monkeypatch, 
     assert ask(target, READS) == ask(source, READS)
 
 
+@pytest.mark.slow
 def test_keys_of_the_target_change_only_on_request(source, target, capsys) -> None:
     ask(target, "SELECT 15; MSET text mine own 1")
     assert [copy(source, target, *options) for options in ([], ["--delete"], ["--compare", "--replace"])] == [2, 2, 2]
@@ -156,6 +159,7 @@ def test_urls_select_and_renumber_a_database(source, target, capsys) -> None:
     assert ask(target, "KEYS *; SELECT 2; GET text") == [[b"own"], b"OK", b"other"]
 
 
+@pytest.mark.slow
 def test_what_cannot_be_copied_is_named_and_the_rest_is_copied(source, target, capsys) -> None:
     ask(source, r'SET "" 1; SET "\xff\xffdb1:a" 1; SETRANGE huge 17000000 x; PFADD visitors ada')
     ask(source, "EVAL \"redis.call('RPUSH', 'torn', 'a', redis.call('GET', 'huge'))\" 0")
@@ -175,6 +179,7 @@ def test_a_source_may_lack_commands_and_have_further_databases(target, capsys) -
     assert ask(target, "DBSIZE; PEXPIRETIME text") == [10, pytest.approx(LATER_MS, abs=1000)]
 
 
+@pytest.mark.slow
 def test_a_reader_suffices_and_no_message_has_a_password(source, target, capsys, monkeypatch) -> None:
     ask(source, "ACL SETUSER reader on >secret/ ~* +@read +info +select +time; ACL SETUSER weak on >secret +info")
     ask(source, "CONFIG SET requirepass other")

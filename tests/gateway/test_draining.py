@@ -120,6 +120,7 @@ async def record_task_beyond_the_reserve(full, monkeypatch):
     return record
 
 
+@pytest.mark.slow
 async def test_the_record_of_a_popped_task_waits_for_the_reserve(full, monkeypatch):
     record = await record_task_beyond_the_reserve(full, monkeypatch)
     full.store.accepted = Purpose.DRAINS

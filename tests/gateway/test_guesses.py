@@ -39,6 +39,7 @@ async def test_a_write_to_known_collections_reads_only_unknown_elements(lines, c
         assert hooks.names == calls
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("regions", [1, 3])
 @pytest.mark.parametrize("known", ["RPUSH l a", "LPOP l"])
 @pytest.mark.parametrize("change", ["RPUSH l b", "LPOP l", "DEL l", "SET l x", "PEXPIRE l 500", "HSET l f v"])
@@ -115,6 +116,7 @@ async def test_a_busy_counter_is_not_read_and_keeps_the_changes_of_others(change
         assert await gateway("GET n", "TTL n") == replies
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("regions", [1, 3])
 async def test_outdated_elements_change_no_reply(regions):
     lines = ["RPUSH l {}", "LPUSH l {}", "RPOP l", "LSET l 0 {}", "LMOVE l ~ LEFT LEFT", "HINCRBY h {} 1", "HDEL h {}"]

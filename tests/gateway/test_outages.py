@@ -105,7 +105,7 @@ async def test_the_next_pipeline_is_refused_if_its_client_could_time_out(failure
 
 
 async def test_the_wait_of_the_next_pipeline_is_limited(failures, monkeypatch):
-    monkeypatch.setattr(request_timer, "LARGE_REQUEST_S", request_timer.REQUEST_S)
+    monkeypatch.setattr(request_timer, "QUEUE_REQUEST_S", 0)
     with pytest.raises(redis.ResponseError, match="do not repeat"):
         await after_long_pipeline(failures, [FAILURE] * 100, ["INCR n", "INCR n"])
 

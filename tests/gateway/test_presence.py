@@ -53,6 +53,7 @@ class World:
         return True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", [4, pytest.param(5, marks=pytest.mark.soak)])
 @pytest.mark.parametrize(("work", "may_half_close", "finishes"), list(product(Work, (True, False), (True, False))))
 def test_the_decisions_are_right_after_every_order_of_events(length, work, may_half_close, finishes):

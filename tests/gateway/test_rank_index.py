@@ -132,6 +132,7 @@ class Model(RuleBasedStateMachine):
             self.runner.close()
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(("positions", "children"), [(2, 2), (3, 4), (4, 3)])
 def test_a_tree_of_tiny_nodes_agrees_with_a_sorted_list_and_leaves_no_records(
@@ -162,6 +163,7 @@ async def test_only_a_large_set_has_a_tree(gateway: MemoryGateway) -> None:
         assert nodes_among(list(await records(gateway))) == nodes
 
 
+@pytest.mark.slow
 async def test_the_tree_of_a_queue_does_not_grow_with_the_members_that_have_passed(
     gateway: MemoryGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -173,6 +175,7 @@ async def test_the_tree_of_a_queue_does_not_grow_with_the_members_that_have_pass
     assert nodes_among(list(await records(gateway))) <= 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "reply", "lookups_max"),
     [

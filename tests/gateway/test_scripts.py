@@ -118,6 +118,7 @@ async def test_a_script_has_the_rights_and_the_cache_of_its_user(gateway: Memory
     assert "NOPERM" in str(await gateway(f"EVALSHA {sha} 0 b/n", session=first))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "limit"),
     [
@@ -156,6 +157,7 @@ async def test_a_reply_that_repeats_a_string_must_fit_into_the_memory(
     assert "script_memory_bytes_max" in str(await gateway(line))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("add", "loop"),
     [

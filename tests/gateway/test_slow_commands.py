@@ -251,6 +251,7 @@ async def test_a_pipeline_is_read_completely_while_its_client_reads_no_replies(m
         assert metrics.accepted == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("transaction", "count"), [(False, b"1"), (True, None)])
 async def test_an_oversized_value_gets_an_error_on_a_connection_that_stays_open(transaction, count):
     async with serving() as (port, metrics):

@@ -59,6 +59,7 @@ def test_every_alert_has_a_test() -> None:
     assert {rule["alert"] for rule in RULES} == set(re.findall(r'alertname="(\w+)"', TESTS.read_text()))
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed: see .ci/run")
 def test_alerts_fire_for_faults_and_not_for_healthy_instances() -> None:
     done = subprocess.run(["promtool", "test", "rules", TESTS], capture_output=True, text=True, check=False)

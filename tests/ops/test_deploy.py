@@ -76,6 +76,7 @@ def test_scripts_parse_and_are_executable(name: str) -> None:
     subprocess.run(["sh", "-n", str(path)], check=True)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("shellcheck") is None, reason="shellcheck is not installed: apt install shellcheck")
 @pytest.mark.parametrize("name", [*SCRIPTS, "../run", "../.ci/run"])
 def test_shellcheck_reports_no_problem(name: str) -> None:
@@ -98,6 +99,7 @@ def test_the_generated_files_are_up_to_date() -> None:
     assert (OPS / "kubernetes" / "nokv.yaml").read_text() == kubernetes(topology)
 
 
+@pytest.mark.slow
 def test_all_files_and_scripts_use_the_ports_of_the_topology(tmp_path: Path, node_command: str) -> None:
     """Topology, Compose, Kubernetes, scripts and clients read the same file."""
     document = json.loads((OPS / "deploy" / "topology.json").read_text())
@@ -155,6 +157,7 @@ def test_a_new_store_replaces_one_that_has_lost_its_data(tmp_path: Path, node_co
     assert told(SERVE_JOIN="nokv-1:6658") == founded, "a store with its data keeps its identity"
 
 
+@pytest.mark.slow
 def test_the_number_of_a_host_can_begin_with_zeros(tmp_path: Path, node_command: str) -> None:
     """For a shell, 010 is 8 and 08 is not a number."""
     stores = [{"id": at, "client": f"nokv-{at:03}:6658", "peer": f"nokv-{at:03}:6659"} for at in range(1, 11)]
@@ -336,6 +339,7 @@ def test_with_keys_each_pod_gets_its_own_folder() -> None:
     assert [volume["secret"]["optional"] for volume in pod["volumes"] if volume["name"] == "status"] == [True]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("environ", "host"),
     [
@@ -484,6 +488,7 @@ def alive(process: psutil.Process) -> bool:
         return False
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_serve_from_config_refuses_a_store_that_the_file_does_not_list(tmp_path: Path, node_command: str) -> None:
     path = tmp_path / "t.json"

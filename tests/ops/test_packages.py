@@ -58,6 +58,7 @@ def leaves(context: click.Context) -> list[tuple[str, list[str]]]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["nokv", "nokv-node"])
 def test_manual_pages_contain_every_command_and_option(pages: dict[str, Path], name: str) -> None:
     from nokv.cli.data import data
@@ -79,6 +80,7 @@ def test_manual_pages_contain_every_exit_code(pages: dict[str, Path]) -> None:
         assert [code for code in sorted(codes) if f".B {code}\n" not in told] == []
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(GROFF is None, reason="groff is not installed")
 def test_manual_pages_are_valid_and_reproducible(pages: dict[str, Path], tmp_path: Path) -> None:
     run(sys.executable, ROOT / "ops/manpages.py", tmp_path)

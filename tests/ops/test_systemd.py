@@ -69,6 +69,7 @@ def follow_and_prune(node_pid: int, folder: str) -> None:
     assert follower.returncode == 0 and is_restorable()
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("with_backup", [False, pytest.param(True, marks=pytest.mark.soak)])
 def test_a_node_starts_serves_and_stops_under_the_restrictions_of_the_unit(with_backup: bool) -> None:

@@ -168,6 +168,7 @@ def test_a_restored_backup_has_the_same_keys_and_values(cluster: Harness, db: no
 # ---- faults ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["worker", "router", "manifest"])
 def test_a_killed_process_is_restarted_and_no_write_is_lost(cluster: Harness, kind: str) -> None:
     leader = cluster.leader_of(key_of(0))
@@ -259,6 +260,7 @@ def test_regions_are_split_moved_and_merged_under_load(cluster: Harness, db: nok
     assert replicas_are_equal(cluster)
 
 
+@pytest.mark.slow
 def test_a_watch_returns_each_change_once_while_regions_change_and_a_leader_is_killed(
     cluster: Harness, db: nokv.Client
 ) -> None:
@@ -288,6 +290,7 @@ def test_a_watch_returns_each_change_once_while_regions_change_and_a_leader_is_k
             next(changes)
 
 
+@pytest.mark.slow
 def test_a_node_joins_takes_a_replica_and_leaves_without_a_failed_request(cluster: Harness, db: nokv.Client) -> None:
     with load(cluster) as ledger:
         node = cluster.cluster.join()
@@ -303,6 +306,7 @@ def test_a_node_joins_takes_a_replica_and_leaves_without_a_failed_request(cluste
     assert replicas_are_equal(cluster)
 
 
+@pytest.mark.slow
 def test_a_node_restarts_with_another_number_of_workers_without_a_failed_request(cluster: Harness) -> None:
     """The node transfers its leaderships and stops. When it starts, it moves its regions to the new workers."""
     node = cluster.cluster.nodes[0]

@@ -211,6 +211,7 @@ def play(driver, call, commit, block, ending):
         return fate_in(queue, clock)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("call", "commit"), FATE_AFTER_RETURN)
 @pytest.mark.parametrize(
     "driver", ["async_work", *(pytest.param(name, marks=pytest.mark.slow) for name in ("work", "loop", "async loop"))]

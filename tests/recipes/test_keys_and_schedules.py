@@ -250,6 +250,7 @@ def test_a_waiting_worker_gets_each_time_of_a_new_schedule_at_once():
     assert in_virtual_time(main()) == pytest.approx([1, 2, 3], abs=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("day", "expression", "expected"),
     [

@@ -262,6 +262,7 @@ async def test_a_task_that_has_lost_a_shared_object_does_not_release_the_next_ho
         assert await lock.holder() is not None
 
 
+@pytest.mark.slow
 async def test_a_cancellation_at_any_step_leaves_no_lock_and_no_waiter() -> None:
     async with AsyncMemoryClient() as db:
 

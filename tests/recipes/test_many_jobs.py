@@ -29,6 +29,7 @@ def finish(jobs: list) -> list[int]:
     return [job.value for job in jobs]
 
 
+@pytest.mark.slow
 def test_many_jobs_are_added_and_taken_in_their_order(queue: Queue) -> None:
     queue.put_many(range(300))
     queue.put_many([])

@@ -131,6 +131,7 @@ async def test_a_claim_needs_the_same_requests_after_many_finished_jobs() -> Non
         assert set(costs) == {1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("job_bytes", [10, 100_000])
 @pytest.mark.parametrize("border", [b"claim:0", b"dead-job:", b"intake:8", b"job:"])
 def test_workers_of_a_cut_queue_take_the_jobs_in_order_without_a_transaction(border: bytes, job_bytes: int) -> None:

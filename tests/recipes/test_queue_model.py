@@ -350,14 +350,14 @@ def last_release(tmp_path_factory):
 
 
 @pytest.mark.sample(6)
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", [pytest.param(seed, marks=pytest.mark.slow if seed > 5 else ()) for seed in range(60)])
 def test_a_queue_behaves_like_its_model(seed, tmp_path):
     asyncio.run(play(seed, tmp_path))
 
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("last release")
-@pytest.mark.sample(6)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("seed", range(60))
 def test_workers_of_the_last_release_lose_no_job_and_their_leftovers_are_swept(seed, tmp_path, last_release):
     asyncio.run(play(seed, tmp_path, last_release))

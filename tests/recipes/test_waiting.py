@@ -80,6 +80,7 @@ async def requests_per_turn(waiters: int, *, shares_client: bool, of_queue: bool
     return store.requests.total() / waiters
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("of_queue", [False, True])
 @pytest.mark.parametrize("shares_client", [False, True])
 @virtual
@@ -170,6 +171,7 @@ async def test_the_leases_of_dropped_objects_expire() -> None:
         assert [pair.key async for pair in db.scan() if pair.expire_ms] == [b"kept"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["unreachable", "losing_answers"])
 @virtual
 async def test_the_loop_of_a_worker_and_a_waiter_for_a_lock_outlast_an_outage(fault: str) -> None:

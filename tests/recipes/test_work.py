@@ -343,6 +343,7 @@ async def test_empty_queues_and_idle_runners_add_no_calls_to_a_job():
     assert calls == {"q0:": 1, "q1:": 1, "q2:": 6}
 
 
+@pytest.mark.slow
 @virtual
 async def test_other_queues_are_served_during_an_outage_and_the_worker_continues_after_it():
     store = MemoryStore()
@@ -363,6 +364,7 @@ async def test_other_queues_are_served_during_an_outage_and_the_worker_continues
         await asyncio.wait([worker])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backlog", [0, 30])
 @pytest.mark.parametrize("order", ["priority", "turns"])
 @virtual
@@ -440,6 +442,7 @@ async def test_sigterm_reaches_all_workers_and_the_former_handler_which_is_then_
         signal.signal(signal.SIGTERM, original)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 @virtual
 async def test_random_jobs_run_once_and_use_all_slots_but_no_more(seed):

@@ -62,6 +62,7 @@ def started(code, url=""):
             process.kill()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "number", "exit_code"),
     [(THREADS, signal.SIGTERM, 0), (TASKS, signal.SIGTERM, 0), (THREADS, signal.SIGINT, -signal.SIGINT)],

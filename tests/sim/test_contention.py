@@ -62,6 +62,7 @@ def test_many_writers_of_the_same_keys_share_the_rate_of_one_writer(reads: bool)
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("each_region", "chosen", "seconds"), [(1, 2, 1.0), (120, 180, 0.1)], ids=["small", "large"])
 def test_transactions_whose_keys_overlap_in_part_take_turns(each_region: int, chosen: int, seconds: float) -> None:
     async def scenario(world: World, keys: list[bytes]) -> None:
@@ -77,6 +78,7 @@ def test_transactions_whose_keys_overlap_in_part_take_turns(each_region: int, ch
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["get", "put", "add", "delete_range"])
 def test_a_call_for_one_key_is_not_starved_by_a_writer_of_several_regions(name: str) -> None:
     async def scenario(world: World, keys: list[bytes]) -> None:
@@ -96,6 +98,7 @@ def test_a_call_for_one_key_is_not_starved_by_a_writer_of_several_regions(name: 
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_slow_transaction_commits_beside_fast_writers_of_its_key() -> None:
     async def scenario(world: World, keys: list[bytes]) -> None:
         slow, *fast = await asyncio.gather(
@@ -111,6 +114,7 @@ def test_a_slow_transaction_commits_beside_fast_writers_of_its_key() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("regions", [1, 3])
 def test_transactions_that_do_not_queue_neither_stop_the_queue_nor_starve(regions: int) -> None:
     async def scenario(world: World, keys: list[bytes]) -> None:
@@ -207,6 +211,7 @@ def test_every_client_of_hot_keys_makes_progress_after_random_faults(seed: int) 
     assert not report.failure, report.failure
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("counts", [False, True], ids=["range", "range and counter"])
 def test_serializable_writers_of_one_range_in_several_regions_take_turns(counts: bool) -> None:
     async def scenario(world: World, keys: list[bytes]) -> None:
@@ -232,6 +237,7 @@ def test_serializable_writers_of_one_range_in_several_regions_take_turns(counts:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_slow_serializable_scan_commits_beside_fast_writers_of_its_range() -> None:
     async def scenario(world: World, keys: list[bytes]) -> None:
         random = Random(1)
@@ -256,6 +262,7 @@ def test_a_slow_serializable_scan_commits_beside_fast_writers_of_its_range() -> 
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("begin_s", [0.0, 0.117])
 def test_a_single_add_is_not_starved_by_transactions_that_add_in_several_regions(begin_s: float) -> None:
     async def scenario(world: World, keys: list[bytes]) -> None:

@@ -89,6 +89,7 @@ def test_a_repeated_attempt_gets_its_turn_at_any_duration_and_size(count: int, w
     assert len(attempts) == (2 if way == "transaction" else 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay_s", [1.2, 1.8])
 def test_a_large_attempt_gets_its_turn_at_leaders_that_often_answer_late(
     delay_s: float, monkeypatch: pytest.MonkeyPatch
@@ -188,6 +189,7 @@ def test_others_wait_for_a_long_attempt_at_most_for_its_reserve_timeout(limit_s:
     run(scenario, keys)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("isolation", ["snapshot", "serializable"])
 def test_readers_pass_the_locks_of_a_slow_commit_and_do_not_stop_it(
     isolation: Any, monkeypatch: pytest.MonkeyPatch
@@ -225,6 +227,7 @@ def test_readers_pass_the_locks_of_a_slow_commit_and_do_not_stop_it(
     assert {frozenset(values) for _, values in seen} == {frozenset([b"0"]), frozenset([b"1"])}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("ttl", "isolation"), [(0.6, "snapshot"), (3, "snapshot"), (3, "serializable")])
 def test_a_repeated_attempt_keeps_the_lock_that_guards_it(ttl: float, isolation: Any) -> None:
     keys = keys_of(10)
@@ -266,6 +269,7 @@ def test_a_long_guarded_transaction_gets_its_turn_among_short_ones_of_the_same_l
     run(scenario, keys_of(10))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [1.5, 10])
 def test_a_lock_survives_a_repeated_attempt_that_reads_its_key_and_waits_for_a_short_one(seconds: float) -> None:
     keys = keys_of(10)

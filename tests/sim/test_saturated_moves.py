@@ -94,6 +94,7 @@ class SaturatedWorld(World):
             await asyncio.sleep(0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.pure_python
 @pytest.mark.parametrize(
     ("leads", "target_factor"),

@@ -81,6 +81,7 @@ def test_seeds_that_have_found_a_bug_pass(seed: int, job: Job) -> None:
     assert not report.failure, report.failure
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_watches_return_each_change_once_under_random_faults() -> None:
     """Seeds choose among the other workloads, so that their runs stay the same."""

@@ -68,6 +68,7 @@ def check(world: World, crashes: int) -> None:
     assert world.cluster.sites.hit == crashes
 
 
+@pytest.mark.slow
 @pytest.mark.sample(3)
 @pytest.mark.parametrize("how", DEATHS)
 @pytest.mark.parametrize("name", [*MOVE_SITES, "move_record.end", "move_record.settle"])
@@ -110,6 +111,7 @@ def test_a_start_with_another_number_of_workers_completes_despite_two_crashes(na
     assert cluster.nodes[ONLY].rehomed > 2
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("how", DEATHS)
 @pytest.mark.parametrize("name", ["arrival.placed", "arrival.made"])

@@ -32,6 +32,7 @@ def put_repeatedly(world: World, count: int, timeout_s: float) -> None:
     world.loop.run_until_complete(work(), within_us=120 * US_PER_S)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stores", [1, 3])
 def test_puts_succeed_while_each_sync_of_each_node_takes_more_than_a_second(stores: int) -> None:
     world = World(replace(calm(stores=stores).options, config=NodeConfig()))

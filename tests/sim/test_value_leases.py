@@ -90,6 +90,7 @@ def run(monkeypatch: pytest.MonkeyPatch) -> Callable[[Scenario], None]:
     return run
 
 
+@pytest.mark.slow
 def test_each_call_of_quiet_clients_is_one_request_to_the_worker_of_its_records(run: Any) -> None:
     async def scenario(shop: Shop) -> None:
         async def use(number: int, calls: int) -> None:
@@ -135,6 +136,7 @@ def test_few_lookups_take_no_lease(run: Any) -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_an_index_that_is_added_beside_writers_is_complete(run: Any) -> None:
     async def scenario(shop: Shop) -> None:
         writers = asyncio.gather(*(shop.use(table_of(shop.connect(), "a"), 150, 0.04) for _ in range(2)))
@@ -148,6 +150,7 @@ def test_an_index_that_is_added_beside_writers_is_complete(run: Any) -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", ["put", "transaction", "delete_range"])
 def test_any_writer_of_the_definition_waits_for_at_most_one_lease(run: Any, write: str) -> None:
     async def scenario(shop: Shop) -> None:
@@ -175,6 +178,7 @@ def test_any_writer_of_the_definition_waits_for_at_most_one_lease(run: Any, writ
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_attempts", [None, 5], ids=["any number of attempts", "five attempts"])
 def test_a_counter_beside_a_table_is_not_locked_between_two_leases(run: Any, max_attempts: int | None) -> None:
     async def scenario(shop: Shop) -> None:
@@ -209,6 +213,7 @@ def test_a_commit_in_two_phases_does_not_check_a_leased_definition(run: Any) -> 
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("counter", [b"0", b"stock"], ids=["below the table", "above the table"])
 def test_frequent_commits_in_two_phases_get_a_lease_without_any_lookup(run: Any, counter: bytes) -> None:
     async def scenario(shop: Shop) -> None:
@@ -231,6 +236,7 @@ def test_frequent_commits_in_two_phases_get_a_lease_without_any_lookup(run: Any,
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("counters", [(), (b"stock",), (b"0", b"stock")], ids=["table", "one counter", "two regions"])
 @pytest.mark.parametrize("is_changed", [False, True])
 def test_the_end_of_a_lease_repeats_a_function_only_if_the_definition_has_changed(

@@ -381,6 +381,7 @@ def test_a_table_behaves_like_sqlite(examples: int) -> None:
     run(examples)
 
 
+@pytest.mark.slow
 def test_an_index_on_tuples_behaves_like_sqlite() -> None:
     run(5, TuplesAsSqlite)
 

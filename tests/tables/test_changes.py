@@ -435,6 +435,7 @@ def test_wrong_arguments_are_refused(db: MemoryClient, users: Users) -> None:
     assert users.count() == COUNT
 
 
+@pytest.mark.slow
 async def test_an_asyncio_client_changes_a_selection() -> None:
     async with AsyncMemoryClient() as db:
         users = nokv.AsyncTable(db, "users", nokv.Json(User), key="id", indexes={"email": EMAIL, "place": PLACE})
@@ -447,6 +448,7 @@ async def test_an_asyncio_client_changes_a_selection() -> None:
         assert await users.count() == 0 and (await users.check()).ok
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["client", "transaction", "loop"])
 def test_an_index_that_waits_for_a_migration_selects_each_record_once(db: MemoryClient, way: str) -> None:
     old = users_with(db, age=nokv.Index("age"))

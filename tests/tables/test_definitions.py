@@ -158,6 +158,7 @@ def test_a_running_program_notices_that_its_index_was_created_again_with_another
         running.insert(User(21))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("raw", [b'{"id":0,"email":"u0","city":"Oslo","age":30.5}', b"junk"])
 @pytest.mark.parametrize("repaired", [None, User(0, "u0"), User(0, "other", "Rome")])
 def test_an_unreadable_record_stops_no_write_and_can_be_deleted_or_replaced(
@@ -232,6 +233,7 @@ def test_a_record_whose_value_stops_a_build_can_be_corrected(old: Users, db: Mem
     assert_correct(old)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("index", [EMAIL, PLACE], ids=repr)
 @pytest.mark.parametrize("change", ["put", "delete", "ttl", "other builder"])
 def test_a_change_between_the_read_and_the_commit_of_a_batch_is_not_lost(
@@ -336,6 +338,7 @@ def test_a_slow_drop_spares_the_next_table_of_that_name(old: Users, db: MemoryCl
     assert ids(old.scan()) == [1, 20]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_indexes_are_correct_after_random_writes_around_the_steps_of_a_build(
     old: Users, db: MemoryClient, clock: ManualClock, seed: int

@@ -164,6 +164,7 @@ def test_a_lookup_with_a_type_that_no_selected_kind_has_warns_once(
     assert [named in text for text in caplog.messages] == [True, True]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("field", "value"), [("kind", "Ticket"), ("state", 17), ("customer", str(ADA))])
 def test_a_where_that_no_kind_can_match_warns_once(
     db: MemoryClient, caplog: pytest.LogCaptureFixture, field: str, value: object

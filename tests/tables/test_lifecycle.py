@@ -205,6 +205,7 @@ def test_every_lookup_is_right_or_raises_an_error(seeds):
     assert seen["answers"] > seen["lookups"] / 2 and seen["migrated declared"] and seen["migrated undeclared"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [120, 219], ids=["migrate", "create"])
 def test_a_call_that_has_found_a_wrong_index_leaves_it_unusable(seed):
     assert run([seed])["answers"]

@@ -143,6 +143,7 @@ def test_a_dropped_local_index_is_remembered_in_a_form_that_older_libraries_read
     assert orders_with(db).check().entries == {"state": 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_local", [False, True])
 @pytest.mark.parametrize("shops", [1, 700])
 def test_a_build_removes_entries_that_an_import_of_an_older_table_has_left(db, is_local: bool, shops: int) -> None:
@@ -324,6 +325,7 @@ def test_a_watch_returns_no_entries_and_no_batch_for_a_build(db: MemoryClient, s
     assert batches == [[(("a", 0), Order("a", 0), paid)], [(("a", 0), paid, None)]]
 
 
+@pytest.mark.slow
 def test_a_drop_that_is_killed_at_each_step_removes_only_its_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(catalog, "DROP_KEYS", 2)
     others: dict[str, Any] = {"s": STATE, "state.2": STATE, "state0": STATE, "payment": PAYMENT}

@@ -76,6 +76,7 @@ def test_a_further_page_has_the_records_that_the_transaction_has_inserted(db: Me
         assert [item.id for item in items.on(tx).find("price").page(9, after=first.next_token).records] == [109, 1000]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_transaction", [False, True])
 @pytest.mark.parametrize("by_index", [False, True])
 def test_a_loop_does_not_meet_the_records_that_it_inserts(

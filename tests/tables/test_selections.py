@@ -49,6 +49,7 @@ def is_even(user: User) -> bool:
 # ---- AnyOf -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reverse", [False, True])
 def test_long_branches_are_merged_by_the_remaining_fields(users: Users, reverse: bool) -> None:
     users.put_many(people(400))
@@ -184,6 +185,7 @@ def test_filters_add_up_and_leave_their_selection_alone(users: Users) -> None:
     assert list(map(ids, pages(even, 2))) == [[0, 2], [4, 6]]
 
 
+@pytest.mark.slow
 def test_a_page_ends_with_a_token_after_many_rejected_records(users: Users) -> None:
     users.put_many(map(User, range(2200)))
 
@@ -258,6 +260,7 @@ def test_an_unchanged_record_is_neither_written_nor_counted(users: Users) -> Non
     assert users.scan().update(lambda user: None) == 2
 
 
+@pytest.mark.slow
 def test_a_counter_stays_right_through_a_conflict_and_a_crash(db: MemoryClient, users: Users) -> None:
     users.put_many(map(User, range(450)))
 
@@ -372,6 +375,7 @@ def test_once_decides_whether_a_complete_delete_begins_again(
     assert users.jobs()["j"].is_complete
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("once", [None, False, True])
 def test_an_interrupted_delete_handles_all_of_a_wider_range_without_a_warning(
     users: Users, caplog: pytest.LogCaptureFixture, once: bool | None

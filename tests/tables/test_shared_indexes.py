@@ -66,6 +66,7 @@ def table_of_service_a(db):
     start(db, "a").put_many([A(key, "ada") for key in range(RECORDS)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("migrations", [None, DECLARED])
 @pytest.mark.parametrize("expected", ["BbbAbaab", "BCABcabcba", "BAbCBcbAcba"])
 def test_services_compare_until_each_has_agreed_after_the_start_of_the_others(db, migrations, expected):
@@ -81,6 +82,7 @@ def test_a_first_rollback_with_other_entries_is_refused_each_time(db):
         start(db, "c")
 
 
+@pytest.mark.slow
 def test_a_comparison_with_suspects_is_no_agreement(db):
     start(db, "a").put(A(50, "ADA"))
 
@@ -94,6 +96,7 @@ def test_a_comparison_does_not_count_for_a_service_that_starts_meanwhile(db):
     assert starts(db, "cbcb") == "CBcb"
 
 
+@pytest.mark.slow
 def test_services_compare_again_after_the_index_was_rebuilt(db):
     starts(db, "bab")
     table = start(db, "a")
@@ -104,6 +107,7 @@ def test_services_compare_again_after_the_index_was_rebuilt(db):
     assert starts(db, "baba") == "BAba"
 
 
+@pytest.mark.slow
 def test_services_compare_again_after_an_older_client_has_written_the_history(db):
     starts(db, "baba")
     key = Layout("t").history

@@ -173,6 +173,7 @@ def test_a_plan_reports_builds_failed_records_and_obstacles(db: MemoryClient) ->
     assert dict(db.scan()) == before
 
 
+@pytest.mark.slow
 def test_older_programs_maintain_an_index_on_a_model_with_aliases_and_a_validator(db: MemoryClient) -> None:
     pydantic = pytest.importorskip("pydantic")
 
@@ -252,6 +253,7 @@ def test_a_rollback_to_a_type_that_was_never_stored_keeps_new_fields(db: MemoryC
         back.update(1, lambda cart: setattr(cart.lines[2], "item", "c"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_empty", [False, True])
 @pytest.mark.parametrize(
     ("index", "function", "clean", "late", "value"),

@@ -38,6 +38,7 @@ class Level(IntEnum):
     LOW = 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS, ids=map(str, range(len(KINDS))))
 @given(data=st.data())
 def test_rows_have_the_order_of_their_values_and_are_decoded_again(

@@ -231,6 +231,7 @@ def test_locks_of_a_large_transaction_are_cleared_in_every_region(committed: boo
         assert len(list(db.scan())) == (len(keys) if committed else 0)
 
 
+@pytest.mark.slow
 def test_importing_nokv_testing_loads_no_module_for_clusters() -> None:
     """Unit tests should start fast, so modules that only clusters need are not imported."""
     code = "import sys, nokv.testing\nnokv.testing.MemoryClient\nprint(*sys.modules)"

@@ -22,6 +22,7 @@ def run(pytester: pytest.Pytester, source: str, *arguments: str) -> pytest.RunRe
     return pytester.runpytest_subprocess(*LOADED, *QUIET, *arguments, timeout=240)
 
 
+@pytest.mark.slow
 def test_fixtures_provide_stores_in_memory(pytester: pytest.Pytester) -> None:
     result = run(
         pytester,
@@ -168,6 +169,7 @@ def test_fixtures_provide_real_clusters_with_faults(pytester: pytest.Pytester) -
     result.stdout.fnmatch_lines(["*RuntimeError: to see the logs*", "*NoKV nodes*", "*node 1:*"])
 
 
+@pytest.mark.slow
 def test_invalid_cluster_options_are_refused(pytester: pytest.Pytester) -> None:
     pytester.makeini("[pytest]\nnokv_nodes = many\n")
     result = run(pytester, "def test_it(nokv_cluster): pass")

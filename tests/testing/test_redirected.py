@@ -43,6 +43,7 @@ def test_only_a_client_can_be_redirected() -> None:
         pass
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.nokv_cluster(nodes=1)
 def test_a_client_can_be_redirected_to_a_real_cluster(nokv_cluster: Harness) -> None:

@@ -162,6 +162,7 @@ def test_the_migration_allows_other_currencies_and_ends_the_first_release(http: 
         place(http, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.nokv_cluster(nodes=1)
 def test_an_order_is_confirmed_on_a_real_node(nokv_cluster: Harness) -> None:
     with redirected(db, nokv_cluster.url), TestClient(app) as http:

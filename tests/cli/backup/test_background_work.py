@@ -110,6 +110,7 @@ async def paused(work: Callable[[], Any], at_commit: int = 1) -> AsyncIterator[N
         await task
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch_keys", [3, 500])
 @pytest.mark.parametrize("prefixes", [[], [b"a:"]], ids=["all", "prefix"])
 @pytest.mark.parametrize(
@@ -132,6 +133,7 @@ async def test_a_sweep_that_has_begun_before_a_restore_deletes_nothing_after_it(
     assert await state_of(gateway.db) == saved
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at_commit", [1, 2, 3])
 @pytest.mark.parametrize("mistake", ["DEL s", "XTRIM s MAXLEN 0", "XGROUP DESTROY s g"])
 async def test_a_sweep_deletes_nothing_of_batches_that_overtake_another_commit(

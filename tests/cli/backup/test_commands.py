@@ -353,6 +353,7 @@ def test_the_owner_can_use_a_backup_that_root_has_pruned(run: Run, live: Archive
 # ---- storage and encryption -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("variables", "expected_code", "cause"),
     [

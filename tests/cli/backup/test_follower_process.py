@@ -78,6 +78,7 @@ def test_the_commands_of_the_manual_undo_a_mistake(
         assert list(db.scan()) == expected
 
 
+@pytest.mark.slow
 async def test_sigterm_removes_the_temporary_files_of_a_restore(tmp_path: Path) -> None:
     (scratch := tmp_path / "scratch").mkdir()
     async with AsyncMemoryClient() as db, following(db, tmp_path / "live"):

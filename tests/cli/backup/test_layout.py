@@ -88,6 +88,7 @@ def test_batches_come_from_several_regions_in_turn() -> None:
     assert list(in_turn([iter([one, two]), iter([]), iter([three])])) == [one, three, two]
 
 
+@pytest.mark.slow
 async def test_a_chain_is_read_from_any_key_and_restored_into_other_regions(tmp_path: Path) -> None:
     random = Random(1)
     data = {key(number): random.randbytes(POSITION_BYTES // PAGE) for number in range(3 * PAGE + 10)}

@@ -118,6 +118,7 @@ def test_rival_appenders_on_a_bad_network_log_each_commit_once(client: Intercept
     assert [list(log.changes(1, LATEST, end)) for end, _position in rivals.values()] == [commits] * 3
 
 
+@pytest.mark.slow
 async def test_a_follower_on_a_bad_network_and_a_pruner_beside_it_lose_nothing(
     db: AsyncMemoryClient, client: Intercepted, place: Location
 ) -> None:
@@ -216,6 +217,7 @@ async def test_a_pruner_that_overtakes_another_and_a_restore_loses_nothing(
         state_at(place, moments[0][0])
 
 
+@pytest.mark.slow
 async def test_a_backup_continues_after_it_is_copied_between_a_directory_and_a_bucket(
     db: AsyncMemoryClient, place: Location, tmp_path: Path
 ) -> None:

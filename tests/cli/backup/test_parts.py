@@ -33,6 +33,7 @@ def written(*blocks: list[Change]) -> bytes:
     return FILE_HEAD + b"".join(map(encode_block, blocks)) + encode_end(sum(map(len, blocks)))
 
 
+@pytest.mark.slow
 @given(changes_lists, st.integers(1, 7))
 def test_a_part_contains_the_changes_that_were_written(changes: list[Change], per_block: int) -> None:
     blocks = [changes[at : at + per_block] for at in range(0, len(changes), per_block)]
@@ -41,6 +42,7 @@ def test_a_part_contains_the_changes_that_were_written(changes: list[Change], pe
     assert scan.complete and scan.changes == len(changes)
 
 
+@pytest.mark.slow
 @given(changes_lists.filter(bool), st.data())
 def test_a_truncated_part_yields_only_complete_blocks(changes: list[Change], data: st.DataObject) -> None:
     content = written(changes[:5], changes[5:]) if changes[5:] else written(changes)
@@ -52,6 +54,7 @@ def test_a_truncated_part_yields_only_complete_blocks(changes: list[Change], dat
     assert scan.good_bytes <= cut
 
 
+@pytest.mark.slow
 @given(changes_lists.filter(bool), st.data())
 def test_a_flipped_bit_is_never_read_as_data(changes: list[Change], data: st.DataObject) -> None:
     content = bytearray(written(changes))
@@ -146,6 +149,7 @@ def test_damage_is_found_before_anything_is_restored(tmp_path: Path) -> None:
         Directory(tmp_path).need_index()
 
 
+@pytest.mark.slow
 @given(st.lists(changes_lists, min_size=1, max_size=4))
 def test_changes_of_newer_increments_replace_older_ones(levels: list[list[Change]]) -> None:
     """A backup and its increments, oldest first."""

@@ -63,6 +63,7 @@ def segments(path: Path) -> list[Path]:
 # ---- restore --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ends_after", [0, 1, 3], ids=["not ended", "ended in the first part", "ended later"])
 async def test_a_large_transaction_is_logged_in_parts_and_restored_as_a_whole(
     db: AsyncMemoryClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ends_after: int
@@ -95,6 +96,7 @@ async def test_a_large_transaction_is_logged_in_parts_and_restored_as_a_whole(
     assert_sound(tmp_path, moments)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run_bytes", [replay.RUN_BYTES, 1000])
 async def test_each_moment_is_restored_as_its_snapshot(
     db: AsyncMemoryClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run_bytes: int
@@ -215,6 +217,7 @@ async def test_a_follower_replaces_what_a_crash_left_after_the_end_of_the_log(
     assert_sound(tmp_path, moments + await history(db, tmp_path, 3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failing", range(0, 24, 3))
 async def test_a_follower_continues_after_any_sync_has_failed(
     db: AsyncMemoryClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing: int
@@ -243,6 +246,7 @@ async def test_the_lag_rises_while_the_cluster_is_unreachable(tmp_path: Path) ->
         assert b"\nnokv_backup_lag_seconds " in follower.metrics.page("/metrics", "").body
 
 
+@pytest.mark.slow
 async def test_a_long_log_gets_another_base(
     db: AsyncMemoryClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -387,6 +391,7 @@ async def test_damaged_and_missing_files_are_noticed(db: AsyncMemoryClient, tmp_
             state_at(path, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["last segment missing", "last segment truncated"])
 async def test_a_follower_reads_a_lost_end_of_the_log_again(db: AsyncMemoryClient, tmp_path: Path, name: str) -> None:
     moments = await history(db, tmp_path, 3)
@@ -394,6 +399,7 @@ async def test_a_follower_reads_a_lost_end_of_the_log_again(db: AsyncMemoryClien
     assert_sound(tmp_path, moments + await history(db, tmp_path, 2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_running", [False, True])
 @pytest.mark.parametrize("pattern", ["span-*/log-*", "span-*/base-*/part-*"])
 async def test_a_follower_counts_a_gap_and_writes_a_new_base_after_the_loss_of_a_file(
@@ -411,6 +417,7 @@ async def test_a_follower_counts_a_gap_and_writes_a_new_base_after_the_loss_of_a
         assert follower.metrics.gaps == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in DAMAGE if name not in ("base", "state")])
 async def test_a_damaged_log_names_the_last_moment_that_can_be_restored(
     db: AsyncMemoryClient, tmp_path: Path, name: str
@@ -469,6 +476,7 @@ def crash_at(step: int, patch: pytest.MonkeyPatch) -> None:
         patch.setattr(os, name, failing(getattr(os, name)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("continues_ordinary_backup", [False, True])
 async def test_pruning_keeps_all_later_moments_after_a_crash_at_any_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, continues_ordinary_backup: bool
@@ -531,6 +539,7 @@ async def test_pruning_frees_a_disk_that_has_no_space_for_a_directory(
         assert await restored(tmp_path) == {b"new": b"x"}
 
 
+@pytest.mark.slow
 async def test_pruning_waits_for_readers_and_the_follower_continues(db: AsyncMemoryClient, tmp_path: Path) -> None:
     moments = await history(db, tmp_path, 3)
     async with following(db, tmp_path) as follower:

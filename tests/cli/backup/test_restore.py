@@ -114,6 +114,7 @@ async def test_a_backup_without_a_valid_time_is_damaged(tmp_path: Path) -> None:
             await restore(db, folder)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replace", [False, True])
 @pytest.mark.parametrize("seed", range(3))
 async def test_keys_that_the_backup_lacks_are_counted_or_deleted(tmp_path: Path, seed: int, replace: bool) -> None:
@@ -155,6 +156,7 @@ class LateCommits(MemoryStore):
         return super().receive(message)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data_format", "lead_s", "late", "delayed"),
     [(4, 0, 3, 0), (4, YEAR_S, 3, 0), (4, 0, EXACT_ATTEMPTS, BATCH_KEYS), (5, YEAR_S, EXACT_ATTEMPTS, 0)],

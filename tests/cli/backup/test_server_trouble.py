@@ -112,6 +112,7 @@ async def test_no_command_fails_or_loses_data_with_random_faults(
     assert all(faults.counts[kind] for kind in faults.KINDS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_chunked", [False, True])
 async def test_a_backup_succeeds_if_the_first_reply_to_each_conditional_write_is_lost(
     db: AsyncMemoryClient, bucket: HttpBucket, place: Location, is_chunked: bool, monkeypatch: pytest.MonkeyPatch
@@ -126,6 +127,7 @@ async def test_a_backup_succeeds_if_the_first_reply_to_each_conditional_write_is
     assert await restored(place) == await state_of(db)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut_at", [0, 20])
 def test_cut_errors_listings_and_downloads_are_requested_again(
     bucket: HttpBucket, place: Location, cut_at: int
@@ -137,6 +139,7 @@ def test_cut_errors_listings_and_downloads_are_requested_again(
     assert (place / "file").read()[0] == content
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("variables", "requests"), [({}, 1), ({"AWS_MAX_ATTEMPTS": "7"}, 7)])
 def test_repetitions_end_with_the_error_of_the_server(
     bucket: HttpBucket, variables: dict[str, str], requests: int, monkeypatch: pytest.MonkeyPatch
@@ -158,6 +161,7 @@ async def test_a_follower_reports_a_failing_request_and_can_be_stopped_meanwhile
     assert metrics.failures == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("refused", [refusal(400, "ExpiredToken"), refusal(403, "InvalidAccessKeyId")])
 def test_renewed_credentials_are_read_from_their_file(bucket: HttpBucket, tmp_path: Path, refused: Reply) -> None:
     os.environ.update(AWS_ACCESS_KEY_ID="", AWS_SHARED_CREDENTIALS_FILE=str(file := tmp_path / "credentials"))
@@ -168,6 +172,7 @@ def test_renewed_credentials_are_read_from_their_file(bucket: HttpBucket, tmp_pa
     assert place.read()[0] == b"x"
 
 
+@pytest.mark.slow
 async def test_a_follower_ends_if_nobody_renews_its_credentials(
     db: AsyncMemoryClient, bucket: HttpBucket, place: Location, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -192,6 +197,7 @@ def test_conditions_work_on_a_server_that_wants_etags_without_quotes(bucket: Htt
         file.write(b"3", first)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("header", "status"), [("If-None-Match", 501), ("If-Match", 400), ("If-Match", 412)])
 def test_a_server_without_conditional_writes_is_named(
     bucket: HttpBucket, place: Location, header: str, status: int
@@ -201,6 +207,7 @@ def test_a_server_without_conditional_writes_is_named(
         place.make()
 
 
+@pytest.mark.slow
 def test_small_commits_are_uploaded_few_times_and_fetched_in_parallel(bucket: HttpBucket, place: Location) -> None:
     def serve(request: Request) -> Reply:
         if request.key:
@@ -213,6 +220,7 @@ def test_small_commits_are_uploaded_few_times_and_fetched_in_parallel(bucket: Ht
     assert (list(Log(place).changes(1, LATEST, end)), together.parties) == (COMMITS, 4)
 
 
+@pytest.mark.slow
 def test_the_log_is_intact_whichever_of_two_followers_with_different_limits_continues(
     place: Location, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -265,6 +273,7 @@ async def test_an_archive_that_has_lost_its_index_is_continued_restored_and_repa
     assert Archive(place).directory.read_index().cluster_id == await db.cluster.id()
 
 
+@pytest.mark.slow
 async def test_an_expired_state_before_a_gap_is_reported_and_spares_later_moments(
     db: AsyncMemoryClient, bucket: HttpBucket, place: Location
 ) -> None:
@@ -283,6 +292,7 @@ async def test_an_expired_state_before_a_gap_is_reported_and_spares_later_moment
         verify_archive(Archive(place))
 
 
+@pytest.mark.slow
 async def test_a_follower_whose_whole_log_has_expired_continues_after_a_gap(
     db: AsyncMemoryClient, bucket: HttpBucket, place: Location
 ) -> None:
@@ -302,6 +312,7 @@ async def test_a_follower_warns_if_it_stops_without_the_last_changes(
     assert any("stopping before the last changes" in line for line in lines)
 
 
+@pytest.mark.slow
 def test_an_archived_object_is_not_blamed_on_the_credentials(bucket: HttpBucket, place: Location) -> None:
     bucket.serve = lambda _request: refusal(403, "InvalidObjectState")
     with pytest.raises(StorageConfigError, match="archive storage class"):

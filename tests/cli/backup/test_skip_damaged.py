@@ -109,6 +109,7 @@ def target_of(part: Path, place: str, random: Random) -> tuple[Path, list[int]]:
     return file, [0] if place == "segment header" else list(range(-(-file.stat().st_size // PAGE_BYTES)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", [*WAYS, "read error"])
 @pytest.mark.parametrize("place", [*TREE_PLACES, "meta", "log", "segment header"])
 def test_each_missing_or_older_key_lies_in_a_listed_range(
@@ -358,6 +359,7 @@ def test_a_lost_control_plane_costs_only_the_settings_and_users(
     assert (tmp_path / "backup").stat().st_mode & 0o077 == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("given", [2, 3])
 def test_an_intact_replica_wins_over_a_damaged_replica(three: Written, tmp_path: Path, given: int) -> None:
     nodes = three.copy(tmp_path)[:given]

@@ -128,6 +128,7 @@ async def test_a_majority_gives_every_commit_and_stays_unchanged(
         assert await db.now() > stopped.last_ts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("stores", "code"), [((1, 2, 3), 0), ((1,), 0), ((3,), 3)])
 async def test_skipping_damage_changes_nothing_for_intact_nodes(
     stopped: Stopped, tmp_path: Path, stores: tuple[int, ...], code: int

@@ -103,6 +103,7 @@ def test_a_node_that_hangs_is_named_and_no_other_disk_is_approved():
     ]
 
 
+@pytest.mark.slow
 def test_the_doubtful_settings_of_a_running_node_are_reported():
     reply = SettingsReply(0, {}, flatten(NodeConfig()) | {"gc.lifetime_ms": 1000}, {"gc.lifetime_ms": "--set"})
     assert ["gc.lifetime_ms" in one.text for one in check_settings((), {"a:1": reply})] == [True]

@@ -50,6 +50,7 @@ def text_of(app: Top) -> str:
     return "\n".join([head, *rows, note])
 
 
+@pytest.mark.slow
 async def test_the_screen_explains_why_the_selected_worker_is_slow() -> None:
     app = Top(source(), delay_s=0.2)
     async with app.run_test(size=(150, 30)) as pilot:
@@ -102,6 +103,7 @@ async def test_keys_sort_reverse_and_filter_the_rows_and_choose_columns() -> Non
         assert len(app.query_one(DataTable).columns) == 3, "an unknown column changes nothing"
 
 
+@pytest.mark.slow
 async def test_each_view_keeps_its_own_filter() -> None:
     app = Top(source(), delay_s=0.2, wanted="cpu>80")
     async with app.run_test(size=(150, 30)) as pilot:
@@ -113,6 +115,7 @@ async def test_each_view_keeps_its_own_filter() -> None:
         await until(app, lambda: app.wanted == "cpu>80")
 
 
+@pytest.mark.slow
 async def test_an_invalid_filter_is_reported_and_the_program_continues() -> None:
     app = Top(source(), delay_s=0.2)
     async with app.run_test(size=(150, 30)) as pilot:
@@ -121,6 +124,7 @@ async def test_an_invalid_filter_is_reported_and_the_program_continues() -> None
         await until(app, lambda: "no column 'opps'" in text_of(app))
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("key", "name", "words"), [("2", "regions", "-inf"), ("3", "txns", "|0.0|0.0|0.0|"), ("4", "nodes", "DOWN")]
@@ -133,12 +137,14 @@ async def test_number_keys_change_the_view(key: str, name: str, words: str) -> N
         await until(app, lambda: app.view.name == name and words in text_of(app))
 
 
+@pytest.mark.slow
 async def test_events_are_listed_with_the_newest_first() -> None:
     app = Top(source(), delay_s=0.2, view="events")
     async with app.run_test(size=(150, 30)):
         await until(app, lambda: "node 3 at 127.0.0.1:6678 no longer answers" in text_of(app))
 
 
+@pytest.mark.slow
 async def test_a_paused_screen_does_not_change_and_keys_set_the_interval() -> None:
     app = Top(source(), delay_s=0.2)
     async with app.run_test(size=(150, 30)) as pilot:
@@ -155,6 +161,7 @@ async def test_a_paused_screen_does_not_change_and_keys_set_the_interval() -> No
         await until(app, lambda: app.board is not paused)
 
 
+@pytest.mark.slow
 async def test_keys_open_the_help_and_write_a_csv_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     app = Top(source(), delay_s=0.2)
@@ -176,6 +183,7 @@ async def test_the_screen_says_that_no_node_answers() -> None:
         await until(app, lambda: "no node answers" in text_of(app))
 
 
+@pytest.mark.slow
 async def test_the_program_ends_after_the_requested_number_of_updates() -> None:
     app = Top(source(), delay_s=0.2, updates_max=3)
     async with app.run_test(size=(150, 30)):

@@ -217,6 +217,7 @@ def test_the_format_is_recognised_by_the_content(db: MemoryClient, importing: Im
     assert dict(db.scan()) == {b"a": b"1", b"b": b"2"}
 
 
+@pytest.mark.slow
 def test_a_pipe_can_be_imported_by_its_path(db: MemoryClient) -> None:
     reader, writer = os.pipe()
 

@@ -74,6 +74,7 @@ AWKWARD = st.lists(st.sampled_from(PARTS), max_size=5).map(lambda parts: "".join
 )
 
 
+@pytest.mark.slow
 @seed(1)
 @given(st.dictionaries(AWKWARD.filter(bool), AWKWARD, min_size=5, max_size=30))
 def test_any_pairs_return_unchanged_and_no_cell_is_a_formula(pairs: dict[bytes, bytes]) -> None:

@@ -18,6 +18,7 @@ KEYS = st.sampled_from([prefix + bytes([letter]) for prefix in (b"i", b"r") for 
 VALUES = st.sampled_from([b"-a", b"-b", b"-c", b"-x"])
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(
     stored=st.dictionaries(KEYS, VALUES),

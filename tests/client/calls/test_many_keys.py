@@ -1,5 +1,7 @@
 """Calls with more keys than one request may have."""
 
+import pytest
+
 import nokv
 from nokv.proto.frame import Kind
 from nokv.testing import MemoryClient
@@ -9,6 +11,7 @@ from tests.client.fakes.simulation import Simulation
 KEYS = [b"%c%05d" % (97 + number % 26, number) for number in range(20_000)]
 
 
+@pytest.mark.slow
 def test_calls_with_many_keys_are_split_into_few_requests() -> None:
     cluster = FakeCluster(cuts=(b"n",), limits={"txn_keys_max": 2000})
     sim = Simulation(cluster)
@@ -48,6 +51,7 @@ def test_large_writes_are_all_or_nothing() -> None:
     sim.run(scenario())
 
 
+@pytest.mark.slow
 def test_large_writes_work_in_memory() -> None:
     with MemoryClient(regions=2) as db:
         db.put_many(dict.fromkeys(KEYS[:10_001], b"v"))

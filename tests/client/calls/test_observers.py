@@ -110,6 +110,7 @@ def test_other_hooks_get_the_same_operations_beside_an_observer() -> None:
     assert alone == beside and "commit" in alone
 
 
+@pytest.mark.slow
 def test_a_client_with_an_observer_changes_no_class_and_loads_no_opentelemetry() -> None:
     program = """if True:
         import sys, nokv
@@ -235,6 +236,7 @@ def test_a_span_names_the_server_of_its_own_client() -> None:
     assert servers == [("127.0.0.1", 1), ("::1", 3)]
 
 
+@pytest.mark.slow
 def test_waiting_for_a_job_is_one_span_without_an_error_and_renewals_have_none() -> None:
     sim, spans = Simulation(), Spans()
 

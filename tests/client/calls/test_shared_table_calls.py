@@ -48,6 +48,7 @@ def test_concurrent_inserts_send_one_request_to_each_region() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_concurrent_inserts_with_duplicates_have_the_results_of_some_order(seed: int) -> None:
     async def scenario(table, cluster, db) -> None:

@@ -215,6 +215,7 @@ def test_a_call_without_time_left_raises_a_timeout_error(db: Backend) -> None:
         assert db.get(b"k") == b"v"
 
 
+@pytest.mark.slow
 def test_a_closed_client_refuses_calls(db: Backend) -> None:
     db.put(b"k", b"v")
     db.close()

@@ -374,6 +374,7 @@ def test_threads_use_a_scan_in_turn(nodes: FakeNodes) -> None:
         assert keys == [b"0", b"1", b"2"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
 def test_a_client_continues_in_the_next_loop_and_leaves_no_connections(nodes: FakeNodes, new_loop) -> None:
     db, descriptors = nokv.AsyncClient(nodes.url), []

@@ -99,6 +99,7 @@ def test_an_async_client_connects_again_in_the_child_on_its_new_loop(nodes: Fake
     assert asyncio.run(parent()) == "{b'0': b'3', b'19': b'3'}"
 
 
+@pytest.mark.slow
 def test_a_child_is_not_blocked_by_threads_that_used_the_client_during_the_fork(nodes: FakeNodes) -> None:
     with nokv.Client(nodes.url) as db:
         stop = threading.Event()

@@ -62,6 +62,7 @@ def packages(system: str) -> set[str]:
     return {one.name for one in required if one.marker is None or one.marker.evaluate({"sys_platform": system})}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("system", ["win32", "darwin"])
 def test_the_client_needs_only_the_packages_that_its_system_has(nodes: FakeNodes, system: str) -> None:
     missing = {name.replace("-", "_") for name in packages("linux") - packages(system)}

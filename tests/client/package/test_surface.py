@@ -30,6 +30,7 @@ def third_party(names: set[str]) -> set[str]:
     return names - set(sys.stdlib_module_names) - private - modules_after("") - {"nokv", COMPILED_LIBRARY}
 
 
+@pytest.mark.slow
 def test_importing_nokv_loads_few_modules() -> None:
     """The client needs only pyzmq and msgspec."""
     assert third_party(modules_after("import nokv")) == set()
@@ -135,6 +136,7 @@ def test_both_watches_have_the_same_methods() -> None:
     assert surface(nokv.AsyncWatch) == surface(nokv.Watch) == {"close", "decoded", "position", "request_progress"}
 
 
+@pytest.mark.slow
 def test_type_checkers_see_exact_types() -> None:
     files = "tests/client/package/typed_surface.py", "tests/tables/typed_surface.py", "ops/examples/order_service.py"
     command = [sys.executable, "-m", "mypy", "--strict", "--warn-unused-ignores", *files]

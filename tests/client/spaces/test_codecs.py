@@ -33,6 +33,7 @@ KEYS: list[tuple[Any, Any]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.sample(3)
 @pytest.mark.parametrize(("codec", "values"), KEYS)
 def test_encoded_keys_decode_to_the_same_value_and_keep_their_order(

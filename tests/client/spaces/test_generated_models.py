@@ -183,6 +183,7 @@ def check_values(seed: int, examples: int, case: Callable[[Draw], tuple[Any, Any
     check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0])
 @pytest.mark.parametrize("examples", [20, pytest.param(250, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("is_odd", [False, True], ids=["ordinary", "odd"])

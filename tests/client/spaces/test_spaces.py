@@ -398,6 +398,7 @@ def test_bounds_on_usual_numbers_and_texts_read_no_other_keys(codec: Any, keys: 
         assert [key for key in keys if any(part.has(codec.encode(key)) for part in ranges)] == wanted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("codec", "keys"), UNORDERED)
 @settings(max_examples=15)
 @given(data=st.data())

@@ -67,6 +67,7 @@ def mutations_of(keys: Sequence[bytes], ttl_ms: int = 0) -> list[Mutation]:
 KINDS = ["stamped", "plain", "two phases"]
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("shape", SHAPES)
@@ -98,6 +99,7 @@ RUNS, RUNS_MAX = 1500, 6000
 """Commits of one seed. Rare endings may need more of them."""
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("seed", range(4))

@@ -39,6 +39,7 @@ def outcomes_of(results):
     return Counter((one.code, one.outcome) if isinstance(one, Exception) else "ok" for one in results)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
 def test_the_first_calls_finish_and_the_others_have_no_effect(sim, call):
     async def scenario():
@@ -79,6 +80,7 @@ def test_the_window_grows_for_a_distant_cluster(sim, window):
     sim.run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["down", "stalled"])
 def test_waiting_calls_outlast_an_outage(sim, state):
     async def scenario():
@@ -202,6 +204,7 @@ async def burst_s(sim, db):
     return now() - began
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tasks", [200, 600])
 def test_the_window_is_small_for_as_long_as_an_overload_lasts(sim, tasks):
     async def scenario():

@@ -131,6 +131,7 @@ def test_a_split_after_the_scan_hides_no_change(db: MemoryClient) -> None:
     assert conflict_of(db, lambda tx: list(tx.scan(b"k", b"p")), change).key == b"m"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changed", [False, True])
 @pytest.mark.parametrize("keys", ["live", "deleted"])
 def test_a_range_with_more_keys_than_one_request_reads_is_refreshed_to_its_end(keys: str, changed: bool) -> None:

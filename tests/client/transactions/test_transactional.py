@@ -250,6 +250,7 @@ def test_threads_use_a_transaction_in_turn(nodes: FakeNodes) -> None:
         assert db.get(b"b") == b"v"
 
 
+@pytest.mark.slow
 def test_threads_share_the_background_threads_of_a_client(
     nodes: FakeNodes, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -219,6 +219,7 @@ async def count(db: nokv.AsyncClient, number: int) -> None:
         await tx.put(b"order:%d" % number, b"")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cuts", [(), (b"h", b"p")])
 def test_concurrent_transactions_with_operations_all_commit_in_their_only_attempt(cuts: tuple[bytes, ...]) -> None:
     sim = Simulation(FakeCluster(cuts=cuts))

@@ -272,6 +272,7 @@ class MeasuringStore(MemoryStore):
         return reply
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [1, 400])
 @pytest.mark.parametrize("has_file", [True, False])
 def test_catching_up_transfers_each_change_once(monkeypatch: pytest.MonkeyPatch, keys: int, has_file: bool) -> None:

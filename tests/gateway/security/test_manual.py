@@ -101,6 +101,7 @@ def raises(kind: type[Exception], call: Callable[[], object]) -> bool:
     return False
 
 
+@pytest.mark.slow
 def test_redis_py_has_the_rights_of_its_user(site: Site) -> None:
     site.users.admin.put_many({b"prices/tea": b"3", b"crm/ada": b"private"})
     with site.connect("shop") as db:

@@ -144,6 +144,7 @@ async def test_a_command_is_refused_if_one_of_its_keys_lacks_the_right(name: str
     assert await content(gateway) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in NAMES if name not in WITHOUT_KEYS])
 async def test_with_the_rights_for_its_keys_a_command_works_as_for_an_administrator(
     name: str, monkeypatch: pytest.MonkeyPatch

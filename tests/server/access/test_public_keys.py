@@ -16,6 +16,7 @@ _RANDOM = Random(1)
 SECRETS = [z85.encode(_RANDOM.randbytes(32)).decode() for _ in range(64)]
 
 
+@pytest.mark.slow
 def test_every_public_key_is_accepted_and_nearly_every_secret_key_is_recognised() -> None:
     assert not any(is_secret_or_mistyped(zmq.curve_public(secret.encode()).decode()) for secret in SECRETS)
     assert sum(map(is_secret_or_mistyped, SECRETS)) >= 58

@@ -297,6 +297,7 @@ def history(rng: random.Random, changes: int) -> tuple[list[Region], list[Region
     return ever, current
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(seed=st.integers(0, 2**32), changes=st.integers(0, 40))
 def test_reports_in_any_order_lead_to_the_present_regions(seed: int, changes: int) -> None:
@@ -317,6 +318,7 @@ def test_reports_in_any_order_lead_to_the_present_regions(seed: int, changes: in
     assert directory.fault() is None
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(seed=st.integers(0, 2**32), changes=st.integers(0, 40))
 def test_clients_never_see_a_gap_or_an_overlap_in_any_order_of_reports(seed: int, changes: int) -> None:

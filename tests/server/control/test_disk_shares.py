@@ -35,6 +35,7 @@ def balanced_counts(model: Model) -> list[int]:
     return [len(store.loads) for store in model.view().stores.values()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_unequal_disks_get_shares_by_their_size(seed: int) -> None:
     assert balanced_counts(model_of(10, 10, 20, 40, seed=seed)) == pytest.approx([20, 20, 40, 40], abs=3)

@@ -282,6 +282,7 @@ def test_data_is_spread_over_idle_workers() -> None:
     assert sum(one.plan.kind is OperationKind.MOVE_WORKER for one in done) <= 12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cores", [0.0, 0.1, 2.0])
 @pytest.mark.parametrize("regions", [12, 13, 16])
 def test_a_node_that_joins_gets_its_share_under_any_load(regions: int, cores: float) -> None:

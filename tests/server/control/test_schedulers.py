@@ -97,6 +97,7 @@ def costs(model: Model) -> list[float]:
     return sorted(sum(load.cost_us_per_s for load in store.loads.values()) for store in model.view().stores.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_in_a_busy_cluster_leaders_are_spread_by_cpu_time(seed: int) -> None:
     """The number of leaders is the wrong measure when some regions are busy."""
@@ -230,6 +231,7 @@ def lose(model: Model, store: int) -> None:
             model.leaders[region.id] = next(peer.store_id for peer in region.peers if peer.store_id != store)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("how", ["gone", "leaving"])
 def test_replicas_on_a_lost_or_leaving_store_are_replaced(seed: int, how: str) -> None:
@@ -280,6 +282,7 @@ def test_an_interrupted_move_of_the_only_replica_is_completed() -> None:
     assert regions_on(model, 1) == [] and len(regions_on(model, 2)) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("why", [{"free_bytes": 0}, {"disk_full": True}, {"age_ms": FRESH_MS + 1}, {"seen": False}])
 def test_one_of_two_replicas_stays_until_a_third_store_accepts_replicas(why: dict[str, object]) -> None:
     """Removing it at once would leave the region with one replica."""
@@ -483,6 +486,7 @@ def test_a_region_with_an_old_learner_can_be_changed() -> None:
     assert roles == [[PeerRole.VOTER] * 3 + [PeerRole.LEARNER]] * len(roles)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_new_store_gets_replicas_and_leaders(seed: int) -> None:
@@ -506,6 +510,7 @@ def voter_counts(model: Model) -> set[int]:
     return {len(region.peers) for region in model.regions.values()}
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", SEEDS[:4])
 def test_regions_get_replicas_on_stores_that_join(seed: int) -> None:

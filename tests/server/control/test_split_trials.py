@@ -148,6 +148,7 @@ def test_a_split_is_not_judged_while_its_part_is_being_moved() -> None:
     assert node.plans(2) == MERGE
 
 
+@pytest.mark.slow
 def test_each_failure_makes_the_pause_longer() -> None:
     node = Node()
     assert node.plans(1) == SPLIT

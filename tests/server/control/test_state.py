@@ -355,6 +355,7 @@ def test_replicas_engines_and_snapshots_agree_after_any_commands(log: list[Contr
     assert max(used, default=0) < leader.next_id
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(log=st.lists(commands.filter(lambda c: not isinstance(c, AllocIds)), max_size=20))
 def test_applying_a_command_twice_has_no_further_effect(log: list[ControlCommand]) -> None:

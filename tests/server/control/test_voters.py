@@ -165,6 +165,7 @@ def test_the_voters_are_those_that_survive_the_most_failures(
     assert votes(at_rest(zero(*founded_by), dict.fromkeys(joined, UP), dead=dead)) == expected
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(
     start=st.sampled_from([zero(1), zero(1, 2, 3), zero(1, 2, 3, 4, 5, 6), zero(1, 2, 3, learners=(4, 5))]),

@@ -86,6 +86,7 @@ def voters_of(region: Region) -> list[StoreId]:
 # ---- replicas -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize(
     ("labels", "replicas", "expected"),

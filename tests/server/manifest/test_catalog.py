@@ -224,6 +224,7 @@ def test_a_damaged_entry_raises_corruption_error(value: bytes) -> None:
         Catalog(engine, S1)
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(
     st.lists(

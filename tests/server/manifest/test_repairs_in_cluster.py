@@ -96,6 +96,7 @@ def scene() -> Iterator[Scene]:
     made.world.loop.end()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loses_power", [False, True])
 def test_the_cluster_is_ready_only_when_the_repaired_node_has_its_votes(scene: Scene, loses_power: bool) -> None:
     scene.damage()
@@ -109,6 +110,7 @@ def test_the_cluster_is_ready_only_when_the_repaired_node_has_its_votes(scene: S
     assert (scene.is_damaged(), scene.votes()) == (False, REGIONS)
 
 
+@pytest.mark.slow
 def test_a_repair_that_waited_for_a_node_holds_the_next_restart_back(scene: Scene) -> None:
     scene.nodes[2].kill()
     scene.world.loop.run_for(4 * US_PER_S)
@@ -122,6 +124,7 @@ def test_a_repair_that_waited_for_a_node_holds_the_next_restart_back(scene: Scen
     assert (scene.is_damaged(), scene.votes()) == (False, REGIONS)
 
 
+@pytest.mark.slow
 def test_nothing_waits_for_replicas_that_do_not_fit_until_they_fit(scene: Scene) -> None:
     scene.damage()
     scene.until_files_are_replaced()
@@ -151,6 +154,7 @@ def test_nothing_waits_for_a_repair_without_an_intact_majority_and_no_loss_is_pr
     assert not any(report.survives.losses["node"] for report in scene.reports())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_closed", [False, True])
 def test_writes_continue_while_the_full_disk_of_another_node_prevents_the_repair(scene: Scene, is_closed: bool) -> None:
     if is_closed:

@@ -1,5 +1,7 @@
 """The check of the control plane's files, on virtual time."""
 
+import pytest
+
 from nokv.manifest.core import ManifestCore
 from nokv.proto.frame import Kind
 from nokv.proto.replication.scrub import ScrubRequest, ScrubStatus
@@ -36,6 +38,7 @@ def test_a_requested_check_reports_a_damaged_log_and_the_store_continues() -> No
     assert cores.routes(2).stores
 
 
+@pytest.mark.slow
 def test_the_files_are_checked_once_soon_after_the_start() -> None:
     cores = Cores(1)
 
@@ -46,6 +49,7 @@ def test_the_files_are_checked_once_soon_after_the_start() -> None:
     assert events(cores.core(1)) == ["control_files_intact"]
 
 
+@pytest.mark.slow
 def test_a_check_that_fails_for_another_reason_reports_no_damage_and_is_repeated() -> None:
     cores = Cores(1)
     cores.leader()

@@ -354,6 +354,7 @@ steps = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(steps)
 def test_random_histories_give_the_same_values_as_a_simple_model(history: list[tuple[str, int, int, bool]]) -> None:
     store, twin = Store(), Twin()

@@ -175,6 +175,7 @@ def test_one_manifest_all_routers_and_all_workers_are_started() -> None:
     )
 
 
+@pytest.mark.slow
 def test_files_in_the_current_directory_do_not_replace_modules(tmp_path: Path) -> None:
     (tmp_path / "argparse.py").write_text("raise SystemExit('somebody else is run')")
     worker = node_children("/run/effective.json", (None,), 1)[-1]

@@ -128,6 +128,7 @@ def test_a_killed_child_is_started_again(runs: list[Run]) -> None:
     assert second != first
 
 
+@pytest.mark.slow
 def test_a_child_that_cannot_start_stops_the_node_with_its_exit_code(runs: list[Run], tmp_path: Path) -> None:
     dies = TELL + "tell('data directory is locked'); sys.exit(6)\n"
     run = Run([("manifest", "manifest", STAY), ("worker", "worker 0", dies)], ready_file=str(tmp_path / "never"))
@@ -137,6 +138,7 @@ def test_a_child_that_cannot_start_stops_the_node_with_its_exit_code(runs: list[
     assert any("cannot start (code 6)" in line for line in run.lines)
 
 
+@pytest.mark.slow
 def test_a_child_that_fails_repeatedly_before_the_node_is_ready_stops_it(runs: list[Run], tmp_path: Path) -> None:
     run = Run([("worker", "worker 0", TELL + "sys.exit(1)\n")], ready_file=str(tmp_path / "never"))
     runs.append(run)
@@ -159,6 +161,7 @@ def test_after_the_node_was_ready_the_same_failure_causes_only_a_restart(runs: l
     run.wait_line("up")
 
 
+@pytest.mark.slow
 def test_a_child_that_cannot_be_run_is_tried_again_while_the_others_continue(runs: list[Run], tmp_path: Path) -> None:
     """The machine may lack processes or memory for a moment."""
     python = tmp_path / "python"
@@ -182,6 +185,7 @@ def test_a_child_that_cannot_be_run_is_tried_again_while_the_others_continue(run
     assert not any("worker 1 ended" in line for line in run.lines)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ready", [True, False])
 def test_a_child_without_its_data_waits_for_them_while_the_node_continues(
     runs: list[Run], tmp_path: Path, ready: bool
@@ -203,6 +207,7 @@ def test_a_child_without_its_data_waits_for_them_while_the_node_continues(
     assert not any("began anew" in line for line in run.lines)
 
 
+@pytest.mark.slow
 def test_children_that_ignore_the_drain_are_killed_after_its_timeout(runs: list[Run]) -> None:
     run = Run([("manifest", "manifest", DEAF), ("worker", "worker 0", DEAF)], drain_timeout_s=0.5)
     runs.append(run)
@@ -216,6 +221,7 @@ def test_children_that_ignore_the_drain_are_killed_after_its_timeout(runs: list[
         wait_gone(pid)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hangs", [False, True])
 def test_the_node_serves_until_its_gateway_has_ended_or_has_used_its_time(runs: list[Run], hangs: bool) -> None:
     gateway = LEAVES.replace("sys.exit(0)", "pass")
@@ -265,6 +271,7 @@ def test_children_die_with_their_supervisor(runs: list[Run]) -> None:
         wait_gone(pid)
 
 
+@pytest.mark.slow
 def test_sighup_and_sigusr1_reach_all_children_and_end_none(runs: list[Run]) -> None:
     listens = TELL + (
         "import faulthandler\nfaulthandler.register(signal.SIGUSR1)\n"
@@ -292,6 +299,7 @@ def test_ctrl_c_in_the_terminal_reaches_only_the_supervisor(runs: list[Run]) -> 
     assert os.getpgid(pid) == pid != os.getpgid(run.process.pid)
 
 
+@pytest.mark.slow
 def test_a_json_log_has_one_object_on_each_line(runs: list[Run]) -> None:
     writes = TELL + "tell('{\"level\": \"info\"}'); tell('Traceback'); sys.stderr.write('half'); sys.exit(5)\n"
     run = Run([("worker", "worker 0", writes)], as_text=False, ready_file="/nonexistent/file")
@@ -317,6 +325,7 @@ def test_a_program_that_cannot_be_run_causes_an_error_and_no_traceback(tmp_path:
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.slow
 def test_the_node_continues_when_the_reader_of_its_log_ends() -> None:
     chatty = TELL + "while True:\n    tell('x' * 1000)\n    time.sleep(0.001)\n"
     spec = {"children": [("worker", "worker 0", chatty)], "ready_file": None, "as_text": True, "drain_timeout_s": 5}
@@ -338,6 +347,7 @@ def test_the_node_continues_when_the_reader_of_its_log_ends() -> None:
         process.wait()
 
 
+@pytest.mark.slow
 def test_the_node_continues_when_the_reader_of_its_log_stops() -> None:
     """The pipe of the log is full, and nobody reads it any more."""
     reader, writer = os.pipe()
@@ -378,6 +388,7 @@ def end_a_worker_after_an_installation(runs: list[Run], code: Path, manifest: st
     return run
 
 
+@pytest.mark.slow
 def test_a_child_that_ends_after_an_installation_drains_the_node_for_a_restart(runs: list[Run], tmp_path: Path) -> None:
     run = end_a_worker_after_an_installation(runs, tmp_path / "code")
     assert run.end() == CHILD_OTHER_CODE
@@ -395,6 +406,7 @@ def test_a_broken_installation_stops_nothing_and_the_old_code_brings_the_child_b
     assert not any("leaving" in line for line in run.lines)
 
 
+@pytest.mark.slow
 def test_the_node_restarts_only_when_the_installation_has_stopped_changing(runs: list[Run], tmp_path: Path) -> None:
     trial = f"open({str(tmp_path / 'code')!r}, 'w').write('complete')"
     run = end_a_worker_after_an_installation(runs, tmp_path / "code", trial=trial)
@@ -402,6 +414,7 @@ def test_the_node_restarts_only_when_the_installation_has_stopped_changing(runs:
     assert run.end() == CHILD_OTHER_CODE
 
 
+@pytest.mark.slow
 def test_a_node_whose_data_are_missing_does_not_restart_for_other_code(runs: list[Run], tmp_path: Path) -> None:
     (data := tmp_path / "data").mkdir()
     trial = f"import os; os.rmdir({str(data)!r})"
@@ -410,11 +423,13 @@ def test_a_node_whose_data_are_missing_does_not_restart_for_other_code(runs: lis
     assert run.process.poll() is None
 
 
+@pytest.mark.slow
 def test_a_stop_during_the_drain_cancels_the_restart(runs: list[Run], tmp_path: Path) -> None:
     stops_the_node = LEAVES.replace("tell('leaving')", "os.kill(os.getppid(), signal.SIGTERM)")
     assert end_a_worker_after_an_installation(runs, tmp_path / "code", stops_the_node).end() == 0
 
 
+@pytest.mark.slow
 def test_a_child_that_finds_other_code_restarts_the_node(runs: list[Run], tmp_path: Path) -> None:
     (tmp_path / "code").write_text("old")
     runs.append(Run([("worker", "worker 0", f"raise SystemExit({CHILD_OTHER_CODE})")], code=str(tmp_path / "code")))

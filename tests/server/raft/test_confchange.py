@@ -24,6 +24,7 @@ def tracker_of(state: ConfState) -> Tracker:
     return tracker
 
 
+@pytest.mark.slow
 @given(st.lists(changes, max_size=8))
 def test_every_configuration_that_is_reached_can_be_stored_and_restored(wanted: Sequence[ConfChangeV2]) -> None:
     """A refused change changes nothing, a restored configuration equals the stored one, and majorities of consecutive

@@ -97,6 +97,7 @@ def test_a_committed_merge_is_completed_with_the_entries_that_it_contains(on_two
     assert store.values(b"xyz") == b"xz"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on_two_workers", [False, True])
 def test_a_rewrite_gives_the_same_data_after_a_power_failure_at_any_site(on_two_workers: bool) -> None:
     def data(store: Store) -> object:

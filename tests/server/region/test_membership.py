@@ -144,6 +144,7 @@ def all_steps(one: Region) -> Iterator[tuple[PeerChange, ...]]:
             yield (first, second)
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, 10_000), max_size=6), st.booleans())
 def test_raft_and_region_agree_on_the_configuration_after_any_changes(choices: list[int], skip_leaving: bool) -> None:
     """The roles of the peers describe the whole Raft configuration, even a joint one. So the configuration can be

@@ -38,6 +38,7 @@ def test_every_region_gets_an_equal_share_of_the_mixture(count: int) -> None:
         assert abs((high - low) - Fraction(1, count)) <= 2 * SLACK / count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", range(len(KINDS)))
 @pytest.mark.parametrize("count", [2, 4, 8, 16, 64])
 def test_no_region_gets_more_than_three_shares_of_a_kind(count: int, kind: int) -> None:

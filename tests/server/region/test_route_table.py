@@ -119,6 +119,7 @@ def test_the_table_gives_the_same_answers_as_a_simple_list(routes: list[RegionRo
             assert list(table.forward(key, end)) == expected
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(st.lists(any_route(), max_size=12), st.sampled_from(KEYS), st.sampled_from(KEYS))
 def test_gaps_and_routes_together_cover_the_range_once(routes: list[RegionRoute], start: bytes, end: bytes) -> None:

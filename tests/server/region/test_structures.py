@@ -100,6 +100,7 @@ def test_other_keys_of_a_table_are_in_no_partition(rest: bytes) -> None:
     assert partition_of(b"_table/orders/" + rest) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prefix", [b"q", b"queue:mail:", b"job:", b"queue:intake:", b"\xff\n"])
 def test_the_keys_of_a_queue_are_one_structure(db: MemoryClient, prefix: bytes) -> None:
     queue, layout = Queue(db, prefix, nokv.Utf8()), QueueKeys(prefix)

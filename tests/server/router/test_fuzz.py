@@ -159,6 +159,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
     assert fingerprint() == fingerprint()
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(5))
 def test_every_request_is_forwarded_once_or_answered_once(seed: int) -> None:

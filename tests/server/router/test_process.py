@@ -65,6 +65,7 @@ def ping(config: NodeConfig) -> bool:
         return receive(client) == encode(Kind.OK, 1, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop_signal", [signal.SIGTERM, signal.SIGINT])
 def test_the_router_serves_until_it_is_stopped(run_dir: Path, start: Start, stop_signal: signal.Signals) -> None:
     config = node_config(str(run_dir))
@@ -105,6 +106,7 @@ def test_a_router_listens_on_three_sockets_only(run_dir: Path, start: Start) -> 
     assert not [line for line in Path("/proc/net/tcp6").read_text().splitlines()[1:] if line.split()[9] in inodes]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plane", ["client", "peer"])
 def test_a_router_whose_port_is_taken_ends_with_exit_code_7_and_one_line(
     run_dir: Path, start: Start, plane: str
@@ -126,6 +128,7 @@ def test_an_address_of_another_machine_leads_to_exit_code_7(run_dir: Path, start
     assert code == 7 and "192.0.2.1" in said and len(said.splitlines()) == 1
 
 
+@pytest.mark.slow
 def test_optimised_python_is_refused(run_dir: Path, start: Start) -> None:
     code, said = ended(start(node_config(str(run_dir)), "-O"))
     assert code == 1 and "-O" in said and len(said.splitlines()) == 1
@@ -144,6 +147,7 @@ def test_a_router_whose_keys_others_can_read_ends_with_exit_code_5(run_dir: Path
     assert code == 5 and "chmod 0600" in said and len(said.splitlines()) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", [None, b"{}garbage", b'{"router": {"linger": 5}}'])
 def test_a_router_with_an_invalid_configuration_ends_with_exit_code_5(run_dir: Path, text: bytes | None) -> None:
     path = run_dir / "c.json"
@@ -154,6 +158,7 @@ def test_a_router_with_an_invalid_configuration_ends_with_exit_code_5(run_dir: P
     assert done.returncode == 5 and str(path) in done.stderr and len(done.stderr.splitlines()) == 1
 
 
+@pytest.mark.slow
 def test_a_killed_router_starts_again_on_the_same_addresses(run_dir: Path, start: Start) -> None:
     config = node_config(str(run_dir))
     for _ in range(2):

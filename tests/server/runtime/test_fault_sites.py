@@ -12,6 +12,7 @@ SOURCE = Path(nokv.__file__).parent
 PASSED = re.compile(r'\bsite\("([^"]+)"\)')
 
 
+@pytest.mark.slow
 def test_the_table_lists_exactly_the_fault_sites_of_the_source() -> None:
     found = {
         name for path in walk(SOURCE) if path.name != "fault_sites.py" for name in PASSED.findall(path.read_text())

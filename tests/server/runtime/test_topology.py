@@ -131,6 +131,7 @@ def stores(count: int) -> tuple[StoreInfo, ...]:
     return tuple(StoreInfo(StoreId(i), f"h{i}:1", f"h{i}:2") for i in range(1, count + 1))
 
 
+@pytest.mark.slow
 @given(regions=st.integers(1, 40), count=st.integers(1, 6), replicas=st.integers(1, 5))
 def test_a_presplit_covers_all_keys_and_distributes_replicas_and_leaders(
     regions: int, count: int, replicas: int

@@ -53,6 +53,7 @@ def publish(worker: Worker, run_dir: str) -> ProcessStatus:
     return status
 
 
+@pytest.mark.slow
 @pytest.mark.pure_python
 def test_a_new_metric_takes_one_line(tmp_path: Path) -> None:
     source = (ROOT / "nokv/status/registry.py").read_text()

@@ -118,6 +118,7 @@ async def test_the_counters_of_a_redis_gateway_are_included(tmp_path: Path, caps
     lease.close()
 
 
+@pytest.mark.slow
 def test_the_figures_of_a_stopped_node_come_from_its_data(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """No process needs to run."""
     with LocalCluster(nodes=1, workers=1, regions=2, data_dir=tmp_path / "d") as cluster:

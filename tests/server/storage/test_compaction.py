@@ -84,6 +84,7 @@ def test_a_file_with_sparse_pages_shrinks_to_the_size_of_its_records(engine: Lmd
     assert content(engine) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_changes_during_compactions_are_in_the_new_file(engine: LmdbEngine, tmp_path: Path, seed: int) -> None:
     rng = Random(seed)
@@ -120,6 +121,7 @@ def test_the_copy_outruns_keys_that_are_appended_faster_than_a_step_copies(engin
         engine.continue_compaction()
 
 
+@pytest.mark.slow
 def test_a_crash_at_each_step_leaves_the_old_or_the_new_checkpoint(engine: LmdbEngine, tmp_path: Path) -> None:
     """The files at a fault site are what a killed process leaves."""
     engine.put(WRITE, b"padding" + bytes(8), bytes(20 * MIB))
@@ -284,6 +286,7 @@ def test_each_page_is_either_in_a_tree_or_listed_as_free(engine: LmdbEngine, tmp
     assert len(pages) == len(set(pages)) == free.last_page - 1 - used - sum(own)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_holes_change_neither_the_records_nor_open_snapshots(engine: LmdbEngine, tmp_path: Path, seed: int) -> None:
     rng, snapshots = Random(seed), list[tuple[LmdbSnapshot, object]]()

@@ -61,6 +61,7 @@ def call(engine: LmdbEngine, model: dict[bytes, bytes], random: Random) -> None:
                 model.pop(one, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_counted", [False, True])
 @pytest.mark.parametrize("way", ["zeros", "header bit", "bit"])
 @pytest.mark.parametrize("place", ["leaf", "inner", "overflow"])

@@ -99,6 +99,7 @@ def test_transaction_numbers_continue_when_the_engine_is_opened_again(tmp_path: 
         again.close()
 
 
+@pytest.mark.slow
 def test_a_power_failure_after_a_written_checkpoint_returns_to_the_previous_one(tmp_path: Path) -> None:
     """The result is the same for any subset of the checkpoint's pages on the disk. Once the checkpoint is synced, it
     stays."""
@@ -652,6 +653,7 @@ def test_a_forked_child_cannot_use_the_engine(tmp_path: Path) -> None:
     engine.close()
 
 
+@pytest.mark.slow
 def test_every_flipped_bit_in_a_value_is_detected(tmp_path: Path) -> None:
     rng = random.Random(3)
     engine = LmdbEngine(tmp_path / "db", preallocate_bytes=64 * KIB)
@@ -719,6 +721,7 @@ while True:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_killed_process_leaves_exactly_one_checkpoint(tmp_path: Path) -> None:
     rng = random.Random(4)

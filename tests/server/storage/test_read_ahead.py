@@ -81,6 +81,7 @@ def grow(engine: LmdbEngine) -> None:
     assert engine.statistics().map_bytes > before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("before", [lambda engine: page(engine, limit=30), compact, grow])
 def test_point_accesses_read_only_their_pages(cold: LmdbEngine, tmp_path: Path, before: Work) -> None:
     before(cold)
@@ -91,6 +92,7 @@ def test_point_accesses_read_only_their_pages(cold: LmdbEngine, tmp_path: Path, 
         assert cost_of(partial(page, cold, KEYS[at + 400], 10))[0] <= 12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reverse", [False, True])
 @pytest.mark.parametrize("rows", [50, 150, 400, 1000])
 def test_a_scan_reads_a_small_multiple_of_what_it_uses(cold: LmdbEngine, rows: int, reverse: bool) -> None:
@@ -100,6 +102,7 @@ def test_a_scan_reads_a_small_multiple_of_what_it_uses(cold: LmdbEngine, rows: i
     assert pages * PAGE_BYTES < 16 * rows * 600
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reverse", [False, True])
 def test_short_pages_of_a_long_scan_read_ahead_beside_other_reads(cold: LmdbEngine, reverse: bool) -> None:
     def read_pages() -> None:
@@ -136,6 +139,7 @@ BULK: dict[str, Work] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BULK)
 def test_work_on_a_range_reads_ahead(cold: LmdbEngine, name: str) -> None:
     pages, faults = cost_of(lambda: BULK[name](cold))

@@ -11,6 +11,7 @@ from nokv.storage.crashes import CRASHES_MAX, has_crashed_repeatedly, record_cra
 from nokv.storage.engine import ColumnFamily, CorruptionError
 from nokv.storage.lmdb_engine import tree_check
 from nokv.storage.lmdb_engine.engine import DATA_FILE, LmdbEngine
+from nokv.storage.lmdb_engine.pages import TREE, PageFile, Tree
 from nokv.storage.lmdb_engine.reader import LmdbReader
 from ops.cluster_tests.damage.faults import PAGE_BYTES, TREE_PLACES, WAYS, damage_page, hide_keys, used_pages
 
@@ -56,6 +57,7 @@ def answers_and_expected(reader, model, key):
     yield lambda: list(reader.scan(WRITE, start, key, reverse=True)), below[:3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["inner", "leaf"])
 def test_with_a_damaged_key_each_read_answers_like_a_dict_or_raises(stored, place):
     file, model, _earlier = stored
@@ -76,6 +78,7 @@ def test_with_a_damaged_key_each_read_answers_like_a_dict_or_raises(stored, plac
     assert errors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("place", TREE_PLACES)
 def test_a_file_that_passes_the_check_has_all_its_records(stored, place, way):
@@ -190,3 +193,14 @@ def test_findings_in_a_file_of_another_layout_are_warnings(tmp_path):
 
     with LmdbReader(tmp_path, check=tuple(ColumnFamily)) as reader:
         assert "out of order" in reader.warnings[0]
+
+
+def test_a_wrong_number_of_leaves_in_a_description_is_damage(stored):
+    file, model, _earlier = stored
+    with open(file, "rb") as opened, closing(PageFile(file, opened.fileno())) as pages:
+        trees = [Tree(*TREE.unpack(record[3])) for record in pages.leaf(pages.main.root)]
+    (tree,) = [one for one in trees if one.records == len(model)]
+    file.write_bytes(file.read_bytes().replace(TREE.pack(*tree), TREE.pack(*tree._replace(leaf_pages=999))))
+
+    with pytest.raises(CorruptionError, match="leaves instead of 999"):
+        tree_check.check_at_rest(file)

@@ -85,6 +85,7 @@ def test_a_scrub_of_an_idle_region_writes_no_entry_and_wakes_no_replica() -> Non
     assert not status(cluster, 2).differences
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("busy", [False, True])
 @pytest.mark.parametrize(("odd", "place", "groups"), [(1, -1, ((1,), (2, 3))), (3, 4, ((1, 2), (3,)))])
 def test_a_missing_record_is_found(odd: int, place: int, groups: object, busy: bool) -> None:
@@ -114,6 +115,7 @@ def test_a_difference_lasts_until_all_replicas_are_equal() -> None:
     assert not any(status(cluster, one).differences for one in cluster.stores)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("absent", "right"), [(2, 1), (1, 2)], ids=["in a later term", "in the same term"])
 @pytest.mark.pure_python  # compiled objects cannot be copied
 def test_a_replica_keeps_committed_writes_that_its_leader_lacks(absent: int, right: int) -> None:

@@ -29,6 +29,7 @@ def small(*regions: object, seed: int = 1) -> Cluster:
     return Cluster(config=SHORT_LOGS, seed=seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("down", [True, False])
 def test_a_replica_gets_a_snapshot_if_its_next_entries_are_no_longer_in_the_log(down: bool) -> None:
     """The snapshot contains all column families. After the installation, the replica continues with log entries."""
@@ -83,6 +84,7 @@ def test_a_replica_can_lead_after_it_has_installed_a_snapshot() -> None:
     cluster.leader()
 
 
+@pytest.mark.slow
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("who", ["receiver", "sender", "both"])
@@ -106,6 +108,7 @@ def test_a_transfer_completes_despite_random_crashes_of_either_end(seed: int, wh
     assert data_on(cluster, 1) == data_on(cluster, 2) == data_on(cluster, 3)
 
 
+@pytest.mark.slow
 def test_a_transfer_completes_although_the_receiver_crashes_again_and_again() -> None:
     cluster = small()
     leader, away = leave_behind(cluster, puts=400)
@@ -200,6 +203,7 @@ def test_older_entries_are_not_applied_during_an_installation() -> None:
     assert data_on(cluster, away) == data_on(cluster, leader)
 
 
+@pytest.mark.slow
 def test_a_corrupt_chunk_is_refused_and_sent_again() -> None:
     cluster = small()
     leader, away = leave_behind(cluster)
@@ -224,6 +228,7 @@ def test_a_corrupt_chunk_is_refused_and_sent_again() -> None:
     assert data_on(cluster, away) == data_on(cluster, leader)
 
 
+@pytest.mark.slow
 def test_a_transfer_completes_despite_lost_and_repeated_chunks() -> None:
     cluster = small()
     leader, away = leave_behind(cluster)
@@ -243,6 +248,7 @@ def test_a_transfer_completes_despite_lost_and_repeated_chunks() -> None:
     assert data_on(cluster, away) == data_on(cluster, leader)
 
 
+@pytest.mark.slow
 def test_a_leader_that_misses_the_final_acknowledgement_requests_it_again() -> None:
     cluster = small()
     leader, away = leave_behind(cluster)
@@ -369,6 +375,7 @@ def test_a_repeated_last_chunk_is_acknowledged_during_the_installation() -> None
     assert snapshots_installed(cluster, away) == 1
 
 
+@pytest.mark.slow
 def test_a_full_disk_pauses_the_transfer() -> None:
     """The open transaction could not be made durable, and would grow until the engine fails."""
     cluster = small()
@@ -385,6 +392,7 @@ def test_a_full_disk_pauses_the_transfer() -> None:
     cluster.until(has_caught_up(cluster, leader, away), within_ms=60_000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("crashes", [False, True])
 def test_the_chunks_of_a_replaced_snapshot_are_deleted_in_steps(crashes: bool) -> None:
     cluster = small()

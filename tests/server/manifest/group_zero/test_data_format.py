@@ -100,6 +100,7 @@ def test_an_older_node_is_named_at_once_and_all_nodes_can_still_go_back() -> Non
     assert directories(cores) == recorded(cores) == {1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("holding", [(1,), (2,), (1, 2, 3)])
 def test_only_an_operator_raises_a_format_that_a_node_holds(holding: tuple[int, ...]) -> None:
     cores = upgraded(holding=holding)
@@ -179,6 +180,7 @@ def test_a_node_that_goes_back_during_the_raise_prevents_it() -> None:
     assert recorded(cores) == {cores.nodes[away].data_format} == {1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after_ms", [0, 100, 200, 300])
 @pytest.mark.parametrize("leads", [True, False])
 def test_the_raise_continues_after_a_crash_at_any_step(after_ms: int, leads: bool) -> None:

@@ -21,6 +21,7 @@ def ahead_ms(cores: Cores) -> int:
     return physical_ms(cores.ask(Kind.TSO, TsoRequest(1), TsoReply).first) - (WALL_MS + cores.now_ms)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("off_ms", [2 * HOUR_MS, -2 * HOUR_MS])
 def test_a_leader_with_a_wrong_clock_does_not_change_the_time(off_ms: int) -> None:
     """If the time went two hours ahead, the values of the next two hours would expire at once."""

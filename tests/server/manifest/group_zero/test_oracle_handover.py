@@ -43,6 +43,7 @@ def test_transfers_of_the_leadership_do_not_move_time() -> None:
         assert_continues(cores, last)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stores", [1, 2, 3])
 def test_an_orderly_restart_of_the_leader_does_not_move_time(stores: int) -> None:
     cores = Cores(stores)
@@ -75,6 +76,7 @@ def test_a_leader_without_a_quorum_still_stops() -> None:
     cores.until(lambda: cores.nodes[leader].core is None)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(8))
 def test_timestamps_rise_when_crashes_interrupt_handovers(seed: int) -> None:

@@ -12,6 +12,7 @@ LEASE_OVER_MS = 1500
 WINDOW_OVER_MS = IDLE_MS + TSO_WINDOW_MS + 1000
 
 
+@pytest.mark.slow
 def test_windows_and_other_commands_take_turns_if_the_log_has_little_room() -> None:
     """The safe point moves so fast that there is always another command to propose."""
     cores = Cores(gc=GcSection(lifetime_ms=100, interval_ms=20), proposals_max=1, latency_ms=60)
@@ -51,6 +52,7 @@ def test_another_store_issues_timestamps_when_the_leaders_disk_hangs() -> None:
     assert cores.ask(Kind.TSO, TsoRequest(1), TsoReply).count == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pause_ms", [LEASE_OVER_MS, WINDOW_OVER_MS])
 @pytest.mark.parametrize("stores", [1, 3])
 def test_the_first_timestamp_after_a_pause_does_not_wait_for_a_tick(stores: int, pause_ms: int) -> None:

@@ -299,6 +299,7 @@ def test_a_store_that_dies_during_a_copy_is_replaced_soon() -> None:
     assert manifest.repair(REPORT_TIMEOUT_MS // 1000) == []
 
 
+@pytest.mark.slow
 def test_the_only_possible_store_may_take_longer_for_a_replica() -> None:
     """The slow store keeps its learner, and gets further replicas as soon as it has created this one."""
     manifest = SchedulingManifest(COPIES_MAX + 1, max_leaders=0, store_gone_s=30.0)

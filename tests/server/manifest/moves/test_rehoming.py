@@ -293,6 +293,7 @@ def test_replicas_can_move_to_other_workers_and_back() -> None:
         store.check(workers)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(("old", "new", "then"), [(3, 1, 1), (3, 2, 3), (2, 3, 3), (2, 4, 2), (3, 2, 4), (2, 3, 1)])
 def test_a_power_failure_after_any_step_loses_no_replica(old: int, new: int, then: int) -> None:
@@ -524,6 +525,7 @@ def test_a_tombstone_of_a_merged_region_needs_no_data() -> None:
     assert entry is not None and entry.region == tombstone
 
 
+@pytest.mark.slow
 def test_an_old_replica_does_not_move_into_the_region_that_has_its_keys() -> None:
     """The store missed the merge, and another worker restored the merged region from a snapshot."""
     for cut in range(-1, 40):

@@ -136,6 +136,7 @@ def test_a_repeated_request_with_the_same_nonce_gives_the_same_store() -> None:
     assert first == again != other
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wait_ms", [1, 50, 200, 700, 1500, 3000])
 def test_a_joining_store_continues_after_a_crash_at_any_time(wait_ms: int) -> None:
     cores = Cores(2, seed=wait_ms)
@@ -223,6 +224,7 @@ def test_a_join_for_another_cluster_is_refused_and_a_follower_names_the_leader()
     assert isinstance(detail, NotLeader) and detail.leader_store == leader
 
 
+@pytest.mark.slow
 def test_at_most_voters_max_stores_vote_and_the_others_are_learners() -> None:
     cores = Cores(voters_max=3)
     new = [join_store(cores), join_store(cores, nonce=b"b" * 16, port=8000)]
@@ -251,6 +253,7 @@ def test_a_dead_voter_is_replaced_so_that_another_store_can_fail() -> None:
     assert cores.ask(Kind.ALLOC_IDS, AllocIdsRequest(1), AllocIdsReply).first
 
 
+@pytest.mark.slow
 def test_changed_settings_apply_to_voters_and_leaving_stores_without_a_restart() -> None:
     """The test starts with a `store_gone_s` of one minute."""
     cores = Cores()
@@ -273,6 +276,7 @@ def leave(cores: Cores, at: int, **how: bool) -> StoreState:
     return cores.ask(Kind.DECOMMISSION, DecommissionRequest(StoreId(at), **how), DecommissionReply).state
 
 
+@pytest.mark.slow
 def test_an_empty_store_leaves_ends_and_cannot_come_back() -> None:
     """After the store has left, no list of stores contains it."""
     cores = Cores()
@@ -292,6 +296,7 @@ def test_an_empty_store_leaves_ends_and_cannot_come_back() -> None:
     assert cores.join(nonce=b"again" * 3, port=7000 - 60) > new  # its address is free again
 
 
+@pytest.mark.slow
 def test_the_leader_of_group_zero_can_leave_like_any_other_store() -> None:
     cores = Cores()
     new = join_store(cores)
@@ -304,6 +309,7 @@ def test_the_leader_of_group_zero_can_leave_like_any_other_store() -> None:
     cores.until(lambda: states_of(cores)[leader] is StoreState.TOMBSTONE)
 
 
+@pytest.mark.slow
 def test_a_store_stays_while_it_has_replicas_and_can_cancel() -> None:
     """The list of stores shows what the leaving store waits for."""
     cores = Cores()
@@ -319,6 +325,7 @@ def test_a_store_stays_while_it_has_replicas_and_can_cancel() -> None:
     cores.until(lambda: states_of(cores)[3] is StoreState.TOMBSTONE)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("dead", [False, True])
 def test_a_store_that_gets_a_late_replica_stays_until_that_is_moved(dead: bool) -> None:
@@ -395,6 +402,7 @@ def test_an_empty_store_stays_while_another_one_needs_it_to_leave() -> None:
     assert "store 2, which leaves too" in refused.reason
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("curve", [False, True])
 def test_a_dead_store_is_removed_and_ends_when_it_comes_back(curve: bool) -> None:
@@ -452,6 +460,7 @@ def test_a_store_without_its_data_does_not_vote() -> None:
     assert not {*given} & {*ids(cores, 3)}
 
 
+@pytest.mark.slow
 def test_a_store_that_has_left_cannot_be_founded_again() -> None:
     """If the store were founded again from the topology file, it would vote again in its former regions."""
     cores = Cores()

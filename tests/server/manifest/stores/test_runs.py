@@ -83,6 +83,7 @@ def test_a_registry_that_is_behind_does_not_refuse_a_restarted_store() -> None:
     assert runs.observe(HERE, third, 7300 + SILENT_MS, echoed_ms=0, logs=logs) is RunStatus.ACCEPTED
 
 
+@pytest.mark.slow
 def test_of_two_runs_on_copies_of_a_disk_only_the_copy_ends() -> None:
     cores = Cores()
     cores.leader()
@@ -111,6 +112,7 @@ def test_a_copy_of_a_running_store_ends_and_the_store_continues() -> None:
     assert cores.nodes[3].core is not None
 
 
+@pytest.mark.slow
 def test_delayed_heartbeats_of_a_killed_manifest_do_not_look_like_an_older_disk() -> None:
     cores = Cores()
     cores.leader()
@@ -138,6 +140,7 @@ def test_a_run_with_a_lower_number_than_the_registered_one_is_refused() -> None:
     assert refused.is_outdated and not refused.is_copy
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("others", [(), (2,)])
 def test_a_store_whose_disk_was_set_back_ends_before_it_votes(others: tuple[int, ...]) -> None:
@@ -164,6 +167,7 @@ def test_a_store_whose_disk_was_set_back_ends_before_it_votes(others: tuple[int,
     assert all(cores.core(1).host.replicas[GROUP].term == term for term in terms.values())
 
 
+@pytest.mark.slow
 def test_a_store_that_was_set_back_returns_when_its_replicas_are_removed() -> None:
     """When no region counts the store's old votes any more, the store may run with its old data."""
     cores = Cores()
@@ -195,6 +199,7 @@ def test_a_store_that_was_set_back_returns_when_its_replicas_are_removed() -> No
     assert not any(record.disk_reverted for record in cores.core(1).machine.state.store_records().values())
 
 
+@pytest.mark.slow
 def test_a_paused_store_keeps_its_replicas_although_a_copy_asks_to_return() -> None:
     cores = Cores()
     cores.leader()

@@ -180,6 +180,7 @@ def calls_of_one_row(store: Store, engine: CountingEngine, at: int, *, reverse: 
     return engine.calls.total()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["in order", "backwards", "at random"])
 @pytest.mark.parametrize("expires", [False, True])
 def test_the_first_row_after_many_dead_keys_costs_a_few_calls(way: str, expires: bool) -> None:

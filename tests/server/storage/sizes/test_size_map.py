@@ -100,6 +100,7 @@ def fill(store: Store, shape: str, writes: int) -> None:
         store.put(key, number, value_bytes)
 
 
+@pytest.mark.slow
 @pytest.mark.pure_python
 @pytest.mark.usefixtures("small_buckets")
 @pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 40))])
@@ -158,6 +159,7 @@ def test_sizes_equal_a_full_scan_after_any_operations(store: Store, seed: int) -
     assert store.measure()[:2] == true_size(store.engine)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES)
 def test_a_range_can_be_halved_again_and_again(lmdb_store: Store, shape: str) -> None:
     store = lmdb_store
@@ -222,6 +224,7 @@ def test_sizes_are_not_used_after_a_program_without_sizes_has_changed_the_data(s
     assert store.measure(cost=0)[:2] == pytest.approx(true_size(store.engine), rel=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("writes", [4000, pytest.param(300_000, marks=pytest.mark.soak)])
 def test_data_without_sizes_is_estimated_without_a_scan(lmdb_store: Store, shape: str, writes: int) -> None:

@@ -193,6 +193,7 @@ def assert_refused(files: dict[str, bytes], segment: int, offset: int | None = N
     return text
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("part", range(4))
 def test_a_flipped_bit_is_refused_with_its_position(part: int) -> None:

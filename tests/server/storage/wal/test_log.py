@@ -486,6 +486,7 @@ def _twin_of(group: RegionId, state: State) -> MemoryRaftLog:
     return twin
 
 
+@pytest.mark.slow
 @pytest.mark.sample(5)
 @pytest.mark.parametrize("seed", range(30))
 def test_a_crash_leaves_a_prefix_of_the_records_with_all_durable_ones(seed: int) -> None:

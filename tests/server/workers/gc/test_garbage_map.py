@@ -154,6 +154,7 @@ def copy_again(store: Store, start: bytes, end: bytes, run: int) -> None:
             engine.put_run(family, *zip(*pairs[at : at + run], strict=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 60))])
 def test_collection_equals_a_full_pass_after_any_operations(store: Store, seed: int) -> None:
     rng, removed = Random(seed), 0
@@ -224,6 +225,7 @@ def finish_jobs(store: Store, rng: Random) -> None:
             store.apply(kv.BatchRollbackRequest(FIRST_EPOCH, (b"%04d" % (number + rng.randrange(2)),), store.ts()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(4, 60))])
 def test_a_run_is_collected_exactly_like_single_keys(store: Store, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Replicas of older versions collect all keys one by one, and must stop at the same record."""

@@ -371,6 +371,7 @@ def locks_left(cluster: Cluster) -> int:
     return count(cluster, cluster.leader(1), ColumnFamily.LOCK)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("committed", [True, False])
 def test_expired_locks_are_resolved_without_a_reader_or_a_safe_point(committed: bool) -> None:
     cluster = make_cluster()
@@ -431,6 +432,7 @@ def test_more_expired_locks_than_one_scan_reads_are_all_resolved() -> None:
     assert locks_left(cluster) == 0
 
 
+@pytest.mark.slow
 def test_the_locks_of_a_large_transaction_are_resolved_in_few_turns() -> None:
     config = msgspec.structs.replace(CONFIG, gc=msgspec.structs.replace(CONFIG.gc, locks_per_turn=300))
     cluster = Cluster(region(1, b"", b""), config=config)
@@ -442,6 +444,7 @@ def test_the_locks_of_a_large_transaction_are_resolved_in_few_turns() -> None:
     assert cluster.core(cluster.leader(1)).gc.lock_cleanup.queries_sent == 3
 
 
+@pytest.mark.slow
 def test_a_region_without_locks_requests_no_timestamps() -> None:
     cluster = make_cluster()
     put(cluster, b"a", b"1")

@@ -145,6 +145,7 @@ def test_a_single_replica_hibernates_without_a_request() -> None:
     cluster.until(lambda: all_hibernate(cluster))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("awake_store", [1, 2, 3])
 def test_a_follower_with_hibernation_disabled_keeps_its_leader_awake(awake_store: int) -> None:
     cluster = Cluster(config=CONFIG)
@@ -176,6 +177,7 @@ def test_a_region_hibernates_while_a_store_is_down() -> None:
     assert replica_on(cluster, leader).leads
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut_off", ["cannot send", "cannot receive"])
 def test_a_store_that_is_disconnected_in_one_direction_causes_no_election(cut_off: str) -> None:
     cluster, leader = hibernating()

@@ -69,6 +69,7 @@ def test_all_replicas_apply_the_last_write_and_hibernate(cluster: Cluster) -> No
         assert all(one.hibernating and one.applied == one.log.last_index() for one in replicas(cluster, store_id))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("follower", [PREFERRED, DELAYED])
 def test_a_read_of_a_follower_waits_at_most_one_tick(cluster: Cluster, follower: int) -> None:
     write(cluster, 1, b"new")

@@ -82,6 +82,7 @@ def test_the_first_reports_after_a_split_have_the_sizes_and_middles_of_the_parts
         assert int(load.middle_key[1:]) == pytest.approx(middle, abs=load.keys / 20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 12))])
 def test_all_replicas_know_their_sizes_after_any_operations(seed: int) -> None:
     cluster, rng = Cluster(seed=seed), Random(seed)
@@ -206,6 +207,7 @@ def measured(watch: SizeWatch, replica: Replica) -> RangeSize:
     return size
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("backlog", "neighbours"), [(0, 0), (16, 0), (7000, 0), (20_000, 0), (16, 2100)])
 def test_finished_jobs_are_no_part_of_the_live_size_of_a_queue(
     monkeypatch: pytest.MonkeyPatch, backlog: int, neighbours: int
@@ -242,6 +244,7 @@ def test_the_ends_of_a_structure_are_not_scanned_for_each_report() -> None:
     assert (watch.size_of(replica), engine.read_bytes) == (size, read_bytes)
 
 
+@pytest.mark.slow
 def test_a_role_has_the_same_size_while_others_hold_its_garbage_as_after_the_collection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

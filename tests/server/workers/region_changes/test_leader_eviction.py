@@ -66,6 +66,7 @@ def test_a_leader_with_a_blocked_disk_transfers_its_leadership(slow_ms: int, bus
     assert not cluster.answer(cluster.put(new, b"k", b"w"), within_ms=100).refused
 
 
+@pytest.mark.slow
 def test_occasional_slow_syncs_cause_no_transfer() -> None:
     cluster = Cluster()
     leader, before = cluster.leader(), terms(cluster)
@@ -77,6 +78,7 @@ def test_occasional_slow_syncs_cause_no_transfer() -> None:
     assert terms(cluster) == before
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("slow_ms", [300, 800])
 def test_a_store_with_a_slow_disk_loses_its_leaderships_and_gets_none_back(slow_ms: int) -> None:
@@ -119,6 +121,7 @@ def test_a_store_with_a_blocked_disk_reports_that_it_declines_leaderships() -> N
     assert cluster.core(follower).metrics.stats().slow_disk
 
 
+@pytest.mark.slow
 def test_a_store_that_leads_nothing_reports_its_slow_disk() -> None:
     """Schedulers would otherwise transfer leaderships to the slow store repeatedly."""
     cluster = Cluster()
@@ -148,6 +151,7 @@ class TrueSyncs(Cluster):
         super()._run_once(store)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("slow_ms", [300, 700])
 def test_equally_slow_disks_cause_no_transfer(slow_ms: int) -> None:
@@ -160,6 +164,7 @@ def test_equally_slow_disks_cause_no_transfer(slow_ms: int) -> None:
     assert terms(cluster) == before
 
 
+@pytest.mark.slow
 def test_an_election_ends_although_its_syncs_take_longer_than_the_election_timeout() -> None:
     cluster = TrueSyncs()
     leader = cluster.leader()
@@ -174,6 +179,7 @@ def test_an_election_ends_although_its_syncs_take_longer_than_the_election_timeo
     assert sum(replica.leads for replica in replicas) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("apart_ms", [0, 1000, 1900])
 def test_simultaneously_blocked_disks_cause_no_transfer(apart_ms: int) -> None:
@@ -266,6 +272,7 @@ def test_a_transfer_to_a_store_with_a_full_disk_is_refused() -> None:
     assert "nearly full or slow" in refusal.reason
 
 
+@pytest.mark.slow
 def test_a_store_that_has_space_again_can_lead_again() -> None:
     cluster = Cluster()
     leader = cluster.leader()

@@ -214,6 +214,7 @@ def test_a_joint_configuration_survives_a_crash_of_all_stores(seed: int) -> None
     assert cluster.read(b"k0007") == b"v7" * 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_a_removed_replica_still_votes_until_the_others_durably_know_of_its_removal(seed: int) -> None:
     """The removed replica is the first to learn that its removal is committed.
@@ -312,6 +313,7 @@ def test_neither_late_messages_nor_old_assignments_recreate_a_removed_replica() 
     assert data_on(cluster, gone) == data_on(cluster, cluster.leader())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_the_data_of_a_removed_replica_is_deleted_despite_crashes(seed: int) -> None:
     cluster = member_cluster(seed=seed)

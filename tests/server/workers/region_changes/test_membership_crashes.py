@@ -64,6 +64,7 @@ def check(cluster: MemberCluster, old: int) -> None:
     assert first == second == third
 
 
+@pytest.mark.slow
 @pytest.mark.sample(3)
 @pytest.mark.parametrize("power", [False, True], ids=["kill", "power"])
 @pytest.mark.parametrize("who", ["leader", "follower", "all", "leader twice"])
@@ -87,6 +88,7 @@ def test_a_replacement_completes_despite_a_crash_at_each_step(name: str, who: st
     check(cluster, old)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["members.change", "members.changed"])
 def test_a_replacement_completes_despite_a_crash_when_the_joint_configuration_begins(name: str) -> None:
     cluster = member_cluster()

@@ -44,6 +44,7 @@ def check_one_region(cluster: Cluster) -> None:
         assert get(cluster, key) == b"new"
 
 
+@pytest.mark.slow
 @pytest.mark.sample(4)
 @pytest.mark.parametrize("who", ["leader", "follower", "all"])
 @pytest.mark.parametrize("name", [name for name in MERGE_SITES if name not in ("merge.rollback", "merge.supplied")])

@@ -209,6 +209,7 @@ def test_a_source_is_not_frozen_while_a_replica_lags_too_far() -> None:
     merged_region(cluster.answer(token))
 
 
+@pytest.mark.slow
 def test_a_snapshot_of_the_target_ends_a_replica_of_the_source_that_missed_the_merge() -> None:
     cluster = two_regions(config=SHORT_LOGS)
     put(cluster, b"a", b"1")
@@ -267,6 +268,7 @@ def test_a_crash_while_the_snapshot_of_a_merged_region_is_installed_is_recovered
         assert get(cluster, b"a%02d" % number) == b"v" * 50
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("crash", [False, True])
 def test_the_snapshot_of_a_merged_region_deletes_source_keys_that_belong_to_a_newer_region(crash: bool) -> None:
     """The merged region was split again, so some keys of the source belong to a new region.
@@ -311,6 +313,7 @@ def test_the_snapshot_of_a_merged_region_deletes_source_keys_that_belong_to_a_ne
         assert list(engine.scan(family, *encode_bounds(b"m", b""))) == []
 
 
+@pytest.mark.slow
 def test_a_replica_that_an_incoming_snapshot_will_end_is_not_removed_before() -> None:
     """The merged region is split again while its snapshot arrives.
 
@@ -358,6 +361,7 @@ def test_a_replica_that_an_incoming_snapshot_will_end_is_not_removed_before() ->
     assert data_on(cluster, 1) == data_on(cluster, 2) == data_on(cluster, 3)
 
 
+@pytest.mark.slow
 @pytest.mark.pure_python
 def test_the_snapshot_of_a_merged_region_waits_for_a_replica_that_must_repeat_a_split() -> None:
     """The source was split, and a crash has undone the split on this store.
@@ -503,6 +507,7 @@ def test_a_rollback_without_a_merge_is_refused() -> None:
 # ---- crashes and elections ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.pure_python
 @pytest.mark.parametrize("who", ["leader", "all"])
 @pytest.mark.parametrize("after", ["frozen", "durable", "grown"])
@@ -552,6 +557,7 @@ def test_new_leaders_of_both_regions_complete_a_merge() -> None:
     assert get(cluster, b"a") == b"old"
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("who", ["one", "all"])

@@ -143,6 +143,7 @@ def test_a_refusal_names_the_store_that_serves_the_regions_in_two_workers() -> N
     assert region_at_leader(cluster, 1).epoch == FIRST_EPOCH
 
 
+@pytest.mark.slow
 def test_regions_are_not_merged_while_a_store_does_not_answer() -> None:
     cluster = two_regions()
     leader = cluster.leader(1)
@@ -187,6 +188,7 @@ def test_a_merged_region_is_free_for_other_changes_at_once() -> None:
     assert [cluster.core(store_id).host.changes.merges.merge_of(RIGHT) for store_id in (1, 2, 3)] == ["", "", ""]
 
 
+@pytest.mark.slow
 def test_regions_are_free_for_other_changes_soon_after_a_refused_merge() -> None:
     cluster = two_regions()
     leader = cluster.leader(1)

@@ -93,6 +93,7 @@ def test_a_snapshot_waits_for_a_checkpoint_that_contains_its_region() -> None:
     cluster.until(lambda: snapshots_installed(cluster, NEW) == 1, within_ms=300)
 
 
+@pytest.mark.slow
 def test_one_snapshot_is_enough_although_the_region_is_written_and_split_meanwhile() -> None:
     cluster = half_copied()
     leader = cluster.leader()
@@ -121,6 +122,7 @@ def test_a_receiver_with_a_full_disk_holds_no_transfer_open(monkeypatch: pytest.
     complete(cluster)
 
 
+@pytest.mark.slow
 @pytest.mark.pure_python
 def test_a_stalled_transfer_makes_room_and_then_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     """The receiver repeats its acknowledgement, but gets no further."""
@@ -200,6 +202,7 @@ def test_a_move_for_a_merge_does_not_wait_for_a_snapshot() -> None:
     assert try_move(half_copied(), for_merge=True).stage is MoveStage.COPYING
 
 
+@pytest.mark.slow
 @pytest.mark.pure_python
 def test_a_move_waits_for_as_long_as_an_earlier_snapshot_advances(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(moves, "SNAPSHOT_WAIT_MS_MAX", 300)
@@ -214,6 +217,7 @@ def test_a_move_waits_for_as_long_as_an_earlier_snapshot_advances(monkeypatch: p
         cluster.run(300)
 
 
+@pytest.mark.slow
 def test_heartbeats_report_the_progress_of_a_snapshot_and_of_a_move() -> None:
     cluster = half_copied()
     leader = cluster.leader()

@@ -190,6 +190,7 @@ def test_a_write_to_the_new_region_stays_above_reads_before_the_split() -> None:
     assert cluster.value(cluster.answer(again)) == b"old"
 
 
+@pytest.mark.slow
 def test_a_store_that_missed_a_split_gets_snapshots_of_both_regions() -> None:
     """The log entry with the split was compacted while the store was away."""
     cluster = Cluster(config=SHORT_LOGS)
@@ -267,6 +268,7 @@ def test_a_removed_replica_repeats_its_split_before_it_ends() -> None:
     assert [replica.region for replica in replicas_on(cluster, away)] == [right]
 
 
+@pytest.mark.slow
 @pytest.mark.pure_python
 def test_a_snapshot_waits_until_a_repeated_split_is_durable() -> None:
     """After the snapshot, the log begins after the split, so the store could not repeat the split again."""
@@ -307,6 +309,7 @@ def test_an_assigned_region_is_not_created_while_its_keys_belong_to_another_repl
     assert [replica.region_id for replica in replicas_on(cluster, leader)] == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("who", ["one", "all"])

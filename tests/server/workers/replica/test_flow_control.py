@@ -1,6 +1,7 @@
 """A slow or disconnected replica costs the other replicas only a limited amount of memory and bandwidth."""
 
 import msgspec
+import pytest
 
 from nokv.config import LimitsSection, NodeConfig, RaftSection
 from nokv.proto import errors, kv
@@ -91,6 +92,7 @@ def test_snapshots_are_sent_in_small_chunks_at_a_limited_rate() -> None:
     assert SNAPSHOT_WINDOW * piece_bytes < total
 
 
+@pytest.mark.slow
 def test_a_lagging_replica_applies_a_limited_share_per_pass() -> None:
     """Thousands of entries arrive at once. While a pass applies entries, other regions and heartbeats wait."""
     cluster = Cluster(config=NodeConfig(limits=LimitsSection(apply_turn_bytes=4 * KIB, entry_batch_bytes=300)))

@@ -21,6 +21,7 @@ def cluster():
     return cluster
 
 
+@pytest.mark.slow
 def test_requests_and_idle_time_cause_no_event(cluster):
     assert not cluster.answer(cluster.put(cluster.leader(), b"k", b"v")).refused
     cluster.run(20_000)
@@ -28,6 +29,7 @@ def test_requests_and_idle_time_cause_no_event(cluster):
     assert not any(events(cluster, store) for store in cluster.stores)
 
 
+@pytest.mark.slow
 def test_both_sides_of_a_partition_explain_the_failover(cluster):
     old = cluster.leader()
 

@@ -33,6 +33,7 @@ def test_a_put_is_acknowledged_and_reaches_every_replica() -> None:
     assert tables[0] == tables[1] == tables[2] and tables[0]
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("stores", [1, 3])
 def test_writes_continue_while_logs_are_truncated(stores: int) -> None:
@@ -409,6 +410,7 @@ def test_vote_requests_leave_after_the_new_term_is_durable(power_cut: bool) -> N
         cluster.until(lambda: cluster.core(new.store_id).host.replicas[RegionId(1)].leads, within_ms=20)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(8))
 def test_nothing_acknowledged_is_lost_when_all_stores_lose_power(seed: int) -> None:

@@ -27,6 +27,7 @@ def put_ms(cluster: Cluster, puts: int = 25, key: bytes = b"a", region_id: int =
     return median(times[-5:])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["distance_ms", "slow_ms"])
 @pytest.mark.parametrize("stores", [3, 5])
 def test_a_commit_does_not_wait_for_whichever_minority_is_slow(stores: int, cause: str) -> None:
@@ -38,6 +39,7 @@ def test_a_commit_does_not_wait_for_whichever_minority_is_slow(stores: int, caus
         assert put_ms(cluster) < FAST_MS, slow
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("near", "far"), [(2, 3), (3, 2)])
 def test_the_near_follower_is_preferred_again_after_its_restart(near: int, far: int) -> None:
     cluster = Cluster()

@@ -34,7 +34,7 @@ from nokv.tables.releases.compatibility import RULES
 from ops.docs.api.pages import UndocumentedError, api_pages
 
 PAGES: Final = Path(__file__).resolve().parents[2] / "docs" / "reference"
-NOTICE: Final = "<!-- Written by ops/docs/reference.py from the code: change the texts there, then run it. -->\n"
+NOTICE: Final = "<!-- Generated from the code by ops/docs/reference.py. -->\n"
 
 # ---- settings -------------------------------------------------------------------------------------------------------
 

@@ -143,6 +143,24 @@ NOT_EXPANDED: Final = ("NodeStatus", "StatusReply", "StoreView")
 EXPLAINED_ONCE: Final = ("BytesLike",)
 """Types that nearly every signature has. The index explains them, and signatures get no link."""
 
+COMMON_ERRORS: Final = {
+    "NokvError": (
+        "the request has failed.",
+        "a request has failed.",
+        "the cluster does not answer.",
+        "the oracle does not answer.",
+        "the region does not answer.",
+        "a region does not answer.",
+        "as for a read.",
+        "as for a write.",
+        "as for `put`.",
+        "as the client's `get`.",
+        "as the client's `scan`.",
+    ),
+    "UsageError": ("an argument is invalid.",),
+}
+"""Error -> the reasons in docstrings that hold for all calls. The index explains them, and entries leave them out."""
+
 INDEX_HEAD: Final = """\
 # Python API
 
@@ -158,8 +176,14 @@ INDEX_TAIL: Final = """\
 - `K` is the type of the keys and `V` that of the values. `R` is the type of a table's records, or of a function's
   result. `D` is the type of a default. Other single letters also stand for a type of your choice.
 - `Callable`, `Iterable`, `Self` and similar names come from `collections.abc` and `typing`. All other types are linked
-  below the signature.
+  below the first signature of a class that names them.
 - In the examples, `db` is a `Client` and `tx` is a `Txn`.
+- *Internal members* serve NoKV's own layers, not programs.
+
+## Errors of all calls
+
+An invalid argument raises `UsageError`. Every call that sends a request raises a [`NokvError`](../errors.md) if the
+request fails, and its `outcome` says whether a write may have been applied. The entries list the more specific errors.
 
 ## asyncio
 

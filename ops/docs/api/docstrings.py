@@ -6,6 +6,8 @@ from typing import Final
 
 import griffe
 
+from ops.docs.api.contents import COMMON_ERRORS
+
 WIDTH: Final = 120
 
 
@@ -46,12 +48,19 @@ def markdown(definition: griffe.Object) -> list[str]:
         elif kind == "raises":  # a line may name several errors, each with its reason
             text = " ".join(f"\0{one.annotation}: {one.description}" for one in section.value)
             errors = [one.split(": ", 1) for one in re.split(r"\0|(?<=\.)\s(?=\w+Error: )", text)[1:]]
-            blocks += ["**Raises**", "\n".join(bullet(code(name), reason) for name, reason in errors)]
+            items = [bullet(code(name), reason) for name, reason in errors if not is_common(name, reason)]
+            if items:
+                blocks += ["**Raises**", "\n".join(items)]
         elif kind == "admonition":  # any other line with a colon before indented lines
             blocks += paragraphs(f"{section.title}:\n\n{textwrap.indent(section.value.contents, '    ')}")
         elif kind != "attributes":
             raise ValueError(f"the docstring of {definition.name} has a section of the unsupported kind {kind}")
     return blocks
+
+
+def is_common(error: str, reason: str) -> bool:
+    """Whether the index of the reference explains this error for all calls."""
+    return " ".join(reason.split()) in COMMON_ERRORS.get(error, ())
 
 
 def paragraphs(text: str) -> list[str]:

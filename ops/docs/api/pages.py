@@ -80,6 +80,8 @@ class Reference:
         self._entries: dict[str, list[griffe.Object]] = {page: [] for page in contents.PAGES}
         self._twins: dict[griffe.Object, griffe.Object] = {}
         self._other_types: set[griffe.Object] = set()
+        self._linked: set[griffe.Object] = set()
+        """The types that the current entry has linked."""
         public = {}
         for home, name in public_names():
             if found := sources.find(f"{home}.{name}"):
@@ -106,9 +108,10 @@ class Reference:
     def page(self, name: str) -> str:
         """A page of `contents.PAGES`."""
         content = contents.PAGES[name]
-        head = f"Part of the [Python API](README.md): {content.subject}. For an introduction, see {content.guide}."
+        head = f"Part of the [Python API](README.md). For an introduction, see {content.guide}."
         blocks = [f"# API: {content.title}", wrapped(head)]
         for one in self._entries[name]:
+            self._linked = {one}
             blocks += [f"## {heading(one)}", *(self._twin(one) if one in self._twins else self._entry(one))]
         return joined(blocks).replace(f"]({name}.md#", "](#")
 
@@ -146,11 +149,17 @@ class Reference:
             given = [found for _name, found in sources.referenced(definition.returns)]
             usage = fenced(f"def test_something({definition.name}: {kind}): ...")
             return [usage, *self._docstring(definition), self._types(given)]
+        blocking = sources.find(f"{home}.{definition.name.removeprefix('async_')}")
+        if definition.name.startswith("async_") and blocking and markdown(blocking) == markdown(definition):
+            usage = fenced(signatures.signature(name, definition))
+            return [usage, f"The twin of {self._link(blocking)} for asyncio."]
         return self._function(name, definition)
 
     def _class(self, kind: griffe.Object, name: str) -> list[str]:
         constructor = members(kind).get("__init__")
         bases = [str(base) for base in kind.bases]
+        documented = [base for base in lineage(kind)[1:] if base in self._page_of]
+        inherited = {member for base in documented for member in members(base).values()}
         usage, arguments, types = "", [], []
         if kind.name in contents.OBTAINED:
             usage = fenced(f"# How to get one:\n{contents.OBTAINED[kind.name]}")
@@ -158,13 +167,13 @@ class Reference:
             usage = fenced(f"class {name}({', '.join(bases)})")
         elif constructor:
             usage = fenced(signatures.signature(name, constructor, has_result=False))
-            arguments, types = markdown(constructor), list(signatures.types(constructor))
+            if constructor not in inherited:
+                arguments, types = markdown(constructor), list(signatures.types(constructor))
         elif kind in self._homes:
             usage = fenced(f"class {name}({', '.join(bases)})" if bases else f"{name}()")
         blocks = [usage, *self._docstring(kind), *arguments, self._types(types)]
-        documented = [base for base in lineage(kind)[1:] if base in self._page_of]
-        inherited = {member for base in documented for member in members(base).values()}
-        if parents := [base for base in documented if any(re.match(rf"{base.name}\b", one) for one in bases)]:
+        parents = [base for base in documented if any(re.match(rf"{base.name}\b", one) for one in bases)]
+        if parents and not kind.name.endswith("Error"):  # the usage of an error shows its bases
             blocks.append(wrapped(f"It inherits from {' and '.join(map(self._link, parents))}."))
         known = {member.name for member in inherited}
         own = {name: one for name, one in members(kind).items() if one not in inherited}
@@ -188,10 +197,13 @@ class Reference:
         same = {_plain(block) for block in markdown(blocking)}
         blocks = [wrapped(text), *(block for block in self._docstring(twin) if _plain(block) not in same)]
         different = {key: one for key, one in ours.items() if key not in theirs or _differ(one, theirs[key])}
-        special = {key: one for key, one in members(twin).items() if key in _PROTOCOLS}
-        return [*blocks, _protocols(special), *self._members(twin, different)]
+        protocols = _protocols(members(twin))
+        if _plain(protocols) != _plain(_protocols(members(blocking))):
+            blocks.append(protocols)
+        return [*blocks, *self._members(twin, different)]
 
     def _other_type(self, definition: griffe.Object) -> list[str]:
+        self._linked = {definition}
         origin = f"Defined in `{path_of(definition.parent)}`."
         if definition.is_attribute:
             named = [one for _name, one in sources.referenced(definition.value) if one in self._page_of]
@@ -219,7 +231,7 @@ class Reference:
             if not _meaning(kind, one) and not any(_names(owner, one.name) for owner in lineage(kind)):
                 self.faults.append(f"{path_of(one)} has no docstring, and the docstring of its class does not name it")
         if internal := contents.INTERNAL.get(kind.name, "").split():
-            blocks.append(wrapped(f"Members that serve NoKV's own layers, not programs: {code(', '.join(internal))}."))
+            blocks.append(wrapped(f"Internal members: {code(', '.join(internal))}."))
             for name in set(internal) - members(kind).keys():
                 self.faults.append(f"ops/docs/api/contents.py lists {kind.name}.{name}, which does not exist")
         special = [one for key, one in chosen.items() if re.fullmatch("__(?!init|post_init|del_).*__", key)]
@@ -254,8 +266,9 @@ class Reference:
         return markdown(definition)
 
     def _types(self, types: Iterable[griffe.Object]) -> str:
-        """The line with links to these types."""
-        unique = list(dict.fromkeys(types))
+        """The line with links to those of the types that the current entry has not linked yet."""
+        unique = [one for one in dict.fromkeys(types) if one not in self._linked]
+        self._linked.update(unique)
         self._other_types.update(one for one in unique if one not in self._page_of)
         return wrapped(f"Types: {', '.join(map(self._link, unique))}") if unique else ""
 

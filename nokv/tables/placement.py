@@ -1,4 +1,4 @@
-"""Where the records of a table and the entries of each index lie. docs/reference/tables.md has the format.
+"""Where the records of a table and the entries of each index lie. docs/architecture/tables.md has the format.
 
 A *partition* consists of the records whose primary keys have the same first column P, and of their entries in local
 indexes. These entries lie directly before the records, so that one region can answer a call for one partition:

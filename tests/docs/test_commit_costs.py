@@ -1,4 +1,4 @@
-"""The table of round trips in docs/reference/transactions.md agrees with the client, on virtual time."""
+"""The table of round trips in docs/architecture/transactions.md agrees with the client, on virtual time."""
 
 import re
 from collections.abc import Sequence
@@ -38,7 +38,7 @@ def keys(count: int) -> list[bytes]:
 
 def listed() -> list[tuple[str, int]]:
     """The rows of the table: a kind of transaction, and its round trips."""
-    section = read("docs/reference/transactions.md").partition("## What a commit costs")[2]
+    section = read("docs/architecture/transactions.md").partition("## What a commit costs")[2].partition("\n## ")[0]
     return [(kind, int(count)) for kind, count in re.findall(r"^\| (.+) \| (\d+) \|$", section, re.MULTILINE)]
 
 

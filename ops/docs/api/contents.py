@@ -134,6 +134,12 @@ INTERNAL: Final = {
 PLAIN_FIELDS: Final = ("Limits", "Call")
 """Classes whose fields need no text each, because their names or a page of the manual explain them."""
 
+AS_CLIENT_ARGUMENTS: Final = {
+    "ClientConfig": """topology timeout txn_timeout connect_timeout reserve_timeout max_inflight call_window read
+        isolation zone client_name cluster_id curve discover""",
+}
+"""Class -> fields that the arguments of `Client` describe already. A page only names them."""
+
 SHOWN_AS: Final = {"Readable": "Client | Txn | Snapshot", "_Client": "Client"}
 """Protocols of the package -> the public classes that a program passes for them."""
 

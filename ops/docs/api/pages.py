@@ -226,16 +226,22 @@ class Reference:
     def _members(self, kind: griffe.Object, chosen: dict[str, griffe.Object]) -> list[str]:
         visible = [one for key, one in self._visible(kind).items() if key in chosen]
         fields = [one for one in visible if is_field(one)]
-        blocks = [_protocols(chosen), *self._fields(kind, fields)]
+        properties = [one for one in visible if _is_short_property(one)]
+        repeated = contents.AS_CLIENT_ARGUMENTS.get(kind.name, "").split()
+        described = [one for one in fields if one.name not in repeated]
+        blocks = [_protocols(chosen), *self._fields(kind, described + properties)]
+        if repeated:
+            blocks.append(wrapped(f"These attributes are the arguments of `Client`: {code(', '.join(repeated))}."))
         for one in fields if kind.name not in contents.PLAIN_FIELDS else ():
             if not _meaning(kind, one) and not any(_names(owner, one.name) for owner in lineage(kind)):
                 self.faults.append(f"{path_of(one)} has no docstring, and the docstring of its class does not name it")
         if internal := contents.INTERNAL.get(kind.name, "").split():
             blocks.append(wrapped(f"Internal members: {code(', '.join(internal))}."))
-            for name in set(internal) - members(kind).keys():
-                self.faults.append(f"ops/docs/api/contents.py lists {kind.name}.{name}, which does not exist")
+        for name in {*internal, *repeated} - members(kind).keys():
+            self.faults.append(f"ops/docs/api/contents.py lists {kind.name}.{name}, which does not exist")
         special = [one for key, one in chosen.items() if re.fullmatch("__(?!init|post_init|del_).*__", key)]
-        for one in [*(one for one in visible if not is_field(one)), *(one for one in special if one.docstring)]:
+        with_heading = [one for one in visible if one not in fields + properties]
+        for one in [*with_heading, *(one for one in special if one.docstring)]:
             name = f"{kind.name}.{one.name}"
             blocks.append(f"### `{name}`" if "__" in name else f"### {name}")
             if one.is_function:
@@ -287,6 +293,11 @@ def _names(kind: griffe.Object, field: str) -> bool:
     """Whether the docstring of a class names a field, as code or as an argument."""
     pattern = rf"`{field}`|^ +(\w+, )*{field}(, \w+)*:"
     return bool(kind.docstring and re.search(pattern, kind.docstring.value, re.MULTILINE))
+
+
+def _is_short_property(member: griffe.Object) -> bool:
+    """Whether a member is a property with one paragraph of text, which fits into the list of attributes."""
+    return "property" in member.labels and len(markdown(member)) == 1
 
 
 def _is_disabled(member: griffe.Object) -> bool:

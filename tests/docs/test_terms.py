@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.docs.pages import NAMES, blocks, prose
+from tests.docs.pages import NAMES, REFERENCE, blocks, prose, read
 
 REPLACED = {
     r"[Pp]rocessor time": "CPU time",
@@ -19,6 +19,36 @@ REPLACED = {
     r"(?<!cycle )[Cc]ollectors?": "garbage collection or log reclamation",
 }
 """Pattern of a replaced term -> the term to use."""
+STANDARD = {
+    r"[Rr]ights|[Tt]he right to": "permissions, or access control",
+    r"[Bb]orders?": "boundary or split key",
+    r"[Ff]ounders?": "initial member",
+    r"[Ff]ound(?:ed|ing)": "bootstrap",
+    r"way back": "downgrade",
+    r"node by node": "rolling upgrade",
+    r"recognises? (?:its|the) (?:own )?repetition": "idempotent",
+    r"(?:lowers?|limits) the rate": "throughput",
+}
+"""The same for terms that released messages and docstrings still have, and with them the generated pages."""
+SEARCHED = {
+    "Raft": "README.md",
+    "Percolator": "README.md",
+    "throughput": "docs/performance.md",
+    "idempotent": "docs/jobs.md",
+    "secondary index": "docs/tables.md",
+    "pagination": "docs/tables.md",
+    "backfill": "docs/reference/table-changes.md",
+    "backpressure": "docs/reference/client.md",
+    "rolling upgrade": "docs/operate/upgrades.md",
+    "downgrade": "docs/operate/upgrades.md",
+    "bootstrap": "docs/operate/cluster-setup.md",
+    "high availability": "docs/operate/cluster-setup.md",
+    "permissions": "docs/operate/access.md",
+    "boundaries": "docs/operate/scaling.md",
+}
+"""A term that readers search for -> the page that has it in a heading or in its introduction."""
+WRITTEN = [name for name in NAMES if name.startswith(("README", "docs/")) and REFERENCE["NOTICE"] not in read(name)]
+"""The pages of the manual that are not generated."""
 MANUAL = [name for name in NAMES if name != "CHANGELOG.md"]
 """The changelog keeps the wording of past releases."""
 GUIDES = [name for name in NAMES if re.fullmatch(r"README\.md|docs/(operate/|tutorial/)?[^/]+", name)]
@@ -41,8 +71,16 @@ def words(name: str) -> str:
 @pytest.mark.parametrize("name", MANUAL)
 def test_a_page_uses_no_replaced_term(name: str) -> None:
     text = words(name)
-    found = {match: term for pattern, term in REPLACED.items() for match in re.findall(rf"\b(?:{pattern})\b", text)}
+    replaced = REPLACED | STANDARD if name in WRITTEN else REPLACED
+    found = {match: term for pattern, term in replaced.items() for match in re.findall(rf"\b(?:{pattern})\b", text)}
     assert not found, f"{name}: replace these terms: {found}"
+
+
+@pytest.mark.parametrize(("term", "name"), SEARCHED.items())
+def test_a_term_of_the_field_stands_in_a_heading_or_the_introduction(term: str, name: str) -> None:
+    introduction = prose(name).partition("\n## ")[0]
+    headings = re.findall(r"^#+ (.+)$", prose(name), re.MULTILINE)
+    assert term.lower() in " ".join([*introduction.split(), *headings]).lower()
 
 
 @pytest.mark.parametrize("name", GUIDES)

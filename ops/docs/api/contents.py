@@ -68,7 +68,7 @@ PAGES: Final = {
     "cluster": Page(
         "Administration",
         "`db.cluster`, `db.access` and `db.locks`: nodes, regions, settings, users and locks",
-        "[Scaling](../../operate/scaling.md), [Access rights](../../operate/access.md)",
+        "[Scaling](../../operate/scaling.md), [Access control](../../operate/access.md)",
         """nokv.client._sync.admin.cluster.Cluster ClusterStatus NodeView nokv.client._sync.admin.access.Access
         nokv.client._sync.transactions.locks.Locks""",
     ),

@@ -1,4 +1,4 @@
-"""Encodes primary keys and index values as bytes in the order of the values. docs/architecture/tables.md has the format.
+"""Encodes primary keys and index values as bytes in the order of the values. See docs/architecture/tables.md.
 
 A key or an index value is a row of *columns*: the elements of a tuple, or one other value.
 

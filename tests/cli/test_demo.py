@@ -60,7 +60,7 @@ def test_the_demo_installs_no_test_tools(tmp_path: Path) -> None:
         file = tmp_path / ".venv" / "bin" / name
         file.write_text(f'#!/bin/sh\necho "{name} $*" >>"{tmp_path}/calls"\n')
         file.chmod(0o755)
-    for name in ("run", "pyproject.toml"):
+    for name in ("run", "pyproject.toml", "constraints.txt"):
         shutil.copy(ROOT / name, tmp_path)
 
     def calls(task: str) -> list[str]:
@@ -72,3 +72,5 @@ def test_the_demo_installs_no_test_tools(tmp_path: Path) -> None:
     assert calls("demo") == ["demo"]
     assert calls("test")[0] == ".[dev]"
     assert calls("demo") == ["demo"]
+    (tmp_path / "constraints.txt").write_text("ruff==1.0\n")
+    assert calls("demo") == [".", "demo"]

@@ -12,8 +12,11 @@ pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[1]
 RELEASED = ROOT.parent / "shared" / "compat"
-"""Programs that compare a checkout with the last release. These programs are not part of the repository."""
-NEEDS_RELEASED = pytest.mark.skipif(not RELEASED.is_dir(), reason=f"there is no directory {RELEASED}")
+"""Larger checks than those of tests/released, which compare a checkout with the releases. They are optional, and not
+part of the repository."""
+NEEDS_RELEASED = pytest.mark.skipif(
+    not RELEASED.is_dir(), reason=f"there is no directory {RELEASED}; tests/released checks the same promises"
+)
 
 
 def check(*command: str | Path) -> None:

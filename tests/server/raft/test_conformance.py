@@ -1,8 +1,9 @@
 """Scripts that show each step of a Raft scenario with its expected output. If the behaviour changes, the change appears
 as a diff that can be reviewed.
 
-The scripts in `golden` belong to this repository. The published scripts of etcd/raft run too if they are in a folder
-next to the repository. Some tests check the program that runs the scripts (`tests/server/raft/conformance`).
+The scripts in `golden` belong to this repository. The published scripts of etcd/raft run too if they are in a directory
+next to the repository (see CONTRIBUTING.md). Some tests check the program that runs the scripts
+(`tests/server/raft/conformance`).
 """
 
 import sys
@@ -19,7 +20,7 @@ PUBLISHED = Path(__file__).parents[4] / "shared" / "raft-testdata"
 OWN_SCRIPTS = scripts_below(GOLDEN)
 PUBLISHED_SCRIPTS = scripts_below(PUBLISHED)
 NOT_AT_HAND = pytest.mark.skipif(
-    not PUBLISHED.is_dir(), reason=f"the published cases are not part of this repository: there is no {PUBLISHED}"
+    not PUBLISHED.is_dir(), reason=f'there is no {PUBLISHED}; see "Cases of etcd/raft" in CONTRIBUTING.md'
 )
 
 VOTES = """\

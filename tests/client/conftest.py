@@ -1,6 +1,5 @@
 """Fixtures with real sockets: a fake cluster of three nodes, and each kind of client."""
 
-import socket
 from collections.abc import Iterator
 
 import pytest
@@ -8,6 +7,7 @@ import pytest
 from tests.client.fakes.any_client import KINDS, AnyClient
 from tests.client.fakes.fake_cluster import FakeCluster
 from tests.client.fakes.fake_nodes import FakeNodes
+from tests.ports import reserved_port
 
 
 @pytest.fixture
@@ -43,6 +43,4 @@ def db(kind: str, nodes: FakeNodes) -> Iterator[AnyClient]:
 @pytest.fixture
 def free_port() -> int:
     """A port without a listener."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
+    return reserved_port()

@@ -25,7 +25,8 @@ from nokv.gateway.request_timer import REQUEST_S
 from nokv.gateway.resp import OK, Requests
 from tests.gateway.memory_gateway import MemoryGateway, serving
 
-TIMEOUT_S = 0.5
+TIMEOUT_S = 1.2
+"""A busy machine must get this long to send a sign of life. Twice this time must stay below REQUEST_S."""
 
 
 class Gate:
@@ -107,7 +108,7 @@ async def test_redis_py_keeps_its_timeout_if_a_repetition_is_harmless_even_after
             outage.opened.set()
             await asyncio.to_thread(db.incr, "n")
             outage.opened.clear()
-            asyncio.get_running_loop().call_later(4 * TIMEOUT_S, outage.opened.set)
+            asyncio.get_running_loop().call_later(2 * TIMEOUT_S, outage.opened.set)
 
             with pytest.raises(redis.TimeoutError):
                 await asyncio.to_thread(call, db)

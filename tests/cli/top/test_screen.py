@@ -150,7 +150,7 @@ async def test_a_paused_screen_does_not_change_and_keys_set_the_interval() -> No
     async with app.run_test(size=(150, 30)) as pilot:
         await until(app, lambda: app.board is not None)
         await pilot.press("space")
-        await asyncio.sleep(0.3)  # an update that had begun before may still arrive
+        await app.workers.wait_for_complete()  # an update that had begun before may still arrive
         paused = app.board
         await asyncio.sleep(0.5)
         assert app.paused and app.board is paused and "PAUSED" in text_of(app)

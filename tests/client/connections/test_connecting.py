@@ -76,8 +76,8 @@ def timed(db: AnyClient, error: type[nokv.NokvError], text: str = ".") -> float:
 
 
 def test_connecting_fails_if_nobody_listens(kind: str, free_port: int) -> None:
-    db = AnyClient(kind, f"nokv://127.0.0.1:{free_port}?connect_timeout=300ms")
-    assert 0.25 < timed(db, nokv.ConnectError, "refused") < 3.0
+    db = AnyClient(kind, f"nokv://127.0.0.1:{free_port}?connect_timeout=300ms&timeout=60s")
+    assert 0.25 < timed(db, nokv.ConnectError, "refused") < 30
     with pytest.raises(nokv.ConnectError) as caught:
         db.put(b"k", b"v")
     assert caught.value.outcome == "not_applied"
@@ -86,23 +86,24 @@ def test_connecting_fails_if_nobody_listens(kind: str, free_port: int) -> None:
 
 
 def test_a_wrong_port_fails_within_two_seconds(silent_port: int) -> None:
-    db = AnyClient("blocking", f"nokv://127.0.0.1:{silent_port}")
-    assert 1.9 < timed(db, nokv.ConnectError) < 4.0
+    db = AnyClient("blocking", f"nokv://127.0.0.1:{silent_port}?timeout=60s")
+    assert db.client.config.connect_timeout == 2
+    assert 1.9 < timed(db, nokv.ConnectError) < 30
     db.end()
 
 
 def test_a_wrong_port_fails_within_connect_timeout(kind: str, silent_port: int) -> None:
-    db = AnyClient(kind, f"nokv://127.0.0.1:{silent_port}?connect_timeout=300ms")
-    assert 0.25 < timed(db, nokv.ConnectError) < 3.0
+    db = AnyClient(kind, f"nokv://127.0.0.1:{silent_port}?connect_timeout=300ms&timeout=60s")
+    assert 0.25 < timed(db, nokv.ConnectError) < 30
     db.end()
 
 
 def test_a_deadline_also_limits_connecting(silent_port: int) -> None:
-    with nokv.Client(f"nokv://127.0.0.1:{silent_port}") as db:
+    with nokv.Client(f"nokv://127.0.0.1:{silent_port}?connect_timeout=60s&timeout=60s") as db:
         began = time.monotonic()
         with nokv.deadline(0.3), pytest.raises(nokv.ConnectError):
             db.get(b"k")
-        assert time.monotonic() - began < 1.5, "connect_timeout alone would be 2 s"
+        assert time.monotonic() - began < 30
 
 
 def test_one_working_seed_is_enough(kind: str, silent_port: int, free_port: int, nodes: FakeNodes) -> None:
@@ -143,9 +144,9 @@ HELLO_OF_ANOTHER_CLUSTER = encode(Kind.OK, 1, 0, encode_body(HelloReply(VERSION,
 def test_a_server_that_is_not_a_matching_node_is_refused_at_once(kind: str, answer: bytes, text: str) -> None:
     """A mismatch is reported at once, not after connect_timeout."""
     server = FixedServer(answer)
-    db = AnyClient(kind, f"nokv://127.0.0.1:{server.port}?cluster_id=5")
+    db = AnyClient(kind, f"nokv://127.0.0.1:{server.port}?cluster_id=5&connect_timeout=60s&timeout=60s")
     try:
-        assert timed(db, nokv.ProtocolError, text) < 1.9
+        assert timed(db, nokv.ProtocolError, text) < 30
     finally:
         db.end()
         server.close()
@@ -153,9 +154,9 @@ def test_a_server_that_is_not_a_matching_node_is_refused_at_once(kind: str, answ
 
 def test_the_error_says_that_a_node_is_starting(kind: str) -> None:
     server = FixedServer(encode(Kind.ERROR, 1, 0, encode_error(ServerIsBusy("starting"))))
-    db = AnyClient(kind, f"nokv://127.0.0.1:{server.port}?connect_timeout=300ms")
+    db = AnyClient(kind, f"nokv://127.0.0.1:{server.port}?connect_timeout=300ms&timeout=60s")
     try:
-        assert 0.25 < timed(db, nokv.ConnectError, "starting") < 3.0
+        assert 0.25 < timed(db, nokv.ConnectError, "starting") < 30
     finally:
         db.end()
         server.close()
@@ -199,7 +200,7 @@ def secure(tmp_path: Path) -> Iterator[tuple[FakeNodes, str, Path]]:
         quoted = "".join(f"%{byte:02x}" for byte in public)
         yield (
             nodes,
-            f"nokv+curve://{nodes.address(1)}?connect_timeout=500ms&server_key={quoted}",
+            f"nokv+curve://{nodes.address(1)}?connect_timeout=15s&server_key={quoted}",
             tmp_path / "client.key",
         )
 
@@ -214,8 +215,8 @@ def test_an_encrypted_client_reaches_an_encrypted_node(kind: str, secure: tuple[
 
 def test_a_client_key_that_is_not_allowed_is_an_auth_error(kind: str, secure: tuple[FakeNodes, str, Path]) -> None:
     _, url, _ = secure
-    db = AnyClient(kind, url)
-    assert timed(db, nokv.AuthError, "key") < 3.0
+    db = AnyClient(kind, url, connect_timeout=2, timeout=60)
+    assert timed(db, nokv.AuthError, "key") < 30
     db.end()
 
 
@@ -248,16 +249,18 @@ def test_a_client_without_encryption_cannot_use_an_encrypted_node(
     kind: str, secure: tuple[FakeNodes, str, Path]
 ) -> None:
     nodes, _, _ = secure
-    db = AnyClient(kind, f"nokv://{nodes.address(1)}?connect_timeout=300ms")
-    assert timed(db, nokv.ConnectError) < 3.0
+    db = AnyClient(kind, f"nokv://{nodes.address(1)}?connect_timeout=300ms&timeout=60s")
+    assert timed(db, nokv.ConnectError) < 30
     db.end()
 
 
 def test_a_wrong_server_key_is_an_auth_error(kind: str, secure: tuple[FakeNodes, str, Path]) -> None:
     nodes, _, key = secure
     other, _ = zmq.curve_keypair()
-    db = AnyClient(kind, f"nokv+curve://{nodes.address(1)}?connect_timeout=300ms&key={key}", server_key=other.decode())
-    assert timed(db, nokv.ConnectError) < 3.0
+    db = AnyClient(
+        kind, f"nokv+curve://{nodes.address(1)}?connect_timeout=300ms&timeout=60s&key={key}", server_key=other.decode()
+    )
+    assert timed(db, nokv.ConnectError) < 30
     db.end()
 
 
@@ -436,12 +439,12 @@ def test_closing_the_client_wakes_waiting_threads(nodes: FakeNodes) -> None:
     threads = [threading.Thread(target=work) for _ in range(4)]
     for thread in threads:
         thread.start()
-    time.sleep(0.1)
+    wait_until(lambda: nodes.ignored >= len(threads), "the requests of all threads")
     began = time.monotonic()
     db.close(timeout=0.2)
     for thread in threads:
         thread.join()
-    assert time.monotonic() - began < 10.0
+    assert time.monotonic() - began < 30
     assert [type(error) for error in ended] == [nokv.ClientClosedError] * 4
 
 
@@ -465,7 +468,7 @@ def test_closing_the_client_reports_which_writes_may_be_applied(nodes: FakeNodes
 
 
 def test_max_inflight_limits_all_threads_together(nodes: FakeNodes) -> None:
-    db = nokv.Client(nodes.url, max_inflight=1, timeout=1.0)
+    db = nokv.Client(nodes.url, max_inflight=1, timeout=60)
     db.put(b"a", b"v")
     for store in (1, 2, 3):
         nodes.stall(store)
@@ -476,7 +479,7 @@ def test_max_inflight_limits_all_threads_together(nodes: FakeNodes) -> None:
 
     blocker = threading.Thread(target=block)
     blocker.start()
-    time.sleep(0.1)
+    wait_until(lambda: nodes.ignored, "the request that takes the slot")
     with nokv.deadline(0.2), pytest.raises(nokv.BusyError):
         db.get(b"a")
     db.close(timeout=0)

@@ -10,6 +10,7 @@ from zmq.utils import z85
 from nokv.proto.control import StoreInfo
 from nokv.proto.ids import StoreId
 from tests.client.fakes.fake_cluster import FakeCluster
+from tests.ports import reserved_port
 
 
 def _bind_when_free(socket: "zmq.Socket[bytes]", where: str) -> None:
@@ -33,7 +34,7 @@ class FakeNodes:
         self,
         cluster: FakeCluster,
         *,
-        listen_at: str = "tcp://127.0.0.1:*",
+        listen_at: str | None = None,
         curve: tuple[bytes, bytes, bytes] | None = None,
     ) -> None:
         """`curve`: the nodes' public and secret key, and the only client key that is accepted."""
@@ -44,6 +45,8 @@ class FakeNodes:
         self._sockets: dict[StoreId, zmq.Socket[bytes]] = {}
         self._commands: list[tuple[str, StoreId]] = []
         self._stalled: set[StoreId] = set()
+        self.ignored = 0
+        """The number of messages that stalled stores have received."""
         self._done = threading.Event()
         self._wake = self._context.socket(zmq.PAIR)
         self._wake.bind("inproc://wake")
@@ -51,7 +54,7 @@ class FakeNodes:
 
     def __enter__(self) -> "FakeNodes":
         for store_id in self.cluster.stores:
-            self._bind(store_id, self._listen_at)
+            self._bind(store_id, self._listen_at or f"tcp://127.0.0.1:{reserved_port()}")
         self._thread.start()
         return self
 
@@ -168,6 +171,7 @@ class FakeNodes:
             except zmq.Again:
                 return
             if store_id in self._stalled:
+                self.ignored += 1
                 continue
             reply = self.cluster.receive(store_id, message)
             if reply:

@@ -19,6 +19,7 @@ from nokv.cli.node import node as nokv_node
 from nokv.node.local_nodes import find_local, run_dir_of
 from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_PORT
 from nokv.testing.cluster import LocalCluster
+from tests.ports import reserved_port
 from tests.processes.waiting import start_and_wait, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
@@ -142,9 +143,8 @@ def test_a_port_in_use_is_reported_before_any_process_starts(tmp_path: Path, cap
         held.bind(("127.0.0.1", 0))
         held.listen()
         address = f"127.0.0.1:{held.getsockname()[1]}"
-        assert (
-            run(nokv_node, "nokv-node", ["start", "--data-dir", str(tmp_path / "d"), "--listen", address]) == EXIT_PORT
-        )
+        listens = ["--listen", address, "--peer-listen", f"127.0.0.1:{reserved_port()}"]
+        assert run(nokv_node, "nokv-node", ["start", "--data-dir", str(tmp_path / "d"), *listens]) == EXIT_PORT
     assert address in capfd.readouterr().err
 
 

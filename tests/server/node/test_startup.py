@@ -29,6 +29,7 @@ from nokv.proto.stats import NodeStatus, RouterStats, WorkerStats, WorkerStatus
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_PORT, EXIT_UNREACHABLE
 from nokv.runtime.process import JsonLines, ProcessRefused, TextLines
 from nokv.runtime.topology import presplit
+from tests.ports import reserved_port
 
 # ---- run directory --------------------------------------------------------------------------------------------------
 
@@ -89,13 +90,11 @@ def config_on(client: str, peer: str, **changes: object) -> NodeConfig:
 
 
 def test_a_port_in_use_is_reported_with_its_process() -> None:
-    with socket.socket() as held, socket.socket() as other:
+    with socket.socket() as held:
         held.bind(("127.0.0.1", 0))
         held.listen()
-        other.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{held.getsockname()[1]}"
-        free = f"127.0.0.1:{other.getsockname()[1]}"
-        other.close()
+        free = f"127.0.0.1:{reserved_port()}"
         with pytest.raises(ProcessRefused) as caught:
             check_ports(config_on(free, address))
         assert caught.value.exit_code == EXIT_PORT

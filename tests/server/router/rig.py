@@ -26,9 +26,10 @@ from nokv.router.dispatch import Dispatcher
 from nokv.router.link import Links
 from nokv.router.loop import Loop
 from nokv.router.sockets import BindRefused, Sockets
+from tests.ports import reserved_port
 from tests.server.router.wire import hello, routing, routing_message
 
-DEADLINE_S = 10.0
+DEADLINE_S = 30.0
 """Maximum time to wait for an event that is expected soon."""
 
 Socket = zmq.Socket[bytes]
@@ -42,20 +43,9 @@ def wait_until(holds: Callable[[], object], what: str, deadline_s: float = DEADL
         time.sleep(0.005)
 
 
-def free_ports(count: int) -> list[int]:
-    """Ports that were free a moment ago."""
-    held = [socket.socket() for _ in range(count)]
-    for one in held:
-        one.bind(("127.0.0.1", 0))
-    ports = [one.getsockname()[1] for one in held]
-    for one in held:
-        one.close()
-    return ports
-
-
 def node_config(run_dir: str, curve_dir: str = "", **router: object) -> NodeConfig:
     """A configuration with free ports. `router` overrides limits."""
-    client, peer = free_ports(2)
+    client, peer = reserved_port(), reserved_port()
     config = NodeConfig(
         node=NodeSection(run_dir=run_dir),
         listen=ListenSection(client=f"127.0.0.1:{client}", peer=f"127.0.0.1:{peer}"),

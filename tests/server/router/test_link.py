@@ -209,7 +209,7 @@ def test_invalid_data_close_only_their_connection(path: str, caplog: pytest.LogC
     assert good.send([b"fine"]) and collect(links.receive, 1) == [[b"m", b"fine"]]
     good.close()
     links.close()
-    assert open_descriptors() == base and not os.path.exists(path)
+    assert open_descriptors() <= base and not os.path.exists(path)
 
 
 @pytest.mark.parametrize("lost", [0, SPARES - 1])

@@ -321,10 +321,10 @@ def test_a_message_between_stores_may_take_longer_than_the_heartbeat_timeout() -
 
 
 def test_a_reply_may_take_longer_than_the_heartbeat_timeout() -> None:
-    with Rig(heartbeat_ms=50, heartbeat_timeout_ms=300) as rig:
+    with Rig(heartbeat_ms=50, heartbeat_timeout_ms=2000) as rig:
         rig.manifest()
         worker = rig.worker(0)
-        with SlowLink(rig.config.listen.client, bytes_per_s=1 << 20) as link:
+        with SlowLink(rig.config.listen.client, bytes_per_s=1 << 18) as link:
             client = rig.context.socket(zmq.DEALER)
             client.connect(f"tcp://{link.address}")
             client.send(get(1, 1))

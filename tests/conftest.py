@@ -6,6 +6,7 @@
 - Tests marked `pure_python` are skipped if the modules are compiled (docs/contributing/compiled-modules.md).
 - Long tests run first, so that no process is left alone with one at the end.
 - The other tests of a file run in one process, which creates their fixtures once.
+- No test reaches the cluster that the developer's environment names.
 - A test leaves logging as it has found it.
 - Processes that tests start obey SIGINT, even if the tests run in the background.
 - With `--dist each`, each process collects and runs only its own share of the modules.
@@ -14,6 +15,8 @@
 
 import gc
 import logging
+import os
+import re
 import signal
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -38,6 +41,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     """Let `-m seeded` choose these tests, and let Hypothesis obey `--hypothesis-seed` everywhere."""
     gc.set_threshold(20_000)
+    for name in ("NOKV_URL", "NOKV_CONFIG"):
+        os.environ.pop(name, None)
     config.option.loadscopereorder = False  # xdist would start with the groups that have the most tests
     if config.getoption("dist", None) == "each":
         config.pluginmanager.register(OwnModules())
@@ -47,6 +52,11 @@ def pytest_configure(config: pytest.Config) -> None:
     # A shell ignores SIGINT for jobs in the background. Their children inherit that, but not a handler.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+FIRST_STEP: Final = "not slow and not soak"
+LONG_MODULE: Final = re.compile(r"^pytestmark = .*pytest\.mark\.(slow|soak)\b", re.MULTILINE)
+"""Matches a module without any test of the first step, which that step need not import."""
 
 
 def pytest_collection() -> None:
@@ -60,6 +70,8 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     worker = getattr(config, "workerinput", {})
     if not worker.get("has_own_modules") or not collection_path.match("test_*.py"):
         return None
+    if config.option.markexpr == FIRST_STEP and LONG_MODULE.search(collection_path.read_text()):
+        return True
     owner = crc32(bytes(collection_path.relative_to(config.rootpath))) % worker["workercount"]
     return True if worker["workerid"] != f"gw{owner}" else None
 

@@ -66,7 +66,8 @@ def test_the_demo_installs_no_test_tools(tmp_path: Path) -> None:
     def calls(task: str) -> list[str]:
         (tmp_path / "calls").write_text("")
         subprocess.run([tmp_path / "run", task], check=True, capture_output=True, env=os.environ)
-        return [line.split()[-1] for line in (tmp_path / "calls").read_text().splitlines()]
+        lines = (tmp_path / "calls").read_text().splitlines()
+        return [line.split()[-1] for line in lines if "compileall" not in line]
 
     assert calls("demo") == [".", "demo"]
     assert calls("demo") == ["demo"]

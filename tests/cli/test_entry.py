@@ -23,6 +23,7 @@ from nokv.runtime import exit_codes
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DEGRADED, EXIT_UNREACHABLE, EXIT_USAGE
 from nokv.runtime.topology import encode, presplit
 from nokv.settings.values import schema
+from tests.ports import reserved_port
 
 HEAVY = ("zmq", "lmdb", "textual", "uvloop", "psutil", "asyncio")
 
@@ -32,6 +33,12 @@ def nokv_node(
 ) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "nokv.cli.node", *arguments]
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=60, cwd=cwd, env=env)
+
+
+@pytest.fixture
+def without_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`config show` includes the settings of a node at the default port, which the developer may run."""
+    monkeypatch.setenv("NOKV_URL", f"nokv://127.0.0.1:{reserved_port()}")
 
 
 def test_no_arguments_print_the_usage_and_exit_1() -> None:
@@ -191,6 +198,7 @@ def test_a_node_does_not_start_if_python_runs_without_assertions(tmp_path: Path)
 # ---- config ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.usefixtures("without_cluster")
 def test_config_show_prints_the_origin_of_each_setting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "nokv.toml").write_text("[raft]\ntick_ms = 20\n")
@@ -207,6 +215,7 @@ def test_config_show_prints_the_origin_of_each_setting(tmp_path: Path, monkeypat
     assert as_json["origins"]["log.level"] == "env NOKV_LOG__LEVEL"
 
 
+@pytest.mark.usefixtures("without_cluster")
 def test_the_generated_configuration_file_has_the_default_values(tmp_path: Path) -> None:
     path = tmp_path / "all.toml"
     path.write_text(CliRunner().invoke(node, ["config", "default"]).stdout)
@@ -295,6 +304,7 @@ def test_an_empty_data_directory_is_shown_as_waiting_for_bootstrap(
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.usefixtures("without_cluster")
 def test_json_output_is_one_valid_object_on_one_line(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(node, "nokv-node", ["config", "show", "--json"]) == 0
     line = capsys.readouterr().out

@@ -4,7 +4,7 @@
   time, and `./run soak` tries new ones.
 - Of a test marked `sample(count)`, every commit runs `count` cases. The other cases get the mark `soak`.
 - Tests marked `pure_python` are skipped if the modules are compiled (docs/contributing/compiled-modules.md).
-- Long tests run first, so that no process is left alone with one at the end.
+- If the processes share the tests, long tests run first, so that no process is left alone with one at the end.
 - The other tests of a file run in one process, which creates their fixtures once.
 - No test reaches the cluster that the developer's environment names.
 - A test leaves logging as it has found it.
@@ -64,14 +64,19 @@ def pytest_collection() -> None:
     gc.disable()
 
 
+def has_own_modules(config: pytest.Config) -> bool:
+    """Whether this process is one of `--dist each`."""
+    return "has_own_modules" in getattr(config, "workerinput", {})
+
+
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """With `--dist each`, give each module to one process. In the other modes of xdist, every process imports and
     collects all modules before the first test can start."""
-    worker = getattr(config, "workerinput", {})
-    if not worker.get("has_own_modules") or not collection_path.match("test_*.py"):
+    if not has_own_modules(config) or not collection_path.match("test_*.py"):
         return None
     if config.option.markexpr == FIRST_STEP and LONG_MODULE.search(collection_path.read_text()):
         return True
+    worker = config.workerinput
     owner = crc32(bytes(collection_path.relative_to(config.rootpath))) % worker["workercount"]
     return True if worker["workerid"] != f"gw{owner}" else None
 
@@ -120,7 +125,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         # Without a group, each test is a unit of work, and xdist needs quadratic time in the number of units.
         if rank_of(item.path) == len(LONG_FIRST) and not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
-    items.sort(key=lambda item: rank_of(item.path))
+    if not has_own_modules(config):
+        items.sort(key=lambda item: rank_of(item.path))
 
 
 @cache

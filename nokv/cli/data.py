@@ -20,7 +20,7 @@ import click
 import nokv
 from nokv.cli.common.doubts import warn_of_key, warn_of_prefix
 from nokv.cli.common.entry import EXIT_CODES, CommandError, client_failure, exit_code_of, run, standard_input, unread
-from nokv.cli.common.options import NODES, Command, prefix_option, table_option
+from nokv.cli.common.options import NODES, Command, listen_address, prefix_option, table_option
 from nokv.cli.common.output import emit_json, from_argument, in_json, key_from_argument, write_line, write_value
 from nokv.cli.common.paths import LocalPath
 from nokv.cli.common.quantities import Duration, timeout_type
@@ -528,7 +528,9 @@ def discard(
 
 @queue.command("metrics")
 @click.argument("prefixes", nargs=-1, required=True, metavar="PREFIX...")
-@click.option("--metrics-addr", metavar="HOST:PORT", help="Serve /metrics here until the process is stopped.")
+@click.option(
+    "--metrics-addr", type=listen_address, metavar="HOST:PORT", help="Serve /metrics here until the process is stopped."
+)
 @click.option(
     "--limit",
     type=click.IntRange(min=1),
@@ -546,8 +548,6 @@ def queue_metrics(
     address = None
     if metrics_addr is not None:
         host, _, port = metrics_addr.rpartition(":")
-        if not host or not port.isdecimal() or not 0 < int(port) < 1 << 16:
-            raise click.UsageError(f"--metrics-addr is {metrics_addr!r:.80}: give HOST:PORT, such as 127.0.0.1:6391")
         address = host.strip("[]"), int(port)
     with _client(url, timeout) as db:
         queue_reports.print_metrics(db, [key_from_argument(one, as_hex=False) for one in prefixes], limit, address)

@@ -39,7 +39,7 @@ from nokv.backup.setup_restore import SetupPlan
 from nokv.cli.cluster import continuous_backup
 from nokv.cli.common.doubts import warn_of_ignored
 from nokv.cli.common.entry import CommandError
-from nokv.cli.common.options import NODES, json_option, prefix_option, table_option, timeout_option
+from nokv.cli.common.options import NODES, json_option, listen_address, prefix_option, table_option, timeout_option
 from nokv.cli.common.output import counted, duration, emit_json, key_from_argument, range_text
 from nokv.cli.common.paths import LocalPath, SecretFile
 from nokv.cli.common.questions import ask_to_continue, warn, yes_option
@@ -141,13 +141,6 @@ def _renaming(prefixes: Sequence[str], tables: Sequence[str], to_prefix: str | N
     return Renaming(key_from_argument(prefixes[0], as_hex=False) if prefixes else b"", new)
 
 
-def _address(text: str) -> str:
-    host, _, port = text.rpartition(":")
-    if not host or not port.isdecimal() or not 0 < int(port) < 1 << 16:
-        raise ValueError(f"{text!r:.80} is not an address: give HOST:PORT")
-    return text
-
-
 @click.command("backup")
 @click.argument("folder", metavar="DIRECTORY", type=_BackupPath(exists=False))
 @url_option
@@ -167,7 +160,7 @@ def _address(text: str) -> str:
     help="Only verify the checksums of DIRECTORY and of the backups that it builds on.",
 )
 @click.option("--follow", is_flag=True, help="Append all changes as they happen, until Ctrl-C: a continuous backup.")
-@click.option("--metrics-addr", type=_address, metavar="HOST:PORT", help="With --follow: serve /metrics here.")
+@click.option("--metrics-addr", type=listen_address, metavar="HOST:PORT", help="With --follow: serve /metrics here.")
 @click.option("--metrics-hosts", default="", help="Further host names for --metrics-addr, separated by commas.")
 @click.option(
     "--status",

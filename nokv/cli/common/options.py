@@ -90,3 +90,11 @@ def stopped_node_option(*, exists: bool = False, required: bool = False) -> Call
     return click.option(
         "--data-dir", "--workdir", required=required, type=path, help="Data directory of a stopped node."
     )
+
+
+def listen_address(text: str) -> str:
+    """The type of an option HOST:PORT. Raises ValueError."""
+    host, _, port = text.rpartition(":")
+    if not host or not port.isdecimal() or not 0 < int(port) < 1 << 16:
+        raise ValueError(f"{text!r:.80} is not an address: give HOST:PORT")
+    return text

@@ -34,16 +34,20 @@ class Console:
         self._rest = b""
         """The unwritten part of a line."""
         self._lost_lines = 0
+        self._is_stuck = False
+        """Whether a write has waited in vain. No further write waits until the reader has made space."""
 
     def write(self, text: str, *, waits: bool = True) -> None:
         """Write complete lines. Call it with "" to retry what is left from earlier calls."""
-        give_up_s = time.monotonic() + (WRITE_TIMEOUT_S if waits and not self._lost_lines else 0)
+        give_up_s = time.monotonic() + (WRITE_TIMEOUT_S if waits and not self._is_stuck else 0)
         self._flush(give_up_s)
         if self._lost_lines and self._write_line(self._lost(self._lost_lines), give_up_s):
             self._lost_lines = 0
+            self._is_stuck = False
         for line in text.split("\n")[:-1]:
             if not self._write_line(f"{line}\n", give_up_s):
                 self._lost_lines += 1
+                self._is_stuck |= waits
 
     def _write_line(self, line: str, give_up_s: float) -> bool:
         """Write a line. Returns False if no byte of it could be written."""

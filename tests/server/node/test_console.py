@@ -5,10 +5,12 @@ import pty
 import re
 import select
 import socket
+import threading
 from collections.abc import Iterator
 
 import pytest
 
+from nokv.runtime import console as console_module
 from nokv.runtime.console import Console
 
 LOST = re.compile(r"(\d+) lost")
@@ -53,3 +55,22 @@ def test_a_reader_that_stops_blocks_nobody_and_dropped_lines_are_counted(ends: t
     assert (found := LOST.fullmatch(last)) and int(found[1]) == len(lines) - len(seen)
     console.write("and on\n")
     assert read_all(reader) == "and on\n"
+
+
+@pytest.mark.timeout(60)
+def test_a_line_still_waits_for_a_slow_reader_after_debug_lines_were_dropped(ends, monkeypatch):
+    monkeypatch.setattr(console_module, "WRITE_TIMEOUT_S", 600)
+    reader, writer = ends
+    console = Console(lambda lines: f"{lines} lost\n", stream=writer)
+    for _ in range(1000):
+        console.write(f"{'x' * 1000}\n", waits=False)
+
+    writing = threading.Thread(target=console.write, args=["an error\n"], daemon=True)
+    writing.start()
+    writing.join(0.1)
+    assert writing.is_alive()
+    text = ""
+    while not text.endswith("an error\n"):
+        text += read_all(reader)
+    writing.join()
+    assert LOST.fullmatch(text.splitlines()[-2])

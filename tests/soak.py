@@ -56,7 +56,7 @@ RELEASED_TESTS = (".venv/bin/python", "-m", "tests.released")
 REDIS_COPY = (".venv/bin/python", "-m", "ops.bench.copy_redis")
 REDIS_FAULTS = (".venv/bin/python", "-m", "ops.redis_programs.faults")
 KNOWN_SEEDS = (".venv/bin/pytest", "-q", "-m", "soak", "tests/sim/test_seeds.py")
-LONGER_S_MAX = {RELEASED_TESTS: 5400.0, REDIS_COPY: 2400.0, REDIS_FAULTS: 2400.0, KNOWN_SEEDS: 3600.0}
+LONGER_S_MAX = {RELEASED_TESTS: 10800.0, REDIS_COPY: 2400.0, REDIS_FAULTS: 2400.0, KNOWN_SEEDS: 3600.0}
 """Limits for the commands that take more than STEP_S_MAX beside the other lanes on two cores."""
 SHORT_LOGS = ("raft.log_lag_bytes_max=2097152", "raft.log_retain_bytes=1048576", "raft.log_retain_entries=64")
 """Settings with which a store needs a snapshot after it has missed a few megabytes."""

@@ -205,6 +205,9 @@ class RedisSection(Struct, frozen=True, forbid_unknown_fields=True):
     disk. The default finds the records of Celery and RQ workers. "": no keys."""
     fail_fast: bool = False
     """Let the timeouts of clients end their commands in an outage. A client that repeats a write may apply it twice."""
+    hold_pipelines: bool = False
+    """In an outage, let a pipeline of redis-py that follows a long one wait for up to 30 s instead of failing, also
+    beyond its client's timeout. No effect with `redis.fail_fast`."""
 
 
 class RaftSection(Struct, frozen=True, forbid_unknown_fields=True):

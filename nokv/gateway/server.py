@@ -107,6 +107,7 @@ class Server:
         users: the users of the cluster, or None if there are no users.
         finishes_abandoned: requests that have arrived run even if their client gives up.
         fails_fast: clients get no signs of life while the cluster makes no progress.
+        holds_pipelines: the gateway repeats a presumed part of a pipeline (clients/pipeline.py), unless it fails fast.
     """
 
     def __init__(
@@ -121,10 +122,12 @@ class Server:
         users: Users | None = None,
         finishes_abandoned: bool = False,
         fails_fast: bool = False,
+        holds_pipelines: bool = False,
     ) -> None:
         self.stalls: Final = Stalls(partial(time.clock_gettime, time.CLOCK_BOOTTIME))
         self.progress: Final = Progress(commands.services.db) if fails_fast else None
         self.finishes_abandoned: Final = finishes_abandoned
+        self._holds_pipelines: Final = holds_pipelines and not fails_fast
         self._host: Final = host
         self._port: Final = port
         self._commands: Final = commands
@@ -211,7 +214,7 @@ class Server:
             addresses=addresses,
             sessions=self.sessions,
             outlet=outlet,
-            sends_signs=sends_signs,
+            sends_signs=sends_signs if self._holds_pipelines else None,
         )
         self.sessions[session_id] = session
         return session
@@ -377,7 +380,7 @@ class Connection(asyncio.Protocol):
 
     def _sends_signs(self) -> bool:
         """Whether signs of life would reach the client in an outage. A client that cannot finish sending reads none."""
-        return self._server.progress is None and self._is_reading and self._presence.state is State.OPEN
+        return self._is_reading and self._presence.state is State.OPEN
 
     def _cluster_progresses(self) -> bool:
         """With `fails_fast`, each sign of life after the first sign needs an answer of the cluster."""

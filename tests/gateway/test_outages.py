@@ -54,7 +54,7 @@ async def call(db, *lines):
 
 
 async def after_long_pipeline(failures, errors, lines, *, connect=redis.Redis, **options):
-    async with serving(**options) as (port, metrics):
+    async with serving(**{"holds_pipelines": True, **options}) as (port, metrics):
         db = connect(port=port, socket_timeout=TIMEOUT_S)
         try:
             await call(db, f"INCR {LONG}", f"INCR {LONG}")
@@ -102,6 +102,15 @@ async def test_the_next_pipeline_fails_once_it_may_have_committed(failures, erro
 async def test_the_next_pipeline_is_refused_if_its_client_could_time_out(failures, options):
     with pytest.raises(redis.ResponseError, match="do not repeat"):
         await after_long_pipeline(failures, [FAILURE], ["INCR n", "INCR n"], **options)
+
+
+async def test_by_default_the_next_pipeline_fails_at_once(failures):
+    async with serving() as (port, _metrics):
+        with redis.Redis(port=port) as db:
+            await call(db, f"INCR {LONG}", f"INCR {LONG}")
+            failures.append(FAILURE)
+            with pytest.raises(redis.ResponseError, match="do not repeat"):
+                await call(db, "GET a", "GET b")
 
 
 async def test_the_wait_of_the_next_pipeline_is_limited(failures, monkeypatch):

@@ -41,6 +41,7 @@ from nokv.runtime.process import ProcessRefused, log_to_stderr
 )
 @click.option("--finish-abandoned", is_flag=True, help="Commit a running command even if its client has given up.")
 @click.option("--fail-fast", is_flag=True, help="Let the timeouts of clients end their commands in an outage.")
+@click.option("--hold-pipelines", is_flag=True, help="Let a pipeline after a long one wait in an outage, not fail.")
 @click.option(
     "--worker-keys", metavar="REGEX", default=RedisSection().worker_keys, help="Keys that a full quota still accepts."
 )
@@ -59,6 +60,8 @@ def redis(url: str, topology: str, addr: str, insecure_bind: bool, **options: An
         service = GatewayService(addr, settings, insecure_bind=insecure_bind)
         if not metrics_addr:
             warn_of_ignored("without a --metrics-addr", "--metrics-hosts", "--metrics-token-file")
+        if settings.fail_fast:
+            warn_of_ignored("with --fail-fast", "--hold-pipelines")
         log_to_stderr(LogSection(), "redis")
         service.run(url, topology, announce)
     except ProcessRefused as refused:

@@ -8,8 +8,9 @@ replies. But a library sends a long pipeline in parts, and the gateway may answe
 So several commands that follow a long pipeline together count as its next part. A single command or a MULTI block
 counts as a new call of the program, which must be able to repeat it.
 
-Such a presumed part is usually a new pipeline. Its client must not repeat it, so the gateway repeats its failed
-requests instead, if signs of life can keep the client waiting.
+Such a presumed part is usually a new pipeline. Its client must not repeat it. With `--hold-pipelines`, the gateway
+repeats its failed requests instead, if signs of life can keep the client waiting. That is an option, because the wait
+outlasts the client's timeout, and a client whose connection ends during the wait repeats the committed parts.
 """
 
 from collections.abc import Sequence

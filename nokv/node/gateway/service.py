@@ -75,6 +75,7 @@ class GatewayService:
         self._users: Final = Users(lambda: clocks.boot_ms() / 1000, always_required=needs_login)
         self._finishes_abandoned: Final = settings.finish_abandoned
         self._fails_fast: Final = settings.fail_fast
+        self._holds_pipelines: Final = settings.hold_pipelines
         self._identity: Final = self._identity_of(settings)
         try:
             self._worker_keys: Final = re.compile(settings.worker_keys.encode()) if settings.worker_keys else NO_NAME
@@ -128,6 +129,7 @@ class GatewayService:
             users=self._users,
             finishes_abandoned=self._finishes_abandoned,
             fails_fast=self._fails_fast,
+            holds_pipelines=self._holds_pipelines,
         )
 
         async def read_users() -> AccessReply:

@@ -85,16 +85,22 @@ def test_after_a_crash_during_a_move_there_is_exactly_one_replica(victim: str) -
         db.put_many(pairs)
         node = cluster.nodes[0]
         for round_number in range(3):
-            (store, region), worker = sorted(placement(cluster).items())[round_number % 2]
+            (store, region), worker = sorted(both_replicas(cluster).items())[round_number % 2]
             other = 1 - worker
             index = {"source": worker, "target": other, "manifest": 0}[victim]
             child = node.children("manifest" if victim == "manifest" else "worker")[index]
             asked = asyncio.run(ask_and_kill(cluster, region, store, other, child.kill, after_s=0.01 * round_number))
-            wait_until(lambda: len(placement_or_none(cluster)) == 2, "both replicas")
-            assert placement(cluster)[store, region] in (worker, other)
+            assert both_replicas(cluster)[store, region] in (worker, other)
             assert dict(db.scan(b"k", b"l")) == pairs, (victim, asked)
             db.put(b"after %d" % round_number, b"yes")
         assert cluster.complaints() == []
+
+
+def both_replicas(cluster: LocalCluster) -> dict[tuple[int, int], int]:
+    """The next placement with two replicas. A moved replica is missing between the heartbeats of its two workers."""
+    seen = []
+    wait_until(lambda: seen.append(placement_or_none(cluster)) or len(seen[-1]) == 2, "both replicas")
+    return seen[-1]
 
 
 def placement_or_none(cluster: LocalCluster) -> dict[tuple[int, int], int]:

@@ -8,7 +8,7 @@ import pytest
 from ops.cluster_tests.upgrade.rolling import LAST_RELEASE
 from tests import soak
 from tests.released.interface import Interface
-from tests.released.selection import RELEASES, Exclusion, Selection, read_exclusions
+from tests.released.selection import RELEASES, Exclusion, Selection, read_amendments, read_exclusions
 from tests.released.sources import Sources
 
 pytestmark = pytest.mark.slow
@@ -97,6 +97,8 @@ def test_an_exclusion_applies_only_to_its_releases(tmp_path: Path) -> None:
 
 def test_each_exclusion_has_a_reason_and_known_releases() -> None:
     assert all(one.reason and one.tests and {*one.releases} <= RELEASES.keys() for one in read_exclusions())
+    changes = [change for one in read_amendments() for change in one.changes]
+    assert {release for releases, *_ in changes for release in releases.split()} <= RELEASES.keys()
 
 
 def test_soak_runs_all_releases_up_to_the_last_one() -> None:

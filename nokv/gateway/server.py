@@ -214,7 +214,7 @@ class Server:
             addresses=addresses,
             sessions=self.sessions,
             outlet=outlet,
-            sends_signs=sends_signs if self._holds_pipelines else None,
+            can_hold=sends_signs if self._holds_pipelines else None,
         )
         self.sessions[session_id] = session
         return session

@@ -67,8 +67,7 @@ class Session(SessionState):
     """The requests of one connection. See SessionState for the arguments. Without `login`, there are no users.
 
     Args:
-        sends_signs: whether signs of life would reach the client now, even in an outage. None if the gateway does not
-            hold pipelines.
+        can_hold: whether the client would wait now for a pipeline that is held. Without it, no pipeline is held.
     """
 
     def __init__(
@@ -84,7 +83,7 @@ class Session(SessionState):
         addresses: tuple[str, str] = ("", ""),
         sessions: Mapping[int, SessionState] | None = None,
         outlet: Outlet = NO_OUTLET,
-        sends_signs: Callable[[], bool] | None = None,
+        can_hold: Callable[[], bool] | None = None,
     ) -> None:
         login = login or Login(Logins(Users(time.monotonic), metrics), addresses[0])
         share = share or Share(Resources(1))
@@ -93,7 +92,7 @@ class Session(SessionState):
             metrics, timer, presence, login, share, session_id, addresses, sessions, commands.now_ms(), outlet
         )
         self.commands: Final = commands
-        self._sends_signs: Final = sends_signs
+        self._can_hold: Final = can_hold
         self._time_slice = share.time_slice()
 
     # ---- requests ---------------------------------------------------------------------------------------------------
@@ -135,7 +134,7 @@ class Session(SessionState):
 
     def is_plain(self, request: Request) -> bool:
         """Whether a request is a command on keys that needs no login, no prefix, no MULTI and no subscription."""
-        if self._sends_signs and self.pipeline.stage is not Stage.UNAPPLIED and self.takes_notices:
+        if self._can_hold and self.pipeline.stage is not Stage.UNAPPLIED and self.takes_notices:
             return False  # it may need `_wait_to_repeat`
         has_state = self.multi is not None or self.subscriber.topics or self.database.prefix
         return not (has_state or self.login.users.login_required or may_name_database(request)) and _can_join(request)
@@ -157,11 +156,11 @@ class Session(SessionState):
 
     async def _wait_to_repeat(self, reply: Reply) -> bool:
         """Pause and return True if the gateway repeats a failed request for its client (clients/pipeline.py)."""
-        if not (self._sends_signs and self.takes_notices and self._sends_signs() and self.pipeline.waits_after(reply)):
+        if not (self._can_hold and self.takes_notices and self._can_hold() and self.pipeline.waits_after(reply)):
             return False
         self.timer.prolong(RETRY_S)
         await asyncio.sleep(RETRY_S)
-        return self.timer.may_repeat and self._sends_signs()
+        return self.timer.may_repeat and self._can_hold()
 
     def _answered(self, requests: Sequence[Request], replies: Sequence[Reply]) -> Sequence[Reply]:
         """Record the replies of requests that have run together, and return the replies to send."""

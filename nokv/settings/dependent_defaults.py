@@ -60,14 +60,16 @@ def defaults_of_switches(values: Values, given: Collection[str]) -> dict[str, An
 
 
 def switch_doubts(values: Values, origins: Mapping[str, str]) -> list[str]:
-    """A warning for each scheduler that uses the rules of version 0.2 only because the operator has set its switch to
-    true, which is the default anyway."""
-    return [
+    """A warning for each switch that the operator has set to true, and that does not do what its name suggests."""
+    found = [
         f"{switch} is set to true, which selects the rules of version 0.2: remove it for the current rules, or also "
         f"set {choice}"
         for switch, choice in _SWITCHES
         if origins.get(choice) == DEPENDENT_ORIGIN and values[switch]
     ]
+    if values.get("redis.hold_pipelines") and values["redis.fail_fast"]:  # `doctor` also reads older nodes
+        found.append("redis.hold_pipelines has no effect with redis.fail_fast")
+    return found
 
 
 def following(values: Values) -> set[str]:

@@ -68,3 +68,10 @@ def test_every_source_takes_units_and_warns_about_the_values_in_force(tmp_path: 
         "gc.interval_ms is 30ms, below the useful range of 1s to 1d",
         "node.data_dir '~/data' is in a local directory named '~'",
     ]
+
+
+@pytest.mark.parametrize(("fail_fast", "count"), [("true", 1), ("false", 0)])
+def test_holding_pipelines_is_doubted_only_beside_fail_fast(fail_fast: str, count: int, tmp_path: Path) -> None:
+    sets = ["redis.hold_pipelines=true", f"redis.fail_fast={fail_fast}"]
+    found = load(config_path=None, environ={}, flags={}, sets=sets, cwd=tmp_path)
+    assert found.warnings == ("redis.hold_pipelines has no effect with redis.fail_fast",) * count

@@ -4,7 +4,6 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from typing import TypeVar
 
 import nokv
@@ -23,24 +22,26 @@ FREQUENT_CHECKPOINTS = {"storage.checkpoint_ms": 100}
 T = TypeVar("T")
 
 
+def wait_for(find: Callable[[], T | None], what: str, timeout_s: float = TIMEOUT_S, *, every_s: float = POLL_S) -> T:
+    """The first result of `find` that is true. If a node does not answer, there is no result yet."""
+    silent: Exception | None = None
+    began = time.monotonic()
+    while True:
+        try:
+            if found := find():
+                return found
+        except (AdminError, ClusterError) as error:
+            silent = error
+        assert time.monotonic() - began < timeout_s, f"waited {timeout_s:g} s for {what}; last silence: {silent}"
+        time.sleep(every_s)
+
+
 def wait_until(
     holds: Callable[[], object], what: str, timeout_s: float = TIMEOUT_S, *, every_s: float = POLL_S
 ) -> float:
-    """Wait until a condition holds. Returns the seconds it took. If a node does not answer, it does not hold yet."""
-    silent: Exception | None = None
-
-    def held() -> bool:
-        nonlocal silent
-        try:
-            return bool(holds())
-        except (AdminError, ClusterError) as error:
-            silent = error
-            return False
-
+    """Like `wait_for`, but returns the seconds until a condition held."""
     began = time.monotonic()
-    while not held():
-        assert time.monotonic() - began < timeout_s, f"waited {timeout_s:g} s for {what}; last silence: {silent}"
-        time.sleep(every_s)
+    wait_for(holds, what, timeout_s, every_s=every_s)
     return time.monotonic() - began
 
 
@@ -72,15 +73,12 @@ def retry(act: Callable[[], object], timeout_s: float = TIMEOUT_S) -> float:
 
 def region_at(cluster: LocalCluster, key: bytes) -> Region:
     """The region of a key, as soon as the directory contains all regions."""
-    found: list[Region] = []
 
-    def is_found() -> bool:
-        with suppress(ClusterError):  # the node is still starting
-            found[:] = [route.region for route in cluster.routes() if route.region.covers(key)]
-        return len(found) == 1
+    def only_owner() -> Region | None:
+        owners = [route.region for route in cluster.routes() if route.region.covers(key)]
+        return owners[0] if len(owners) == 1 else None
 
-    wait_until(is_found, "the directory to know who owns a key")
-    return found[0]
+    return wait_for(only_owner, "the directory to know who owns a key")
 
 
 def start_and_wait(*arguments: str, environ: Mapping[str, str] | None = None) -> "subprocess.CompletedProcess[str]":

@@ -97,6 +97,9 @@ def test_an_exclusion_applies_only_to_its_releases(tmp_path: Path) -> None:
 
 def test_each_exclusion_has_a_reason_and_known_releases() -> None:
     assert all(one.reason and one.tests and {*one.releases} <= RELEASES.keys() for one in read_exclusions())
+
+
+def test_each_amendment_names_known_releases() -> None:
     changes = [change for one in read_amendments() for change in one.changes]
     assert {release for releases, *_ in changes for release in releases.split()} <= RELEASES.keys()
 

@@ -9,13 +9,13 @@ import pytest
 import nokv
 from nokv.cli.common.entry import run
 from nokv.cli.node import node as nokv_node
-from nokv.node.admin import Address, AdminError
+from nokv.node.admin import Address
 from nokv.proto.ids import StoreId
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.lost_writes.audit import compare_replicas, read_back
 from nokv.testing.lost_writes.ledger import Ledger
 from nokv.testing.lost_writes.writers import Writers
-from tests.processes.waiting import wait_until
+from tests.processes.waiting import wait_for, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.soak, pytest.mark.timeout(300), pytest.mark.xdist_group("moving")]
 
@@ -98,20 +98,15 @@ def test_after_a_crash_during_a_move_there_is_exactly_one_replica(victim: str) -
 
 def both_replicas(cluster: LocalCluster) -> dict[tuple[int, int], int]:
     """The next placement with two replicas. A moved replica is missing between the heartbeats of its two workers."""
-    seen = []
-    wait_until(lambda: seen.append(placement_or_none(cluster)) or len(seen[-1]) == 2, "both replicas")
-    return seen[-1]
 
+    def complete() -> dict[tuple[int, int], int] | None:
+        node = cluster.status(cluster.nodes[0]).node
+        if any(worker.state != "up" for worker in node.workers) or node.regions_without_leader:
+            return None
+        found = placement(cluster)
+        return found if len(found) == 2 else None
 
-def placement_or_none(cluster: LocalCluster) -> dict[tuple[int, int], int]:
-    """Like `placement`, but None while the node does not answer or a worker is not ready."""
-    try:
-        status = cluster.status(cluster.nodes[0])
-    except AdminError:
-        return {}
-    if any(worker.state != "up" for worker in status.node.workers) or status.node.regions_without_leader:
-        return {}
-    return placement(cluster)
+    return wait_for(complete, "both replicas")
 
 
 async def ask_and_kill(

@@ -43,8 +43,8 @@ PARTS: Final = {
     "watches": "ops.cluster_tests watch-cost --parts puts --rounds 3 --seconds 3",
 }
 """The arguments of `python -m` for each part, in the order of the run."""
-UNRECORDED: Final[dict[str, set[str]]] = {"0.7": {"compiled-postgres", "compiled-etcd", "schedulers"}}
-"""The parts that were added after the run of a release. Their blocks keep their text until the next release's run."""
+UNRECORDED: Final[dict[str, set[str]]] = {}
+"""By release, the parts that were added after its run. Their blocks keep their text until the next release's run."""
 WITH_ROOT: Final = {"workers", "schedulers", "replicated", "busy-regions"}
 """The parts that limit workers by control groups."""
 WITH_POSTGRES: Final = {"application-1", "application-3", "compiled-postgres"}

@@ -111,7 +111,7 @@ if TYPE_CHECKING:
     from nokv.tables.results import TablePlan as TablePlan
     from nokv.tables.results import Unchanged as Unchanged
 
-__version__ = "0.8.0"
+__version__ = "0.9.0.dev0"
 
 _HOMES: Final = {
     "nokv.client._async.client": ("AsyncClient",),

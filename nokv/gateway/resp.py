@@ -121,12 +121,12 @@ class Requests:
         self._excess = ""
         return request
 
-    def next_short(self, count_max: int) -> list[list[bytes]]:
+    def next_short(self, count_max: int, bytes_max: int = SHORT_BYTES_MAX) -> list[list[bytes]]:
         """The next requests, as far as they are short arrays without a line break in an argument. It returns the same
         as `next`, several times faster (ops/bench/compare_redis.py)."""
         if self._left:
             return []
-        lines = bytes(self._buffer[self._at : self._at + SHORT_BYTES_MAX]).split(b"\r\n")
+        lines = bytes(self._buffer[self._at : self._at + min(bytes_max, SHORT_BYTES_MAX)]).split(b"\r\n")
         requests: list[list[bytes]] = []
         at = 0
         while (count := _COUNTS.get(lines[at])) and (end := at + 2 * count + 1) < len(lines):

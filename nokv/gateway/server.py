@@ -27,6 +27,7 @@ from typing import Final, NoReturn, cast
 
 from nokv import LimitError
 from nokv.gateway import tcp
+from nokv.gateway.clients.arrivals import Arrivals
 from nokv.gateway.clients.pipeline import WRITES, Stage, effects_of
 from nokv.gateway.clients.presence import CLOSED_S, CONNECTED, DISCONNECTED, Presence, State
 from nokv.gateway.clients.signs import HELD_REPLIES_MAX, SIGN_S, Signs
@@ -229,6 +230,7 @@ class Connection(asyncio.Protocol):
         self._share: Final = share
         self._idle_s: Final = idle_s
         self._requests: Final = Requests()
+        self._arrivals: Final = Arrivals()
         self._loop: Final = asyncio.get_running_loop()
         self._timer: Final = RequestTimer(self._loop.time)
         self._stalls: Final = server.stalls
@@ -289,12 +291,12 @@ class Connection(asyncio.Protocol):
         if self._session.is_closing:
             self._wake()
             return
+        self._arrivals.add(len(data), self._requests.pending_bytes, self._timer.received())
         self._requests.feed(data)
         self._has_received = True
         now_s = self._stalls.now()
         self._session.pipeline.received(len(data), now_s - self._received_s)
         self._received_s = now_s
-        self._timer.resumed()
         self._wake()
         if (held_bytes := self._requests.held_bytes) < COUNTED_BYTES_MIN:
             return
@@ -453,11 +455,13 @@ class Connection(asyncio.Protocol):
         requests = self._requests
         has_more = False
         while not session.is_closing:
+            oldest_bytes = self._arrivals.oldest_bytes(requests.pending_bytes)
             # Short requests need no memory accounting, because they fit into OWN_BYTES (fairness/share.py).
-            batch = [] if session.login.is_missing else requests.next_short(PIPELINE_MAX)
+            batch = [] if session.login.is_missing else requests.next_short(PIPELINE_MAX, oldest_bytes)
             if len(batch) == 1 and not requests.pending_bytes and self._is_reading and session.is_plain(batch[0]):
                 self._has_received = has_more = False  # the usual case, without the layers for pipelines
                 session.pipeline.effects |= effects_of(batch[0])
+                self._timer.begin(self._arrivals.last_s)
                 if self._needs_grace():
                     await asyncio.sleep(GRACE_S)
                 await self._send(await session.answer_plain(batch[0]))
@@ -472,9 +476,22 @@ class Connection(asyncio.Protocol):
             if not (has_more or self._has_received or session.is_closing):
                 if self._presence.state not in CONNECTED:
                     return
+                if session.pipeline.may_be_incomplete and await self._wait_for_next_part():
+                    continue
                 if requests.is_empty and session.multi is None:
                     session.pipeline.drained(is_watching=bool(session.watched))
                 await self._next_change(patience_s)
+
+    async def _wait_for_next_part(self) -> bool:
+        """Wait briefly and return True if a failed pipeline stays open, because its upload and the outage continue.
+
+        As a new pipeline, its next part could commit when the cluster returns, and the client would then repeat it.
+        """
+        if not self._stalls.is_stalled or self._timer.quiet_s() > self._timer.limit_s:
+            return False
+        with suppress(TimeoutError):
+            await self._next_change(TICK_S)
+        return True
 
     def _next_change(self, patience_s: float | None) -> Awaitable[None]:
         """Wait for the next `_wake`. Raises TimeoutError."""
@@ -489,13 +506,13 @@ class Connection(asyncio.Protocol):
 
     async def _answer_batch(self, batch: list[list[bytes]]) -> bool:
         """Answer these requests and the next complete ones. Returns whether unparsed bytes remain after the batch."""
-        fault = await self._take(batch)
+        arrivals, fault = await self._take(batch)
         self._has_received = False
         has_more = bool(batch and self._requests.pending_bytes)
         self._session.pipeline.parsed(batch)
         if self._needs_grace():
             await asyncio.sleep(GRACE_S)
-        async for replies in self._session.answer(batch):
+        async for replies in self._session.answer(batch, arrivals):
             self._signs.held.extend(replies)
             await self._send_held(HELD_REPLIES_MAX if replies[-1] is QUEUED else 0)
             self._share.release_command()
@@ -556,7 +573,7 @@ class Connection(asyncio.Protocol):
         for part in encode_parts(replies, self._session.protocol):
             if chunk_bytes >= CHUNK_BYTES:
                 await self._write(chunk)
-                self._timer.resumed()
+                self._timer.worked_locally()
                 chunk = []
                 chunk_bytes = 0
             if time_slice.is_over:
@@ -576,12 +593,15 @@ class Connection(asyncio.Protocol):
             await self._next_change(WRITE_S)
             self._timer.resumed()
 
-    async def _take(self, batch: list[list[bytes]]) -> str:
-        """Add the next complete requests to a batch. Returns the error in the data that follows them.
+    async def _take(self, batch: list[list[bytes]]) -> tuple[list[float], str]:
+        """Add the next complete requests to a batch whose requests have arrived together.
+
+        Returns the arrival time of each request, and the error in the data that follows them.
 
         Raises:
             LimitError: the user may not hold that much memory.
         """
+        ends = [self._arrivals.end - self._requests.pending_bytes] * len(batch)
         batch_bytes = 0
         fault = ""
         began_s = self._loop.time()
@@ -602,6 +622,7 @@ class Connection(asyncio.Protocol):
                     fault = "this is no HTTP server"
                     break
                 batch.append(request)
+                ends.append(self._arrivals.end - self._requests.pending_bytes)
                 batch_bytes += sum(map(len, request)) + OBJECT_BYTES * len(request)
         except ProtocolError as error:
             fault = str(error)
@@ -610,7 +631,7 @@ class Connection(asyncio.Protocol):
         if not self._is_reading and self._may_read_ahead():
             self._is_reading = True
             self._transport.resume_reading()
-        return fault
+        return self._arrivals.take(ends), fault
 
     async def _deliver_and_close(self) -> None:
         """Close the connection when the client has received everything and is silent. A closed socket answers further

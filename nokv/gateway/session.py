@@ -9,6 +9,7 @@ arrives.
 
 import asyncio
 import time
+from bisect import bisect_right
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -60,6 +61,7 @@ _JOINED: Final = {
     if command.scope is Scope.KEYS and "blocking" not in COMMAND_INFO[name].flags and not name.startswith(b"EVAL")
 }
 """Commands whose consecutive requests in a pipeline are executed together."""
+_ON_CLUSTER: Final = frozenset(name for name, command in COMMANDS.items() if command.scope is not Scope.LOCAL)
 _WAITING: Final = BLOCKING | SUBSCRIBING
 
 
@@ -97,8 +99,13 @@ class Session(SessionState):
 
     # ---- requests ---------------------------------------------------------------------------------------------------
 
-    async def answer(self, requests: Sequence[Request]) -> AsyncIterator[Sequence[Reply]]:
+    async def answer(
+        self, requests: Sequence[Request], arrivals: Sequence[float] = ()
+    ) -> AsyncIterator[Sequence[Reply]]:
         """Execute pipelined requests. Yields the replies in order, as soon as they are available.
+
+        Args:
+            arrivals: when each request has arrived. Only requests with the same deadline are executed together.
 
         Raises:
             ConnectionError: the client has disconnected, and the remaining requests are not executed.
@@ -111,6 +118,8 @@ class Session(SessionState):
             if at and self._time_slice.is_over:  # never pause before the first request, which has used no time yet
                 await self._time_slice.pause()
             self.presence.check_start()
+            if arrivals:
+                self.timer.begin(arrivals[at])
             end = at + 1
             name = requests[at][0].upper()
             if (name in _WAITING and self.multi is None) or (self.subscriber.topics and self._is_restricted(name)):
@@ -122,14 +131,15 @@ class Session(SessionState):
                 yield block  # yielded together, so that the replies are sent in one write
             else:
                 if at >= alone_until and end < len(requests):
-                    end = _end_of_group(requests, at)
+                    end_max = bisect_right(arrivals, self.timer.started_s) if arrivals else len(requests)
+                    end = _end_of_group(requests, at, end_max)
                 replies = await self._execute_group(name, requests[at:end])
                 if replies is None:
                     alone_until = end
                     continue
                 if await self._wait_to_repeat(replies[0]):
                     continue
-                yield self._answered(requests[at:end], replies)
+                yield self._answered(requests[at:end], replies, is_local=name not in _ON_CLUSTER)
             at = end
 
     def is_plain(self, request: Request) -> bool:
@@ -162,9 +172,13 @@ class Session(SessionState):
         await asyncio.sleep(RETRY_S)
         return self.timer.may_repeat and self._can_hold()
 
-    def _answered(self, requests: Sequence[Request], replies: Sequence[Reply]) -> Sequence[Reply]:
+    def _answered(
+        self, requests: Sequence[Request], replies: Sequence[Reply], *, is_local: bool = False
+    ) -> Sequence[Reply]:
         """Record the replies of requests that have run together, and return the replies to send."""
-        self.timer.answered(replies)
+        if isinstance(replies[0], ClusterError):
+            self.pipeline.has_failed_while_sent |= self.timer.has_later_arrivals
+        self.timer.answered(replies, is_local=is_local)
         self.presence.answered()
         return self.pipeline.answered(requests, replies) if self.library.repeats_pipelines else replies
 
@@ -473,11 +487,11 @@ class Session(SessionState):
         return OK
 
 
-def _end_of_group(requests: Sequence[Request], at: int) -> int:
+def _end_of_group(requests: Sequence[Request], at: int, end_max: int) -> int:
     """The position after the last request that can be executed together with the request at `at`."""
     end = at + 1
     if _can_join(requests[at]):
-        while end < len(requests) and _can_join(requests[end]):
+        while end < end_max and _can_join(requests[end]):
             end += 1
     return end
 

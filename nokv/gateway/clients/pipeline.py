@@ -69,6 +69,8 @@ class Pipeline:
         """The combined results of `effects_of` for all received requests of the pipeline."""
         self.unparsed: Requests | None = None
         """The received bytes that the connection has not yet parsed."""
+        self.has_failed_while_sent = False
+        """Whether the client has continued to send during the wait of a request that has then failed."""
         self._received_bytes = 0
         self._commands = 0
         """The answered commands. A MULTI block counts as one."""
@@ -86,6 +88,11 @@ class Pipeline:
     def is_invited(self) -> bool:
         """Whether this pipeline or the previous one was invited to repeat, and a repetition still does no harm."""
         return self.stage is Stage.INVITED or (self.stage is Stage.UNAPPLIED and self._previous is Stage.INVITED)
+
+    @property
+    def may_be_incomplete(self) -> bool:
+        """Whether a long pipeline was invited to repeat during its upload, so that further parts may follow."""
+        return self.has_failed_while_sent and self.stage is Stage.INVITED and self._received_bytes >= PART_BYTES_MIN
 
     def received(self, size_bytes: int, quiet_s: float) -> None:
         """Record that `size_bytes` have arrived after a silence of `quiet_s` seconds."""
@@ -141,6 +148,7 @@ class Pipeline:
         else:
             self.stage = Stage.UNAPPLIED
         self.effects = READS if is_watching else 0
+        self.has_failed_while_sent = False
         self._received_bytes = 0
         self._commands = 0
 

@@ -43,6 +43,11 @@ class Stalls:
         self._answered_s = self._end_gap(self._answered_s, CUT_OFF_S)
         self._set_due()
 
+    @property
+    def is_stalled(self) -> bool:
+        """Whether a stall has begun and not ended."""
+        return self.now() > self._due_s
+
     def may_have_delayed(self, since_s: float, received_s: float) -> bool:
         """Whether a stall may have held up a request that was sent after `since_s`, and received at `received_s`."""
         # Check the clock first, because a process that resumes continues its work before a tick records the stall.

@@ -23,6 +23,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import count
+from math import inf
 from typing import Final, NoReturn, cast
 
 from nokv import LimitError
@@ -97,6 +98,8 @@ CLOSE_S: Final = 15.0
 
 The whole time is needed only in an outage, or for a client that does not read.
 """
+FLUSH_S: Final = 0.001
+"""A pause in which the event loop passes written bytes to an empty socket."""
 
 
 class Server:
@@ -255,10 +258,14 @@ class Connection(asyncio.Protocol):
         The client connected at `_opened_s`, and last sent bytes at `_received_s`. The last wait of GRACE_S after a
         stall began at `_confirmed_s`.
         """
+        self._discarded_s = -inf
+        """When the closing connection has last received bytes, on the clock of the event loop."""
         self._is_reading = True
         self._can_write = True
         self._is_replying = False
         """Whether a reply is partly sent."""
+        self._has_sent_all = False
+        """Whether a stop has sent the last reply, after which the transport accepts no write."""
         self._messages: Final = bytearray()
         """Published messages that wait until a partly sent reply is complete, or until the client reads again."""
         self._unsent_bytes = 0
@@ -289,6 +296,7 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Keep received bytes for the task."""
         if self._session.is_closing:
+            self._discarded_s = self._loop.time()
             self._wake()
             return
         self._arrivals.add(len(data), self._requests.pending_bytes, self._timer.received())
@@ -341,7 +349,7 @@ class Connection(asyncio.Protocol):
 
     def _push(self, message: Push) -> None:
         """Send a published message between two replies."""
-        if self._transport.is_closing():
+        if not self._accepts_writes():
             return
         self._messages.extend(encode(message, self._session.protocol))
         if self._can_write:
@@ -354,13 +362,16 @@ class Connection(asyncio.Protocol):
         self.abort()
 
     def _send_messages(self) -> None:
-        if not self._is_replying and not self._transport.is_closing():
+        if not self._is_replying and self._accepts_writes():
             messages = bytes(self._messages)
             self._messages.clear()
             self._transmit(messages)
             self._unsent_bytes = 0 if self._can_write else self._transport.get_write_buffer_size()
             if self._can_write:
                 self._share.hold(Buffer.MESSAGES, 0)
+
+    def _accepts_writes(self) -> bool:
+        return not (self._has_sent_all or self._transport.is_closing())
 
     def _transmit(self, data: bytes) -> None:
         self._transport.write(self._signs.before_reply() + data)
@@ -370,7 +381,7 @@ class Connection(asyncio.Protocol):
         """Send a sign of life, unless the task waits for the client or a command blocks."""
         session = self._session
         self._sign_timer = None
-        if not self._changed.done() or session.unblock is not None or self._transport.is_closing():
+        if not self._changed.done() or session.unblock is not None or not self._accepts_writes():
             return
         is_needed = session.pipeline.needs_signs or self._timer.prolonged_s
         if is_needed and self._signs.quiet_ticks and not self._is_replying and self._cluster_progresses():
@@ -635,16 +646,50 @@ class Connection(asyncio.Protocol):
 
     async def _deliver_and_close(self) -> None:
         """Close the connection when the client has received everything and is silent. A closed socket answers further
-        requests with a reset, which destroys the replies that are on their way."""
+        requests with a reset, which destroys the replies that are on their way.
+
+        A client that shares its connection is never silent. So the sending side ends first, which makes it reconnect.
+        """
+        transport = self._transport
+        if transport.is_closing():
+            return
         self._send_messages()
-        while self._presence.state in CONNECTED and not self._transport.is_closing():
-            was_delivered = self._is_delivered()
-            try:
-                await self._next_change(CLOSED_S)
-            except TimeoutError:
-                if was_delivered and not self._transport.is_closing() and self._is_delivered():
-                    self._transport.close()
-                    self._transport.abort()  # TLS would wait for an answer, which an idle client does not send
+        self._has_sent_all = True
+        was_delivered = self._is_delivered()
+        if not transport.is_closing() and transport.can_write_eof():
+            with suppress(OSError):  # the client has reset the connection
+                transport.write_eof()
+
+        while await self._stays_connected(CLOSED_S) and not transport.is_closing():
+            is_delivered = self._is_delivered()
+            if was_delivered and is_delivered:
+                if self._loop.time() - self._discarded_s >= CLOSED_S:
+                    transport.close()
+                    transport.abort()  # TLS would wait for an answer, which an idle client does not send
+                elif not transport.can_write_eof():
+                    await self._end_tls()
+            was_delivered = is_delivered
+
+    async def _end_tls(self) -> None:
+        """End the sending side of a TLS connection whose replies are delivered, and close it once the client is silent.
+
+        The closed transport sends `close_notify`, and discards further requests without reporting them. Some libraries
+        reconnect only when the TCP stream ends too.
+        """
+        self._transport.close()
+        if await self._stays_connected(FLUSH_S):
+            tcp.end_sending(self._transport)
+        while await self._stays_connected(CLOSED_S):
+            if tcp.data_silence_s(self._transport) >= CLOSED_S:
+                self.abort()
+
+    async def _stays_connected(self, wait_s: float) -> bool:
+        """Wait for `wait_s`, or until the client closes the connection. Returns whether it is still connected."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(wait_s):
+                while self._presence.state in CONNECTED:
+                    await self._next_change(None)
+        return self._presence.state in CONNECTED
 
     def _is_delivered(self) -> bool:
         """Whether the client's machine has acknowledged all bytes.
@@ -666,7 +711,7 @@ class Connection(asyncio.Protocol):
             await commands.services.channels.catch_up(subscriber, REQUEST_S)
         commands.services.channels.remove(subscriber)
         if is_stopping:
-            # Limit the wait, because `_deliver_and_close` waits for silence, and a busy client is never silent.
+            # Limit the wait, because a client may ignore the end of the replies and continue to send.
             limit = self._loop.call_later(CLOSE_S, self.abort)
             await self._deliver_and_close()
             limit.cancel()

@@ -7,7 +7,6 @@ from unittest.mock import Mock
 import pytest
 
 import nokv
-from nokv.gateway import tcp
 from nokv.gateway.batching.transactions import Transactions
 from nokv.gateway.clients.arrivals import TOGETHER_S
 from nokv.gateway.clients.stalls import Stalls
@@ -46,7 +45,6 @@ def exchange(monkeypatch):
 
         monkeypatch.setattr(Transactions, "execute", execute)
         monkeypatch.setattr(Stalls, "is_stalled", property(lambda _self: now() < returns_s))
-        monkeypatch.setattr(tcp, "age_s", lambda _transport: 0)
         gateway = MemoryGateway()
         connection = Connection(Server("", 0, gateway.commands, gateway.metrics), Share(gateway.resources), None)
         transport = Mock(get_extra_info=lambda _name: None, is_closing=lambda: False)

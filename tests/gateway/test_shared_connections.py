@@ -100,3 +100,23 @@ def test_a_pipeline_that_fails_during_its_upload_commits_no_later_part(exchange)
 def test_a_client_that_only_writes_continues_after_an_outage(exchange):
     replies = exchange([commands("INCR n") * 20] * 100, pause_s=0.1, outage_s=6)
     assert {reply for _wait_s, reply in replies[20 * 65 :]} == {b":1"}
+
+
+def test_a_request_does_not_wait_beyond_its_deadline_behind_another_connection(monkeypatch):
+    monkeypatch.setattr(Transactions, "execute", lambda *_: asyncio.Future())
+
+    async def wait_s():
+        now = asyncio.get_running_loop().time
+        gateway = MemoryGateway()
+        gateway.session.timer.limit_s = 0.5
+        async with gateway.db:
+            other = asyncio.create_task(gateway("GET a", session=gateway.connect()))
+            await asyncio.sleep(0.1)
+            began_s = now()
+            [reply] = await asyncio.wait_for(gateway("GET a"), 60)
+            other.cancel()
+            assert reply.startswith("TRYAGAIN")
+            return now() - began_s
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        assert runner.run(wait_s()) == pytest.approx(0.5)

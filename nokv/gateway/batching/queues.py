@@ -39,6 +39,7 @@ The batch may hang on a key that the waiting jobs do not need, and its deadline 
 REQUEST_ITERATIONS: Final = 5
 """Number of iterations of the event loop between a job's result and the next job of a fast client.
 `_await_next_requests` stops waiting after this many iterations without a new job."""
+WAITED_TOO_LONG: Final = "too many commands wait for this key: this one was not executed"
 
 
 class _Batch:
@@ -62,6 +63,18 @@ class _Batch:
         self.is_open = (
             self.commands < BATCH_COMMANDS_MAX and len(self.jobs) < BATCH_JOBS_MAX and len(self.keys) < BATCH_KEYS_MAX
         )
+
+    def add_waiting(self, job: Job) -> None:
+        self.waiting.append(job)
+        left_s = job.session.timer.left_s()
+        if left_s < PATIENCE_S:
+            asyncio.get_running_loop().call_later(left_s, self._expire, job)
+
+    def _expire(self, job: Job) -> None:
+        """End a job that still waits at its deadline, unless a large batch extends this deadline."""
+        if job in self.waiting and not any(one.is_large for one in self.jobs):
+            self.waiting.remove(job)
+            job.fail(nokv.BusyError(WAITED_TOO_LONG))
 
     @property
     def is_small(self) -> bool:
@@ -118,7 +131,7 @@ class Queues:
                 batch.add(job)
             else:
                 batch = next((one for one in found if not one.is_open), batch) if batch.is_open else batch
-                batch.waiting.append(job)
+                batch.add_waiting(job)
             for queue in job.queues:
                 if queue not in owners and not batch.is_large:
                     owners[queue] = batch
@@ -141,7 +154,7 @@ class Queues:
         for batch in self._form(waiting):
             for job in batch.jobs:
                 if job.session.timer.left_s() < EXECUTION_S:
-                    job.fail(nokv.BusyError("too many commands wait for this key: this one was not executed"))
+                    job.fail(nokv.BusyError(WAITED_TOO_LONG))
             self._start([batch])
 
     def _start(self, batches: list[_Batch]) -> None:

@@ -152,8 +152,8 @@ something."""
 
 ORDER: dict[str, str] = {
     "client": """
-        base errors outcome limits access_arguments key_range results lookup timestamps expiry_clock deadline priority
-        hooks config connections background calls routing batching transactions watching spaces _async _sync
+        base errors outcome compound limits access_arguments key_range results lookup timestamps expiry_clock deadline
+        priority hooks config connections background calls routing batching transactions watching spaces _async _sync
         transactional tail
     """,
     "recipes": """
@@ -212,6 +212,7 @@ PURE_NAMES = frozenset({("random", "Random"), ("zmq.utils", "z85")})
 """Names of those modules that have no side effects: a generator that was handed in, and a text encoding."""
 
 PURE = [
+    "client.compound",
     "client.outcome",
     "client.transactions.protocols",
     "events.journal",

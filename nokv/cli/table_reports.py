@@ -30,6 +30,7 @@ from nokv.proto.key_text import escaped
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.runtime.exit_codes import EXIT_DEGRADED
 from nokv.tables import values
+from nokv.tables._sync.batches import Steps
 from nokv.tables._sync.catalog import TABLES_END, definitions, drop
 from nokv.tables._sync.check import check
 from nokv.tables._sync.walks import Walk
@@ -140,7 +141,8 @@ def print_drop(db: nokv.Client, name: str, index: str | None, *, yes: bool, as_j
     if index is not None and index not in definition.indexes:
         raise CommandError(f"{dropped} does not exist: nokv table show {name} shows the indexes", EXIT_DEGRADED)
     ask_to_continue(f"Drop the {dropped}{' with all its records' if index is None else ''}?", yes=yes)
-    drop(db, layout, index)
+    with Steps(db, is_resumable=True) as steps:
+        drop(steps, layout, index)
     if as_json:
         emit_json("nokv.table.drop.v1", {"table": name, "index": index})
     else:

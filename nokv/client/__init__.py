@@ -17,6 +17,7 @@ From the lowest to the highest. Each imports only those before it::
     base/                resets after a fork, locks that are safe in signal handlers, backoff
     errors.py            the errors that programs see
     outcome.py           whether a write may have been applied
+    compound.py          the same for a call with several commits
     limits.py            the limits of the cluster, and the checks of arguments
     access_arguments.py  the checks of users and rights
     key_range.py         ranges of keys
@@ -56,7 +57,7 @@ Where to begin
 
     How does a write reach its regions?           _async/transactions/commits.py
     Which protocol does a write take?             transactions/protocols.py
-    May a failed write have been applied?         outcome.py
+    May a failed write have been applied?         outcome.py, compound.py
     When is a request sent again?                 routing/retry.py
     Who wins when two transactions want a key?    transactions/precedence.py
 
@@ -190,6 +191,7 @@ INTERFACE = (
     "_async.twins.space",
     "_async.twins.watch",
     # Their arguments, results and errors
+    "compound",
     "errors",
     "expiry_clock",
     "key_range",

@@ -10,7 +10,7 @@ write may have been applied, because the caller cannot find that out alone.
 import builtins
 from collections.abc import Callable, Coroutine, Mapping
 from enum import IntEnum
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Protocol, Self, TypeVar, assert_never
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NamedTuple, Protocol, Self, TypeVar, assert_never
 
 from nokv.client.base.forks import is_forked
 from nokv.proto import errors as wire
@@ -34,6 +34,28 @@ their own keys register their prefixes here."""
 E = TypeVar("E", bound="NokvError")
 
 
+class Part(NamedTuple):
+    """What one commit means for a call with several commits (compound.py)."""
+
+    has_effect: bool = True
+    """False if the commit writes nothing but the call's own bookkeeping."""
+    is_last: bool = False
+    """Whether the commit completes the call."""
+
+
+UnknownParts = dict[tuple[bytes, int], Part]
+"""Commits without an answer, by their primaries and start timestamps."""
+
+
+class Parts(NamedTuple):
+    """What `client.resolve` needs to know about a failed call with several commits."""
+
+    is_partly_applied: bool
+    """Whether a part has had an effect, or may have had an effect that nobody can look up."""
+    unknown: UnknownParts
+    remedy: str
+
+
 class NokvError(Exception):
     """The base class of all errors of this package.
 
@@ -55,6 +77,8 @@ class NokvError(Exception):
     default_retryable: ClassVar[bool] = False
     start_ts: int = 0
     primary: bytes = b""
+    _parts: Parts | None = None
+    """Set if the error ends a call with several commits."""
 
     def __init__(self, message: str, *, code: str = "", outcome: Outcome = "not_applied", region: int = 0) -> None:
         super().__init__(message)
@@ -286,6 +310,8 @@ class _Client(Protocol[_Result_co]):
     @property
     def locks(self) -> _Locks[_Result_co]: ...
 
+    def resolve(self, error: NokvError, *, timeout: float | None = None) -> _Result_co: ...
+
 
 class CommitUnknownError(NokvError):
     """The transaction may be committed: a deciding request was sent, but not answered before the deadline.
@@ -312,12 +338,14 @@ class CommitUnknownError(NokvError):
             db: the client to use. By default the one that raised the error, while it is open.
 
         Raises:
-            UsageError: there is no client.
+            UsageError: there is no client, or a call with several commits is only partly applied.
             NokvError: not known within `timeout` seconds (None: the client's timeout).
         """
         client = db if db is not None else self._client
         if client is None:
             raise UsageError("the error has no client, e.g. because it was pickled: pass one to resolve()")
+        if self._parts is not None:
+            return client.resolve(self, timeout=timeout)
         return client.locks.outcome(self.primary, self.start_ts, timeout=timeout)
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -332,7 +332,7 @@ def test_a_batch_whose_commit_has_no_answer_is_applied_once(
     db: MemoryClient, users: Users, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(batches, "STEP_TIMEOUT_S", 0.5)
-    faults, run_step, unknown = ExitStack(), batches.run_step, []
+    faults, run_step, unknown = ExitStack(), batches.Steps.run_part, []
 
     def step(*arguments: Any) -> Any:
         with faults:
@@ -347,7 +347,7 @@ def test_a_batch_whose_commit_has_no_answer_is_applied_once(
             faults.enter_context(db.store.losing_answers())
         return older(user)
 
-    monkeypatch.setattr(batches, "run_step", step)
+    monkeypatch.setattr(batches.Steps, "run_part", step)
     assert users.find("place").update(older_without_answer) == COUNT
     assert changes(users) == [1] * COUNT and len(unknown) == 1
 

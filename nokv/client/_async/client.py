@@ -41,7 +41,7 @@ from nokv.client.config import ClientConfig, config_of
 from nokv.client.connections.connection import Dial
 from nokv.client.connections.link import NO_ANSWER
 from nokv.client.deadline import block_deadline, innermost_block
-from nokv.client.errors import AsyncCommitUnknownError, LimitError, NokvError, ProtocolError, UsageError
+from nokv.client.errors import AsyncCommitUnknownError, LimitError, NokvError, Parts, ProtocolError, UsageError
 from nokv.client.expiry_clock import ExpiryClock, local_clock
 from nokv.client.hooks import Hooks, client_hooks
 from nokv.client.limits import (
@@ -541,14 +541,31 @@ class AsyncClient:
         `resolve` can determine the outcome of a write for 10 minutes (`gc.lifetime_ms`).
 
         Raises:
-            UsageError: the error does not belong to one write.
+            UsageError: the error belongs to a call with several commits, which may be partly applied.
             NokvError: the outcome is not known within `timeout` seconds (None: the client's).
         """
         if error.outcome == "not_applied":
             return None
+        if error._parts is not None:
+            return await self._resolve_parts(error._parts, timeout)
         if not error.start_ts:
             raise UsageError("this error does not belong to a single write or transaction, so it has no single outcome")
         return await self.locks.outcome(error.primary, error.start_ts, timeout=timeout)
+
+    async def _resolve_parts(self, parts: Parts, timeout: float | None) -> int | None:
+        is_partly_applied = parts.is_partly_applied
+        if parts.unknown:
+            with self._begin("txn_outcome", timeout) as ctx:
+                for (primary, start_ts), part in parts.unknown.items():
+                    commit_ts = await self.locks.wait_for_outcome(ctx, primary, Ts(start_ts))
+                    if commit_ts and part.is_last:
+                        return commit_ts
+                    if commit_ts and part.has_effect:
+                        is_partly_applied = True
+
+        if is_partly_applied:
+            raise UsageError(f"the call may be partly applied, so it has no single outcome: {parts.remedy}")
+        return None
 
     async def delete_range(
         self, start: BytesLike | None = None, end: BytesLike | None = None, *, prefix: BytesLike | None = None

@@ -9,10 +9,12 @@ rounds of ROUND_PAIRS. Each request of a round commits up to 1,024 keys of one r
 - All requests of a round are sent together. The next round begins when every pair of the previous round is stored, so
   the last value of a key wins, and the first `written` pairs are always stored.
 - A `Write` that has failed keeps its progress, so the next call of `run` does not apply it twice.
+- Ctrl-C may end `run` between any two statements. So each step replaces the `_Round` in one assignment, and a write is
+  part of the round before it is sent.
 - A load of ascending keys continues in a new region whenever it has filled a region (split_ahead.py).
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from nokv.client._sync.admin.cluster import Cluster
@@ -21,10 +23,11 @@ from nokv.client._sync.split_ahead import SplitAhead
 from nokv.client._sync.transactions.commits import Commits
 from nokv.client._sync.twins.oracle import BlockingOracle
 from nokv.client.calls.call_context import CallContext
+from nokv.client.compound import CompoundCall
 from nokv.client.connections.blocking_net import current_owner
 from nokv.client.errors import LimitError, NokvError, UsageError, WrongThreadError
 from nokv.client.limits import BATCH_KEYS_MAX, BytesLike, checked_pair
-from nokv.client.outcome import Event, Outcome, Progress
+from nokv.client.outcome import MAY_BE_APPLIED, Event, Outcome
 from nokv.client.priority import low_priority
 from nokv.client.transactions.write import Write, chunks_of
 from nokv.proto.kv import Mutation, MutationOp
@@ -44,6 +47,18 @@ class LoaderParts(NamedTuple):
     cluster: Cluster
 
 
+class _Round(NamedTuple):
+    """The pairs that a loader has taken from its source, and has not counted in `written` yet."""
+
+    writes: Sequence[Write] = ()
+    end: int = 0
+    """The value of `written` when all these writes are committed."""
+
+    @property
+    def unfinished(self) -> list[Write]:
+        return [write for write in self.writes if not write.progress.commit_ts]
+
+
 class Loader:
     """The result of `client.loader`. `run` writes the pairs, and continues where it stopped after an error."""
 
@@ -58,11 +73,7 @@ class Loader:
         self.written = 0
         """The number of pairs that are stored, counted from the first one. Some of the next pairs may be stored, too.
         To continue in another process, load the remaining pairs: `itertools.islice(pairs, written, None)`."""
-        self._writes: list[Write] = []
-        """What is left of the current round."""
-        self._taken = 0
-        """The number of pairs in the current round."""
-        self._finished_writes = Progress()
+        self._round = _Round()
         self._owner: object = None
         self._source_failed = False
 
@@ -83,32 +94,37 @@ class Loader:
         """
         if self._owner is not None:
             raise WrongThreadError("another task or thread runs this loader: wait until it has finished")
-        self._owner = current_owner()
-        try:
-            self._abandon_requests()  # an interrupt may have ended the last run at any point
-            if not self._parts.sender.session.knows_limits:
-                with self._parts.begin("load") as ctx:
-                    self._parts.oracle.get_timestamp(ctx)  # connects, so that the cluster's limits apply
-            while self._writes or self._take_round():
-                while self._writes:
-                    with low_priority(), self._parts.begin("load") as ctx:
-                        self._write_some(ctx)
-                self.written += self._taken
-                self._taken = 0
-                if on_progress is not None:
-                    on_progress(self.written)
-        except NokvError as error:
-            self._abandon_requests()
-            self._finished_writes.add_to(error)
-            for write in self._writes:
-                write.progress.add_to(error)
-            raise
-        finally:
-            self._owner = None
+        with CompoundCall(remedy="call run() again to continue") as call:
+            try:
+                self._owner = current_owner()
+                self._write_rounds(on_progress)
+            except NokvError:
+                self._abandon_requests()
+                if self.written or any(write.progress.outcome in MAY_BE_APPLIED for write in self._round.writes):
+                    call.note_applied()
+                raise
+            finally:
+                self._owner = None
         return self.written
 
+    def _write_rounds(self, on_progress: Callable[[int], object] | None) -> None:
+        self._abandon_requests()  # an interrupt may have ended the last run at any point
+        if not self._parts.sender.session.knows_limits:
+            with self._parts.begin("load") as ctx:
+                self._parts.oracle.get_timestamp(ctx)  # connects, so that the cluster's limits apply
+
+        while self._round.writes or self._take_round():
+            while self._round.unfinished:
+                with low_priority(), self._parts.begin("load") as ctx:
+                    self._divide_round(ctx)
+                    self._parts.commits.commit_some(ctx, self._round.unfinished)
+            self.written = self._round.end
+            self._round = _Round()
+            if on_progress is not None:
+                on_progress(self.written)
+
     def _abandon_requests(self) -> None:
-        for write in self._writes:
+        for write in self._round.unfinished:
             write.progress.note(Event.ABANDONED)
 
     def _take_round(self) -> bool:
@@ -118,7 +134,8 @@ class Loader:
         sender = self._parts.sender
         puts: dict[bytes, Mutation] = {}
         taken = size_bytes = 0
-        # The flag stays set if the loop raises an error, because a generator cannot continue after an error.
+        # The flag stays set until the pairs are in the round. After an error or an interrupt before that, the source
+        # cannot deliver them again.
         self._source_failed = True
         try:
             for given in self._pairs:
@@ -135,15 +152,14 @@ class Loader:
         except Exception as error:
             error.add_note(f"The loader met this error at the pair with the index {self.written + taken}.")
             raise
+        self._round = _Round([Write(list(puts.values()))] if puts else [], self.written + taken)
         self._source_failed = False
-        self._taken = taken
-        self._writes = [Write(list(puts.values()))] if puts else []
         if puts:
             self._split_ahead.before_writing(puts, size_bytes)
         return bool(puts)
 
-    def _write_some(self, ctx: CallContext) -> None:
-        """Divide the remaining writes by region, and commit at least one of the parts.
+    def _divide_round(self, ctx: CallContext) -> None:
+        """Divide the remaining writes by region.
 
         A write with an unknown outcome is not divided. It must keep its start timestamp, so that the store recognises
         the repetition.
@@ -151,16 +167,11 @@ class Loader:
         sender = self._parts.sender
         writes = []
         keys_max = min(BATCH_KEYS_MAX, sender.session.limits.txn_keys_max)
-        for write in self._writes:
-            if write.progress.outcome is Outcome.UNKNOWN:
+        for write in self._round.writes:
+            if write.progress.commit_ts or write.progress.outcome is Outcome.UNKNOWN:
                 writes.append(write)
                 continue
             puts = {put.key: put for put in write.mutations}
             for _route, keys in sender.group_by_region(ctx, puts):
                 writes += map(Write, chunks_of(map(puts.__getitem__, keys), keys_max))
-        try:
-            self._parts.commits.commit_some(ctx, writes)
-        finally:
-            self._writes = [write for write in writes if not write.progress.commit_ts]
-            if len(self._writes) < len(writes):
-                self._finished_writes.note(Event.PART_APPLIED)
+        self._round = _Round(writes, self._round.end)

@@ -19,10 +19,11 @@ from nokv.client._sync.transactions.commits import Commits
 from nokv.client._sync.transactions.one_phase import CommitParts, OnePhaseCommit, Reply
 from nokv.client.batching.blocking_coalescer import BlockingCoalescer
 from nokv.client.calls.call_context import CallContext
+from nokv.client.compound import CompoundCall
 from nokv.client.connections.net import BuildBody
 from nokv.client.errors import ConflictError, NokvError
 from nokv.client.key_range import Cursor, KeyRange, ManyRegionsError
-from nokv.client.outcome import Event, Progress
+from nokv.client.outcome import Event
 from nokv.client.routing.retry import OnRefusal, WriteStep
 from nokv.client.transactions.write import Declined, Write
 from nokv.proto.errors import ErrorDetail
@@ -149,19 +150,16 @@ class Writes:
         cursor = Cursor(wanted, reverse=False)
         start_ts = Ts(0)
         deleted = 0
-        earlier_pages = Progress()
         try:
-            while not cursor.done:
-                with begin("delete_range") as ctx:
-                    if not start_ts:
-                        start_ts = self._parts.oracle.get_timestamp(ctx)
-                        self._protected.protect(cursor, start_ts, "delete_range")
-                    deleted += self._delete_page(ctx, cursor, start_ts)
-                if deleted:
-                    earlier_pages.note(Event.PART_APPLIED)
-        except NokvError as error:
-            earlier_pages.add_to(error)
-            raise
+            with CompoundCall(remedy="call delete_range again to remove the rest") as call:
+                while not cursor.done:
+                    with begin("delete_range") as ctx:
+                        if not start_ts:
+                            start_ts = self._parts.oracle.get_timestamp(ctx)
+                            self._protected.protect(cursor, start_ts, "delete_range")
+                        deleted += self._delete_page(ctx, cursor, start_ts)
+                    if deleted:
+                        call.note_applied()
         finally:
             self._protected.release(cursor)
         return deleted

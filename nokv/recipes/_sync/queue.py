@@ -14,6 +14,7 @@ from typing import Final, Self, TypeVar, get_args
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
+from nokv.client.compound import CompoundCall
 from nokv.client.errors import CodecError, LimitError, PermissionDeniedError, UnreachableError, UsageError, no_job_error
 from nokv.client.hooks import observed
 from nokv.client.limits import BytesLike, as_bytes, frozen
@@ -287,10 +288,14 @@ class Queue(Iterator[Job[V]]):
         size = min(RETRIED_TOGETHER_MAX, max(1, self._db.limits.txn_keys_max // (2 * KEYS_PER_JOB)))
         position = 0
         count = 0
-        while batch := job_ids[position : position + size]:
-            handled, moved = self._histories.transact(partial(make_due, histories=self._histories, job_ids=batch))
-            position += handled
-            count += moved
+        with CompoundCall(is_resumable=True) as call:
+            while batch := job_ids[position : position + size]:
+                move = partial(make_due, histories=self._histories, job_ids=batch)
+                handled, moved = self._histories.transact(move)
+                position += handled
+                count += moved
+                if moved:
+                    call.note_applied()
         return count
 
     # ---- keys and schedules -----------------------------------------------------------------------------------------

@@ -8,11 +8,21 @@
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
+from functools import wraps
 from typing import Any, ClassVar, Concatenate, Final, Generic, NamedTuple, ParamSpec, TypeVar
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
-from nokv.client.errors import CommitUnknownError, LimitError, TimeoutError, UnavailableError, is_disk_full
+from nokv.client.compound import CompoundCall
+from nokv.client.errors import (
+    CommitUnknownError,
+    LimitError,
+    NokvError,
+    Part,
+    TimeoutError,
+    UnavailableError,
+    is_disk_full,
+)
 from nokv.client.limits import COMMIT_LIMITS
 from nokv.client.priority import low_priority
 from nokv.client.results import KV
@@ -39,11 +49,44 @@ UNKNOWN_COMMITS_MAX: Final = 3
 """The consecutive commits with an unknown outcome that a job tolerates."""
 
 
-async def run_step(
-    db: AsyncClient, step: Callable[Concatenate[AsyncTxn, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
-) -> R:
-    """Run `step` in a transaction, and retry it for up to STEP_TIMEOUT_S."""
-    return await db.attempts(timeout=STEP_TIMEOUT_S, isolation="snapshot").run(step, *args, **kwargs)
+class Steps(CompoundCall):
+    """One call that takes several transactions. Run them through this object and inside its `with` block, so that an
+    error describes the whole call."""
+
+    def __init__(self, db: AsyncClient, *, is_resumable: bool, remedy: str = "") -> None:
+        super().__init__(is_resumable=is_resumable, remedy=remedy)
+        self.db: Final = db
+
+    async def run(self, step: Callable[Concatenate[AsyncTxn, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run `step` in a transaction, and retry it for up to STEP_TIMEOUT_S."""
+        return await self.run_part(lambda _result: Part(), step, *args, **kwargs)
+
+    async def run_part(
+        self,
+        part_of: Callable[[R], Part],
+        step: Callable[Concatenate[AsyncTxn, P], Awaitable[R]],
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> R:
+        """Like `run`. `part_of` gets the result of the step, and says what its commit means for the call."""
+        part = Part()
+
+        @wraps(step)
+        async def attempt(tx: AsyncTxn) -> tuple[R, AsyncTxn]:
+            nonlocal part
+            part = Part()  # for the error of a write that a function of the program makes outside `tx`
+            result = await step(tx, *args, **kwargs)
+            part = part_of(result)
+            return result, tx
+
+        try:
+            result, tx = await self.db.attempts(timeout=STEP_TIMEOUT_S, isolation="snapshot").run(attempt)
+        except NokvError as error:
+            self.note_failure(error, part)
+            raise
+        if tx.commit_ts and part.has_effect:
+            self.note_applied()
+        return result
 
 
 class BatchJob(ABC, Generic[C]):
@@ -68,15 +111,19 @@ class BatchJob(ABC, Generic[C]):
     def committed(self, cursor: C, *, is_last: bool) -> None:
         """A hook that runs after each committed batch, so that a job can report its progress."""
 
-    async def run(self, db: AsyncClient, cursor: C, size: int | None = None) -> C:
+    def has_effect(self, cursor: C) -> bool:
+        """Whether the batch that has returned this cursor writes more than the job's own keys."""
+        return True
+
+    async def run(self, steps: Steps, cursor: C, size: int | None = None) -> C:
         """Commit batches until the job has ended, and return the last cursor."""
         size = size or BATCH_RECORDS
         unknown_commits = timeouts = 0
         while True:
             try:
                 with low_priority() if self.has_low_priority else nullcontext():
-                    cursor = await self.prepare(db, cursor)
-                    cursor, is_last = await run_step(db, self._attempt, cursor, size)
+                    cursor = await self.prepare(steps.db, cursor)
+                    cursor, is_last = await steps.run_part(self._part_of, self._attempt, cursor, size)
             except LimitError as error:
                 if size == 1 or error.what not in COMMIT_LIMITS:
                     raise
@@ -96,6 +143,10 @@ class BatchJob(ABC, Generic[C]):
                 self.committed(cursor, is_last=is_last)
                 if is_last:
                     return cursor
+
+    def _part_of(self, result: tuple[C, bool]) -> Part:
+        cursor, is_last = result
+        return Part(has_effect=self.has_effect(cursor), is_last=is_last)
 
     async def _attempt(self, tx: AsyncTxn, cursor: C, size: int) -> tuple[C, bool]:
         # Halve the batch with each attempt. A smaller batch is less likely to contain a record that changes or expires
@@ -118,16 +169,16 @@ class RecordJob(BatchJob[int], Generic[R]):
         self._on_progress = on_progress
         self._reported: BuildProgress | None = None
 
-    async def finish(self, db: AsyncClient) -> None:
+    async def finish(self, steps: Steps) -> None:
         """Continue the job at its stored position until it is complete."""
         if self._on_progress is not None:
             layout = self.schema.layout
-            position = BuildPosition.decode(await db.get(self.position_key))
+            position = BuildPosition.decode(await steps.db.get(self.position_key))
             self.total = position.records
             with low_priority():
-                async for _ in Walk(db, layout.record_place, layout.records_after(position), keys_only=True):
+                async for _ in Walk(steps.db, layout.record_place, layout.records_after(position), keys_only=True):
                     self.total += 1
-        await self.run(db, 0)
+        await self.run(steps, 0)
 
     def committed(self, cursor: int, *, is_last: bool) -> None:
         """See BatchJob."""

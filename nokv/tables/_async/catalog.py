@@ -23,7 +23,7 @@ from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import NokvError
 from nokv.client.key_range import KeyRange, prefix_end, successor
 from nokv.client.lookup import NO_RANGE
-from nokv.tables._async.batches import BATCH_RECORDS, BatchJob, next_batch, run_step
+from nokv.tables._async.batches import BATCH_RECORDS, BatchJob, Steps, next_batch
 from nokv.tables._async.builder import Build, find_duplicates
 from nokv.tables._async.definitions import prepare
 from nokv.tables._async.samples import check_key_types
@@ -71,50 +71,50 @@ async def may_write(db: AsyncClient, layout: Layout) -> bool:
 
 
 async def create(
-    db: AsyncClient, schema: Schema[Any, R], on_progress: OnProgress, restored: set[str], *, is_strict: bool
+    steps: Steps, schema: Schema[Any, R], on_progress: OnProgress, restored: set[str], *, is_strict: bool
 ) -> None:
     """Check that this release may use the table, and then call `define_and_build`.
 
     `Trial.admit` describes `is_strict`.
     """
-    trial = await try_release(db, schema, restored, in_full=False, is_strict=is_strict)
+    trial = await try_release(steps.db, schema, restored, in_full=False, is_strict=is_strict)
     trial.admit(is_strict=is_strict)
-    await define_and_build(db, trial, on_progress, restored)
+    await define_and_build(steps, trial, on_progress, restored)
     if trial.is_provisional:
-        await confirm(db, schema)
+        await confirm(steps.db, schema)
 
 
 async def define_and_build(
-    db: AsyncClient, trial: Trial[R], on_progress: OnProgress, restored: Container[str]
+    steps: Steps, trial: Trial[R], on_progress: OnProgress, restored: Container[str]
 ) -> Definition:
     """Store the table and the declared indexes that it lacks, and build these indexes. Of the dropped indexes, only
     those in `restored` are added."""
     schema = trial.release.schema
     cleared = set[str | None]()
     while True:
-        definition, annex = await run_step(db, _define, schema, restored, cleared)
+        definition, annex = await steps.run(_define, schema, restored, cleared)
         if drops := unfinished_drops(schema, definition):
             for index in drops:
-                await _finish_drop(db, schema.layout, index)
+                await _finish_drop(steps, schema.layout, index)
             cleared.update(drops)
             continue
         # A build checks the suspects, and may refuse the release. The previous release then keeps writing, so the next
         # start must search for suspects again.
-        definition = await record(db, trial, definition, may_pass=not trial.suspects)
+        definition = await record(steps.db, trial, definition, may_pass=not trial.suspects)
         try:
-            await _build_all(db, schema, definition, annex, on_progress)
+            await _build_all(steps, schema, definition, annex, on_progress)
         except TableError as error:
             if error.code != "no_index":
                 raise
             restored = ()  # another program has dropped the index, or has rolled its build back
         else:
-            return await record(db, trial, definition) if trial.suspects else definition
+            return await record(steps.db, trial, definition) if trial.suspects else definition
 
 
-async def drop(db: AsyncClient, layout: Layout, index: str | None) -> bool:
+async def drop(steps: Steps, layout: Layout, index: str | None) -> bool:
     """Remove an index, or the whole table if `index` is None. Returns whether it existed."""
-    existed = await run_step(db, _begin_drop, layout, index)
-    await _finish_drop(db, layout, index)
+    existed = await steps.run(_begin_drop, layout, index)
+    await _finish_drop(steps, layout, index)
     return existed
 
 
@@ -182,7 +182,7 @@ async def _index_with_old_entries(
 
 
 async def _build_all(
-    db: AsyncClient, schema: Schema[Any, R], definition: Definition, annex: Annex, on_progress: OnProgress
+    steps: Steps, schema: Schema[Any, R], definition: Definition, annex: Annex, on_progress: OnProgress
 ) -> None:
     """Build the declared indexes that are not ready: all of them or none."""
     building = {name: one for name, one in definition.indexes.items() if one.state == "building"}
@@ -190,16 +190,16 @@ async def _build_all(
     names = [name for name, index in declared.items() if schema.is_same(index, building[name], definition)]
     try:
         for name in names:
-            await Build(schema, name, on_progress).finish(db)
+            await Build(schema, name, on_progress).finish(steps)
     except (UniqueError, *BAD_RECORD) as error:
         if isinstance(error, TableError) and error.code != "definition":
             raise
-        for name in await run_step(db, _begin_rollback, schema.layout, names, definition.created_ts):
-            await _finish_drop(db, schema.layout, name)
+        for name in await steps.run(_begin_rollback, schema.layout, names, definition.created_ts):
+            await _finish_drop(steps, schema.layout, name)
         complete = None
         if isinstance(error, UniqueError) and error.index is not None:
             with suppress(NokvError):
-                complete = await find_duplicates(db, schema, Indexers(schema, definition, annex).of(error.index))
+                complete = await find_duplicates(steps.db, schema, Indexers(schema, definition, annex).of(error.index))
         (complete or error).add_note(f"These new indexes were not created: {', '.join(names)}.")
         if complete is None:
             raise
@@ -237,8 +237,8 @@ async def _begin_drop(tx: AsyncTxn, layout: Layout, index: str | None) -> bool:
     return stored is not None
 
 
-async def _finish_drop(db: AsyncClient, layout: Layout, index: str | None) -> None:
-    await _Drop(layout, index).run(db, _DropCursor(NO_RANGE, None), min(DROP_KEYS, db.limits.txn_keys_max))
+async def _finish_drop(steps: Steps, layout: Layout, index: str | None) -> None:
+    await _Drop(layout, index).run(steps, _DropCursor(NO_RANGE, None), min(DROP_KEYS, steps.db.limits.txn_keys_max))
 
 
 class _DropCursor(NamedTuple):

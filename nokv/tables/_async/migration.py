@@ -13,11 +13,10 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from msgspec import structs
 
-from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.key_range import KeyRange
 from nokv.tables._async import definitions
-from nokv.tables._async.batches import BatchJob, RecordJob, next_batch, run_step
+from nokv.tables._async.batches import BatchJob, RecordJob, Steps, next_batch
 from nokv.tables._async.catalog import DROP_PAGES, define_and_build, drop
 from nokv.tables._async.check import FIRST_CHUNK, next_chunk_size
 from nokv.tables._async.trials import confirm, retire, try_release
@@ -33,23 +32,23 @@ from nokv.tables.schema import Schema
 R = TypeVar("R")
 
 
-async def migrate(db: AsyncClient, schema: Schema[Any, R], on_progress: OnProgress) -> None:
+async def migrate(steps: Steps, schema: Schema[Any, R], on_progress: OnProgress) -> None:
     """Raise the version, build the indexes that need this version, convert the records, and retire older releases."""
-    is_older = (await definitions.read(db, schema)).definition.version < schema.versions.newest
+    is_older = (await definitions.read(steps.db, schema)).definition.version < schema.versions.newest
     # Try all records first, because raising the version cannot be undone.
-    trial = await try_release(db, schema, set(), in_full=is_older)
+    trial = await try_release(steps.db, schema, set(), in_full=is_older)
     trial.admit_migration()
-    await run_step(db, _raise_version, schema)
-    definition = await define_and_build(db, trial, on_progress, ())
+    await steps.run(_raise_version, schema)
+    definition = await define_and_build(steps, trial, on_progress, ())
     for name in schema.replaced(definition):
-        await drop(db, schema.layout, name)
-    await _Conversion(schema, "", on_progress).finish(db)
+        await drop(steps, schema.layout, name)
+    await _Conversion(schema, "", on_progress).finish(steps)
     for name in sorted(trial.migrated_indexes):
-        await _Cleaning(schema, name).run(db, _CleaningCursor())
-    await _Completion(schema, "", None).finish(db)
+        await _Cleaning(schema, name).run(steps, _CleaningCursor())
+    await _Completion(schema, "", None).finish(steps)
     if trial.is_provisional or not trial.has_compared:
-        await confirm(db, schema)
-    await run_step(db, retire, schema, of_all=False)
+        await confirm(steps.db, schema)
+    await steps.run(retire, schema, of_all=False)
 
 
 async def _raise_version(tx: AsyncTxn, schema: Schema[Any, R]) -> None:

@@ -14,7 +14,7 @@ from nokv.client.errors import NokvError, UsageError
 from nokv.client.key_range import prefix_end, successor
 from nokv.client.limits import Isolation
 from nokv.tables._async import definitions
-from nokv.tables._async.batches import BATCH_BYTES, FAILED_READS_MAX, BatchJob
+from nokv.tables._async.batches import BATCH_BYTES, FAILED_READS_MAX, BatchJob, Steps
 from nokv.tables._async.merges import Reader, reader_of
 from nokv.tables._async.walks import Target, one_snapshot
 from nokv.tables._async.writes import write, write_in_parts
@@ -34,6 +34,7 @@ FUNCTION_S_MAX: Final = 0.5
 
 A slow function gets smaller batches, because other writers of these records must wait while a batch is retried.
 """
+USE_A_JOB: Final = "check the records, and pass job=NAME to make an update or delete safe to repeat"
 
 
 async def change_selection(
@@ -51,7 +52,8 @@ async def change_selection(
     isolation = target.config.isolation if change.with_tx else "snapshot"
     job = _SelectionJob(change, uuid4().hex if name is None else name, report, isolation, once=once)
     try:
-        return (await job.run(target, _Cursor())).records
+        with Steps(target, is_resumable=name is not None, remedy=USE_A_JOB) as steps:
+            return (await job.run(steps, _Cursor())).records
     except BaseException as error:
         remedy = "The same job continues after them." if name else "Without a job, a new call changes them again."
         if job.done:
@@ -254,6 +256,8 @@ class _Cursor(NamedTuple):
     """How far this call has got in the stored list of records that earlier calls have skipped."""
     progress: BuildProgress | None = None
     """The progress to report. It is None if the batch had nothing to do."""
+    has_effect: bool = False
+    """Whether the batch has written a record, or the function has written to its transaction."""
 
 
 class _SelectionJob(BatchJob[_Cursor], Generic[R]):
@@ -332,6 +336,7 @@ class _SelectionJob(BatchJob[_Cursor], Generic[R]):
             return _Cursor(position.records), False
         primaries, last = window.batch_after(position.last, size)
         applied = await self._change.apply(tx, [primary for primary in primaries if primary not in window.skipped])
+        has_effect = len(tx.writes) > 0
         # A call with a narrower range than the job notes each record that it has not handled, so that a wider call can
         # change it. This includes a record that has left the call's selection since the window was filled, because that
         # record may still lie in the range of the job.
@@ -340,7 +345,10 @@ class _SelectionJob(BatchJob[_Cursor], Generic[R]):
         is_last = last == END and not await self._has_skipped(tx)
         await tx.write_many({skipped_key(self._skipped, primary): primary for primary in skipped})
         await tx.put(self.key, BuildPosition(last, records, position.selection).encode())
-        return _Cursor(records, window, b"", self._progress(records, is_last=is_last)), is_last
+        return _Cursor(records, window, b"", self._progress(records, is_last=is_last), has_effect), is_last
+
+    def has_effect(self, cursor: _Cursor) -> bool:
+        return cursor.has_effect
 
     def committed(self, cursor: _Cursor, *, is_last: bool) -> None:
         self.done = cursor.records
@@ -375,10 +383,13 @@ class _SelectionJob(BatchJob[_Cursor], Generic[R]):
         covers = self._call.covers(position)
         # A call with a narrower range than the job ignores unreadable records, because they may lie outside its range.
         applied = await self._change.apply(tx, sorted(skipped.values()), ignores_errors=not covers)
+        has_effect = len(tx.writes) > 0
         records = position.records + applied.written
         await tx.delete_many([key for key, primary in skipped.items() if covers or primary in applied.handled])
         await tx.put(self.key, BuildPosition(END, records, position.selection).encode())
-        return _Cursor(records, cursor.window, max(skipped), self._progress(records, is_last=is_last)), is_last
+        return _Cursor(
+            records, cursor.window, max(skipped), self._progress(records, is_last=is_last), has_effect
+        ), is_last
 
     async def _has_skipped(self, view: Target) -> bool:
         return bool([key async for key, _ in view.scan(prefix=self._skipped, limit=1, keys_only=True)])

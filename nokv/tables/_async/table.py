@@ -24,6 +24,7 @@ from nokv.client.spaces.codecs import Codec, OnCodecError, codec_error_handler
 from nokv.proto.ids import Ts, physical_ms
 from nokv.tables import values
 from nokv.tables._async import catalog, definitions, migration
+from nokv.tables._async.batches import Steps
 from nokv.tables._async.check import check
 from nokv.tables._async.samples import check_types
 from nokv.tables._async.selection import AsyncSelection
@@ -155,17 +156,22 @@ class AsyncTable(AsyncView, Generic[K, R]):
         """
         schema = self._schema
         restored = schema.restored(everything=restore_dropped, unique=require_unique is not False)
+        with self._steps("create") as steps:
+            try:
+                await catalog.create(steps, schema, on_progress, restored, is_strict=require_compatible)
+            except PermissionDeniedError:
+                # A user who cannot write adds no duplicates, so a unique index may stay dropped.
+                requested = schema.restored(everything=restore_dropped, unique=bool(require_unique))
+                if requested == restored:
+                    raise
+                await catalog.create(steps, schema, on_progress, requested, is_strict=require_compatible)
+                return
+            schema.dropped_here.difference_update(restored)
+            await self._check_unique_indexes(steps.db, require_unique=require_unique)
+
+    async def _check_unique_indexes(self, db: AsyncClient, *, require_unique: bool | None) -> None:
+        schema = self._schema
         unique = [name for name, one in schema.indexes.items() if one.definition.unique]
-        db = self._client("create")
-        try:
-            await catalog.create(db, schema, on_progress, restored, is_strict=require_compatible)
-        except PermissionDeniedError:  # a user who cannot write adds no duplicates, so a unique index may stay dropped
-            requested = schema.restored(everything=restore_dropped, unique=bool(require_unique))
-            if requested == restored:
-                raise
-            await catalog.create(db, schema, on_progress, requested, is_strict=require_compatible)
-            return
-        schema.dropped_here.difference_update(restored)
         if require_unique is not False and unique:
             definition = (await definitions.read(db, schema)).definition
             try:
@@ -196,7 +202,8 @@ class AsyncTable(AsyncView, Generic[K, R]):
             RecordError: a record cannot be converted. Correct the migration, or replace or delete the record.
             NokvError: as for `create`.
         """
-        await migration.migrate(self._client("migrate"), self._schema, on_progress)
+        with self._steps("migrate") as steps:
+            await migration.migrate(steps, self._schema, on_progress)
 
     async def retire_other_releases(self) -> None:
         """Record that no program with another record type runs any more, until such a program calls `create` again.
@@ -214,11 +221,13 @@ class AsyncTable(AsyncView, Generic[K, R]):
     async def drop_index(self, name: str) -> bool:
         """Remove an index and its entries. Returns whether it existed. After an error, call it again to continue."""
         self._schema.dropped_here.add(checked_name("an index", name))
-        return await catalog.drop(self._client("drop_index"), self._schema.layout, name)
+        with self._steps("drop_index") as steps:
+            return await catalog.drop(steps, self._schema.layout, name)
 
     async def drop(self) -> bool:
         """Remove the table with all records. Returns whether it existed. After an error, call it again to continue."""
-        return await catalog.drop(self._client("drop"), self._schema.layout, None)
+        with self._steps("drop") as steps:
+            return await catalog.drop(steps, self._schema.layout, None)
 
     async def check(self) -> CheckReport:
         """Compare the indexes with the records, in one snapshot. This reads the whole table and changes nothing.
@@ -497,9 +506,9 @@ class AsyncTable(AsyncView, Generic[K, R]):
             UsageError: the name is invalid, or this is a table on a transaction or a snapshot.
             TableError: the table does not exist.
         """
-        db = self._client("forget_job")
-        await definitions.read(db, self._schema)
-        return await Forget(self._schema.layout, name).run(db, cursor=False)
+        with self._steps("forget_job") as steps:
+            await definitions.read(steps.db, self._schema)
+            return await Forget(self._schema.layout, name).run(steps, cursor=False)
 
     # ---- internals --------------------------------------------------------------------------------------------------
 
@@ -579,6 +588,9 @@ class AsyncTable(AsyncView, Generic[K, R]):
 
     def _records(self) -> AsyncSpaceCalls[K, R]:
         return _Records(self._target, self._schema.layout.records, self._schema.key, self._schema.records)
+
+    def _steps(self, method: str) -> Steps:
+        return Steps(self._client(method), is_resumable=True)
 
     def _client(self, wanted: str) -> AsyncClient:
         if not isinstance(self._target, AsyncClient):

@@ -11,11 +11,21 @@
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
+from functools import wraps
 from typing import Any, ClassVar, Concatenate, Final, Generic, NamedTuple, ParamSpec, TypeVar
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
-from nokv.client.errors import CommitUnknownError, LimitError, TimeoutError, UnavailableError, is_disk_full
+from nokv.client.compound import CompoundCall
+from nokv.client.errors import (
+    CommitUnknownError,
+    LimitError,
+    NokvError,
+    Part,
+    TimeoutError,
+    UnavailableError,
+    is_disk_full,
+)
 from nokv.client.limits import COMMIT_LIMITS
 from nokv.client.priority import low_priority
 from nokv.client.results import KV
@@ -42,11 +52,44 @@ UNKNOWN_COMMITS_MAX: Final = 3
 """The consecutive commits with an unknown outcome that a job tolerates."""
 
 
-def run_step(
-    db: Client, step: Callable[Concatenate[Txn, P], R], *args: P.args, **kwargs: P.kwargs
-) -> R:
-    """Run `step` in a transaction, and retry it for up to STEP_TIMEOUT_S."""
-    return db.attempts(timeout=STEP_TIMEOUT_S, isolation="snapshot").run(step, *args, **kwargs)
+class Steps(CompoundCall):
+    """One call that takes several transactions. Run them through this object and inside its `with` block, so that an
+    error describes the whole call."""
+
+    def __init__(self, db: Client, *, is_resumable: bool, remedy: str = "") -> None:
+        super().__init__(is_resumable=is_resumable, remedy=remedy)
+        self.db: Final = db
+
+    def run(self, step: Callable[Concatenate[Txn, P], R], *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run `step` in a transaction, and retry it for up to STEP_TIMEOUT_S."""
+        return self.run_part(lambda _result: Part(), step, *args, **kwargs)
+
+    def run_part(
+        self,
+        part_of: Callable[[R], Part],
+        step: Callable[Concatenate[Txn, P], R],
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> R:
+        """Like `run`. `part_of` gets the result of the step, and says what its commit means for the call."""
+        part = Part()
+
+        @wraps(step)
+        def attempt(tx: Txn) -> tuple[R, Txn]:
+            nonlocal part
+            part = Part()  # for the error of a write that a function of the program makes outside `tx`
+            result = step(tx, *args, **kwargs)
+            part = part_of(result)
+            return result, tx
+
+        try:
+            result, tx = self.db.attempts(timeout=STEP_TIMEOUT_S, isolation="snapshot").run(attempt)
+        except NokvError as error:
+            self.note_failure(error, part)
+            raise
+        if tx.commit_ts and part.has_effect:
+            self.note_applied()
+        return result
 
 
 class BatchJob(ABC, Generic[C]):
@@ -71,15 +114,19 @@ class BatchJob(ABC, Generic[C]):
     def committed(self, cursor: C, *, is_last: bool) -> None:
         """A hook that runs after each committed batch, so that a job can report its progress."""
 
-    def run(self, db: Client, cursor: C, size: int | None = None) -> C:
+    def has_effect(self, cursor: C) -> bool:
+        """Whether the batch that has returned this cursor writes more than the job's own keys."""
+        return True
+
+    def run(self, steps: Steps, cursor: C, size: int | None = None) -> C:
         """Commit batches until the job has ended, and return the last cursor."""
         size = size or BATCH_RECORDS
         unknown_commits = timeouts = 0
         while True:
             try:
                 with low_priority() if self.has_low_priority else nullcontext():
-                    cursor = self.prepare(db, cursor)
-                    cursor, is_last = run_step(db, self._attempt, cursor, size)
+                    cursor = self.prepare(steps.db, cursor)
+                    cursor, is_last = steps.run_part(self._part_of, self._attempt, cursor, size)
             except LimitError as error:
                 if size == 1 or error.what not in COMMIT_LIMITS:
                     raise
@@ -99,6 +146,10 @@ class BatchJob(ABC, Generic[C]):
                 self.committed(cursor, is_last=is_last)
                 if is_last:
                     return cursor
+
+    def _part_of(self, result: tuple[C, bool]) -> Part:
+        cursor, is_last = result
+        return Part(has_effect=self.has_effect(cursor), is_last=is_last)
 
     def _attempt(self, tx: Txn, cursor: C, size: int) -> tuple[C, bool]:
         # Halve the batch with each attempt. A smaller batch is less likely to contain a record that changes or expires
@@ -121,16 +172,16 @@ class RecordJob(BatchJob[int], Generic[R]):
         self._on_progress = on_progress
         self._reported: BuildProgress | None = None
 
-    def finish(self, db: Client) -> None:
+    def finish(self, steps: Steps) -> None:
         """Continue the job at its stored position until it is complete."""
         if self._on_progress is not None:
             layout = self.schema.layout
-            position = BuildPosition.decode(db.get(self.position_key))
+            position = BuildPosition.decode(steps.db.get(self.position_key))
             self.total = position.records
             with low_priority():
-                for _ in Walk(db, layout.record_place, layout.records_after(position), keys_only=True):
+                for _ in Walk(steps.db, layout.record_place, layout.records_after(position), keys_only=True):
                     self.total += 1
-        self.run(db, 0)
+        self.run(steps, 0)
 
     def committed(self, cursor: int, *, is_last: bool) -> None:
         """See BatchJob."""

@@ -26,7 +26,7 @@ from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import NokvError
 from nokv.client.key_range import KeyRange, prefix_end, successor
 from nokv.client.lookup import NO_RANGE
-from nokv.tables._sync.batches import BATCH_RECORDS, BatchJob, next_batch, run_step
+from nokv.tables._sync.batches import BATCH_RECORDS, BatchJob, Steps, next_batch
 from nokv.tables._sync.builder import Build, find_duplicates
 from nokv.tables._sync.definitions import prepare
 from nokv.tables._sync.samples import check_key_types
@@ -74,50 +74,50 @@ def may_write(db: Client, layout: Layout) -> bool:
 
 
 def create(
-    db: Client, schema: Schema[Any, R], on_progress: OnProgress, restored: set[str], *, is_strict: bool
+    steps: Steps, schema: Schema[Any, R], on_progress: OnProgress, restored: set[str], *, is_strict: bool
 ) -> None:
     """Check that this release may use the table, and then call `define_and_build`.
 
     `Trial.admit` describes `is_strict`.
     """
-    trial = try_release(db, schema, restored, in_full=False, is_strict=is_strict)
+    trial = try_release(steps.db, schema, restored, in_full=False, is_strict=is_strict)
     trial.admit(is_strict=is_strict)
-    define_and_build(db, trial, on_progress, restored)
+    define_and_build(steps, trial, on_progress, restored)
     if trial.is_provisional:
-        confirm(db, schema)
+        confirm(steps.db, schema)
 
 
 def define_and_build(
-    db: Client, trial: Trial[R], on_progress: OnProgress, restored: Container[str]
+    steps: Steps, trial: Trial[R], on_progress: OnProgress, restored: Container[str]
 ) -> Definition:
     """Store the table and the declared indexes that it lacks, and build these indexes. Of the dropped indexes, only
     those in `restored` are added."""
     schema = trial.release.schema
     cleared = set[str | None]()
     while True:
-        definition, annex = run_step(db, _define, schema, restored, cleared)
+        definition, annex = steps.run(_define, schema, restored, cleared)
         if drops := unfinished_drops(schema, definition):
             for index in drops:
-                _finish_drop(db, schema.layout, index)
+                _finish_drop(steps, schema.layout, index)
             cleared.update(drops)
             continue
         # A build checks the suspects, and may refuse the release. The previous release then keeps writing, so the next
         # start must search for suspects again.
-        definition = record(db, trial, definition, may_pass=not trial.suspects)
+        definition = record(steps.db, trial, definition, may_pass=not trial.suspects)
         try:
-            _build_all(db, schema, definition, annex, on_progress)
+            _build_all(steps, schema, definition, annex, on_progress)
         except TableError as error:
             if error.code != "no_index":
                 raise
             restored = ()  # another program has dropped the index, or has rolled its build back
         else:
-            return record(db, trial, definition) if trial.suspects else definition
+            return record(steps.db, trial, definition) if trial.suspects else definition
 
 
-def drop(db: Client, layout: Layout, index: str | None) -> bool:
+def drop(steps: Steps, layout: Layout, index: str | None) -> bool:
     """Remove an index, or the whole table if `index` is None. Returns whether it existed."""
-    existed = run_step(db, _begin_drop, layout, index)
-    _finish_drop(db, layout, index)
+    existed = steps.run(_begin_drop, layout, index)
+    _finish_drop(steps, layout, index)
     return existed
 
 
@@ -185,7 +185,7 @@ def _index_with_old_entries(
 
 
 def _build_all(
-    db: Client, schema: Schema[Any, R], definition: Definition, annex: Annex, on_progress: OnProgress
+    steps: Steps, schema: Schema[Any, R], definition: Definition, annex: Annex, on_progress: OnProgress
 ) -> None:
     """Build the declared indexes that are not ready: all of them or none."""
     building = {name: one for name, one in definition.indexes.items() if one.state == "building"}
@@ -193,16 +193,16 @@ def _build_all(
     names = [name for name, index in declared.items() if schema.is_same(index, building[name], definition)]
     try:
         for name in names:
-            Build(schema, name, on_progress).finish(db)
+            Build(schema, name, on_progress).finish(steps)
     except (UniqueError, *BAD_RECORD) as error:
         if isinstance(error, TableError) and error.code != "definition":
             raise
-        for name in run_step(db, _begin_rollback, schema.layout, names, definition.created_ts):
-            _finish_drop(db, schema.layout, name)
+        for name in steps.run(_begin_rollback, schema.layout, names, definition.created_ts):
+            _finish_drop(steps, schema.layout, name)
         complete = None
         if isinstance(error, UniqueError) and error.index is not None:
             with suppress(NokvError):
-                complete = find_duplicates(db, schema, Indexers(schema, definition, annex).of(error.index))
+                complete = find_duplicates(steps.db, schema, Indexers(schema, definition, annex).of(error.index))
         (complete or error).add_note(f"These new indexes were not created: {', '.join(names)}.")
         if complete is None:
             raise
@@ -240,8 +240,8 @@ def _begin_drop(tx: Txn, layout: Layout, index: str | None) -> bool:
     return stored is not None
 
 
-def _finish_drop(db: Client, layout: Layout, index: str | None) -> None:
-    _Drop(layout, index).run(db, _DropCursor(NO_RANGE, None), min(DROP_KEYS, db.limits.txn_keys_max))
+def _finish_drop(steps: Steps, layout: Layout, index: str | None) -> None:
+    _Drop(layout, index).run(steps, _DropCursor(NO_RANGE, None), min(DROP_KEYS, steps.db.limits.txn_keys_max))
 
 
 class _DropCursor(NamedTuple):

@@ -16,11 +16,10 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from msgspec import structs
 
-from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.key_range import KeyRange
 from nokv.tables._sync import definitions
-from nokv.tables._sync.batches import BatchJob, RecordJob, next_batch, run_step
+from nokv.tables._sync.batches import BatchJob, RecordJob, Steps, next_batch
 from nokv.tables._sync.catalog import DROP_PAGES, define_and_build, drop
 from nokv.tables._sync.check import FIRST_CHUNK, next_chunk_size
 from nokv.tables._sync.trials import confirm, retire, try_release
@@ -36,23 +35,23 @@ from nokv.tables.schema import Schema
 R = TypeVar("R")
 
 
-def migrate(db: Client, schema: Schema[Any, R], on_progress: OnProgress) -> None:
+def migrate(steps: Steps, schema: Schema[Any, R], on_progress: OnProgress) -> None:
     """Raise the version, build the indexes that need this version, convert the records, and retire older releases."""
-    is_older = (definitions.read(db, schema)).definition.version < schema.versions.newest
+    is_older = (definitions.read(steps.db, schema)).definition.version < schema.versions.newest
     # Try all records first, because raising the version cannot be undone.
-    trial = try_release(db, schema, set(), in_full=is_older)
+    trial = try_release(steps.db, schema, set(), in_full=is_older)
     trial.admit_migration()
-    run_step(db, _raise_version, schema)
-    definition = define_and_build(db, trial, on_progress, ())
+    steps.run(_raise_version, schema)
+    definition = define_and_build(steps, trial, on_progress, ())
     for name in schema.replaced(definition):
-        drop(db, schema.layout, name)
-    _Conversion(schema, "", on_progress).finish(db)
+        drop(steps, schema.layout, name)
+    _Conversion(schema, "", on_progress).finish(steps)
     for name in sorted(trial.migrated_indexes):
-        _Cleaning(schema, name).run(db, _CleaningCursor())
-    _Completion(schema, "", None).finish(db)
+        _Cleaning(schema, name).run(steps, _CleaningCursor())
+    _Completion(schema, "", None).finish(steps)
     if trial.is_provisional or not trial.has_compared:
-        confirm(db, schema)
-    run_step(db, retire, schema, of_all=False)
+        confirm(steps.db, schema)
+    steps.run(retire, schema, of_all=False)
 
 
 def _raise_version(tx: Txn, schema: Schema[Any, R]) -> None:

@@ -27,6 +27,7 @@ from nokv.client.spaces.codecs import Codec, OnCodecError, codec_error_handler
 from nokv.proto.ids import Ts, physical_ms
 from nokv.tables import values
 from nokv.tables._sync import catalog, definitions, migration
+from nokv.tables._sync.batches import Steps
 from nokv.tables._sync.check import check
 from nokv.tables._sync.samples import check_types
 from nokv.tables._sync.selection import Selection
@@ -158,17 +159,22 @@ class Table(View, Generic[K, R]):
         """
         schema = self._schema
         restored = schema.restored(everything=restore_dropped, unique=require_unique is not False)
+        with self._steps("create") as steps:
+            try:
+                catalog.create(steps, schema, on_progress, restored, is_strict=require_compatible)
+            except PermissionDeniedError:
+                # A user who cannot write adds no duplicates, so a unique index may stay dropped.
+                requested = schema.restored(everything=restore_dropped, unique=bool(require_unique))
+                if requested == restored:
+                    raise
+                catalog.create(steps, schema, on_progress, requested, is_strict=require_compatible)
+                return
+            schema.dropped_here.difference_update(restored)
+            self._check_unique_indexes(steps.db, require_unique=require_unique)
+
+    def _check_unique_indexes(self, db: Client, *, require_unique: bool | None) -> None:
+        schema = self._schema
         unique = [name for name, one in schema.indexes.items() if one.definition.unique]
-        db = self._client("create")
-        try:
-            catalog.create(db, schema, on_progress, restored, is_strict=require_compatible)
-        except PermissionDeniedError:  # a user who cannot write adds no duplicates, so a unique index may stay dropped
-            requested = schema.restored(everything=restore_dropped, unique=bool(require_unique))
-            if requested == restored:
-                raise
-            catalog.create(db, schema, on_progress, requested, is_strict=require_compatible)
-            return
-        schema.dropped_here.difference_update(restored)
         if require_unique is not False and unique:
             definition = (definitions.read(db, schema)).definition
             try:
@@ -199,7 +205,8 @@ class Table(View, Generic[K, R]):
             RecordError: a record cannot be converted. Correct the migration, or replace or delete the record.
             NokvError: as for `create`.
         """
-        migration.migrate(self._client("migrate"), self._schema, on_progress)
+        with self._steps("migrate") as steps:
+            migration.migrate(steps, self._schema, on_progress)
 
     def retire_other_releases(self) -> None:
         """Record that no program with another record type runs any more, until such a program calls `create` again.
@@ -217,11 +224,13 @@ class Table(View, Generic[K, R]):
     def drop_index(self, name: str) -> bool:
         """Remove an index and its entries. Returns whether it existed. After an error, call it again to continue."""
         self._schema.dropped_here.add(checked_name("an index", name))
-        return catalog.drop(self._client("drop_index"), self._schema.layout, name)
+        with self._steps("drop_index") as steps:
+            return catalog.drop(steps, self._schema.layout, name)
 
     def drop(self) -> bool:
         """Remove the table with all records. Returns whether it existed. After an error, call it again to continue."""
-        return catalog.drop(self._client("drop"), self._schema.layout, None)
+        with self._steps("drop") as steps:
+            return catalog.drop(steps, self._schema.layout, None)
 
     def check(self) -> CheckReport:
         """Compare the indexes with the records, in one snapshot. This reads the whole table and changes nothing.
@@ -500,9 +509,9 @@ class Table(View, Generic[K, R]):
             UsageError: the name is invalid, or this is a table on a transaction or a snapshot.
             TableError: the table does not exist.
         """
-        db = self._client("forget_job")
-        definitions.read(db, self._schema)
-        return Forget(self._schema.layout, name).run(db, cursor=False)
+        with self._steps("forget_job") as steps:
+            definitions.read(steps.db, self._schema)
+            return Forget(self._schema.layout, name).run(steps, cursor=False)
 
     # ---- internals --------------------------------------------------------------------------------------------------
 
@@ -582,6 +591,9 @@ class Table(View, Generic[K, R]):
 
     def _records(self) -> SpaceCalls[K, R]:
         return _Records(self._target, self._schema.layout.records, self._schema.key, self._schema.records)
+
+    def _steps(self, method: str) -> Steps:
+        return Steps(self._client(method), is_resumable=True)
 
     def _client(self, wanted: str) -> Client:
         if not isinstance(self._target, Client):

@@ -1,12 +1,15 @@
 """Bulk loads: bounded memory, progress, errors, and how they continue."""
 
 import asyncio
+import itertools
+import sys
 from collections.abc import Iterator
 
 import pytest
 
 import nokv
 from nokv.client._async.loader import ROUND_PAIRS
+from nokv.client._sync import loader
 from nokv.proto.frame import Kind
 from nokv.testing import MemoryClient
 from tests.client.fakes.fake_cluster import FakeCluster, Fault, ReceivedRequest
@@ -160,3 +163,45 @@ def test_a_load_that_was_cancelled_in_flight_does_not_overwrite_a_later_write_wh
             assert await db.get(b"k") == b"newer"
 
     sim.run(scenario())
+
+
+def run_interrupted(load: nokv.Loader, at: int) -> bool:
+    """Raise KeyboardInterrupt at the call or return number `at` in the code that loads and commits. Python handles
+    signals at such points. Returns False if the load has ended before."""
+    points = itertools.count()
+
+    def interrupt(frame, event, _argument) -> None:
+        is_in_load = frame.f_code.co_filename.endswith(("loader.py", "commits.py", "outcome.py"))
+        may_be_closing = frame.f_code.co_name == "<genexpr>"  # Python would ignore the exception
+        if is_in_load and not may_be_closing and event != "c_call" and next(points) == at:
+            raise KeyboardInterrupt
+
+    sys.setprofile(interrupt)
+    try:
+        load.run()
+    except KeyboardInterrupt:
+        return True
+    finally:
+        sys.setprofile(None)
+    return False
+
+
+def test_a_load_that_is_interrupted_at_any_point_loses_no_pair_and_undoes_no_newer_write(monkeypatch) -> None:
+    monkeypatch.setattr(loader, "ROUND_PAIRS", 2)
+    pairs = [(key, b"loaded") for key in (b"a", b"x", b"b", b"y")]
+    for at in itertools.count():
+        with MemoryClient(splits=[b"m"]) as db:
+            load = db.loader(pairs)
+            if not run_interrupted(load, at):
+                break
+            newer = {key: b"newer" for key, _ in db.scan()}
+            db.put_many(newer)
+
+            try:
+                written = load.run()
+            except nokv.UsageError as error:
+                assert "new loader" in str(error)
+                written = load.written + db.loader(pairs[load.written :]).run()
+
+            assert (written, dict(db.scan())) == (len(pairs), dict(pairs) | newer), f"interrupt {at}"
+    assert at > 50

@@ -12,6 +12,7 @@ from typing import Final, TypeVar
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
+from nokv.client.compound import inner_write
 from nokv.client.errors import LimitError, NokvError, PermissionDeniedError, QuotaExceededError
 from nokv.proto.region import printable
 from nokv.recipes._async.retries import log, transact
@@ -56,7 +57,8 @@ class Histories:
             await tx.lock(self.keys.unused_key(self.keys.dead_histories))
 
         try:
-            await transact(self._db, lock)
+            with inner_write():
+                await transact(self._db, lock)
         except PermissionDeniedError as error:
             if not self._has_warned:
                 self._has_warned = True

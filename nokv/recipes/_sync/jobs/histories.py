@@ -15,6 +15,7 @@ from typing import Final, TypeVar
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
+from nokv.client.compound import inner_write
 from nokv.client.errors import LimitError, NokvError, PermissionDeniedError, QuotaExceededError
 from nokv.proto.region import printable
 from nokv.recipes._sync.retries import log, transact
@@ -59,7 +60,8 @@ class Histories:
             tx.lock(self.keys.unused_key(self.keys.dead_histories))
 
         try:
-            transact(self._db, lock)
+            with inner_write():
+                transact(self._db, lock)
         except PermissionDeniedError as error:
             if not self._has_warned:
                 self._has_warned = True

@@ -4,7 +4,7 @@ from `msgspec.inspect`, or from the core schema of pydantic."""
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from importlib import import_module
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, get_origin
 
 import msgspec
 from msgspec import NODEFAULT, UNSET, Struct, inspect, structs
@@ -42,7 +42,8 @@ class _Member(NamedTuple):
     name: str
     limits: Mapping[str, object] = {}
     parts: Sequence[Any] = ()
-    kind: type | None = None
+    kind: Any = None
+    """The class of a member with fields. A generic class has its arguments, as in `Span[int]`."""
     fields: Sequence[_Field] = ()
     is_array: bool = False
     omits_defaults: bool = False
@@ -53,7 +54,7 @@ class Description:
     """Describes a record type.
 
     `fields` has all fields, including nested fields, by their stored paths. `classes` has the classes that own these
-    fields, and `root` has the type itself as text.
+    fields, without type arguments, and `root` has the type itself as text.
     """
 
     def __init__(self, kind: Any) -> None:
@@ -73,9 +74,10 @@ class Description:
         """
         members = list(self._of_pydantic(node) if isinstance(node, dict) else _of_msgspec(node))
         objects = [one for one in members if one.kind]
+        levels = sum(isinstance(get_origin(one) or one, type) for one in outer)
         texts = set()
         for member in members:
-            if member.kind and member.kind not in outer and sum(isinstance(one, type) for one in outer) < _LEVELS_MAX:
+            if member.kind and member.kind not in outer and levels < _LEVELS_MAX:
                 label = f"(member={member.limits.get('tag', objects.index(member))})" * (len(objects) > 1)
                 self._add_fields(member, prefix, (*outer, member.kind), label)
             inner = prefix + "*." * (member.name == "dict")
@@ -88,7 +90,7 @@ class Description:
         return tuple(sorted(texts))
 
     def _add_fields(self, owner: _Member, prefix: str, outer: tuple[object, ...], label: str) -> None:
-        self.classes[owner.kind or object] = None
+        self.classes[get_origin(owner.kind) or owner.kind] = None
         for at, (name, node, value, factory) in enumerate(owner.fields, "tag" in owner.limits):
             value = factory() if factory in EMPTY_FACTORIES else value
             default = None if value is NODEFAULT and factory is None else ""

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Final, Generic, TypeVar, get_args
+from typing import Any, Final, Generic, TypeVar, get_args, overload
 
 from nokv.client.background.async_helper import CANCEL_S, AsyncHelper
 from nokv.client.deadline import deadline
@@ -35,6 +35,31 @@ DENIED_PAUSE_S: Final = 2.0
 V = TypeVar("V")
 
 
+# In a union with Iterable, mypy cannot infer a dict whose queues have different types.
+@overload
+async def async_work(
+    queues: Mapping[AsyncQueue[Any], Callable[[Any], Awaitable[object]]],
+    handler: None = None,
+    *,
+    concurrency: int = 1,
+    timeout: float | None = None,
+    order: QueueOrder = "priority",
+    grace: float = 25.0,
+    stop: Event | None = None,
+    until_idle: bool = False,
+) -> None: ...
+@overload
+async def async_work(
+    queues: AsyncQueue[V] | Iterable[AsyncQueue[V]] | Mapping[AsyncQueue[Any], Callable[[Any], Awaitable[object]]],
+    handler: Callable[[AsyncJob[V]], Awaitable[object]] | None = None,
+    *,
+    concurrency: int = 1,
+    timeout: float | None = None,
+    order: QueueOrder = "priority",
+    grace: float = 25.0,
+    stop: Event | None = None,
+    until_idle: bool = False,
+) -> None: ...
 async def async_work(
     queues: AsyncQueue[V] | Iterable[AsyncQueue[V]] | Mapping[AsyncQueue[Any], Callable[[Any], Awaitable[object]]],
     handler: Callable[[AsyncJob[V]], Awaitable[object]] | None = None,

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Final, Generic, TypeVar, get_args
+from typing import Any, Final, Generic, TypeVar, get_args, overload
 
 from nokv.client.background.blocking_helper import CANCEL_S, BlockingHelper
 from nokv.client.deadline import deadline
@@ -38,6 +38,31 @@ DENIED_PAUSE_S: Final = 2.0
 V = TypeVar("V")
 
 
+# In a union with Iterable, mypy cannot infer a dict whose queues have different types.
+@overload
+def work(
+    queues: Mapping[Queue[Any], Callable[[Any], object]],
+    handler: None = None,
+    *,
+    concurrency: int = 1,
+    timeout: float | None = None,
+    order: QueueOrder = "priority",
+    grace: float = 25.0,
+    stop: Event | None = None,
+    until_idle: bool = False,
+) -> None: ...
+@overload
+def work(
+    queues: Queue[V] | Iterable[Queue[V]] | Mapping[Queue[Any], Callable[[Any], object]],
+    handler: Callable[[Job[V]], object] | None = None,
+    *,
+    concurrency: int = 1,
+    timeout: float | None = None,
+    order: QueueOrder = "priority",
+    grace: float = 25.0,
+    stop: Event | None = None,
+    until_idle: bool = False,
+) -> None: ...
 def work(
     queues: Queue[V] | Iterable[Queue[V]] | Mapping[Queue[Any], Callable[[Any], object]],
     handler: Callable[[Job[V]], object] | None = None,

@@ -138,8 +138,16 @@ def test_both_watches_have_the_same_methods() -> None:
 
 @pytest.mark.slow
 def test_type_checkers_see_exact_types() -> None:
-    files = "tests/client/package/typed_surface.py", "tests/tables/typed_surface.py", "ops/examples/order_service.py"
-    command = [sys.executable, "-m", "mypy", "--strict", "--warn-unused-ignores", *files]
+    files = [f"tests/{subject}/typed_surface.py" for subject in ("client/package", "tables", "recipes")]
+    command = [
+        sys.executable,
+        "-m",
+        "mypy",
+        "--strict",
+        "--warn-unused-ignores",
+        *files,
+        "ops/examples/order_service.py",
+    ]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stdout
 

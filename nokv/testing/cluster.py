@@ -21,19 +21,22 @@ from types import TracebackType
 from typing import Final
 from urllib.parse import quote
 
-from nokv.config import HTTP_AUTO_STEP
-from nokv.node.admin import Address, AdminClient, AdminError
-from nokv.proto.control import RegionRoute, StatusReply, StoreInfo
-from nokv.proto.formats import is_being_raised
-from nokv.proto.ids import ClusterId, StoreId
-from nokv.proto.labels import Labels
-from nokv.proto.stats import SERVING, NodeStatus
-from nokv.runtime.topology import Topology, encode, parse, presplit
-from nokv.testing.keys import add_node, make_keys
-from nokv.testing.local_node import POLL_S, LocalNode
-from nokv.testing.node_clock import NodeClock
-from nokv.testing.ports import PortLease
-from nokv.testing.slow_network import SlowNetwork, has_socket, socket_name
+from nokv.testing.linux_only import linux_imports
+
+with linux_imports():
+    from nokv.config import HTTP_AUTO_STEP
+    from nokv.node.admin import Address, AdminClient, AdminError
+    from nokv.proto.control import RegionRoute, StatusReply, StoreInfo
+    from nokv.proto.formats import is_being_raised
+    from nokv.proto.ids import ClusterId, StoreId
+    from nokv.proto.labels import Labels
+    from nokv.proto.stats import SERVING, NodeStatus
+    from nokv.runtime.topology import Topology, encode, parse, presplit
+    from nokv.testing.keys import add_node, make_keys
+    from nokv.testing.local_node import POLL_S, LocalNode
+    from nokv.testing.node_clock import NodeClock
+    from nokv.testing.ports import PortLease
+    from nokv.testing.slow_network import SlowNetwork, has_socket, socket_name
 
 READY_TIMEOUT_S: Final = 60.0
 REGIONS_PER_WORKER: Final = 2

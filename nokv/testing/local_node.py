@@ -15,10 +15,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-import psutil
+from nokv.testing.linux_only import linux_imports
 
-from nokv.node.admin import Address
-from nokv.node.supervision.children import module_command
+with linux_imports():
+    import psutil
+
+    from nokv.node.admin import Address
+    from nokv.node.supervision.children import module_command
 
 KINDS: Final = ("manifest", "router", "worker")
 EXIT_WAIT_S: Final = 40.0

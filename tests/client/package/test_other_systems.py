@@ -138,6 +138,15 @@ def test_nokv_node_names_the_alternatives_where_it_cannot_run() -> None:
     assert "needs Linux" in done.stderr and "container" in done.stderr
 
 
+@pytest.mark.parametrize("name", ["LocalCluster", "LocalNode", "Harness"])
+def test_real_test_clusters_name_the_alternatives_where_they_cannot_run(name: str) -> None:
+    missing = dict.fromkeys(("psutil", "lmdb", "google_crc32c", "fcntl"))
+    code = f"import sys, asyncio, zmq; sys.platform = 'darwin'; sys.modules.update({missing}); import nokv.testing"
+    command = [sys.executable, "-c", f"{code}; nokv.testing.{name}"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+    assert "need Linux: use MemoryClient" in done.stderr.splitlines()[-1]
+
+
 def test_a_loop_that_cannot_watch_sockets_is_a_clear_error(nodes: FakeNodes) -> None:
     """The default event loop of Windows cannot watch sockets."""
 

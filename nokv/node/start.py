@@ -217,7 +217,11 @@ class _Node:
             if self._config.listen.redis:
                 children.append(gateway_child(str(self._effective)))
             directories = [data.path, *(data.path / child.part for child in children)]
-            for warning in (*self._settings.warnings, *preflight.warn_of_network_file_systems(directories)):
+            for warning in (
+                *self._settings.warnings,
+                *preflight.warn_of_network_file_systems(directories),
+                *preflight.warn_of_slow_checksums(),
+            ):
                 self._warn(warning)
             if self._config.node.found_without:
                 self._log(processes.FOUND_WITHOUT_SET)

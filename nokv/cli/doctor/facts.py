@@ -73,6 +73,7 @@ class HostFacts(Struct, frozen=True):
     disks: tuple[DiskFacts, ...] = ()
     modules: str = "pure Python"
     """The installed variant of NoKV, see nokv/runtime/variant.py."""
+    has_slow_checksums: bool = False
 
 
 # ---- cluster --------------------------------------------------------------------------------------------------------

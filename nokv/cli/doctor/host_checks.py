@@ -4,6 +4,7 @@ from typing import Final
 
 from nokv.cli.doctor.facts import DiskFacts, HostFacts, ProcessFacts
 from nokv.cli.doctor.finding import Finding, fail, ok, unknown, warn
+from nokv.node.startup.preflight import SLOW_CHECKSUMS, SLOW_CHECKSUMS_REMEDY
 from nokv.proto.vitals import Speed, speed_of
 
 PYTHON_MIN: Final = (3, 11)
@@ -38,7 +39,10 @@ def _interpreter(facts: HostFacts) -> list[Finding]:
         return [fail("python", f"python {facts.python} is too old", "apt install python3.11")]
     versions = ", ".join(f"{name} {version}" for name, version in sorted(facts.libraries.items()))
     where = f"; in {facts.container}" if facts.container else ""
-    return [ok("python", f"python {facts.python}, all libraries load ({versions}), modules: {facts.modules}{where}")]
+    found = [ok("python", f"python {facts.python}, all libraries load ({versions}), modules: {facts.modules}{where}")]
+    if facts.has_slow_checksums:
+        found.append(warn("libraries", SLOW_CHECKSUMS, SLOW_CHECKSUMS_REMEDY))
+    return found
 
 
 def _open_files(facts: HostFacts) -> list[Finding]:

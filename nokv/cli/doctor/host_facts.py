@@ -28,6 +28,7 @@ from nokv.node.cgroups import read_kernel_file
 from nokv.node.local_nodes import LocalNodeProcess, find_local, run_dir_of, silent_local
 from nokv.node.rundir import EFFECTIVE_NAME
 from nokv.node.settings import Settings
+from nokv.node.startup.preflight import warn_of_slow_checksums
 from nokv.proto.settings import SettingsReply
 from nokv.runtime.variant import variant
 from nokv.settings.dependent_defaults import Values
@@ -87,6 +88,7 @@ def host_facts(own: Settings, cluster: ClusterFacts | None, data_dirs: Sequence[
         processes=processes,
         disks=tuple(disks),
         modules=variant(),
+        has_slow_checksums=bool(warn_of_slow_checksums()),
     )
 
 

@@ -14,6 +14,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
+import google_crc32c
 import psutil
 
 from nokv.config import (
@@ -61,6 +62,8 @@ NETWORK_FILE_SYSTEMS: Final = frozenset(
     }
 )
 """File system types whose files are on another machine, or shared with the host of a virtual machine."""
+SLOW_CHECKSUMS: Final = "google_crc32c runs in pure Python, so checksums are about 500 times slower"
+SLOW_CHECKSUMS_REMEDY: Final = "python -m pip install --force-reinstall --only-binary=:all: google-crc32c"
 _PERMANENT: Final = frozenset({errno.EADDRINUSE, errno.EACCES})
 """Errors that do not go away without an operator."""
 
@@ -176,6 +179,13 @@ def _port_refusal(path: str, host: str, port: int, error: OSError) -> ProcessRef
     why = _process_on(port) if error.errno == errno.EADDRINUSE else (error.strerror or str(error))
     code = EXIT_PORT if error.errno in _PERMANENT else EXIT_UNREACHABLE
     return ProcessRefused(f"{path} {host}:{port} cannot be used: {why}", code)
+
+
+def warn_of_slow_checksums() -> list[str]:
+    """A warning if the library for checksums lacks its C extension."""
+    if google_crc32c.implementation == "python":
+        return [f"{SLOW_CHECKSUMS}; install its C extension: {SLOW_CHECKSUMS_REMEDY}"]
+    return []
 
 
 def warn_of_network_file_systems(

@@ -278,3 +278,11 @@ def test_the_service_manager_gets_messages_while_regions_are_moved() -> None:
     with os.fdopen(reader, "rb", buffering=0) as pipe:
         assert list(rehoming._lines(pipe, on_wait)) == [b"one", b"two"]
     assert told == sorted(told) and told[1] - told[0] >= 900
+
+
+@pytest.mark.parametrize(("implementation", "count"), [("c", 0), ("python", 1)])
+def test_checksums_in_pure_python_get_a_warning(
+    monkeypatch: pytest.MonkeyPatch, implementation: str, count: int
+) -> None:
+    monkeypatch.setattr("google_crc32c.implementation", implementation)
+    assert len(preflight.warn_of_slow_checksums()) == count

@@ -11,7 +11,7 @@ CHECKPOINT_POSTPONED: Final = EventType("checkpoint_postponed", "error", "the ch
 DISK_FULL: Final = EventType(
     "disk_full",
     "error",
-    "disk nearly full, {free_bytes} bytes free: writes are refused, reads and deletes are accepted",
+    "disk {cause}, {free_bytes} bytes free: writes are refused, reads and deletes are accepted",
     kind="disk",
 )
 DISK_FREE: Final = EventType(

@@ -22,11 +22,10 @@ from typing import Final, NoReturn, Protocol
 
 from nokv.runtime import files
 from nokv.storage.damage import record_damage
-from nokv.storage.engine import REJOIN_REMEDY, LogDamageError, OutOfSpaceError, StorageError
+from nokv.storage.engine import REJOIN_REMEDY, DiskQuotaError, LogDamageError, OutOfSpaceError, StorageError
 
 SECTOR_BYTES: Final = 512
 """The unit that a disk writes completely or not at all."""
-_NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
 _KEEP_SIZE: Final = 1
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 
@@ -101,7 +100,9 @@ class Disk(Protocol):
 
 def raise_os_error(error: OSError, doing: str) -> NoReturn:
     """Raise the storage error that corresponds to an operating system error."""
-    if error.errno in _NO_SPACE:
+    if error.errno == errno.EDQUOT:
+        raise DiskQuotaError(f"no space left in the disk quota of the user or group while {doing}") from error
+    if error.errno == errno.ENOSPC:
         raise OutOfSpaceError(f"no space left while {doing}") from error
     raise StorageError(f"{doing}: {error.strerror}") from error
 

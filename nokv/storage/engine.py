@@ -96,6 +96,10 @@ class OutOfSpaceError(StorageError):
     """The disk or the quota is full. The refused write had no effect and may be repeated later."""
 
 
+class DiskQuotaError(OutOfSpaceError):
+    """The quota of the user or group is full. The free space of the file system does not show this."""
+
+
 class SnapshotExpiredError(Exception):
     """The engine has ended the snapshot, because it had to enlarge its memory map. Take a new snapshot and start
     again."""

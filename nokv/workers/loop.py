@@ -34,10 +34,11 @@ from nokv.proto.replication.link import TO_OWN_STORE
 from nokv.proto.vitals import SYNC_US, Speed
 from nokv.runtime.fault_sites import site
 from nokv.status.process_status import OUTCOMES
-from nokv.storage.engine import Engine, OutOfSpaceError, StorageError
+from nokv.storage.engine import DiskQuotaError, Engine, OutOfSpaceError, StorageError
 from nokv.storage.wal.log import Wal
 from nokv.storage.wal.reclaimer import LogReclaimer
 from nokv.workers.base.checkpoint import SMALL_CHECKPOINT_DIVISOR, TRANSACTION_BYTES_MAX, Phase
+from nokv.workers.base.disk_quota import DiskQuota
 from nokv.workers.base.effects import NO_EFFECTS, Effects
 from nokv.workers.base.meter import SlowRequest
 from nokv.workers.base.pacing import NOTHING_DUE_MS
@@ -239,6 +240,7 @@ class Loop:
         self._next_disk_check_ms = 0
         self._next_early_check_ms = NOTHING_DUE_MS
         self._disk_full = False
+        self._quota: Final = DiskQuota()
         self._disk_slow_ms: int | None = None
         """When the disk was last slow. None if the log says that the disk is fast."""
         self._needs_flush = False
@@ -415,7 +417,7 @@ class Loop:
             if not state.is_log_full:
                 log_event(log, disks.LOG_UNWRITABLE, cause=error)
             state.note_log_full()
-            self._set_disk(free_bytes=0, full=True)
+            self._note_out_of_space(error, free_bytes=0)
             # deleting old segments may free the space that the next attempt needs
             self._note_freed(self._reclaimer.drop_reclaimed())
             return
@@ -486,7 +488,7 @@ class Loop:
         except OutOfSpaceError as error:
             log_event(log, disks.CHECKPOINT_POSTPONED, cause=error)
             self._next_checkpoint_ms = now_ms + CHECKPOINT_RETRY_MS
-            self._set_disk(free_bytes=self._free_bytes(), full=True)
+            self._note_out_of_space(error, free_bytes=self._free_bytes())
             core.end_checkpoint(committed=False)
             return
         took_us = (self._stopwatch_ns() - self._checkpoint_began_ns) // 1000
@@ -544,7 +546,8 @@ class Loop:
         """Measure the free space, and tell the core whether the disk counts as full.
 
         The disk counts as full when less than `free_bytes_min` is free. `_flush` and `_end_checkpoint` also report a
-        full disk when they run out of space. The disk stays full until `free_bytes_resume` is free at a regular check.
+        full disk when they run out of space. The disk stays full until `free_bytes_resume` is free at a regular check,
+        and the pause after a full quota has ended.
 
         Args:
             stays_full: report a full disk however much is free. This is set while the log cannot be written, and for
@@ -553,18 +556,28 @@ class Loop:
         storage = self._config.storage
         free_bytes = self._free_bytes()
         mark = storage.free_bytes_resume if self._disk_full else storage.free_bytes_min
-        self._set_disk(free_bytes=free_bytes, full=stays_full or free_bytes < mark)
+        self._quota.check(now_ms, is_failing=stays_full or self._core.host.checkpoint.lacks_space)
+        self._set_disk(free_bytes=free_bytes, full=stays_full or self._quota.is_full or free_bytes < mark)
         fill_ms = max(free_bytes // FILL_BYTES_PER_MS, EARLY_CHECK_MS_MIN)
         is_urgent = fill_ms < DISK_CHECK_MS and self._compactor is not None
         self._next_early_check_ms = now_ms + fill_ms if is_urgent else NOTHING_DUE_MS
+
+    def _note_out_of_space(self, error: OutOfSpaceError, *, free_bytes: int) -> None:
+        if isinstance(error, DiskQuotaError):
+            self._quota.refused(self._boot_ms())
+        self._set_disk(free_bytes=free_bytes, full=True)
 
     def _set_disk(self, *, free_bytes: int, full: bool) -> None:
         if full != self._disk_full:
             self._disk_full = full
             if full:
-                log_event(log, disks.DISK_FULL, free_bytes=free_bytes)
+                cause = "quota of the user or group exceeded" if self._quota.is_full else "nearly full"
+                log_event(log, disks.DISK_FULL, cause=cause, free_bytes=free_bytes)
             else:
                 log_event(log, disks.DISK_FREE, free_bytes=free_bytes)
+        if self._quota.is_full:
+            # Otherwise the store would give up its replicas, expecting that new copies fit (manifest/full_workers.py).
+            free_bytes = min(free_bytes, self._config.storage.free_bytes_min)
         self._core.set_disk(free_bytes=free_bytes, full=full)
 
     def finish(self) -> None:

@@ -7,5 +7,6 @@ jobs             when background work takes part in a pass
 pacing           how background work yields to requests
 change_tracker   which replicas a background job must look at
 disk_reserve     the disk space that a follower keeps free
+disk_quota       how long a disk counts as full after its quota has refused a write
 meter            the counters and histograms of the process
 """

@@ -1,6 +1,7 @@
 """The loop of a worker on a simulated machine: checkpoints, full disks, log collection, ticks and
 replies to clients."""
 
+import errno
 import select
 from collections.abc import Callable, Sequence
 from copy import deepcopy
@@ -15,11 +16,13 @@ from nokv.proto.frame import Kind
 from nokv.proto.ids import LogIndex, PeerId, RegionId, StoreId, Term
 from nokv.proto.raft import HardState
 from nokv.status.process_status import DialMetrics
+from nokv.storage.disk import raise_os_error
 from nokv.storage.engine import ColumnFamily
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import SEGMENT_BYTES_MIN, Wal
 from nokv.storage.wal.reclaimer import LogReclaimer
 from nokv.workers.base.checkpoint import SMALL_CHECKPOINT_DIVISOR
+from nokv.workers.base.disk_quota import PAUSE_MS_MAX, DiskQuota
 from nokv.workers.environment import LogSyncer
 from nokv.workers.loop import DISK_CHECK_MS, Loop, TickTimer, join_frames
 from tests.server.storage.logs import entries, region, small_wal
@@ -180,6 +183,47 @@ def test_on_a_full_disk_checkpoints_are_small() -> None:
     here.now_ms += DISK_CHECK_MS
     loop.run_once(())
     assert core.host.checkpoint.blocks_engine
+
+
+@pytest.mark.pure_python
+def test_a_full_quota_is_named_and_outlasts_a_check_of_the_free_space(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    cluster, here, run_pass = two_regions(stores=1)
+    state = cluster.core(1).host.state
+    with monkeypatch.context() as patch:
+        patch.setattr(MemoryDisk, "append", lambda *_: raise_os_error(OSError(errno.EDQUOT, ""), "appending"))
+        run_pass(b"a")
+
+    for _ in range(3):
+        here.now_ms += DISK_CHECK_MS
+        run_pass()
+        assert state.is_disk_full and state.free_bytes <= StorageSection().free_bytes_min
+    here.now_ms += 3 * DISK_CHECK_MS
+    run_pass()
+
+    assert not state.is_disk_full
+    assert "quota of the user or group exceeded" in caplog.text and "nearly full" not in caplog.text
+
+
+def test_the_pause_after_a_full_quota_doubles_until_writes_have_succeeded_for_long() -> None:
+    quota, now_ms, pauses_s = DiskQuota(), 0, []
+    for free_ms in (0, 0, 0, 0, 0, 0, 2 * PAUSE_MS_MAX):
+        refused_ms = now_ms = now_ms + free_ms
+        quota.refused(now_ms)
+        quota.refused(now_ms)
+        while quota.is_full:
+            now_ms += 1000
+            quota.check(now_ms, is_failing=False)
+        pauses_s.append((now_ms - refused_ms) // 1000)
+    assert pauses_s == [5, 10, 20, 40, 60, 60, 5]
+
+
+def test_a_quota_stays_full_while_writes_fail() -> None:
+    quota = DiskQuota()
+    quota.refused(0)
+    quota.check(2 * PAUSE_MS_MAX, is_failing=True)
+    assert quota.is_full
 
 
 @pytest.mark.pure_python

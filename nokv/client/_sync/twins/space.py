@@ -5,9 +5,11 @@ snapshot. `pop`, `setdefault` and `del` take two calls, so they are atomic only 
 """
 
 from collections.abc import ItemsView, Iterator, KeysView, MappingView, MutableMapping, ValuesView
-from typing import Any, TypeVar, cast
+from itertools import chain
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from nokv.client._sync.space_calls import SpaceCalls
+from nokv.client.compound import CompoundCall
 from nokv.client.errors import CodecError
 from nokv.client.spaces.codecs import OnCodecError
 
@@ -55,6 +57,16 @@ class Space(SpaceCalls[K, V], MutableMapping[K, V]):
 
     def __hash__(self) -> int:
         return id(self)
+
+    if not TYPE_CHECKING:  # type checkers keep the overloads of MutableMapping
+
+        def update(self, other: Any = (), /, **kwds: V) -> None:
+            """Put the pairs one after another, so an error may leave some of them written. `put_many` is atomic."""
+            pairs = ((key, other[key]) for key in other.keys()) if hasattr(other, "keys") else other  # noqa: SIM118
+            with CompoundCall(is_resumable=True) as call:
+                for key, value in chain(pairs, kwds.items()):
+                    self[key] = value
+                    call.note_applied()
 
     def clear(self) -> None:
         """Remove everything in the space."""

@@ -28,6 +28,7 @@ from zlib import crc32
 import pytest
 from hypothesis import settings
 
+from nokv.client import outcome
 from nokv.runtime.variant import variant
 
 
@@ -153,6 +154,15 @@ def pytest_collection_finish() -> None:
     """Keep thousands of tests and their modules out of later collections, one of which follows each simulator run."""
     gc.freeze()
     gc.enable()
+
+
+@pytest.fixture(autouse=True)
+def only_expected_outcome_events() -> Iterator[None]:
+    """Fail if a write has met an event that the tables of its outcome do not list, also in a background task."""
+    yield
+    unexpected = [f"{event.name} in {state.name}" for state, event in outcome.unexpected]
+    outcome.unexpected.clear()
+    assert not unexpected, "nokv/client/outcome.py does not expect these events"
 
 
 @pytest.fixture(autouse=True)

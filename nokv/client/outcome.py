@@ -1,5 +1,6 @@
-"""Tracks whether a write may have been applied. This is the client's main guarantee, so no other module sets the
-outcome of a write or of its error. The other modules only report events.
+"""Tracks whether a write may have been applied, which is the client's main guarantee. Other modules report events, and
+this module derives the outcome of the write and of its call's error. compound.py combines the outcomes of several
+commits.
 
 - An error says "not_applied" only if no request of the call has taken effect, and none can be expected to.
 - A call and its write share one `Progress`. It stays valid if the call fails or is cancelled.
@@ -60,7 +61,28 @@ TRANSITIONS: Final[dict[Outcome, dict[Event, Outcome]]] = {
     Outcome.PARTLY_APPLIED: {},
     Outcome.COMMITTED: {Event.REUSED: Outcome.NOT_APPLIED},
 }
-"""The next outcome after each event. Other events leave the outcome as it is."""
+"""The next outcome after each event."""
+
+_NO_EFFECT: Final = frozenset({Event.UNSENT, Event.REFUSED, Event.BLOCKED})
+IGNORED: Final[dict[Outcome, frozenset[Event]]] = {
+    # No request that could commit is in flight, so the event concerns another request of the call, such as a read.
+    Outcome.NOT_APPLIED: _NO_EFFECT | {Event.ABANDONED},
+    Outcome.BLOCKED: _NO_EFFECT | {Event.ABANDONED},
+    # A new request takes the place of the request in flight.
+    Outcome.IN_FLIGHT: frozenset({Event.UNSENT, Event.SENT}),
+    Outcome.BLOCKED_IN_FLIGHT: frozenset({Event.UNSENT, Event.SENT}),
+    # A later request says nothing about the lost request.
+    Outcome.UNKNOWN: _NO_EFFECT | {Event.SENT, Event.ABANDONED},
+    # A later part cannot undo an earlier part.
+    Outcome.PARTLY_APPLIED: _NO_EFFECT | {Event.LOST, Event.HANDED_OVER, Event.RULED_OUT, Event.PART_APPLIED},
+    # A commit with locks confirms the result of its last request, or is interrupted before it has seen that result.
+    Outcome.COMMITTED: frozenset({Event.COMMITTED, Event.ABANDONED, Event.LOST}),
+}
+"""The events that are meant to leave an outcome as it is."""
+
+unexpected: Final[set[tuple[Outcome, Event]]] = set()
+"""The pairs that have occurred although neither table lists them. Such a pair fails the current test. A program keeps
+the outcome and continues, because an exception would hide the result of its write."""
 
 MAY_BE_APPLIED: Final = frozenset({Outcome.UNKNOWN, Outcome.PARTLY_APPLIED, Outcome.COMMITTED})
 """An error of the call says "unknown"."""
@@ -90,12 +112,16 @@ class Progress(Struct, gc=False):
 
     def note(self, event: Event) -> None:
         """Record an event."""
-        self.outcome = TRANSITIONS[self.outcome].get(event, self.outcome)
+        transitions = TRANSITIONS[self.outcome]
+        if event in transitions:
+            self.outcome = transitions[event]
+        elif event not in IGNORED[self.outcome]:
+            unexpected.add((self.outcome, event))
 
     def decide(self, commit_ts: Ts) -> None:
         """Record the final answer of the store. A `commit_ts` of 0 means that the attempt is rolled back."""
         self.commit_ts = commit_ts
-        self.outcome = TRANSITIONS[self.outcome].get(Event.COMMITTED if commit_ts else Event.RULED_OUT, self.outcome)
+        self.note(Event.COMMITTED if commit_ts else Event.RULED_OUT)
 
     def add_to(self, error: NokvError) -> None:
         """Count this write in the error of a call. The error says "unknown" if any write of the call may be applied."""

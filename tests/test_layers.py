@@ -369,6 +369,7 @@ PURE = [
     "client.calls.attempt_timeout",
     "client.base.backoff",
     "client.spaces.codecs",
+    "client.transactions.commit_attempt",
     "client.transactions.commit_machine",
     "client.transactions.precedence",
     "client.transactions.write",

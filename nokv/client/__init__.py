@@ -89,6 +89,7 @@ Which object holds which state
         RetryState           all attempts of a transaction: their count, the backoff and the reserved keys
         AsyncTxn             one attempt of a transaction: its snapshot (`TxnView`), `ReadSet` and `WriteBuffer`
         Progress             one write and its call: the timestamps, and whether it may be applied
+        CommitAttempt        one way to send a write: its timestamps, and where its conditions are checked
         CommitMachine        one commit with locks: its phase and its locked keys
         Feed                 the watches of one range: the changes that they have not all taken yet
 

@@ -31,6 +31,8 @@ CLIENT: Final = (
         for flavour in ("_async", "_sync")
         for name in (
             "transactions.commits",
+            "transactions.general_protocol",
+            "transactions.locking_commit",
             "transactions.one_phase",
             "transactions.background_commits",
             "twins.oracle",

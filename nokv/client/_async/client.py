@@ -68,6 +68,7 @@ from nokv.client.results import CasResult, Change
 from nokv.client.routing.retry import RegionRequest
 from nokv.client.routing.scan_range import scan_range, watch_range
 from nokv.client.spaces.codecs import Codec
+from nokv.client.transactions.commit_attempt import CommitAttempt
 from nokv.client.transactions.retry_state import OnRetry
 from nokv.client.transactions.txn_function import take_isolation
 from nokv.client.transactions.write import ConditionError, Declined, PendingWrite, Write, check_size
@@ -687,9 +688,7 @@ class AsyncClient:
             raise UsageError(f"timeout must be above 0 seconds, not {timeout!r}")
         return now + (self.config.txn_timeout if timeout is None else timeout)
 
-    def _commit_unknown(self, ctx: CallContext, write: Write) -> AsyncCommitUnknownError:
-        start_ts = write.progress.start_ts
-        primary = write.mutations[0].key
+    def _commit_unknown(self, ctx: CallContext, primary: bytes, start_ts: Ts) -> AsyncCommitUnknownError:
         text = f"transaction {start_ts} may be committed: the commit was sent, but not answered in time"
         if ctx.last is not None and ctx.last.code == "disk_full":
             text += f"; another attempt was refused: {ctx.last}"
@@ -854,7 +853,7 @@ class AsyncClient:
         limits = self._session.limits
         puts = [Mutation(MutationOp.PUT, prefix + suffix, checked_value(value, limits)) for suffix, value in items]
         check_size(puts, limits)
-        is_small = receipt and len(items) < limits.txn_keys_max and Write(puts).fits_entry
+        is_small = receipt and len(items) < limits.txn_keys_max and CommitAttempt(puts).fits_entry
         async with self._begin("enqueue") as ctx:
             if is_small and not isinstance(await self._writes.sequence(ctx, receipt, prefix, items, None), Declined):
                 return True

@@ -8,8 +8,6 @@
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
-from msgspec.structs import replace
-
 from nokv.client._async.protected_timestamps import ProtectedTimestamps
 from nokv.client._async.request_sender import DECODERS
 from nokv.client._async.transactions.commits import Commits
@@ -20,8 +18,9 @@ from nokv.client.compound import CompoundCall
 from nokv.client.connections.net import BuildBody
 from nokv.client.errors import ConflictError, NokvError
 from nokv.client.key_range import Cursor, KeyRange, ManyRegionsError
-from nokv.client.outcome import Event
+from nokv.client.outcome import Event, Progress
 from nokv.client.routing.retry import OnRefusal, WriteStep
+from nokv.client.transactions.commit_attempt import CommitAttempt, first_attempt
 from nokv.client.transactions.write import Declined, Write
 from nokv.proto.errors import ErrorDetail
 from nokv.proto.frame import Kind, encode_body
@@ -59,7 +58,7 @@ class _BatchCommit(OnePhaseCommit):
     def __init__(
         self, parts: CommitParts, ctx: CallContext, pending: Callable[[], Sequence[Write]], on_refusal: OnRefusal
     ) -> None:
-        super().__init__(parts, ctx, Write([write.mutations[0] for write in pending()]))
+        super().__init__(parts, ctx, CommitAttempt([write.mutations[0] for write in pending()]), Progress())
         self._pending = pending
         self._on_refusal = on_refusal
 
@@ -68,7 +67,7 @@ class _BatchCommit(OnePhaseCommit):
         for write in self._pending():
             last[write.mutations[0].key] = write.mutations[0]
             write.progress.start_ts = self._progress.start_ts
-        self._write = replace(self._write, mutations=list(last.values()))
+        self._attempt = CommitAttempt(list(last.values()))
         return super()._build(region)
 
     def _step_after(self, refusal: ErrorDetail) -> WriteStep:
@@ -76,7 +75,7 @@ class _BatchCommit(OnePhaseCommit):
         return super()._step_after(refusal)
 
     def _primaries(self) -> Iterable[bytes]:
-        return [mutation.key for mutation in self._write.mutations]
+        return [mutation.key for mutation in self._attempt.mutations]
 
 
 class Writes:
@@ -168,7 +167,7 @@ class Writes:
     ) -> Reply | Declined:
         write = Write((Mutation(MutationOp.LOCK, primary, b"", ttl_ms),), operation=body)
         try:
-            return await OnePhaseCommit(self._parts, ctx, write).run()
+            return await OnePhaseCommit(self._parts, ctx, first_attempt(write), write.progress).run()
         except NokvError as error:
             write.identify(error)
             raise

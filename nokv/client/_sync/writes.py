@@ -11,8 +11,6 @@
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
-from msgspec.structs import replace
-
 from nokv.client._sync.protected_timestamps import ProtectedTimestamps
 from nokv.client._sync.request_sender import DECODERS
 from nokv.client._sync.transactions.commits import Commits
@@ -23,8 +21,9 @@ from nokv.client.compound import CompoundCall
 from nokv.client.connections.net import BuildBody
 from nokv.client.errors import ConflictError, NokvError
 from nokv.client.key_range import Cursor, KeyRange, ManyRegionsError
-from nokv.client.outcome import Event
+from nokv.client.outcome import Event, Progress
 from nokv.client.routing.retry import OnRefusal, WriteStep
+from nokv.client.transactions.commit_attempt import CommitAttempt, first_attempt
 from nokv.client.transactions.write import Declined, Write
 from nokv.proto.errors import ErrorDetail
 from nokv.proto.frame import Kind, encode_body
@@ -62,7 +61,7 @@ class _BatchCommit(OnePhaseCommit):
     def __init__(
         self, parts: CommitParts, ctx: CallContext, pending: Callable[[], Sequence[Write]], on_refusal: OnRefusal
     ) -> None:
-        super().__init__(parts, ctx, Write([write.mutations[0] for write in pending()]))
+        super().__init__(parts, ctx, CommitAttempt([write.mutations[0] for write in pending()]), Progress())
         self._pending = pending
         self._on_refusal = on_refusal
 
@@ -71,7 +70,7 @@ class _BatchCommit(OnePhaseCommit):
         for write in self._pending():
             last[write.mutations[0].key] = write.mutations[0]
             write.progress.start_ts = self._progress.start_ts
-        self._write = replace(self._write, mutations=list(last.values()))
+        self._attempt = CommitAttempt(list(last.values()))
         return super()._build(region)
 
     def _step_after(self, refusal: ErrorDetail) -> WriteStep:
@@ -79,7 +78,7 @@ class _BatchCommit(OnePhaseCommit):
         return super()._step_after(refusal)
 
     def _primaries(self) -> Iterable[bytes]:
-        return [mutation.key for mutation in self._write.mutations]
+        return [mutation.key for mutation in self._attempt.mutations]
 
 
 class Writes:
@@ -171,7 +170,7 @@ class Writes:
     ) -> Reply | Declined:
         write = Write((Mutation(MutationOp.LOCK, primary, b"", ttl_ms),), operation=body)
         try:
-            return OnePhaseCommit(self._parts, ctx, write).run()
+            return OnePhaseCommit(self._parts, ctx, first_attempt(write), write.progress).run()
         except NokvError as error:
             write.identify(error)
             raise

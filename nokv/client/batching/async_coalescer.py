@@ -36,7 +36,7 @@ from nokv.client.connections.async_net import AsyncNet, fail, settle
 from nokv.client.connections.link import EXPIRY_SLACK_S
 from nokv.client.errors import ClientClosedError, NokvError
 from nokv.client.key_range import ManyRegionsError
-from nokv.client.outcome import Event, Outcome, Progress
+from nokv.client.outcome import Outcome, report
 from nokv.client.routing.region_cache import RegionCache
 from nokv.client.routing.retry import OnRefusal
 from nokv.proto.errors import DiskFull, ErrorDetail, KeyIsLocked, ServerIsBusy, WriteConflict
@@ -66,6 +66,7 @@ class _NoResult(Enum):
 
     SEND_SEPARATELY = "nothing was written, and the caller continues by itself"
     EXPIRED = "its deadline has passed"
+    EXPIRED_UNANSWERED = "its deadline has passed, and the batch may still apply its write"
 
 
 class _KeyRefusedError(Exception):
@@ -122,12 +123,10 @@ class _Batch(Generic[T, R]):
         self.task: asyncio.Task[None] | None = None
         self._refusals = 0
 
-    def progress_for_leaving(self) -> Progress:
-        """The progress of a write whose call ends now, without waiting for the answers that the batch lacks."""
-        progress = Progress()
-        if self.ctx.progress.outcome is Outcome.UNKNOWN or self.ctx.attempts > self._refusals:
-            progress.note(Event.LOST)
-        return progress
+    @property
+    def lacks_answer(self) -> bool:
+        """Whether a request is lost or under way. A write whose call ends now may then be applied."""
+        return self.ctx.progress.outcome is Outcome.UNKNOWN or self.ctx.attempts > self._refusals
 
     def pending_items(self) -> tuple[T, ...]:
         """The items of the calls that still wait, in the order of the calls.
@@ -239,8 +238,8 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
             result = await call.waiter
             if not isinstance(result, _NoResult):
                 return result
-            if result is _NoResult.EXPIRED:
-                raise ctx.expired()
+            if result is not _NoResult.SEND_SEPARATELY:
+                raise ctx.expired(is_unanswered=result is _NoResult.EXPIRED_UNANSWERED)
             return await self._send_one(ctx, item)
         except asyncio.CancelledError:
             for batch in self._in_flight:
@@ -326,9 +325,8 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
         for call in batch.calls:
             if call.ctx.deadline <= now and not call.waiter.done():
                 call.ctx.inherit(batch.ctx)
-                if self._writes:
-                    call.ctx.progress = batch.progress_for_leaving()
-                call.waiter.set_result(_NoResult.EXPIRED)
+                is_unanswered = self._writes and batch.lacks_answer
+                call.waiter.set_result(_NoResult.EXPIRED_UNANSWERED if is_unanswered else _NoResult.EXPIRED)
         if later := [call.ctx.deadline for call in batch.calls if call.ctx.deadline > now]:
             self._in_flight[batch] = self._net.loop.call_at(min(later), self._expire, batch)
         batch.cancel_if_abandoned()
@@ -348,8 +346,8 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
                     return
         except asyncio.CancelledError:
             error = ClientClosedError("the client was closed")
-            if self._writes:
-                batch.progress_for_leaving().add_to(error)
+            if self._writes and batch.lacks_answer:
+                report(error, Outcome.UNKNOWN)
             batch.fail(error)
             raise
         except (ManyRegionsError, _SendSeparatelyError):

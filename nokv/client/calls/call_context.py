@@ -25,7 +25,7 @@ from nokv.client.calls.contention import Reservation
 from nokv.client.connections.link import NO_DESCRIPTORS
 from nokv.client.errors import NokvError, ProtocolError, TimeoutError, UnavailableError
 from nokv.client.hooks import Hooks, Observer
-from nokv.client.outcome import MAY_BE_APPLIED, Progress
+from nokv.client.outcome import MAY_BE_APPLIED, Outcome, Progress, report
 from nokv.proto.frame import TRACE_MASK, trace_text
 from nokv.proto.ids import RegionId, StoreId, Ts
 from nokv.proto.region import Region, RegionEpoch
@@ -417,20 +417,25 @@ class CallContext:
         except msgspec.MsgspecError as error:
             raise self.failed(ProtocolError(f"unreadable reply: {error}")) from error
 
-    def expired(self) -> NokvError:
-        """The error after the deadline: UnavailableError if no leader was found, else TimeoutError."""
+    def expired(self, *, is_unanswered: bool = False) -> NokvError:
+        """The error after the deadline: UnavailableError if no leader was found, else TimeoutError.
+
+        `is_unanswered` says that the call leaves a batch of writes which lacks an answer.
+        """
         error: NokvError
         allowed_s = self.deadline - self._began
         if allowed_s < CLOCK_S:
             return self.failed(TimeoutError(f"{self._operation}: not sent, because the deadline had already passed"))
         text = f"{self._operation}: no answer within {allowed_s:.3g} s"
         cause = f"; last: {self.last}" if self.last is not None else ""
-        if self.last is not None and not self.met_leader and self.progress.outcome not in MAY_BE_APPLIED:
+        outcome = Outcome.UNKNOWN if is_unanswered else self.progress.outcome
+        if self.last is not None and not self.met_leader and outcome not in MAY_BE_APPLIED:
             cause = f": {NO_DESCRIPTORS}" if NO_DESCRIPTORS in cause else f", no leader found{cause}"
             error = UnavailableError(f"{text}{cause}", region=self.region, nodes_seen=tuple(self.nodes_seen))
         else:
             error = TimeoutError(f"{text}{cause}", region=self.region)
         error.__cause__ = self.last
+        report(error, outcome)
         return self.failed(error)
 
     def failed(self, error: NokvError) -> NokvError:

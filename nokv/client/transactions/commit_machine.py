@@ -31,13 +31,12 @@ from collections.abc import Sequence
 from enum import StrEnum
 from typing import Final
 
-from msgspec.structs import replace
-
 from nokv.client.limits import BATCH_KEYS_MAX, Limits
-from nokv.client.outcome import NEVER_SENT_OR_REFUSED, Outcome
+from nokv.client.outcome import NEVER_SENT_OR_REFUSED, Outcome, Progress
 from nokv.client.routing.retry import RegionRequest, is_failed_update, is_temporary
+from nokv.client.transactions.commit_attempt import CommitAttempt
 from nokv.client.transactions.refresh_progress import RefreshProgress
-from nokv.client.transactions.write import BATCH_BYTES_MAX, WINDOW_BATCHES, Write, chunks_of
+from nokv.client.transactions.write import BATCH_BYTES_MAX, WINDOW_BATCHES, chunks_of
 from nokv.proto import errors, kv
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import ErrorDetail
@@ -78,7 +77,7 @@ class Phase(StrEnum):
     UNKNOWN = "the transaction may be committed, and other clients resolve its locks"
 
 
-class Event(StrEnum):
+class Trigger(StrEnum):
     """What may end a phase."""
 
     FINISHED = "the work of the phase is complete"
@@ -92,25 +91,25 @@ class Event(StrEnum):
     STOPPED = "the caller gives up"
 
 
-_UNDECIDED: Final = {Event.FAILED: Phase.ROLLBACK_PRIMARY, Event.STOPPED: Phase.ROLLBACK_PRIMARY}
-_DECIDING: Final = {**_UNDECIDED, Event.STOPPED: Phase.UNKNOWN, Event.COMMITTED: Phase.COMMIT_SECONDARIES}
-_COMMITTING: Final = {**_DECIDING, Event.OUTDATED: Phase.TIMESTAMP}
-TRANSITIONS: Final[dict[Phase, dict[Event, Phase]]] = {
-    Phase.PREWRITE_OTHERS: {**_UNDECIDED, Event.FINISHED: Phase.ONE_PHASE, Event.DELAYED: Phase.PREWRITE},
-    Phase.ONE_PHASE: {**_DECIDING, Event.DELAYED: Phase.PREWRITE},
-    Phase.PREWRITE: {**_UNDECIDED, Event.FINISHED: Phase.TIMESTAMP},
-    Phase.TIMESTAMP: {**_UNDECIDED, Event.FINISHED: Phase.REFRESH},
-    Phase.REFRESH: {**_UNDECIDED, Event.FINISHED: Phase.COMMIT},
-    Phase.COMMIT: {**_UNDECIDED, Event.SENT: Phase.COMMIT_SENT, Event.OUTDATED: Phase.TIMESTAMP},
-    Phase.COMMIT_SENT: {**_COMMITTING, Event.REFUSED: Phase.COMMIT, Event.LOST: Phase.IN_DOUBT},
+_UNDECIDED: Final = {Trigger.FAILED: Phase.ROLLBACK_PRIMARY, Trigger.STOPPED: Phase.ROLLBACK_PRIMARY}
+_DECIDING: Final = {**_UNDECIDED, Trigger.STOPPED: Phase.UNKNOWN, Trigger.COMMITTED: Phase.COMMIT_SECONDARIES}
+_COMMITTING: Final = {**_DECIDING, Trigger.OUTDATED: Phase.TIMESTAMP}
+TRANSITIONS: Final[dict[Phase, dict[Trigger, Phase]]] = {
+    Phase.PREWRITE_OTHERS: {**_UNDECIDED, Trigger.FINISHED: Phase.ONE_PHASE, Trigger.DELAYED: Phase.PREWRITE},
+    Phase.ONE_PHASE: {**_DECIDING, Trigger.DELAYED: Phase.PREWRITE},
+    Phase.PREWRITE: {**_UNDECIDED, Trigger.FINISHED: Phase.TIMESTAMP},
+    Phase.TIMESTAMP: {**_UNDECIDED, Trigger.FINISHED: Phase.REFRESH},
+    Phase.REFRESH: {**_UNDECIDED, Trigger.FINISHED: Phase.COMMIT},
+    Phase.COMMIT: {**_UNDECIDED, Trigger.SENT: Phase.COMMIT_SENT, Trigger.OUTDATED: Phase.TIMESTAMP},
+    Phase.COMMIT_SENT: {**_COMMITTING, Trigger.REFUSED: Phase.COMMIT, Trigger.LOST: Phase.IN_DOUBT},
     Phase.IN_DOUBT: _COMMITTING,
-    Phase.COMMIT_SECONDARIES: {Event.FINISHED: Phase.DONE},
-    Phase.ROLLBACK_PRIMARY: {Event.FINISHED: Phase.ROLLBACK_SECONDARIES, Event.COMMITTED: Phase.COMMIT_SECONDARIES},
-    Phase.ROLLBACK_SECONDARIES: {Event.FINISHED: Phase.DONE},
+    Phase.COMMIT_SECONDARIES: {Trigger.FINISHED: Phase.DONE},
+    Phase.ROLLBACK_PRIMARY: {Trigger.FINISHED: Phase.ROLLBACK_SECONDARIES, Trigger.COMMITTED: Phase.COMMIT_SECONDARIES},
+    Phase.ROLLBACK_SECONDARIES: {Trigger.FINISHED: Phase.DONE},
     Phase.DONE: {},
     Phase.UNKNOWN: {},
 }
-"""The next phase after each event. Other events leave the phase as it is."""
+"""The next phase after each trigger. Other triggers leave the phase as it is."""
 
 _LOCKING: Final = (Phase.PREWRITE_OTHERS, Phase.PREWRITE)
 _SECONDARIES: Final = (Phase.COMMIT_SECONDARIES, Phase.ROLLBACK_SECONDARIES)
@@ -129,36 +128,46 @@ def lock_ttl_ms(elapsed_s: float, size_bytes: int) -> int:
 
 
 class CommitMachine:
-    """The commit of one write. The driver (`Commits`) sends the `requests` and reports each answer. The driver may read
+    """One attempt with locks. The driver (`LockingCommit`) sends the `requests` and reports each answer. It may read
     the machine's attributes, but does not change them."""
 
-    def __init__(self, write: Write, last_region: Region | None, limits: Limits, *, delegates: bool = False) -> None:
+    def __init__(
+        self,
+        attempt: CommitAttempt,
+        progress: Progress,
+        last_region: Region | None,
+        limits: Limits,
+        *,
+        delegates: bool = False,
+    ) -> None:
         """Begin a commit.
 
         Args:
+            progress: tells whether the request of ONE_PHASE may still commit. The machine only reads it.
             last_region: the region that commits in one phase, or None for a commit in two phases.
             delegates: the request that commits the primary also names the secondaries, so that the leaders commit them.
 
-        REQUIRES: the write has a snapshot, and only `last_region` has its remaining conditions.
+        REQUIRES: the attempt has a snapshot, and only `last_region` has its remaining conditions.
         """
-        self.write: Final = write
-        self.primary: Final = write.mutations[0].key
+        self.attempt: Final = attempt
+        self._progress: Final = progress
+        self.primary: Final = attempt.mutations[0].key
         self._chunk_max: Final = min(BATCH_KEYS_MAX, limits.txn_keys_max), min(BATCH_BYTES_MAX, limits.txn_bytes_max)
         window_max = WINDOW_BATCHES * self._chunk_max[0], WINDOW_BATCHES * self._chunk_max[1]
-        self._windows: Final = iter([write.mutations]) if last_region else chunks_of(write.mutations, *window_max)
+        self._windows: Final = iter([attempt.mutations]) if last_region else chunks_of(attempt.mutations, *window_max)
         self._mutations = {mutation.key: mutation for mutation in next(self._windows)}
         """The mutations that the commit processes now, by key. A large write is divided into several such *windows*."""
         self.locked_windows: Final[deque[list[kv.Mutation]]] = deque()
         """The other windows that have locks."""
         self._last_region: Final = last_region
-        self._size_bytes: Final = sum([len(one.key) + len(one.value) for one in write.mutations[:SIZED_KEYS_MAX]])
-        self._delegates: Final = delegates and len(write.mutations) <= kv.SECONDARIES_MAX
+        self._size_bytes: Final = sum([len(one.key) + len(one.value) for one in attempt.mutations[:SIZED_KEYS_MAX]])
+        self._delegates: Final = delegates and len(attempt.mutations) <= kv.SECONDARIES_MAX
         self._can_close: Final = limits.data_format >= LONG_TXN_FORMAT
         self._ttl_ms_max: Final = limits.lock_ttl_ms_max
         self._was_pushed = False
 
         self.phase = Phase.PREWRITE if last_region is None else Phase.PREWRITE_OTHERS
-        self.commit_ts = write.min_commit_ts
+        self.commit_ts = attempt.min_commit_ts
         """Before the decision, this is the lowest possible commit timestamp. Afterwards it is the actual commit
         timestamp, or 0 if the write has not committed."""
         self.failure: ErrorDetail | None = None
@@ -174,7 +183,7 @@ class CommitMachine:
     @property
     def is_open(self) -> bool:
         """Whether the outcome is not decided yet."""
-        return Event.FAILED in TRANSITIONS[self.phase]
+        return Trigger.FAILED in TRANSITIONS[self.phase]
 
     @property
     def must_close(self) -> bool:
@@ -206,10 +215,10 @@ class CommitMachine:
     def requests(self, groups: Sequence[KeyGroup], now_s: float) -> list[RegionRequest]:
         """The requests to send now. `groups` are the `keys()` by region, in their order."""
         if self.phase is Phase.REFRESH:
-            return self._refresh.requests(groups, self.write.snapshot_ts, self.commit_ts)
+            return self._refresh.requests(groups, self.attempt.snapshot_ts, self.commit_ts)
         if self.locked_windows and self.phase not in (*_LOCKING, *_SECONDARIES):
             # A large commit sends its primary alone, because a small request does not queue behind large writes.
-            return [self._finish(groups[0][0], [self.write.mutations[0]])]
+            return [self._finish(groups[0][0], [self.attempt.mutations[0]])]
         find = self._mutations.__getitem__
         chunks = [(route, chunk) for route, keys in groups for chunk in chunks_of(map(find, keys), *self._chunk_max)]
         if self.phase in _LOCKING:
@@ -220,39 +229,34 @@ class CommitMachine:
             return [self._finish(*chunk) for chunk in chunks]
         return [self._finish(*chunks[0], groups[1:])]  # the primary goes together with the keys of its region
 
-    def last_write(self, groups: Sequence[KeyGroup]) -> Write:
+    def last_request(self, groups: Sequence[KeyGroup]) -> CommitAttempt:
         """What the driver commits in ONE_PHASE. `groups` are the `keys()` by region."""
-        unlocked = [mutation for mutation in self.write.mutations if mutation.key not in self.locked]
-        secondaries = self._delegated(groups[1:])
-        stamp_ts = Ts(0) if secondaries else self.write.stamp_ts
-        return replace(
-            self.write, mutations=unlocked, min_commit_ts=self.commit_ts, stamp_ts=stamp_ts, secondaries=secondaries
-        )
+        return self.attempt.last_request(self.locked, self.commit_ts, self._delegated(groups[1:]))
 
     def lock_ttl_ms(self, now_s: float) -> int:
         """The TTL for a prewrite or heartbeat that is sent now."""
-        return lock_ttl_ms(now_s - self.write.begun_s, self._size_bytes)
+        return lock_ttl_ms(now_s - self.attempt.begun_s, self._size_bytes)
 
     def heartbeat(self, route: RegionRoute, now_s: float, *, closes: bool = False) -> RegionRequest:
         """A request that keeps the lock on the primary alive. With `closes`, the request closes the lock instead (see
         `must_close`)."""
-        lock = self.primary, self.write.snapshot_ts, 1 if closes else min(self.lock_ttl_ms(now_s), self._ttl_ms_max)
+        lock = self.primary, self.attempt.snapshot_ts, 1 if closes else min(self.lock_ttl_ms(now_s), self._ttl_ms_max)
         body = kv.TxnHeartbeatRequest(route.region.epoch, *lock, len(self.locked) * self._can_close, closes)
         return RegionRequest(Kind.KV_TXN_HEARTBEAT, route, body)
 
     def _prewrite(self, route: RegionRoute, chunk: list[kv.Mutation], ttl_ms: int) -> RegionRequest:
         kind = Kind.KV_PREWRITE_UPDATES if chunk[0].op is kv.MutationOp.UPDATE else Kind.KV_PREWRITE
-        start_ts = self.write.snapshot_ts
+        start_ts = self.attempt.snapshot_ts
         assigns = self.phase is Phase.PREWRITE_OTHERS
         # A reader that meets the lock can push min_commit_ts above its read timestamp instead of waiting. After each
         # push, the commit must check its reads again, so repeated pushes could starve it. A commit with reads therefore
         # allows pushes only if it can stop them later (`must_close`).
-        min_commit_ts = 0 if self.write.reads.spans and not self._can_close else start_ts + 1
-        lock = self.primary, start_ts, ttl_ms, min_commit_ts, len(self.write.mutations)
+        min_commit_ts = 0 if self.attempt.reads.spans and not self._can_close else start_ts + 1
+        lock = self.primary, start_ts, ttl_ms, min_commit_ts, len(self.attempt.mutations)
         return RegionRequest(kind, route, kv.REQUEST_OF[kind](route.region.epoch, tuple(chunk), *lock, assigns))
 
     def _finish(self, route: RegionRoute, chunk: list[kv.Mutation], others: Sequence[KeyGroup] = ()) -> RegionRequest:
-        locks = route.region.epoch, tuple([mutation.key for mutation in chunk]), self.write.snapshot_ts
+        locks = route.region.epoch, tuple([mutation.key for mutation in chunk]), self.attempt.snapshot_ts
         if self.commit_ts:
             return RegionRequest(
                 Kind.KV_COMMIT, route, kv.CommitRequest(*locks, self.commit_ts, self._delegated(others))
@@ -269,26 +273,26 @@ class CommitMachine:
         """Record that the request is leaving and may have an effect from now on."""
         if isinstance(request.body, kv.PrewriteRequest):
             self._count_prewrite(request.body, 1)
-        self._move(Event.SENT)
+        self._move(Trigger.SENT)
 
     def set_timestamp(self, ts: Ts) -> None:
         """End TIMESTAMP with a new timestamp of the oracle."""
-        write = self.write
-        reads = self.write.reads
+        attempt = self.attempt
+        reads = self.attempt.reads
         self.commit_ts = max(self.commit_ts, ts)  # a read in the future can push min_commit_ts above `ts`
         if self.failure is not None:
-            reads = reads.with_keys(write.conflicting_keys)
+            reads = reads.with_keys(attempt.conflicting_keys)
         elif self._expiries and physical_ms(self.commit_ts) >= (first := min(self._expiries))[0]:
-            self._fail(errors.ReadConflict(first[1], write.snapshot_ts))
+            self._fail(errors.ReadConflict(first[1], attempt.snapshot_ts))
             return
-        if write.leased and self.commit_ts >= write.leased_until:
-            reads = reads.with_keys([one.key for one in write.leased])
+        if attempt.leased and self.commit_ts >= attempt.leased_until:
+            reads = reads.with_keys([one.key for one in attempt.leased])
         self._refresh = RefreshProgress(reads.spans)
-        self._move(Event.FINISHED)
+        self._move(Trigger.FINISHED)
 
     def delayed(self) -> None:
         """Change to two phases."""
-        self._move(Event.DELAYED)
+        self._move(Trigger.DELAYED)
 
     def committed(self, commit_ts: Ts, delegated: kv.Secondaries = ()) -> None:
         """Record that the primary is committed, by a request that has named these secondaries."""
@@ -296,7 +300,7 @@ class CommitMachine:
         for _store_id, _region_id, keys in delegated:
             for key in keys:
                 self._prewrites.pop(key, None)
-        self._move(Event.COMMITTED)
+        self._move(Trigger.COMMITTED)
 
     def heartbeat_answered(self, result: kv.KvReply | ErrorDetail) -> None:
         """Remember if a heartbeat of a large commit has exceeded the limit on the lifetime of locks.
@@ -308,8 +312,8 @@ class CommitMachine:
 
     def give_up(self) -> None:
         """Stop the commit. Its locks are rolled back unless the transaction may be committed."""
-        is_refused = self.phase is Phase.ONE_PHASE and self.write.progress.outcome in NEVER_SENT_OR_REFUSED
-        self._move(Event.FAILED if is_refused else Event.STOPPED)
+        is_refused = self.phase is Phase.ONE_PHASE and self._progress.outcome in NEVER_SENT_OR_REFUSED
+        self._move(Trigger.FAILED if is_refused else Trigger.STOPPED)
 
     # ---- answers ----------------------------------------------------------------------------------------------------
 
@@ -334,9 +338,9 @@ class CommitMachine:
         return []
 
     def _postponed(self, request: RegionRequest, detail: ErrorDetail) -> None:
-        self._move(Event.LOST if isinstance(detail, errors.OutcomeUnknown) else Event.REFUSED)
-        if self.phase is Phase.COMMIT and self.write.has_ttl:
-            self._move(Event.OUTDATED)
+        self._move(Trigger.LOST if isinstance(detail, errors.OutcomeUnknown) else Trigger.REFUSED)
+        if self.phase is Phase.COMMIT and self.attempt.has_ttl:
+            self._move(Trigger.OUTDATED)
         if isinstance(request.body, kv.PrewriteRequest) and reserved_key(detail):
             # The refused prewrite has locked nothing, so it needs no rollback. The log entries of a rollback would
             # delay the holder of the reservation.
@@ -358,11 +362,11 @@ class CommitMachine:
         """Handle the refusals of a prewrite or a refresh."""
         final = next((one for one in details if not isinstance(one, errors.KeyIsLocked)), None)
         if not isinstance(final, ErrorDetail):
-            self._move(Event.DELAYED)
+            self._move(Trigger.DELAYED)
             return [one for one in details if isinstance(one, errors.KeyIsLocked)]
-        if is_failed_update(final) and not self.write.has_only_updates:
+        if is_failed_update(final) and not self.attempt.has_only_updates:
             self.failure = final
-            self._move(Event.FINISHED)
+            self._move(Trigger.FINISHED)
         else:
             self._fail(final)
         return []
@@ -373,14 +377,14 @@ class CommitMachine:
             # is therefore safe to commit with a new timestamp.
             self.commit_ts = detail.min_commit_ts
             self._was_pushed = True
-            self._move(Event.OUTDATED)
+            self._move(Trigger.OUTDATED)
         elif isinstance(detail, errors.RolledBack | errors.LockNotFound | errors.KeyIsLocked):
             # Neither our lock nor a commit record exists: the lock expired, and another client rolled it back for good.
-            self._fail(self._life_limit or errors.RolledBack(self.primary, self.write.snapshot_ts))
+            self._fail(self._life_limit or errors.RolledBack(self.primary, self.attempt.snapshot_ts))
         else:
             self.failure = detail
-            self._move(Event.REFUSED)
-            self._move(Event.STOPPED)
+            self._move(Trigger.REFUSED)
+            self._move(Trigger.STOPPED)
 
     def _finished(self, keys: Sequence[bytes], result: kv.KvReply | ErrorDetail) -> None:
         """Handle the answer to a commit or rollback of these keys. A refusal means that another client has resolved
@@ -392,7 +396,7 @@ class CommitMachine:
             # meanwhile.
             self.committed(result.commit_ts)
         elif self.phase is Phase.ROLLBACK_PRIMARY or not (self._prewrites or self._next_window()):
-            self._move(Event.FINISHED)
+            self._move(Trigger.FINISHED)
 
     def _count_prewrite(self, body: kv.PrewriteRequest, change: int) -> None:
         for mutation in body.mutations:
@@ -403,10 +407,10 @@ class CommitMachine:
 
     def _fail(self, detail: ErrorDetail) -> None:
         self.failure = detail
-        self._move(Event.FAILED)
+        self._move(Trigger.FAILED)
 
-    def _move(self, event: Event) -> None:
-        if (phase := TRANSITIONS[self.phase].get(event)) is not None:
+    def _move(self, trigger: Trigger) -> None:
+        if (phase := TRANSITIONS[self.phase].get(trigger)) is not None:
             if phase is Phase.ROLLBACK_PRIMARY:
                 # Clear the timestamp before the phase changes. Otherwise an interrupt between the two assignments would
                 # leave a rollback that looks committed.
@@ -429,10 +433,10 @@ class CommitMachine:
 
     def _skip_empty_phase(self) -> None:
         if self.phase is Phase.ROLLBACK_PRIMARY:
-            if not (self._prewrites or self.locked_windows) and self.write.progress.outcome is not Outcome.BLOCKED:
-                self._move(Event.FINISHED)
+            if not (self._prewrites or self.locked_windows) and self._progress.outcome is not Outcome.BLOCKED:
+                self._move(Trigger.FINISHED)
         elif self.phase in _MAY_BE_EMPTY and not self.keys() and not self._next_window():
-            self._move(Event.FAILED if self.is_open and self.failure is not None else Event.FINISHED)
+            self._move(Trigger.FAILED if self.is_open and self.failure is not None else Trigger.FINISHED)
 
 
 CleanupBatch = list[tuple[CommitMachine, RegionRequest]]

@@ -29,7 +29,7 @@ updates.
 from collections.abc import Set
 from typing import Final
 
-from nokv.client.transactions.write import Write
+from nokv.client.transactions.commit_attempt import CommitAttempt
 from nokv.proto.errors import KeyIsLocked, ServerIsBusy
 from nokv.proto.ids import Ts
 from nokv.proto.kv import MutationOp
@@ -43,24 +43,24 @@ class Precedence:
     """Decides whether the commit of one write with a snapshot waits or gives up when it meets a lock or a reservation
     (rules 2 and 3 in the module docstring)."""
 
-    def __init__(self, write: Write, locked: Set[bytes]) -> None:
+    def __init__(self, attempt: CommitAttempt, locked: Set[bytes]) -> None:
         """`locked` has the keys that the commit has locked so far. The caller adds to this set as the commit
         proceeds."""
-        self.write: Final = write
-        self._updates: Final = frozenset(write.updates)
+        self.attempt: Final = attempt
+        self._updates: Final = frozenset(attempt.updates)
         self._locked: Final = locked
         self._first_met_s: Final[dict[tuple[bytes, Ts], float]] = {}
         self._was_reserved = False
 
     def waits_for(self, lock: KeyIsLocked, now_s: float) -> bool:
         """Whether the commit waits for the owner of a live lock. Otherwise it gives up."""
-        is_older = lock.start_ts < self.write.snapshot_ts
+        is_older = lock.start_ts < self.attempt.snapshot_ts
         if lock.key not in self._updates:
             waits_for_us = lock.primary in self._updates and lock.primary in self._locked
-            return is_older and not self.write.yields and not waits_for_us
+            return is_older and not self.attempt.yields and not waits_for_us
         if not self._locked:
             return True
-        if self.write.yields and lock.kind != MutationOp.UPDATE:
+        if self.attempt.yields and lock.kind != MutationOp.UPDATE:
             return False
         return is_older or now_s < self._first_met_s.setdefault((lock.key, lock.start_ts), now_s) + DEADLOCK_S
 
@@ -78,5 +78,5 @@ class Precedence:
         # reservation's holder meets a live lock of this commit, the reservation stops being strict
         # (`Reservations._wait`), and the leader admits this commit.
         if key in self._updates:
-            return is_strict and self.write.yields and not self.write.has_only_updates and bool(self._locked)
-        return bool(key) and (self.write.yields or (is_strict and not self._updates.isdisjoint(self._locked)))
+            return is_strict and self.attempt.yields and not self.attempt.has_only_updates and bool(self._locked)
+        return bool(key) and (self.attempt.yields or (is_strict and not self._updates.isdisjoint(self._locked)))

@@ -7,7 +7,8 @@ from enum import Enum
 
 from nokv.client.limits import Limits
 from nokv.client.routing.older_nodes import OlderNodes
-from nokv.client.transactions.write import Declined, Write
+from nokv.client.transactions.commit_attempt import CommitAttempt
+from nokv.client.transactions.write import Declined
 from nokv.proto.frame import Kind
 from nokv.proto.region import Region
 
@@ -22,7 +23,11 @@ class CommitProtocol(Enum):
 
 
 def choose_protocol(
-    write: Write, region: Region | None, limits: Limits, older_nodes: OlderNodes, declined: Declined | None = None
+    attempt: CommitAttempt,
+    region: Region | None,
+    limits: Limits,
+    older_nodes: OlderNodes,
+    declined: Declined | None = None,
 ) -> CommitProtocol:
     """The cheapest protocol that can commit the write.
 
@@ -30,37 +35,37 @@ def choose_protocol(
         region: the region of the primary. If it is None, a commit in one request finds out whether it is possible.
         declined: why a commit in one request has failed, if it was tried.
     """
-    declined = declined or _obstacle_to_one_request(write, region, limits, older_nodes)
+    declined = declined or _obstacle_to_one_request(attempt, region, limits, older_nodes)
     if declined is None:
         return CommitProtocol.ONE_REQUEST
 
-    lacks_lease = declined is Declined.NOT_STAMPED and bool(write.leased)
+    lacks_lease = declined is Declined.NOT_STAMPED and bool(attempt.leased)
     if lacks_lease or declined in (Declined.TOO_LARGE, Declined.TOO_LATE):
         return CommitProtocol.TWO_PHASES
 
-    is_blind_with_conditions = bool(write.conditions) and not write.snapshot_ts
-    leader_checks_conditions = not write.stamp_ts and older_nodes.allows(Kind.KV_CONDITIONAL_WRITE)
+    is_blind_with_conditions = bool(attempt.conditions) and not attempt.snapshot_ts
+    leader_checks_conditions = not attempt.stamp_ts and older_nodes.allows(Kind.KV_CONDITIONAL_WRITE)
     if is_blind_with_conditions and leader_checks_conditions:
         return CommitProtocol.LOCKS_WITHOUT_READS
     return CommitProtocol.LOCKS
 
 
 def _obstacle_to_one_request(
-    write: Write, region: Region | None, limits: Limits, older_nodes: OlderNodes
+    attempt: CommitAttempt, region: Region | None, limits: Limits, older_nodes: OlderNodes
 ) -> Declined | None:
-    if len(write.mutations) > limits.txn_keys_max or write.size_bytes > limits.txn_bytes_max:
+    if len(attempt.mutations) > limits.txn_keys_max or attempt.size_bytes > limits.txn_bytes_max:
         return Declined.TOO_LARGE
     # A blind write without conditions may exceed the usual size of a log entry, because locks would cost more.
-    if (write.snapshot_ts or write.conditions) and not write.fits_entry:
+    if (attempt.snapshot_ts or attempt.conditions) and not attempt.fits_entry:
         return Declined.TOO_LARGE
 
     if region is None:
         return None
-    if not write.lies_in(region):
+    if not attempt.lies_in(region):
         return Declined.MANY_REGIONS
 
     # Older data formats have only plain requests, which carry a timestamp of the client and no conditions.
-    stamped_kind, plain_kind = write.request_kinds()
-    if not plain_kind and (write.stamp_ts or not older_nodes.allows(stamped_kind)):
+    stamped_kind, plain_kind = attempt.request_kinds()
+    if not plain_kind and (attempt.stamp_ts or not older_nodes.allows(stamped_kind)):
         return Declined.NOT_STAMPED
     return None

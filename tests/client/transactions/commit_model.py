@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
 from random import Random
 from types import SimpleNamespace
+from unittest.mock import patch
 
 from nokv.client._sync.transactions.commits import Commits
 from nokv.client._sync.transactions.locks import LockResolver
@@ -351,8 +352,8 @@ def run_commit(model: CommitModel, mutations: Sequence[Mutation], protocol: str)
     reads, start_ts = ReadSpans((), fits_entry=protocol != "two phases"), model.next_ts()
     write = Write(mutations, reads=reads, snapshot_ts=start_ts, stamp_ts=start_ts * (protocol == "plain"))
     client = ModelClient(model, write)
-    commits = Commits(CommitParts(*[client] * 5), None, (), lambda _ctx, _write: NokvError("", outcome="unknown"))
-    commits._background = client
+    with patch("nokv.client._sync.transactions.commits.BackgroundCommits", lambda *_parts: client):
+        commits = Commits(CommitParts(*[client] * 5), None, (), lambda *_write: NokvError("", outcome="unknown"))
     try:
         commits.commit(CallContext("commit", 0.0, 1.0, RANDOM), write)
     except NokvError as error:

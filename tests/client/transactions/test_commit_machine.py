@@ -12,17 +12,18 @@ from msgspec.structs import replace
 from nokv.client.limits import BATCH_KEYS_MAX, Limits
 from nokv.client.outcome import Outcome
 from nokv.client.routing.retry import RegionRequest
+from nokv.client.transactions.commit_attempt import ONE_PHASE_KEYS_MAX, first_attempt
 from nokv.client.transactions.commit_machine import (
     LOCK_TTL_MS,
     LOCK_TTL_MS_MAX,
     TRANSITIONS,
     CommitMachine,
-    Event,
     Phase,
+    Trigger,
     lock_ttl_ms,
 )
 from nokv.client.transactions.precedence import Precedence
-from nokv.client.transactions.write import BATCH_BYTES_MAX, ONE_PHASE_KEYS_MAX, Write
+from nokv.client.transactions.write import BATCH_BYTES_MAX, Write
 from nokv.mvcc.footprint import footprint_of
 from nokv.proto import kv
 from nokv.proto.control import RegionRoute
@@ -123,7 +124,11 @@ def test_commits_are_atomic_with_many_random_faults(seed: int, kind: str) -> Non
 
 
 def plant(bug: str, patch: pytest.MonkeyPatch) -> None:
-    last_write, set_timestamp, requests = CommitMachine.last_write, CommitMachine.set_timestamp, CommitMachine.requests
+    last_request, set_timestamp, requests = (
+        CommitMachine.last_request,
+        CommitMachine.set_timestamp,
+        CommitMachine.requests,
+    )
 
     def all_at_once(machine, groups, now_s):
         parts = [[group] for group in groups] if machine.phase is Phase.COMMIT else [groups]
@@ -131,18 +136,18 @@ def plant(bug: str, patch: pytest.MonkeyPatch) -> None:
 
     match bug:
         case "a commit in doubt is rolled back":
-            patch.setitem(TRANSITIONS[Phase.IN_DOUBT], Event.STOPPED, Phase.ROLLBACK_PRIMARY)
+            patch.setitem(TRANSITIONS[Phase.IN_DOUBT], Trigger.STOPPED, Phase.ROLLBACK_PRIMARY)
         case "a missing answer counts as a refusal":
-            patch.setitem(TRANSITIONS[Phase.COMMIT_SENT], Event.LOST, Phase.COMMIT)
+            patch.setitem(TRANSITIONS[Phase.COMMIT_SENT], Trigger.LOST, Phase.COMMIT)
         case "a lost last request is rolled back":
-            patch.setitem(TRANSITIONS[Phase.ONE_PHASE], Event.STOPPED, Phase.ROLLBACK_PRIMARY)
+            patch.setitem(TRANSITIONS[Phase.ONE_PHASE], Trigger.STOPPED, Phase.ROLLBACK_PRIMARY)
         case "the prewrites do not raise the timestamp":
-            patch.setattr(CommitMachine, "last_write", lambda *given: replace(last_write(*given), min_commit_ts=0))
+            patch.setattr(CommitMachine, "last_request", lambda *given: replace(last_request(*given), min_commit_ts=0))
         case "the commit precedes a prewrite":
-            patch.setitem(TRANSITIONS[Phase.PREWRITE], Event.LOST, Phase.TIMESTAMP)
+            patch.setitem(TRANSITIONS[Phase.PREWRITE], Trigger.LOST, Phase.TIMESTAMP)
         case "the timestamp precedes the prewrites":
             patch.setattr(
-                CommitMachine, "set_timestamp", lambda one, _ts: set_timestamp(one, one.write.snapshot_ts + 1)
+                CommitMachine, "set_timestamp", lambda one, _ts: set_timestamp(one, one.attempt.snapshot_ts + 1)
             )
         case "secondaries commit with the primary":
             patch.setattr(CommitMachine, "requests", all_at_once)
@@ -181,7 +186,7 @@ START = Ts(1000)
 
 def new_commit(*keys: bytes, two_phases: bool = False, value: bytes = b"v", ttl_ms: int = 0) -> CommitMachine:
     write = Write([Mutation(MutationOp.PUT, key, value, ttl_ms) for key in keys], snapshot_ts=START, begun_s=5.0)
-    return CommitMachine(write, None if two_phases else ONE.region, Limits())
+    return CommitMachine(first_attempt(write), write.progress, None if two_phases else ONE.region, Limits())
 
 
 def keys_in(request: RegionRequest) -> tuple[bytes, ...]:
@@ -233,7 +238,7 @@ def test_the_primarys_region_commits_in_one_phase_after_the_others_are_locked() 
     """The commit timestamp of the primary's region is above all reads in the other regions, which are committed
     afterwards."""
     machine = others_locked(b"a", b"b", b"y", b"z")
-    last = machine.last_write(())
+    last = machine.last_request(())
     assert ([mutation.key for mutation in last.mutations], last.min_commit_ts) == ([b"a", b"b"], 1701)
     assert machine.phase is Phase.ONE_PHASE
     machine.committed(Ts(1801))
@@ -283,7 +288,7 @@ def test_a_commit_that_takes_long_takes_two_phases() -> None:
 
 def test_a_late_duplicate_that_commits_also_commits_the_other_regions() -> None:
     machine = others_locked(b"a", b"z")
-    machine.write.progress.outcome = Outcome.BLOCKED
+    machine._progress.outcome = Outcome.BLOCKED
     machine.give_up()
     (undo,) = send_all(machine)
     machine.answered(undo, AlreadyCommitted(b"a", START, Ts(1801)))
@@ -448,7 +453,7 @@ def test_a_secondary_committed_by_another_client_is_done() -> None:
 
 def test_a_one_phase_commit_that_met_a_lock_is_rolled_back() -> None:
     machine = new_commit(b"a")
-    machine.write.progress.outcome = Outcome.BLOCKED
+    machine._progress.outcome = Outcome.BLOCKED
     machine.give_up()
     (undo,) = send_all(machine)
     assert undo.kind == Kind.KV_BATCH_ROLLBACK
@@ -456,14 +461,14 @@ def test_a_one_phase_commit_that_met_a_lock_is_rolled_back() -> None:
 
 def test_a_commit_waits_only_for_locks_of_older_transactions() -> None:
     machine = new_commit(b"a")
-    assert Precedence(machine.write, set()).waits_for(KeyIsLocked(b"a", b"q", Ts(START - 1), 3000, 0, Ts(0)), 0.0)
-    assert not Precedence(machine.write, set()).waits_for(KeyIsLocked(b"a", b"q", Ts(START + 1), 3000, 0, Ts(0)), 0.0)
+    assert Precedence(machine.attempt, set()).waits_for(KeyIsLocked(b"a", b"q", Ts(START - 1), 3000, 0, Ts(0)), 0.0)
+    assert not Precedence(machine.attempt, set()).waits_for(KeyIsLocked(b"a", b"q", Ts(START + 1), 3000, 0, Ts(0)), 0.0)
 
 
 def test_large_transactions_are_sent_in_several_requests() -> None:
     keys = [b"a%05d" % at for at in range(ONE_PHASE_KEYS_MAX + 1)]
     machine = new_commit(*keys, two_phases=True)
-    assert not machine.write.fits_entry, "too many keys for one log entry"
+    assert not machine.attempt.fits_entry, "too many keys for one log entry"
     requests = send_all(machine)
     assert max(len(keys_in(request)) for request in requests) == BATCH_KEYS_MAX
     assert [key for request in requests for key in keys_in(request)] == keys

@@ -4,8 +4,9 @@ import pytest
 
 from nokv.client.limits import Limits
 from nokv.client.routing.older_nodes import OlderNodes
+from nokv.client.transactions.commit_attempt import ONE_PHASE_KEYS_MAX, CommitAttempt
 from nokv.client.transactions.protocols import CommitProtocol, choose_protocol
-from nokv.client.transactions.write import ONE_PHASE_KEYS_MAX, Declined, Write
+from nokv.client.transactions.write import Declined
 from nokv.proto.errors import FormatTooLow
 from nokv.proto.frame import Kind
 from nokv.proto.ids import RegionId, Ts
@@ -16,11 +17,11 @@ REGION = Region(RegionId(1), b"", b"m", FIRST_EPOCH, ())
 MANY_KEYS = [b"a%d" % number for number in range(ONE_PHASE_KEYS_MAX + 1)]
 
 
-def put(*keys: bytes, **fields) -> Write:
-    return Write([Mutation(MutationOp.PUT, key, b"v") for key in keys], **fields)
+def put(*keys: bytes, **fields) -> CommitAttempt:
+    return CommitAttempt([Mutation(MutationOp.PUT, key, b"v") for key in keys], **fields)
 
 
-def insert(*keys: bytes, **fields) -> Write:
+def insert(*keys: bytes, **fields) -> CommitAttempt:
     return put(*keys, conditions=[Condition(key) for key in keys], **fields)
 
 
@@ -45,7 +46,7 @@ def nodes_without(*kinds: int) -> OlderNodes:
         (insert(b"a", stamp_ts=Ts(16)), CommitProtocol.LOCKS),
     ],
 )
-def test_a_write_takes_the_cheapest_protocol_that_can_commit_it(write: Write, protocol: CommitProtocol) -> None:
+def test_a_write_takes_the_cheapest_protocol_that_can_commit_it(write: CommitAttempt, protocol: CommitProtocol) -> None:
     assert choose_protocol(write, REGION, Limits(), nodes_without()) is protocol
 
 

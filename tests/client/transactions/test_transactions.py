@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 import nokv
 from nokv.client._async.transactions import background_commits
-from nokv.client.transactions import write as write_module
+from nokv.client.transactions import commit_attempt
 from nokv.client.transactions.commit_machine import HEARTBEAT_MS, LOCK_TTL_MS
 from nokv.proto import kv
 from nokv.proto.control import StoreInfo
@@ -46,7 +46,7 @@ def three_regions(*, live_clock: bool = False) -> Simulation:
 @pytest.fixture
 def two_phases(monkeypatch: pytest.MonkeyPatch) -> None:
     """Commit every transaction in two phases."""
-    monkeypatch.setattr(write_module, "ONE_PHASE_KEYS_MAX", 0)
+    monkeypatch.setattr(commit_attempt, "ONE_PHASE_KEYS_MAX", 0)
 
 
 @pytest.fixture(params=["decided at once", "in two phases"])

@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 import nokv
-from nokv.client._async.transactions import commits
+from nokv.client._async.transactions import locking_commit
 from nokv.client.connections.connection import Connection, Endpoint, Listener
 from nokv.client.connections.zmq_socket import ZmqConnection
 from nokv.proto.formats import NEWEST_FORMAT
@@ -152,7 +152,7 @@ def die(*_):
 
 url, where, *keys = sys.argv[1:]
 if where == "before the decision":
-    CommitMachine.last_write = die
+    CommitMachine.last_request = die
 else:
     BackgroundCommits.clean_up = die
 
@@ -251,7 +251,9 @@ def make_client_send(kind: Kind, cluster: LocalCluster, monkeypatch: pytest.Monk
     if kind is Kind.KV_CONDITIONAL_WRITE:
         with nokv.Client(cluster.url, **TIMEOUTS) as db:
             db.cluster.raise_data_format()
-    monkeypatch.setattr(commits, "SECONDARIES_FORMAT", 0 if kind is Kind.KV_CONDITIONAL_WRITE else NEWEST_FORMAT + 1)
+    monkeypatch.setattr(
+        locking_commit, "SECONDARIES_FORMAT", 0 if kind is Kind.KV_CONDITIONAL_WRITE else NEWEST_FORMAT + 1
+    )
 
 
 @pytest.mark.pure_python

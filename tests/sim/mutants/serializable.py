@@ -5,13 +5,12 @@ from collections.abc import Sequence
 from typing import Any, Final
 from unittest.mock import patch
 
-from nokv.client._async.transactions.commits import Commits
+from nokv.client._async.transactions.locking_commit import LockingCommit
 from nokv.client._async.transactions.txn_view import TxnView
-from nokv.client.calls.call_context import CallContext
 from nokv.client.key_range import KeyRange, successor
 from nokv.client.lookup import Found, Query
 from nokv.client.routing.retry import RegionRequest
-from nokv.client.transactions.commit_machine import CommitMachine, KeyGroup
+from nokv.client.transactions.commit_machine import KeyGroup
 from nokv.client.transactions.read_set import ReadSet, ScannedRange
 from nokv.client.transactions.refresh_progress import RefreshProgress
 from nokv.mvcc import one_phase, refresh
@@ -47,17 +46,17 @@ def phantom_at_a_region_border() -> Patches:
 @mutant(faults="", workload="serial-lists", anomaly=CYCLE, seed=1, seconds=4)
 def refresh_before_the_commit_timestamp() -> Patches:
     """A commit in two phases refreshes its reads at a timestamp from before its prewrites."""
-    decide, refreshes = Commits._decide, RefreshProgress.requests
+    decide, refreshes = LockingCommit._decide, RefreshProgress.requests
     early: dict[Ts, Ts] = {}
 
-    async def hasty(self: Commits, ctx: CallContext, machine: CommitMachine, *, is_read: bool) -> None:
-        early[machine.write.snapshot_ts] = await self._parts.oracle.get_timestamp(ctx)
-        await decide(self, ctx, machine, is_read=is_read)
+    async def hasty(self: LockingCommit) -> None:
+        early[self._attempt.snapshot_ts] = await self._parts.oracle.get_timestamp(self._ctx)
+        await decide(self)
 
     def patched(self: RefreshProgress, groups: Sequence[KeyGroup], start_ts: Ts, _ts: Ts) -> list[RegionRequest]:
         return refreshes(self, groups, start_ts, early[start_ts])
 
-    return [patch.object(Commits, "_decide", hasty), patch.object(RefreshProgress, "requests", patched)]
+    return [patch.object(LockingCommit, "_decide", hasty), patch.object(RefreshProgress, "requests", patched)]
 
 
 @mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=2, seconds=3)

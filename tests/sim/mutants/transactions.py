@@ -7,11 +7,13 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from nokv.client._async.transactions.commits import Commits
+from nokv.client._async.transactions.locking_commit import LockingCommit
 from nokv.client._async.transactions.locks import LockResolver
 from nokv.client._async.transactions.reservations import Reservations
 from nokv.client._async.transactions.txn_view import TxnView
 from nokv.client.batching.write_ids import WriteIds
 from nokv.client.calls.call_context import CallContext
+from nokv.client.transactions.commit_attempt import CommitAttempt
 from nokv.client.transactions.commit_machine import CommitMachine
 from nokv.client.transactions.write import Write
 from nokv.control.state import ControlState
@@ -173,26 +175,26 @@ def old_snapshots_are_not_refused() -> Patches:
 def commit_timestamp_before_the_prewrites() -> Patches:
     """A client requests its commit timestamp before it has locked all of its keys. Readers above such an early commit
     timestamp may already have read the keys without seeing locks."""
-    decide, set_timestamp = Commits._decide, CommitMachine.set_timestamp
+    decide, set_timestamp = LockingCommit._decide, CommitMachine.set_timestamp
     early: dict[Ts, Ts] = {}
 
-    async def hasty(self: Commits, ctx: CallContext, machine: CommitMachine, *, is_read: bool) -> None:
-        early[machine.write.snapshot_ts] = await self._parts.oracle.get_timestamp(ctx)
-        await decide(self, ctx, machine, is_read=is_read)
+    async def hasty(self: LockingCommit) -> None:
+        early[self._attempt.snapshot_ts] = await self._parts.oracle.get_timestamp(self._ctx)
+        await decide(self)
 
     def taken(self: CommitMachine, ts: Ts) -> None:
-        set_timestamp(self, early.pop(self.write.snapshot_ts, ts))
+        set_timestamp(self, early.pop(self.attempt.snapshot_ts, ts))
 
-    return [patch.object(Commits, "_decide", hasty), patch.object(CommitMachine, "set_timestamp", taken)]
+    return [patch.object(LockingCommit, "_decide", hasty), patch.object(CommitMachine, "set_timestamp", taken)]
 
 
 @mutant(faults="", workload="lists", seed=31, seconds=6)
 def decision_below_a_fence() -> Patches:
     """The last region chooses a commit timestamp below the timestamps of reads in the other regions."""
-    last_write, commit, read = CommitMachine.last_write, Commits.commit, TxnView.read
+    last_request, commit, read = CommitMachine.last_request, Commits.commit, TxnView.read
 
-    def patched(self: CommitMachine, _groups: object) -> Write:
-        return replace(last_write(self, ()), min_commit_ts=0)
+    def patched(self: CommitMachine, _groups: object) -> CommitAttempt:
+        return replace(last_request(self, ()), min_commit_ts=0)
 
     async def slow(self: Commits, ctx: CallContext, write: Write) -> Ts:
         """A delay after the client's timestamp is no bug, but lets other reads come between."""
@@ -208,7 +210,7 @@ def decision_below_a_fence() -> Patches:
         return found
 
     delays = patch.object(Commits, "commit", slow), patch.object(TxnView, "read", slow_read)
-    return [patch.object(CommitMachine, "last_write", patched), *delays]
+    return [patch.object(CommitMachine, "last_request", patched), *delays]
 
 
 @mutant(faults="", workload="contention", seconds=3)

@@ -21,10 +21,11 @@ from nokv.client._async.twins.oracle import AsyncOracle
 from nokv.client.calls.call_context import CallContext
 from nokv.client.connections.net import WITHDRAWN
 from nokv.client.errors import LockedError, NokvError, ProtocolError, UnreachableError, UpgradeRequiredError, error_of
-from nokv.client.outcome import MAY_COMMIT_LATER, Event, Outcome, report
+from nokv.client.outcome import MAY_COMMIT_LATER, Event, Outcome, Progress, report
 from nokv.client.routing.retry import Failure, WriteStep, after_refused_write, is_stale
+from nokv.client.transactions.commit_attempt import CommitAttempt
 from nokv.client.transactions.precedence import Precedence
-from nokv.client.transactions.write import Declined, Write
+from nokv.client.transactions.write import Declined
 from nokv.proto import kv
 from nokv.proto.errors import ErrorDetail, KeyIsLocked, RolledBack
 from nokv.proto.frame import Kind
@@ -44,13 +45,14 @@ class CommitParts(NamedTuple):
 
 
 class OnePhaseCommit:
-    """The attempts to commit one write in one request."""
+    """Sends one attempt as a single request, and repeats this request until it has a result."""
 
     def __init__(
         self,
         parts: CommitParts,
         ctx: CallContext,
-        write: Write,
+        attempt: CommitAttempt,
+        progress: Progress,
         *,
         region: Region | None = None,
         precedence: Precedence | None = None,
@@ -65,14 +67,14 @@ class OnePhaseCommit:
         """
         self._parts: Final = parts
         self._ctx: Final = ctx
-        self._write = write
-        self._progress: Final = write.progress
+        self._attempt = attempt
+        self._progress: Final = progress
         self._region = region
         self._precedence = precedence
         self._until_s: Final = until_s
-        self._stamped_kind, self._plain_kind = write.request_kinds()
+        self._stamped_kind, self._plain_kind = attempt.request_kinds()
         self._kind = self._stamped_kind
-        self._min_commit_ts = max(write.min_commit_ts, write.stamp_ts)
+        self._min_commit_ts = max(attempt.min_commit_ts, attempt.stamp_ts)
         self._has_conflicted = False
 
     @property
@@ -115,30 +117,30 @@ class OnePhaseCommit:
     async def _begin(self) -> Declined | None:
         """Choose the kind and the timestamps of the first request."""
         sender = self._parts.sender
-        write = self._write
+        attempt = self._attempt
         progress = self._progress
         if self._region is None:
-            primary = write.mutations[0].key
+            primary = attempt.mutations[0].key
             self._region = (sender.cache.lookup(primary) or await sender.route_of(self._ctx, primary)).region
-            if not write.lies_in(self._region):
+            if not attempt.lies_in(self._region):
                 return Declined.MANY_REGIONS
 
-        progress.start_ts = write.snapshot_ts or progress.start_ts
-        if write.stamp_ts and self._plain_kind:
+        progress.start_ts = attempt.snapshot_ts or progress.start_ts
+        if attempt.stamp_ts and self._plain_kind:
             self._kind = self._plain_kind
-        elif write.stamp_ts or not sender.older_nodes.allows(self._kind):
+        elif attempt.stamp_ts or not sender.older_nodes.allows(self._kind):
             return await self._change_to_plain()
-        elif not write.snapshot_ts and progress.outcome is not Outcome.UNKNOWN:
+        elif not attempt.snapshot_ts and progress.outcome is not Outcome.UNKNOWN:
             progress.start_ts = self._parts.oracle.write_ids.take()
             if not progress.start_ts:
                 await self._start_anew(refill=True)
         return None
 
     async def _send(self) -> Reply | Declined:
-        """Make attempts until one has a reply, or a failure ends the commit."""
+        """Send requests until one has a reply, or a failure ends the commit."""
         sender = self._parts.sender
         ctx = self._ctx
-        primary = self._write.mutations[0].key
+        primary = self._attempt.mutations[0].key
         step: WriteStep | None = None
         try:
             while True:
@@ -151,7 +153,7 @@ class OnePhaseCommit:
                     reply: Reply = ctx.decode(DECODERS[self._kind], result)
                     return reply
                 if result.answer == WITHDRAWN:
-                    return Declined.TOO_SLOW if self._write.lies_in(result.route.region) else Declined.SPLIT
+                    return Declined.TOO_SLOW if self._attempt.lies_in(result.route.region) else Declined.SPLIT
 
                 step = WriteStep.USUAL if result.refusal is None else self._step_after(result.refusal)
                 if (end := await self._take_step(step, result)) is not None:
@@ -162,16 +164,17 @@ class OnePhaseCommit:
 
     def _build(self, region: Region) -> bytes | None:
         """The body of the request that leaves now, or None if the commit has to decline."""
-        if region is not self._region and not self._write.lies_in(region):
+        if region is not self._region and not self._attempt.lies_in(region):
             return None
         has_time_limit = self._until_s < math.inf and self._progress.outcome not in MAY_COMMIT_LATER
         if has_time_limit and self._parts.sender.net.now() > self._until_s:
             return None
 
         self._progress.note(Event.SENT)
-        return kv.encode_request(self._write.request_body(self._kind, region.epoch, self._min_commit_ts))
+        body = self._attempt.request_body(self._kind, region.epoch, self._progress.start_ts, self._min_commit_ts)
+        return kv.encode_request(body)
 
-    # ---- after a failed attempt -------------------------------------------------------------------------------------
+    # ---- after a failed request -------------------------------------------------------------------------------------
 
     def _step_after(self, refusal: ErrorDetail) -> WriteStep:
         """Decide how the commit continues.
@@ -180,7 +183,7 @@ class OnePhaseCommit:
             ConflictError: the commit gives way to a transaction that has reserved a key.
         """
         outcome = self._progress.outcome
-        is_blind = not self._write.snapshot_ts
+        is_blind = not self._attempt.snapshot_ts
         if is_stale(refusal):
             self._parts.oracle.write_ids.drop()
         if not is_blind and self._rules().yields_to(refusal) and outcome is not Outcome.UNKNOWN:
@@ -214,19 +217,19 @@ class OnePhaseCommit:
                 await self._start_anew()
             case WriteStep.FAIL:
                 self._progress.note(Event.RULED_OUT)
-                raise self._write.error_for(refusal)
+                raise self._attempt.error_for(refusal)
         return None
 
     async def _wait_before_retry(self, failure: Failure) -> None:
         sender = self._parts.sender
-        if not self._write.snapshot_ts:
+        if not self._attempt.snapshot_ts:
             await self._parts.reservations.wait_for_turn(self._ctx, failure)
         elif delay_s := await sender.delay_after(self._ctx, failure):
             await sender.pause(self._ctx, delay_s)
 
     def _end_turn(self) -> None:
         """A write with a snapshot keeps its reservation, which belongs to the transaction."""
-        if not self._write.snapshot_ts:
+        if not self._attempt.snapshot_ts:
             self._parts.reservations.end_turn(self._ctx)
 
     async def _remove_obstacle(self, refusal: ErrorDetail) -> Reply | None:
@@ -245,7 +248,7 @@ class OnePhaseCommit:
         return None
 
     def _rules(self) -> Precedence:
-        self._precedence = self._precedence or Precedence(self._write, frozenset())
+        self._precedence = self._precedence or Precedence(self._attempt, frozenset())
         return self._precedence
 
     # ---- the outcome of earlier requests ----------------------------------------------------------------------------
@@ -266,8 +269,8 @@ class OnePhaseCommit:
 
         if (reply := await self._settle()) is not None:
             return reply
-        if self._write.snapshot_ts:
-            raise error_of(RolledBack(self._write.mutations[0].key, progress.start_ts))
+        if self._attempt.snapshot_ts:
+            raise error_of(RolledBack(self._attempt.mutations[0].key, progress.start_ts))
         return reason
 
     async def _settle(self) -> kv.OnePhaseReply | None:
@@ -279,7 +282,7 @@ class OnePhaseCommit:
 
     def _primaries(self) -> Iterable[bytes]:
         """The keys whose status shows the outcome of the request."""
-        return (self._write.mutations[0].key,)
+        return (self._attempt.mutations[0].key,)
 
     # ---- timestamps -------------------------------------------------------------------------------------------------
 
@@ -295,8 +298,8 @@ class OnePhaseCommit:
         self._kind = self._plain_kind
         # A blind write that may be applied must keep its old start timestamp. To make it commit above a new timestamp
         # anyway, read its region at a new timestamp first.
-        if self._progress.outcome is Outcome.UNKNOWN and not self._write.snapshot_ts:
-            await self._parts.reads.raise_commit_floor(self._ctx, self._write.mutations[0].key)
+        if self._progress.outcome is Outcome.UNKNOWN and not self._attempt.snapshot_ts:
+            await self._parts.reads.raise_commit_floor(self._ctx, self._attempt.mutations[0].key)
         await self._renew_timestamp(is_needed=True)
         return None
 
@@ -306,8 +309,8 @@ class OnePhaseCommit:
         A TTL counts from the timestamp, so the value would expire early. And a write that has had a conflict would
         conflict again with each commit that it has waited for.
         """
-        if self._kind == self._plain_kind and (is_needed or self._has_conflicted or self._write.has_ttl):
-            if self._write.snapshot_ts:
+        if self._kind == self._plain_kind and (is_needed or self._has_conflicted or self._attempt.has_ttl):
+            if self._attempt.snapshot_ts:
                 self._min_commit_ts = max(self._min_commit_ts, await self._parts.oracle.get_timestamp(self._ctx))
             elif self._progress.outcome is not Outcome.UNKNOWN:
                 await self._start_anew()

@@ -813,7 +813,7 @@ class AsyncTxn:
         if not len(buffer):
             if self._conditions:
                 with view.begin_call("get_many") as ctx:
-                    view.adopt(await self._parts.commits.check(ctx, self._conditions, view.ts))
+                    view.adopt(await self._parts.commits.general.check(ctx, self._conditions, view.ts))
             return None
         depends = self._dependencies(view.stable_reads)
         ordered = buffer.mutations()

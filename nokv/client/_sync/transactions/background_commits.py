@@ -62,7 +62,7 @@ class BackgroundCommits(Forkable):
         self._heartbeats.remove(machine)
         has_space = len(self._queue) < QUEUE_MAX
         if has_space and machine.has_cleanup:
-            self._finishing.add(machine.write.snapshot_ts)
+            self._finishing.add(machine.attempt.snapshot_ts)
             self._queue.append((self._sender.context("rest", CLEANUP_S, trace), machine))
             self._cleanup_task.wake()
         return has_space
@@ -101,7 +101,7 @@ class BackgroundCommits(Forkable):
                 elif machine.has_cleanup and self._now() < ctx.deadline:
                     self._queue.append((ctx, machine))
                 else:
-                    self._finishing.discard(machine.write.snapshot_ts)
+                    self._finishing.discard(machine.attempt.snapshot_ts)
 
     def _batches_of(self, ctx: CallContext, machines: list[CommitMachine]) -> list[CleanupBatch]:
         """The next cleanup requests of these commits, grouped into batches that can each be sent as one request."""

@@ -126,10 +126,10 @@ class LockResolver:
             LockedError: the commit gives up.
             NokvError: as `resolve`.
         """
-        start_ts = precedence.write.snapshot_ts
+        start_ts = precedence.attempt.snapshot_ts
         now = self._net.now()
         winners = [one for one in locks if one.start_ts not in self.finishing and not precedence.waits_for(one, now)]
-        if winners and precedence.write.yields and self.is_new(winners[0], start_ts):
+        if winners and precedence.attempt.yields and self.is_new(winners[0], start_ts):
             # Give up without asking for the owner's status: it is probably alive, and asking takes a log entry.
             raise error_of(winners[0])
         if not winners and self.wait_if_new(ctx, locks[0], max(start_ts, locks[0].start_ts)):

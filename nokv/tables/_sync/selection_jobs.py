@@ -100,14 +100,16 @@ class Forget(BatchJob[bool]):
     layout: Layout
     name: str
     has_low_priority = False
+    _existed = False
+    """Unlike the cursor, this flag outlasts a batch whose commit has an unknown outcome."""
 
     def batch(self, tx: Txn, cursor: bool, size: int) -> tuple[bool, bool]:
         """See BatchJob."""
         position_key = self.layout.job_position(self.name)
-        existed = tx.get(position_key) is not None
+        self._existed |= tx.get(position_key) is not None
         keys = [key for key, _ in tx.scan(prefix=self.layout.skipped_by(self.name), limit=size, keys_only=True)]
         tx.delete_many(keys or [position_key])
-        return cursor or existed, not keys
+        return self._existed, not keys
 
 
 class _Applied(NamedTuple):

@@ -20,7 +20,7 @@ from nokv.client.errors import ConflictError, NokvError
 from nokv.client.key_range import Cursor, KeyRange, ManyRegionsError
 from nokv.client.outcome import Event, Progress
 from nokv.client.routing.retry import OnRefusal, WriteStep
-from nokv.client.transactions.commit_attempt import CommitAttempt, first_attempt
+from nokv.client.transactions.commit_attempt import CommitAttempt
 from nokv.client.transactions.write import Declined, Write
 from nokv.proto.errors import ErrorDetail
 from nokv.proto.frame import Kind, encode_body
@@ -165,9 +165,10 @@ class Writes:
     async def _operate(
         self, ctx: CallContext, primary: bytes, body: AtomicRequest | SequenceRequest, ttl_ms: int = 0
     ) -> Reply | Declined:
-        write = Write((Mutation(MutationOp.LOCK, primary, b"", ttl_ms),), operation=body)
+        write = Write((Mutation(MutationOp.LOCK, primary, b"", ttl_ms),))
+        attempt = CommitAttempt(write.mutations, operation=body)
         try:
-            return await OnePhaseCommit(self._parts, ctx, first_attempt(write), write.progress).run()
+            return await OnePhaseCommit(self._parts, ctx, attempt, write.progress).run()
         except NokvError as error:
             write.identify(error)
             raise

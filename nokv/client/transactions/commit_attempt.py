@@ -34,12 +34,13 @@ _SPAN: Final = attrgetter("key", "end")
 
 
 class CommitAttempt(WriteContent, frozen=True):
-    """One way to send a write. `Write` describes the first four fields below."""
+    """One way to send a write. `Write` describes the first three fields below."""
 
     snapshot_ts: Ts = Ts(0)
     begun_s: float = 0.0
     yields: bool = False
     operation: kv.AtomicRequest | kv.SequenceRequest | None = None
+    """A request whose mutations the region computes. `mutations` then only names its primary and its TTL."""
     stamp_ts: Ts = Ts(0)
     """A timestamp that the oracle has issued after the commit was called. If it is 0, the leader fetches such a
     timestamp."""

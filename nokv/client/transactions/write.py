@@ -8,7 +8,7 @@ An insert into a table, for example, is::
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from enum import Enum
-from itertools import takewhile
+from operator import attrgetter
 from typing import Final, Protocol
 
 from msgspec import Struct, field
@@ -28,6 +28,8 @@ BATCH_BYTES_MAX: Final = 1 << 20
 WINDOW_BATCHES: Final = 8
 WINDOW_KEYS_MAX: Final = WINDOW_BATCHES * BATCH_KEYS_MAX
 """The most batches and keys that a commit has in flight. A worker would not admit more at once."""
+
+_TTL: Final = attrgetter("ttl_ms")
 
 
 class ConditionError(NokvError):
@@ -72,7 +74,12 @@ class WriteContent(Struct, frozen=True):
     @property
     def updates(self) -> list[bytes]:
         """The keys of the atomic operations."""
-        return [mutation.key for mutation in takewhile(lambda one: one.op is MutationOp.UPDATE, self.mutations)]
+        keys = []
+        for mutation in self.mutations:
+            if mutation.op is not MutationOp.UPDATE:
+                break
+            keys.append(mutation.key)
+        return keys
 
     @property
     def conflicting_keys(self) -> Collection[bytes]:
@@ -83,7 +90,7 @@ class WriteContent(Struct, frozen=True):
     @property
     def has_ttl(self) -> bool:
         """Whether a value expires. Its lifetime counts from the commit timestamp, which must therefore be recent."""
-        return any(mutation.ttl_ms for mutation in self.mutations)
+        return any(map(_TTL, self.mutations))
 
     @property
     def names_expiry(self) -> bool:
@@ -105,16 +112,15 @@ class Write(WriteContent, frozen=True):
     """Whether the commit gives way to other transactions instead of waiting, because the caller will queue and try
     again (precedence.py)."""
 
-    # These five fields and `commit_before` preset the choices of the first `CommitAttempt`, which describes them. They
+    # These six fields and `commit_before` preset the choices of the first `CommitAttempt`, which describes them. They
     # stay for released programs; this package never sets them.
     stamp_ts: Ts = Ts(0)
     min_commit_ts: Ts = Ts(0)
     leased: Sequence[Condition] = ()
     leased_until: Ts = Ts(0)
     secondaries: Secondaries = ()
-
     operation: kv.AtomicRequest | kv.SequenceRequest | None = None
-    """A request whose mutations the region computes. `mutations` then only names its primary and its TTL."""
+
     progress: Progress = field(default_factory=Progress)
     """The commit records the outcome here, so that the caller has it after an error or a cancellation, too."""
     fence: Fence | None = None

@@ -195,10 +195,22 @@ class CommitAttempt(WriteContent, frozen=True):
 
 def first_attempt(write: Write) -> CommitAttempt:
     """The attempt that sends a write as its caller has built it."""
-    return CommitAttempt(*_FIELDS_OF_WRITE(write))
-
-
-_FIELDS_OF_WRITE: Final = attrgetter(*CommitAttempt.__struct_fields__)
+    return CommitAttempt(
+        write.mutations,
+        write.conditions,
+        write.reads,
+        write.stable,
+        write.snapshot_ts,
+        write.begun_s,
+        write.yields,
+        write.operation,
+        write.stamp_ts,
+        write.min_commit_ts,
+        write.leased,
+        write.leased_until,
+        write.secondaries,
+        write.commit_before,
+    )
 
 
 def joined(attempts: Sequence[CommitAttempt], region: Region) -> tuple[CommitAttempt, list[int]]:

@@ -172,8 +172,8 @@ class GeneralProtocol:
     # ---- inserts ----------------------------------------------------------------------------------------------------
 
     async def _try_without_reads(self, ctx: CallContext, insert: _Insert) -> None:
-        """Try the general protocol without reading the conditions first, which suits an insert. If a region refuses,
-        the next attempt reads the conditions and so finds the cause."""
+        """Try the general protocol without reading the conditions first, which suits an insert. The progress says
+        whether it has committed. If a region refuses, the next attempt reads the conditions and so finds the cause."""
         if not self._coalescer.batches:
             await self._try_alone(ctx, insert)
             return
@@ -185,6 +185,7 @@ class GeneralProtocol:
         try:
             await self._coalescer.submit(ctx, attempt.mutations[0].key, insert, weight)
         except NokvError as error:
+            # A batch gives its error to all its calls, also to those that `joined` has left out. These were not sent.
             concerns_other_writes = error.outcome == "unknown" and progress.outcome is not Outcome.UNKNOWN
             if not concerns_other_writes:
                 progress.add_to(error)

@@ -276,6 +276,6 @@ class Commits:
     def _roll_back(self, ctx: CallContext, attempt: CommitAttempt, progress: Progress) -> None:
         """Make sure in the background that a delayed duplicate of a refused request cannot commit."""
         machine = CommitMachine(attempt, progress, None, self._sender.session.limits)
-        machine.give_up()
+        machine.give_up()  # while the outcome is BLOCKED, because only then does the machine send a rollback
         self._background.clean_up(machine, ctx.trace)
         progress.note(Event.RULED_OUT)

@@ -175,8 +175,8 @@ class GeneralProtocol:
     # ---- inserts ----------------------------------------------------------------------------------------------------
 
     def _try_without_reads(self, ctx: CallContext, insert: _Insert) -> None:
-        """Try the general protocol without reading the conditions first, which suits an insert. If a region refuses,
-        the next attempt reads the conditions and so finds the cause."""
+        """Try the general protocol without reading the conditions first, which suits an insert. The progress says
+        whether it has committed. If a region refuses, the next attempt reads the conditions and so finds the cause."""
         if not self._coalescer.batches:
             self._try_alone(ctx, insert)
             return
@@ -188,6 +188,7 @@ class GeneralProtocol:
         try:
             self._coalescer.submit(ctx, attempt.mutations[0].key, insert, weight)
         except NokvError as error:
+            # A batch gives its error to all its calls, also to those that `joined` has left out. These were not sent.
             concerns_other_writes = error.outcome == "unknown" and progress.outcome is not Outcome.UNKNOWN
             if not concerns_other_writes:
                 progress.add_to(error)

@@ -115,6 +115,21 @@ def test_a_split_after_a_lost_answer_leads_to_no_prewrite(sim: Simulation, loss:
     assert not sim.cluster.count(Kind.KV_PREWRITE)
 
 
+def test_a_large_commit_that_ends_in_doubt_does_not_announce_success(sim: Simulation) -> None:
+    sim.cluster.fail_next(Kind.KV_COMMIT, Fault.LOSE_REQUEST, ServerFault("internal", "a fault"))
+    announce = Mock()
+
+    async def scenario() -> None:
+        async with sim.client() as db:
+            with pytest.raises(nokv.CommitUnknownError):
+                async with db.begin(timeout=60) as tx:
+                    tx.before_cleanup = announce
+                    await tx.write_many({b"%d" % number: b"" for number in range(db.limits.txn_keys_max + 1)})
+
+    sim.run(scenario())
+    assert not announce.called
+
+
 def test_an_interrupt_after_two_phases_reports_no_rollback(sim: Simulation, monkeypatch: pytest.MonkeyPatch) -> None:
     sim.cluster.fail_next(Kind.KV_PREWRITE, Fault.LOSE_REQUEST, Fault.LOSE_REQUEST)
     monkeypatch.setattr(CommitMachine, "give_up", Mock(side_effect=KeyboardInterrupt))

@@ -93,7 +93,7 @@ class LockingCommit:
         error = None
         try:
             await self._decide()
-            if machine.commit_ts:
+            if machine.commit_ts and machine.phase is not Phase.UNKNOWN:
                 await self._after_commit()
         except NokvError as failure:
             error = failure

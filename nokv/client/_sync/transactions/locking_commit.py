@@ -96,7 +96,7 @@ class LockingCommit:
         error = None
         try:
             self._decide()
-            if machine.commit_ts:
+            if machine.commit_ts and machine.phase is not Phase.UNKNOWN:
                 self._after_commit()
         except NokvError as failure:
             error = failure

@@ -118,6 +118,7 @@ class Commands:
         except nokv.NokvError as error:
             if len(requests) > 1 and error.outcome == "not_applied" and not error.retryable:
                 return None
+            session.pipeline.failed(keys)
             replies = [error_reply(error, can_repeat=all(map(can_repeat, requests)))] * len(requests)
         return self.counted(requests, replies)
 
@@ -159,15 +160,18 @@ class Commands:
                 return [NO_LIST]
             return [await self._run_all(session, requests, databases, store)]
 
+        keys: list[bytes] = []
         try:
             check()
             if is_direct and not watched:
                 return [await self.execute_directly(session, request) for request in requests]
             await self.waiters.wait_for_woken(list(watched))
-            job = Job(session, requests, *_needs(session, requests, watched), check, run, is_block=True)
+            keys, access = _needs(session, requests, watched)
+            job = Job(session, requests, keys, access, check, run, is_block=True)
             [reply] = await self._queues.submit(job)
         except nokv.NokvError as error:
             self._metrics.errors += 1
+            session.pipeline.failed(keys)
             return error_reply(error)
         return self.counted(requests, reply) if isinstance(reply, list) else reply
 

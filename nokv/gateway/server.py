@@ -272,6 +272,7 @@ class Connection(asyncio.Protocol):
         """What the transport still held after the last messages were passed to it."""
         self._signs: Final = Signs()
         self._probe: asyncio.Task[bool] | None = None
+        self._failed_keys_probe: asyncio.Task[None] | None = None
         self._sign_timer: asyncio.TimerHandle | None = None
         self._login_due_s: float | None = None
         """When the connection is closed unless it logs in. It is None if no login is needed."""
@@ -496,13 +497,29 @@ class Connection(asyncio.Protocol):
     async def _wait_for_next_part(self) -> bool:
         """Wait briefly and return True if a failed pipeline stays open, because its upload and the outage continue.
 
-        As a new pipeline, its next part could commit when the cluster returns, and the client would then repeat it.
+        As a new pipeline, its next part could commit in another region or when the cluster returns, and the client
+        would then repeat it.
         """
-        if not self._stalls.is_stalled or self._timer.quiet_s() > self._timer.limit_s:
+        pipeline = self._session.pipeline
+        if self._timer.quiet_s() > self._timer.limit_s:
             return False
+        if not self._stalls.is_stalled:
+            if not pipeline.failed_keys or self._loop.time() >= pipeline.open_until_s:
+                return False
+            if self._failed_keys_probe is None or self._failed_keys_probe.done():
+                self._failed_keys_probe = self._loop.create_task(self._probe_failed_keys())
+
         with suppress(TimeoutError):
             await self._next_change(TICK_S)
         return True
+
+    async def _probe_failed_keys(self) -> None:
+        failed_keys = self._session.pipeline.failed_keys
+        keys = list(failed_keys)
+        # A shared probe would also wait for the regions of other connections.
+        if await Progress(self._session.commands.services.db).probe(keys):
+            failed_keys.difference_update(keys)
+            self._wake()
 
     def _next_change(self, patience_s: float | None) -> Awaitable[None]:
         """Wait for the next `_wake`. Raises TimeoutError."""
@@ -703,6 +720,8 @@ class Connection(asyncio.Protocol):
 
     async def _close(self) -> None:
         """Close the connection. Replies that are not sent within WRITE_S are dropped."""
+        if self._failed_keys_probe is not None:
+            self._failed_keys_probe.cancel()
         commands = self._session.commands
         subscriber = self._session.subscriber
         commands.waiters.handovers.end(self._session.id)

@@ -178,6 +178,8 @@ class Session(SessionState):
         """Record the replies of requests that have run together, and return the replies to send."""
         if isinstance(replies[0], ClusterError):
             self.pipeline.has_failed_while_sent |= self.timer.has_later_arrivals
+            if not self.pipeline.refuses(requests):
+                self.pipeline.open_until_s = max(self.pipeline.open_until_s, self.timer.started_s) + self.timer.limit_s
         self.timer.answered(replies, is_local=is_local)
         self.presence.answered()
         return self.pipeline.answered(requests, replies) if self.library.repeats_pipelines else replies

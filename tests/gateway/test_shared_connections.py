@@ -11,6 +11,7 @@ from nokv.gateway.batching.transactions import Transactions
 from nokv.gateway.clients.arrivals import TOGETHER_S
 from nokv.gateway.clients.stalls import Stalls
 from nokv.gateway.fairness.share import Share
+from nokv.gateway.progress import Progress
 from nokv.gateway.request_timer import QUEUE_REQUEST_S, REQUEST_S
 from nokv.gateway.resp import encode
 from nokv.gateway.server import Connection, Server
@@ -28,14 +29,17 @@ def commands(*lines):
 def exchange(monkeypatch):
     """Sends packets during and after an outage. Returns the wait and the reply of each command."""
 
-    async def talk(packets, pause_s, outage_s):
+    async def talk(packets, *, pause_s, outage_s, only_key=None):
         now = asyncio.get_running_loop().time
         returns_s = now() + outage_s
         sent, replies = deque(), []
 
+        def delay_s(keys):
+            return max(0, returns_s - now()) if only_key is None or only_key in keys else 0
+
         async def execute(_self, jobs):
             [job] = jobs
-            needed_s, left_s = max(0, returns_s - now()) + LATENCY_S, job.session.timer.left_s()
+            needed_s, left_s = delay_s(job.keys) + LATENCY_S, job.session.timer.left_s()
             await asyncio.sleep(min(needed_s, left_s))
             if needed_s > left_s:
                 job.fail(nokv.TimeoutError("no answer " * 40))
@@ -44,7 +48,8 @@ def exchange(monkeypatch):
             return []
 
         monkeypatch.setattr(Transactions, "execute", execute)
-        monkeypatch.setattr(Stalls, "is_stalled", property(lambda _self: now() < returns_s))
+        monkeypatch.setattr(Stalls, "is_stalled", property(lambda _self: only_key is None and now() < returns_s))
+        monkeypatch.setattr(Progress, "probe", lambda _self, keys: asyncio.sleep(delay_s(keys), result=True))
         gateway = MemoryGateway()
         connection = Connection(Server("", 0, gateway.commands, gateway.metrics), Share(gateway.resources), None)
         transport = Mock(get_extra_info=lambda _name: None, is_closing=lambda: False)
@@ -63,7 +68,7 @@ def exchange(monkeypatch):
         return replies
 
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-        yield lambda packets, *, pause_s, outage_s: runner.run(talk(packets, pause_s, outage_s))
+        yield lambda packets, **options: runner.run(talk(packets, **options))
 
 
 @pytest.mark.parametrize(
@@ -91,15 +96,23 @@ def test_the_time_of_a_slowly_uploaded_request_begins_with_its_last_byte(exchang
     assert reply == b":1"
 
 
-def test_a_pipeline_that_fails_during_its_upload_commits_no_later_part(exchange):
+@pytest.mark.parametrize("only_key", [None, b"a"], ids=["cluster", "region"])
+def test_a_pipeline_that_fails_during_its_upload_commits_no_later_part(exchange, only_key):
     parts = [commands("GET a") * 400] * 3 + [commands("INCR n") * 400] * 12
-    replies = exchange(parts, pause_s=0.4, outage_s=6.5)
+    replies = exchange(parts, pause_s=0.4, outage_s=6.5, only_key=only_key)
     assert all(reply.startswith(b"-TRYAGAIN") for _wait_s, reply in replies)
 
 
 def test_a_client_that_only_writes_continues_after_an_outage(exchange):
     replies = exchange([commands("INCR n") * 20] * 100, pause_s=0.1, outage_s=6)
     assert {reply for _wait_s, reply in replies[20 * 65 :]} == {b":1"}
+
+
+@pytest.mark.parametrize(("reads", "outage_s"), [(1, 60), (2000, 6)], ids=["one failure", "the region returns"])
+def test_writes_to_other_regions_continue_after_failed_reads(exchange, reads, outage_s):
+    packets = [commands("GET a") * reads] + [commands("INCR n") * 20] * 100
+    replies = exchange(packets, pause_s=0.1, outage_s=outage_s, only_key=b"a")
+    assert {reply for _wait_s, reply in replies[reads + 20 * 65 :]} == {b":1"}
 
 
 def test_a_request_does_not_wait_beyond_its_deadline_behind_another_connection(monkeypatch):

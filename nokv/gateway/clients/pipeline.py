@@ -35,6 +35,8 @@ Refused parts do not end the silence. A library reports the first error of a pip
 """
 PART_BYTES_MIN: Final = 6000
 """redis-py and valkey-py collect this many bytes of a pipeline before they send a part."""
+FAILED_KEYS_MAX: Final = 256
+"""A pipeline remembers no further failed keys once it has this many, which limits its memory and its probes."""
 _REPEATABLE: Final = frozenset({b"SETEX", b"PSETEX", b"MSET", b"FLUSHDB", b"FLUSHALL"})
 _EXPIRIES: Final = frozenset({b"EXPIRE", b"PEXPIRE", b"EXPIREAT", b"PEXPIREAT"})
 _EFFECTS: Final = {
@@ -71,6 +73,14 @@ class Pipeline:
         """The received bytes that the connection has not yet parsed."""
         self.has_failed_while_sent = False
         """Whether the client has continued to send during the wait of a request that has then failed."""
+        self.failed_keys: Final[set[bytes]] = set()
+        """Keys of failed requests, whose regions have not answered a probe since."""
+        self.open_until_s = 0.0
+        """When the failed requests would have ended if each had waited for its full time after the previous one.
+
+        An outage of single regions keeps the pipeline open only until then. Otherwise one failed read would stop all
+        writes of a shared connection for the whole outage.
+        """
         self._received_bytes = 0
         self._commands = 0
         """The answered commands. A MULTI block counts as one."""
@@ -108,6 +118,11 @@ class Pipeline:
         if self.stage is Stage.CONTINUED and len(requests) > 1:
             begins_with_block = not self._commands and requests[0][0].upper() == b"MULTI"
             self.stage = Stage.UNAPPLIED if begins_with_block else Stage.PRESUMED
+
+    def failed(self, keys: Sequence[bytes]) -> None:
+        """Record the keys of requests that have failed together."""
+        if len(self.failed_keys) < FAILED_KEYS_MAX:
+            self.failed_keys.update(keys[:FAILED_KEYS_MAX])
 
     def refuses(self, requests: Sequence[Request]) -> bool:
         """Whether requests must not start, because the client will repeat them."""
@@ -149,6 +164,8 @@ class Pipeline:
             self.stage = Stage.UNAPPLIED
         self.effects = READS if is_watching else 0
         self.has_failed_while_sent = False
+        self.failed_keys.clear()
+        self.open_until_s = 0.0
         self._received_bytes = 0
         self._commands = 0
 

@@ -195,6 +195,22 @@ def test_a_forgotten_job_leaves_no_key_and_frees_its_name(db, users):
     assert users.scan().delete(job="a") == COUNT
 
 
+def test_only_one_of_two_concurrent_calls_forgets_a_job(users, monkeypatch):
+    users.scan().update(older, job="a")
+    results = []
+    delete_many = nokv.Txn.delete_many
+
+    def delete_after_another_call(tx, keys):
+        monkeypatch.setattr(nokv.Txn, "delete_many", delete_many)
+        results.append(users.forget_job("a"))
+        delete_many(tx, keys)
+
+    monkeypatch.setattr(nokv.Txn, "delete_many", delete_after_another_call)
+    results.append(users.forget_job("a"))
+
+    assert results == [True, False]
+
+
 def test_a_job_that_is_forgotten_while_it_runs_changes_no_record_twice(users):
     with pytest.raises(nokv.UsageError, match="removed while it ran"):
         users.scan().update(older, job="a", on_progress=lambda _: users.forget_job("a"))

@@ -98,15 +98,19 @@ class Forget(BatchJob[bool]):
     name: str
     has_low_priority = False
     _existed = False
-    """Unlike the cursor, this flag outlasts a batch whose commit has an unknown outcome."""
+    """Whether an earlier batch has found the job. Unlike the cursor, this flag outlasts a commit without an answer."""
+    _exists = False
+    """Whether the last attempt has found the job."""
 
     async def batch(self, tx: AsyncTxn, cursor: bool, size: int) -> tuple[bool, bool]:
         """See BatchJob."""
         position_key = self.layout.job_position(self.name)
-        self._existed |= await tx.get(position_key) is not None
+        if tx.attempt == 1:  # a later attempt follows a rollback, so another call may have removed the job
+            self._existed |= self._exists
+        self._exists = await tx.get(position_key) is not None
         keys = [key async for key, _ in tx.scan(prefix=self.layout.skipped_by(self.name), limit=size, keys_only=True)]
         await tx.delete_many(keys or [position_key])
-        return self._existed, not keys
+        return self._existed or self._exists, not keys
 
 
 class _Applied(NamedTuple):

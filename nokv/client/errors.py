@@ -77,8 +77,8 @@ class NokvError(Exception):
     default_retryable: ClassVar[bool] = False
     start_ts: int = 0
     primary: bytes = b""
-    _parts: Parts | None = None
-    """Set if the error ends a call with several commits."""
+    _plain_parts: tuple[bool, list[tuple[bytes, int, bool, bool]], str] | None = None
+    """`_parts` in built-in types, so that version 0.8 can unpickle the error, and a JSON log can show its fields."""
 
     def __init__(self, message: str, *, code: str = "", outcome: Outcome = "not_applied", region: int = 0) -> None:
         super().__init__(message)
@@ -89,6 +89,20 @@ class NokvError(Exception):
         self.attempts = 0
         self.elapsed = 0.0
         self.trace = ""
+
+    @property
+    def _parts(self) -> Parts | None:
+        """Set if the error ends a call with several commits."""
+        if self._plain_parts is None:
+            return None
+        is_partly_applied, rows, remedy = self._plain_parts
+        unknown = {(primary, start_ts): Part(has_effect, is_last) for primary, start_ts, has_effect, is_last in rows}
+        return Parts(is_partly_applied, unknown, remedy)
+
+    @_parts.setter
+    def _parts(self, parts: Parts) -> None:
+        rows = [(*commit, *part) for commit, part in parts.unknown.items()]
+        self._plain_parts = parts.is_partly_applied, rows, parts.remedy
 
     def gave_up(self, attempts: int, elapsed_s: float) -> None:
         """Complete the error of the last attempt of a transaction: all attempts, and the time that they took."""

@@ -1,5 +1,6 @@
 """How the outcomes of several commits combine into the outcome of their call."""
 
+import json
 import pickle
 
 import pytest
@@ -66,6 +67,16 @@ def test_a_later_error_counts_an_unanswered_part_if_that_part_has_an_effect(db, 
         raise nokv.BusyError("busy")
 
     assert caught.value.outcome == outcome
+
+
+def test_the_fields_of_an_error_suit_json_logs_and_the_unpickling_by_older_versions(db):
+    with pytest.raises(nokv.BusyError) as caught, CompoundCall(remedy="the remedy") as call:
+        call.note_failure(unanswered(db, commits=True), LAST)
+        raise nokv.BusyError("busy")
+
+    fields = vars(caught.value)
+    assert "the remedy" in json.dumps(fields, default=str)
+    assert b"nokv" not in pickle.dumps(fields)
 
 
 def test_a_commit_that_nobody_has_reported_does_not_stand_for_the_call(db):

@@ -73,7 +73,7 @@ ALLOWED: dict[str, frozenset[str]] = {
     "region": frozenset({"proto"}),
     "access": frozenset({"proto", "region.structures", "settings.units"}),
     "storage": frozenset({"events", "runtime.fault_sites", "runtime.files", "proto", "raft.errors", "raft.sizes"}),
-    "mvcc": frozenset({"proto", "storage.engine", "storage.keys"}),
+    "mvcc": frozenset({"proto", "storage.engine", "storage.expiry", "storage.keys", "storage.sizes.buckets"}),
     "control": frozenset({"proto", "config", "region", "runtime.backoff", "storage.engine", "storage.keys"}),
     "workers": SERVER,
     "manifest": SERVER | {"workers", "status"},

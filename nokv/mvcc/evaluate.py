@@ -30,6 +30,7 @@ from nokv.mvcc.two_phase.txn_status import check_txn_status, heartbeat
 from nokv.mvcc.validate import validate
 from nokv.mvcc.watch.changes import changes
 from nokv.mvcc.watch.recent_changes import RecentChanges
+from nokv.mvcc.watch.search import Search
 from nokv.proto.errors import ErrorDetail, SnapshotTooOld
 from nokv.proto.ids import Ts
 from nokv.proto.kv import (
@@ -151,13 +152,14 @@ def evaluate_read(
     limits: Limits = LIMITS,
     index: RangeIndex | None = None,
     recent: RecentChanges | None = None,
+    search: Search | None = None,
     leaders: Leaders | None = None,
     newest: NewestValues | None = None,
 ) -> KvReply | ErrorDetail:
     """Answer one read request from the state of `reader`. Ranges are clipped to the region.
 
     A read at timestamp 0 is never refused, because no version exists at this timestamp that could have been collected.
-    `index` is passed to `scan`, and `recent` is passed to `changes`. Both only make reads faster.
+    `index` is passed to `scan`, `recent` to `changes`, and `search` to both. They only make reads faster.
 
     REQUIRES: validate(request, limits) found nothing; the caller has checked that this replica may serve reads.
     """
@@ -181,6 +183,7 @@ def evaluate_read(
                 keys_only=request.keys_only,
                 expiring_only=request.expiring_only,
                 index=index,
+                search=search,
             )
         case LookupRequest():
             return lookup(reader, request, region_start, region_end, limits, index, leaders, NO_TS, newest)
@@ -194,6 +197,7 @@ def evaluate_read(
                 min(request.end or region_end, region_end or request.end),
                 limits=limits,
                 recent=recent,
+                search=search,
             )
         case RefreshRequest():
             if request.start_ts < safe_point:  # deletions above this timestamp may have been collected

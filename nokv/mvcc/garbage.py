@@ -10,9 +10,10 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
-from nokv.mvcc.records import decode_commit, expiry_of, is_deletion, is_lock, is_permanent_put, is_rollback
+from nokv.mvcc.records import decode_commit, is_deletion, is_lock, is_permanent_put, is_rollback
 from nokv.proto.ids import LATEST, Ts, ts_of
 from nokv.storage.engine import SCAN_COST_BYTES, ColumnFamily, Reader
+from nokv.storage.expiry import expiry_of
 from nokv.storage.keys import TS_BYTES, after_versions, decode_ts, encode_ts
 
 NEVER: Final = LATEST

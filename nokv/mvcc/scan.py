@@ -20,6 +20,7 @@ from nokv.mvcc.key_state import StoredCommit, locked_error, read_value, seek_com
 from nokv.mvcc.reader import blocks
 from nokv.mvcc.records import NO_TS, decode_commit, decode_lock, is_deletion, is_permanent_put, permanent_short_value
 from nokv.mvcc.scan_index.range_index import RangeIndex
+from nokv.mvcc.watch.search import Search
 from nokv.proto.errors import KeyIsLocked
 from nokv.proto.ids import LATEST, Ts
 from nokv.proto.kv import ScanReply
@@ -50,13 +51,14 @@ def scan(
     expiring_only: bool = False,
     index: RangeIndex | None = None,
     dead_since: Ts = NO_TS,
+    search: Search | None = None,
 ) -> ScanReply | KeyIsLocked:
     """A page of the pairs of start <= key < end (b"" as end: unbounded) that are visible at `ts`.
 
     The page ends after the pair or record that reaches `bytes_max` or `visited_max`. If `more` is set, `resume` is the
     `start` of the next page, or its `end` with `reverse`. `index` is the range index of the engine that `reader` reads.
-    The range index affects only where pages end. A scan at LATEST also returns expired values, so it skips only the
-    keys that have had no value from `dead_since` on.
+    With `expiring_only`, `search` skips the ranges without expiries. Both affect only where pages end. A scan at LATEST
+    also returns expired values, so it skips only the keys that have had no value from `dead_since` on.
     """
     assert limit >= 0
     assert bytes_max > 0
@@ -66,7 +68,12 @@ def scan(
     low, high = encode_bounds(start, end)
     empty_since = dead_since if ts == LATEST else ts
     skips = Skips(index if empty_since else None, ts, empty_since=empty_since)
-    versions = _versions_down(reader, low, high, skips) if reverse else versions_up(reader, low, high, skips)
+    if reverse:
+        versions = _versions_down(reader, low, high, skips)
+    elif expiring_only and search is not None:
+        versions = _versions_that_may_expire(reader, low, high, skips, search)
+    else:
+        versions = versions_up(reader, low, high, skips)
     locks = Locks(reader, low, high, ts, reverse)
     pairs: list[tuple[bytes, bytes | None]] = []
     expiries: list[tuple[int, int]] = []
@@ -230,6 +237,15 @@ def versions_up(reader: Reader, low: bytes, high: bytes, skips: Skips) -> Iterat
             if not decided:
                 yield current, None, cost
             return
+
+
+def _versions_that_may_expire(reader: Reader, low: bytes, high: bytes, skips: Skips, search: Search) -> Iterator[Found]:
+    """Like `versions_up`, but without the ranges in which no value has an expiry."""
+    for start, end in search.expiring(low, high, skips.ts):
+        skips.dead = 0  # the keys before `start` may have values
+        for found in versions_up(reader, start, end, skips):
+            search.records += found[2]
+            yield found
 
 
 def _versions_down(reader: Reader, low: bytes, high: bytes, skips: Skips) -> Iterator[Found]:

@@ -42,6 +42,8 @@ SCAN_COST_BYTES: Final = 1024
 
 A unit takes about 1 us.
 """
+UNKNOWN_BOUND: Final = (1 << 64) - 1
+"""An upper bound of any timestamp or expiry. A Bucket has it where nothing better is known."""
 ESTIMATE_BUCKETS_MAX: Final = 1024
 """Maximum number of buckets that `estimate` returns. Each bucket takes up to three reads of the disk."""
 
@@ -204,7 +206,8 @@ class Watcher(Protocol):
 
 
 class Bucket(Struct, array_like=True, gc=False):
-    """The size of the stored keys from `start` to the start of the next bucket. Buckets are stored in this form."""
+    """The size and the summary of the stored keys from `start` to the start of the next bucket. Buckets are stored in
+    this form. Versions before 0.9 ignore the summary, and drop it when they store a bucket again."""
 
     start: bytes
     size_bytes: int = 0
@@ -213,6 +216,10 @@ class Bucket(Struct, array_like=True, gc=False):
     keys: int = 0
     """User keys with at least one record in WRITE."""
     estimated: bool = False
+    newest_ts: int = UNKNOWN_BOUND
+    """No record of WRITE has a higher timestamp."""
+    expire_ms: int = UNKNOWN_BOUND
+    """No record of WRITE has a later expiry. 0 means that no record has an expiry."""
 
 
 class Tally(Protocol):
@@ -220,8 +227,12 @@ class Tally(Protocol):
     reported as a removal and an addition. A tally may use the engine only in `before_checkpoint`, and write only to
     META."""
 
-    def added(self, key: bytes, size_bytes: int, is_first: bool) -> None:
-        """A record was added. `is_first` says that it is the first record of its user key in WRITE."""
+    def added(self, key: bytes, size_bytes: int, is_first: bool, commit: bytes) -> None:
+        """A record was added.
+
+        `is_first` says that it is the first record of its user key in WRITE. `commit` is the value of a record in
+        WRITE, and b"" for other records.
+        """
         ...
 
     def removed(self, key: bytes, size_bytes: int, *, was_last: bool, estimated: bool) -> None:
@@ -232,7 +243,9 @@ class Tally(Protocol):
         """
         ...
 
-    def added_run(self, keys: Sequence[bytes], sizes: Sequence[int], are_first: Sequence[bool]) -> None:
+    def added_run(
+        self, keys: Sequence[bytes], sizes: Sequence[int], are_first: Sequence[bool], commits: Sequence[bytes]
+    ) -> None:
         """Like a call of `added` for each of these ascending keys."""
         ...
 

@@ -148,7 +148,7 @@ class MemoryEngine(_Tables):
             if before is not None:
                 self._tally.removed(key, len(key) + len(before), was_last=False, estimated=False)
             is_first = before is None and self._is_only_version(cf, key)
-            self._tally.added(key, len(key) + len(value), is_first)
+            self._tally.added(key, len(key) + len(value), is_first, value if cf is ColumnFamily.WRITE else b"")
             if self._tracker is not None:
                 self._tracker.added(cf, key, value, is_first)
         if cf is self._watched and self._watcher is not None:
@@ -174,12 +174,30 @@ class MemoryEngine(_Tables):
         assert keys and list(keys) == sorted(keys)
         watcher = self._watcher
         self._watcher = None
-        for key, value in zip(keys, values, strict=True):
-            self.put(cf, key, value)
+        following = self.seek_key(cf, keys[0])
+        if self._tally is not None and cf in COUNTED_FAMILIES and (following is None or following > keys[-1]):
+            self._put_counted_run(cf, keys, values, self._tally)
+        else:
+            for key, value in zip(keys, values, strict=True):
+                self.put(cf, key, value)
         self._watcher = watcher
         if cf is self._watched and watcher is not None:
             for key, value in zip(keys, values, strict=True):
                 watcher.written(key, value)
+
+    def _put_counted_run(self, cf: ColumnFamily, keys: Sequence[bytes], values: Sequence[bytes], tally: Tally) -> None:
+        """Set adjacent new keys. As in LMDB, the tally gets them in one call."""
+        self._tally = None
+        are_first = []
+        for key, value in zip(keys, values, strict=True):
+            self.put(cf, key, value)
+            are_first.append(self._is_only_version(cf, key))
+            if self._tracker is not None:
+                self._tracker.added(cf, key, value, are_first[-1])
+        self._tally = tally
+
+        sizes = [len(key) + len(value) for key, value in zip(keys, values, strict=True)]
+        tally.added_run(keys, sizes, are_first, values if cf is ColumnFamily.WRITE else [b""] * len(keys))
 
     def delete_run(self, cf: ColumnFamily, start: bytes, end: bytes, records_max: int) -> int:
         """Remove the first keys of a range, and return their number. As in LMDB, the watcher is told afterwards."""

@@ -11,6 +11,7 @@ import msgspec
 from nokv.config import NodeConfig
 from nokv.events.regions import REPLICA_CREATED
 from nokv.mvcc.limits import Limits
+from nokv.mvcc.watch.search import Search
 from nokv.proto.control import PeerTsoGrant, RegionRoute
 from nokv.proto.errors import ErrorDetail
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind
@@ -23,6 +24,7 @@ from nokv.proto.replication.region_changes import decode_ids_grant
 from nokv.region.route_table import RouteTable
 from nokv.storage.engine import Engine
 from nokv.storage.raft_log import RaftLog
+from nokv.storage.sizes.buckets import buckets_of
 from nokv.storage.wal.log import Wal
 from nokv.workers.base.change_tracker import Change
 from nokv.workers.damage.findings import Findings
@@ -75,6 +77,7 @@ class RegionHost(ReplicaHost):
         self.value_leases: Final[dict[bytes, ValueLease]] = {}
         """The last lease on each key that this worker has got (value_leases.py)."""
         self.undecided: Final = UndecidedTxns(engine, lambda: self.checkpoint.blocks_engine)
+        self.search: Final = Search(buckets_of(engine))
         self._led: Final = RouteTable()
         self._led_changes: Final = self.tracker.subscribe(Change.STATUS, Change.STOPPED)
 
@@ -106,7 +109,7 @@ class RegionHost(ReplicaHost):
         incarnation = Incarnation(self._rng.getrandbits(63))
         rng = Random(self._rng.getrandbits(64))
         machine = RegionStateMachine(
-            self._engine, region, self.limits, self.meter.txns, self, self.undecided, self.state.findings
+            self._engine, region, self.limits, self.meter.txns, self, self.undecided, self.state.findings, self.search
         )
         replica = self.start(
             machine, log, incarnation, rng, now_ms, fresh=fresh, first_leader=first_leader, activity=activity

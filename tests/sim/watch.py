@@ -4,6 +4,7 @@
 - The applied index is never above the commit index, and all replicas apply the same entry at each index.
 - A restarted replica still has the votes and entries that it has acknowledged.
 - Replicas with the same applied index have equal data and equal descriptions of their region.
+- The summaries of each replica hide no change and no expiry from a watch.
 - Regions cover all keys, without overlaps.
 - After healing, all replicas reach the same applied index, and no lock is left.
 
@@ -29,6 +30,7 @@ from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.replica import Replica
 from nokv.workers.state.garbage_map import GarbageMap
 from tests.server.control.builders import snapshot_of
+from tests.server.storage.sizes.true_changes import missed_by_summaries
 from tests.server.storage.sizes.true_size import true_size
 from tests.sim.cluster import Cluster
 from tests.sim.environment.loop import US_PER_S
@@ -192,6 +194,8 @@ class Watch:
                 continue  # its first state is not complete yet
             state = state_of(process, replica.region)
             check_size(process, replica.region)
+            if region_id != GROUP_ZERO:
+                check_summaries(process, replica.region)
             if self._cluster.options.config.gc != GcSection():
                 check_garbage(process, replica.region)
             other = seen.setdefault(replica.applied, (store_id, state))
@@ -315,6 +319,12 @@ def check_size(process: LoopProcess, region: Region) -> None:
     counted = sum(bucket.size_bytes for bucket in inside), sum(bucket.keys for bucket in inside)
     if counted != (found := true_size(process.core.engine, region.start, region.end)):
         raise Broken(f"r{region.id} on {process.name} counts {counted} bytes and keys, but has {found}")
+
+
+def check_summaries(process: LoopProcess, region: Region) -> None:
+    """Check that a watch of a replica would find every change and every expiry that a full search finds."""
+    if missed := missed_by_summaries(process.core.engine, region.start, region.end):
+        raise Broken(f"summary: r{region.id} on {process.name} would miss {missed}")
 
 
 def check_garbage(process: LoopProcess, region: Region) -> None:

@@ -35,12 +35,13 @@ from typing import Final
 from nokv.mvcc.records.types import NO_TS, CommitRecord, LockRecord, TxnRecord, TxnRecordTag, WriteKind
 from nokv.proto.ids import Ts
 from nokv.storage.engine import InconsistentDataError
+from nokv.storage.expiry import EXPIRES
 from nokv.storage.keys import TS_BYTES
 
 _KIND_MASK: Final = 0x03
 _INLINE: Final = 0x04
 _RAISED: Final = 0x08
-_EXPIRES: Final = 0x10
+_EXPIRES: Final = EXPIRES
 _FIXED: Final = 0x20
 _UPDATE: Final = 0x40
 _CLOSED: Final = 0x80
@@ -203,11 +204,6 @@ def permanent_short_value(raw: bytes) -> bytes | None:
 def permanent_long_value_key(stored: bytes, raw: bytes) -> bytes | None:
     """The stored key of the VALUE record of a PUT that does not expire. None for any other commit record."""
     return stored[:-TS_BYTES] + raw[1:].translate(_DESCENDING) if len(raw) == _COMMIT_BYTES and not raw[0] else None
-
-
-def expiry_of(raw: bytes) -> int:
-    """The `expire_ms` of a commit record."""
-    return int.from_bytes(raw[_COMMIT_BYTES : _COMMIT_BYTES + _U64.size]) if raw[0] & _EXPIRES else 0
 
 
 def is_deletion(raw: bytes) -> bool:

@@ -7,7 +7,7 @@ to watch a range.
 - A page ends when it reaches a limit on changes, bytes or records read, even between the changes of one key, and says
   where the next page starts. Every page makes progress.
 - If the region keeps its recent commits in memory (recent_changes.py), only the recorded commits are read. Otherwise
-  the search reads the newest commit of each key in the range.
+  a search finds the keys that have changed (search.py).
 
 evaluate.py clips the range to the region and refuses requests whose changes may have been collected.
 """
@@ -20,13 +20,13 @@ from nokv.mvcc.limits import Limits
 from nokv.mvcc.records import NO_TS, CommitRecord, WriteKind, decode_commit, permanent_short_value
 from nokv.mvcc.scan import Locks
 from nokv.mvcc.watch.recent_changes import Entry, RecentChanges
+from nokv.mvcc.watch.search import Search
 from nokv.proto.errors import KeyIsLocked
 from nokv.proto.ids import Ts
 from nokv.proto.kv import ChangesReply, ChangesRequest, KeyChange
 from nokv.storage.engine import ColumnFamily, Reader
 from nokv.storage.keys import (
     TS_BYTES,
-    after_versions,
     decode_key,
     decode_own_key,
     decode_ts,
@@ -36,10 +36,6 @@ from nokv.storage.keys import (
 )
 
 _WRITE: Final = ColumnFamily.WRITE
-_STEPS_MAX: Final = 8
-"""Number of commits of one key that the search steps over before a seek skips the remaining ones."""
-_SEARCHED_MAX: Final = 1024
-"""Number of records that the search reads before the page checks its limits."""
 
 
 def changes(
@@ -50,10 +46,12 @@ def changes(
     *,
     limits: Limits,
     recent: RecentChanges | None = None,
+    search: Search | None = None,
 ) -> ChangesReply | KeyIsLocked:
     """A page of the changes of start <= key < end (b"" as end: unbounded) with after_ts < commit_ts <= ts.
 
-    `recent` has the recent commits of the region that contains the range. It affects the cost, but not the result.
+    `recent` has the recent commits of the region that contains the range, and `search` the summaries of the engine.
+    They affect the cost and the ends of pages, but not the changes.
 
     REQUIRES: validate(request) found nothing.
     """
@@ -66,7 +64,7 @@ def changes(
     recorded = None if recent is None else recent.commits(low, high, after_ts)
     page = _Page(reader, limits, limit=request.limit, previous=request.previous)
     if recorded is None:
-        candidates = _search(reader, low, high, after_ts)
+        candidates = (search or Search(None)).changed(reader, low, high, after_ts, ts)
     elif locks.encoded or request.start_ts:
         candidates = ((key, 1) for key in dict.fromkeys([entry[1][:-TS_BYTES] for entry in recorded]))
     else:
@@ -194,35 +192,6 @@ class _Page:
         self.visited += 1
         version = newest_version(self._reader, encoded, newest_commit(self._reader, encoded, Ts(commit_ts - 1)))
         return version[1] if version is not None and version[1].has_value_at(commit_ts) else None
-
-
-def _search(reader: Reader, low: bytes, high: bytes, after_ts: Ts) -> Iterator[tuple[bytes, int]]:
-    """The keys whose newest commit is above `after_ts`, each with the number of records that the search has read. After
-    _SEARCHED_MAX records without such a key, the search yields an unchanged key, so that the caller can check its
-    limits."""
-    after = encode_ts(after_ts)
-    position: bytes | None = low
-    cost = 0
-    while position is not None:
-        current = b""
-        steps = 0
-        start = position
-        position = None
-        for stored, _raw in reader.scan(_WRITE, start, high):
-            encoded = stored[:-TS_BYTES]
-            steps = steps + 1
-            cost = cost + 1
-            if encoded != current:
-                current = encoded
-                steps = 0
-                if stored[-TS_BYTES:] < after or cost >= _SEARCHED_MAX:  # later timestamps sort first
-                    yield encoded, cost
-                    cost = 0
-            elif steps >= _STEPS_MAX:
-                position = after_versions(current)
-                break
-        if position is not None and high and position >= high:
-            return
 
 
 def _commits(reader: Reader, encoded: bytes, first_ts: Ts, after_ts: Ts) -> Iterator[tuple[Ts, CommitRecord]]:

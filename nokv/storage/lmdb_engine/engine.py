@@ -330,7 +330,7 @@ class LmdbEngine(LmdbReads):
                 encoded = key[:-TS_BYTES]
                 is_first = cf is _WRITE and not (cursor.set_range(encoded) and cursor.key().startswith(encoded))
                 if cursor.put(key, stored, True, False):
-                    tally.added(key, size_bytes, is_first)
+                    tally.added(key, size_bytes, is_first, value if cf is _WRITE else b"")
                     if self._tracker is not None:
                         self._tracker.added(cf, key, value, is_first)
                 else:
@@ -399,7 +399,7 @@ class LmdbEngine(LmdbReads):
         sizes = list(map(add, map(len, keys), map(len, values)))
         if (tally := self._tallies[cf]) is not None:
             are_first = self._only_versions(cf, keys)
-            tally.added_run(keys, sizes, are_first)
+            tally.added_run(keys, sizes, are_first, values if cf is _WRITE else [b""] * len(keys))
             if self._tracker is not None:
                 for key, value, is_first in zip(keys, values, are_first, strict=True):
                     self._tracker.added(cf, key, value, is_first)

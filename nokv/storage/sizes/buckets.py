@@ -5,6 +5,10 @@ change of WRITE and DEFAULT, so the counts do not drift, whichever code writes.
 - A key is counted in the bucket that contains its encoded key, which sorts before all of its versions.
 - A bucket that is not `estimated` has exactly the counts that a scan would find.
 
+Each bucket also has a *summary* of its commits, with which watches skip it (nokv.mvcc.watch.search): upper bounds of
+the timestamps and of the expiries, and a list of the latest commits (recent_keys.py). A bound that is too low would
+lose events. So removals and scans without checksums never lower a bound, and a bound is unknown unless it is proven.
+
 Each checkpoint stores the changed buckets in the same transaction as the data, together with the transaction's number.
 If a program without buckets, such as an older version, has changed the data, the stored number (the *stamp*) differs
 from the number of the engine's last transaction. The buckets are then replaced by the engine's estimate.
@@ -18,8 +22,11 @@ from typing import Final
 
 import msgspec
 
-from nokv.storage.engine import COUNTED_FAMILIES, Bucket, ColumnFamily, Engine, decode_stored
+from nokv.proto.ids import Ts, physical_ms
+from nokv.storage.engine import COUNTED_FAMILIES, UNKNOWN_BOUND, Bucket, ColumnFamily, Engine, decode_stored
+from nokv.storage.expiry import EXPIRES, expiry_of
 from nokv.storage.keys import BUCKET_PAGE_PREFIX, BUCKETS_KEY, TS_BYTES, prefix_bounds
+from nokv.storage.sizes.recent_keys import RecentKeys
 
 BUCKET_RECORDS_MAX: Final = 8192
 """A bucket with more records is large, and must be cut. A scan of this many records takes 5 to 10 ms."""
@@ -28,6 +35,9 @@ BUCKET_BYTES_MAX: Final = 8 << 20
 PAGE_BUCKETS: Final = 32
 """Number of buckets in a new page. A page is divided when it has twice as many. Random writes change most buckets
 between two checkpoints, so storing each bucket under its own key would double the number of writes."""
+NEW_COMMITS_MAX: Final = 512
+"""Number of commits that are collected before they enter the summaries together. For the adjacent keys of a bulk load,
+this is much cheaper than entering each commit."""
 
 _META: Final = ColumnFamily.META
 _STAMP: Final = b"1 %d"
@@ -59,7 +69,7 @@ def _has_stamp(engine: Engine, stamp: bytes) -> bool:
 class Buckets:
     """The buckets of one engine, in key order. This class is the engine's Tally."""
 
-    __slots__ = ("_changed", "_engine", "_pages", "_starts", "items", "large")
+    __slots__ = ("_changed", "_engine", "_new_commits", "_pages", "_starts", "items", "large", "recent", "unknown")
 
     def __init__(self, engine: Engine) -> None:
         self._engine: Final = engine
@@ -72,6 +82,11 @@ class Buckets:
         """Starts of the buckets that were changed, added or removed since the last checkpoint."""
         self.large: Final = {bucket.start for bucket in self.items if is_large(bucket)}
         """Starts of the buckets that may be large."""
+        self.unknown: Final = {bucket.start for bucket in self.items if lacks_summary(bucket)}
+        """Starts of the buckets that may lack a summary."""
+        self.recent: Final = RecentKeys()
+        self._new_commits: Final[list[bytes]] = []
+        """Keys of WRITE that `newest_ts` and `recent` do not cover yet."""
         engine.count(self)
 
     def index(self, key: bytes) -> int:
@@ -86,24 +101,71 @@ class Buckets:
         """The end of a bucket; b"" for the last one."""
         return self._starts[at + 1] if at + 1 < len(self._starts) else b""
 
+    def overlapping(self, low: bytes, high: bytes) -> range:
+        """The indexes of the buckets with keys of a range. Their summaries are complete until the next write."""
+        self._enter_new_commits()
+        return range(self.index(low), self.span(low, high)[1])
+
     def replace(self, at: int, *parts: Bucket) -> None:
-        """Replace a bucket by buckets that cover the same range."""
-        assert parts[0].start == self._starts[at]
-        starts = [part.start for part in parts]
-        self.items[at : at + 1] = parts
-        self._starts[at : at + 1] = starts
-        self._changed.update(starts)
-        self.large.update(part.start for part in parts if is_large(part))
+        """Replace a bucket by buckets that cover the same range. They inherit its summary."""
+        whole = self.items[at]
+        assert parts[0].start == whole.start
+        # Without a new summary, one value with a long TTL would make all parts of a growing range seem to expire.
+        has_doubtful_expiry = len(parts) > 1 and whole.expire_ms > physical_ms(Ts(whole.newest_ts))
+        listed = self.recent.take(whole)
+        for part in parts:
+            part.newest_ts = whole.newest_ts
+            part.expire_ms = whole.expire_ms
+        if has_doubtful_expiry:
+            parts[0].expire_ms = UNKNOWN_BOUND
+        self._set(at, parts)
+        self._enter(listed)
 
     def join(self, at: int) -> None:
         """Join a bucket with the next one."""
         following = self.items.pop(at + 1)
         self._changed.add(self._starts.pop(at + 1))
-        self.replace(at, joined(self.items[at], following))
+        listed = self.recent.take(self.items[at]) + self.recent.take(following)
+        self._set(at, [joined(self.items[at], following)])
+        self._enter(listed)
+
+    def _set(self, at: int, parts: Sequence[Bucket]) -> None:
+        starts = [part.start for part in parts]
+        self.items[at : at + 1] = parts
+        self._starts[at : at + 1] = starts
+        self._changed.update(starts)
+        self.large.update(part.start for part in parts if is_large(part))
+        self.unknown.update(part.start for part in parts if lacks_summary(part))
+
+    # ---- summaries ---------------------------------------------------------------------------------------------------
+
+    def set_summary(self, at: int, newest_ts: int, expire_ms: int) -> None:
+        """Set the bounds of a bucket. REQUIRES: a scan that verifies checksums and pages has just found them."""
+        bucket = self.items[at]
+        if bucket.newest_ts == UNKNOWN_BOUND:
+            bucket.newest_ts = newest_ts
+        bucket.expire_ms = expire_ms
+        self._changed.add(bucket.start)
+
+    def _enter_new_commits(self) -> None:
+        self._enter(self._new_commits)
+        self._new_commits.clear()
+
+    def _enter(self, commits: list[bytes]) -> None:
+        """Add keys of WRITE to the summaries of their buckets."""
+        commits.sort()
+        first = 0
+        while first < len(commits):
+            at = self.index(commits[first])
+            end = self.end(at)
+            last = bisect_left(commits, end, first) if end else len(commits)
+            self.recent.add(self.items[at], commits[first:last])
+            self._changed.add(self._starts[at])
+            first = last
 
     # ---- Tally -------------------------------------------------------------------------------------------------------
 
-    def added(self, key: bytes, size_bytes: int, is_first: bool) -> None:
+    def added(self, key: bytes, size_bytes: int, is_first: bool, commit: bytes) -> None:
         """See Tally."""
         bucket = self.items[bisect_right(self._starts, key) - 1]
         bucket.size_bytes += size_bytes
@@ -111,6 +173,12 @@ class Buckets:
         self._changed.add(bucket.start)
         if bucket.records > BUCKET_RECORDS_MAX or bucket.size_bytes > BUCKET_BYTES_MAX:
             self.large.add(bucket.start)
+        if commit:
+            if commit[0] & EXPIRES:
+                bucket.expire_ms = max(bucket.expire_ms, expiry_of(commit))
+            self._new_commits.append(key)
+            if len(self._new_commits) >= NEW_COMMITS_MAX:
+                self._enter_new_commits()
         if is_first:
             if bucket.start > key[:-TS_BYTES]:
                 bucket = self._bucket_of_key(key)
@@ -136,13 +204,15 @@ class Buckets:
         if at and not self.items[at - 1].records:
             self.join(at - 1)
 
-    def added_run(self, keys: Sequence[bytes], sizes: Sequence[int], are_first: Sequence[bool]) -> None:
+    def added_run(
+        self, keys: Sequence[bytes], sizes: Sequence[int], are_first: Sequence[bool], commits: Sequence[bytes]
+    ) -> None:
         """See Tally."""
         bucket = self.items[self.index(keys[-1])]
         # The keys span several buckets, so count each record separately.
         if bucket.start > keys[0][:-TS_BYTES]:
-            for key, size_bytes, is_first in zip(keys, sizes, are_first, strict=True):
-                self.added(key, size_bytes, is_first)
+            for key, size_bytes, is_first, commit in zip(keys, sizes, are_first, commits, strict=True):
+                self.added(key, size_bytes, is_first, commit)
             return
         bucket.size_bytes += sum(sizes)
         bucket.records += len(keys)
@@ -150,6 +220,10 @@ class Buckets:
         self._changed.add(bucket.start)
         if is_large(bucket):
             self.large.add(bucket.start)
+        if any(commits):
+            expiries = [expiry_of(commit) for commit in commits if commit and commit[0] & EXPIRES]
+            bucket.expire_ms = max([bucket.expire_ms, *expiries])
+            self.recent.add(bucket, list(keys))
 
     def removed_run(
         self, keys: Sequence[bytes], sizes: Sequence[int], were_last: Sequence[bool], *, estimated: bool
@@ -180,6 +254,7 @@ class Buckets:
 
     def before_checkpoint(self) -> None:
         """Store the changed pages, and the number of the transaction to which they belong."""
+        self._enter_new_commits()
         pages = self._pages
         if not pages:
             pages.append(b"")
@@ -223,14 +298,21 @@ def is_large(bucket: Bucket) -> bool:
     return bucket.records > BUCKET_RECORDS_MAX or bucket.size_bytes > BUCKET_BYTES_MAX
 
 
+def lacks_summary(bucket: Bucket) -> bool:
+    """Whether a bound of the bucket is unknown."""
+    return UNKNOWN_BOUND in (bucket.newest_ts, bucket.expire_ms)
+
+
 def joined(left: Bucket, right: Bucket) -> Bucket:
-    """One bucket with the start of `left` and the counts of both."""
+    """One bucket with the start of `left`, and the counts and bounds of both."""
     return Bucket(
         left.start,
         left.size_bytes + right.size_bytes,
         left.records + right.records,
         left.keys + right.keys,
         left.estimated or right.estimated,
+        max(left.newest_ts, right.newest_ts),
+        max(left.expire_ms, right.expire_ms),
     )
 
 
@@ -238,13 +320,13 @@ def _estimate(engine: Engine) -> list[Bucket]:
     """Buckets for data that was not counted when it was written."""
     if engine.is_guarded:
         return [Bucket(b"", estimated=True)]  # an estimate would read pages that may be damaged
-    has_data = any(engine.seek_key(family, b"") is not None for family in COUNTED_FAMILIES)
-    by_start = {b"": Bucket(b"", estimated=has_data)}
-    if has_data:
-        for family in COUNTED_FAMILIES:
-            for part in engine.estimate(family):
-                start = part.start[:-TS_BYTES]
-                keys = part.keys if family is ColumnFamily.WRITE else 0
-                bucket = Bucket(start, part.size_bytes, part.records, keys, estimated=True)
-                by_start[start] = joined(bucket, by_start[start]) if start in by_start else bucket
+    if all(engine.seek_key(family, b"") is None for family in COUNTED_FAMILIES):
+        return [Bucket(b"", newest_ts=0, expire_ms=0)]
+    by_start = {b"": Bucket(b"", estimated=True)}
+    for family in COUNTED_FAMILIES:
+        for part in engine.estimate(family):
+            start = part.start[:-TS_BYTES]
+            keys = part.keys if family is ColumnFamily.WRITE else 0
+            bucket = Bucket(start, part.size_bytes, part.records, keys, estimated=True)
+            by_start[start] = joined(bucket, by_start[start]) if start in by_start else bucket
     return [by_start[start] for start in sorted(by_start)]

@@ -15,13 +15,15 @@ Budget, no method uses the engine.
 """
 
 from bisect import bisect_left, bisect_right
+from contextlib import closing
 from itertools import accumulate
 from typing import Final, NamedTuple
 
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES
 from nokv.storage.engine import COUNTED_FAMILIES, SCAN_COST_BYTES, Bucket, ColumnFamily, Engine
-from nokv.storage.keys import TS_BYTES, after_versions, decode_own_key, encode_bounds, has_timestamp
-from nokv.storage.sizes.buckets import BUCKET_RECORDS_MAX, buckets_of, is_large, joined
+from nokv.storage.expiry import expiry_of
+from nokv.storage.keys import TS_BYTES, after_versions, decode_own_key, decode_ts, encode_bounds, has_timestamp
+from nokv.storage.sizes.buckets import BUCKET_RECORDS_MAX, buckets_of, is_large, joined, lacks_summary
 
 SCAN_COST_MAX: Final = 2000
 """Limit of one scan of one column family (see Engine.record_sizes), which takes 1 to 2 ms. It is just below half of
@@ -185,6 +187,33 @@ class SizeMap:
                     break
                 at += 1
             buckets.large.difference_update((start, buckets.items[at].start))
+
+    @property
+    def lacks_summaries(self) -> bool:
+        """Whether `summarise` may have work. In a damaged file, unknown summaries stay unknown."""
+        return bool(self._buckets.unknown) and not self._engine.is_guarded
+
+    def summarise(self, budget: Budget) -> None:
+        """Scan the buckets whose summaries are unknown, in any range. One scan reads all commits of a bucket."""
+        buckets = self._buckets
+        while self.lacks_summaries and not budget.spent:
+            at = buckets.index(buckets.unknown.pop())
+            bucket = buckets.items[at]
+            budget.cost -= 1
+            # A bucket that may be too large is cut first, which adds its parts to `unknown` again.
+            if lacks_summary(bucket) and not bucket.estimated and bucket.records <= BUCKET_RECORDS_MAX:
+                buckets.set_summary(at, *self._bounds(bucket.start, buckets.end(at)))
+                budget.cost -= CALL_COST + bucket.records
+
+    def _bounds(self, low: bytes, high: bytes) -> tuple[int, int]:
+        """The highest timestamp and the latest expiry among the commits of a range."""
+        newest_ts = expire_ms = 0
+        engine = self._engine
+        with engine.checking_scans(), closing(engine.scan_uncached(ColumnFamily.WRITE, low, high)) as commits:
+            for stored, raw in commits:
+                newest_ts = max(newest_ts, decode_ts(stored))
+                expire_ms = max(expire_ms, expiry_of(raw))
+        return newest_ts, expire_ms
 
     def maintain(self, start: bytes, end: bytes, budget: Budget) -> None:
         """Replace the estimates in a range by counts, and then join its small buckets."""

@@ -4,6 +4,7 @@ The engine counts every write (nokv.storage.sizes), so a size is a sum of a few 
 work, short scans, a limited share of the worker's time:
 
 - A replica is visited after it has applied entries, and while its size is an estimate. Idle replicas cost nothing.
+- Time that the visits leave is used to fill in the summaries that buckets lack, as in data of versions before 0.9.
 - Steps take at most a tenth of the time, also if they wait for the disk, and usually 1 to 2 ms each.
 - A size that is needed now, as after a split, is found at once from a separate budget.
 - If possible, the middle key does not lie inside a table, a partition, a queue or a lock (nokv.region.structures). If
@@ -195,7 +196,8 @@ class SizeWatch(Job):
     @property
     def counting(self) -> bool:
         """Whether work is left, so that the next step should come soon."""
-        return bool(self._waiting or self.roles.waiting or self.roles.scans) or self._map.has_large
+        has_visits = bool(self._waiting or self.roles.waiting or self.roles.scans)
+        return has_visits or self._map.has_large or self._map.lacks_summaries
 
     def size_of(self, replica: Replica) -> RangeSize:
         """The current size of a replica. The size is unknown only if the region's range has changed, and the keys
@@ -243,6 +245,7 @@ class SizeWatch(Job):
             replica = self._waiting.pop(next(iter(self._waiting)))
             if self._replicas.get(replica.region_id) is replica:
                 self._visit(replica, budget)
+        self._map.summarise(budget)
         for region_id in self.roles.step(Budget(REPORT_COST)):
             if region_id in self._replicas:
                 self._changed[region_id] = self._replicas[region_id]

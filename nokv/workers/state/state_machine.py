@@ -24,6 +24,7 @@ from nokv.mvcc.records import NO_TS
 from nokv.mvcc.scan_index.range_index import index_of
 from nokv.mvcc.sequence import free_names
 from nokv.mvcc.watch.recent_changes import RecentChanges
+from nokv.mvcc.watch.search import Search
 from nokv.proto.errors import (
     REMEDY,
     EpochNotMatch,
@@ -161,7 +162,9 @@ class RegionStateMachine:
         leaders: Leaders | None = None,
         undecided: UndecidedTxns | None = None,
         findings: Findings | None = None,
+        search: Search | None = None,
     ) -> None:
+        self._search: Final = search
         self._findings: Final = findings or Findings.unrecorded()
         self._leaders: Final = leaders
         self._undecided: Final = undecided or UndecidedTxns(engine)
@@ -457,6 +460,7 @@ class RegionStateMachine:
             yield overlay
 
     def _evaluate_read(self, reader: Reader, request: ReadRequest, allowance: Allowance) -> msgspec.Struct:
+        search = None if type(reader) is OverlayEngine else self._search  # no summary has the commits of an overlay
         limits = self.limits
         if allowance is not _ANYTHING:
             limits = msgspec.structs.replace(limits, batch_get_bytes_max=limits.scan_bytes_max)
@@ -471,6 +475,7 @@ class RegionStateMachine:
             limits=limits,
             index=self._index,
             recent=self.recent,
+            search=search,
             leaders=self._leaders,
             newest=self._newest if reader is self._engine else None,
         )

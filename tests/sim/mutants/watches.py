@@ -1,6 +1,6 @@
 """Planted bugs of watches: changes that are missing, repeated, or returned too early."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from unittest.mock import patch
 
 from msgspec.structs import replace
@@ -15,11 +15,15 @@ from nokv.mvcc.records import WriteKind, decode_lock
 from nokv.mvcc.scan import Locks
 from nokv.mvcc.watch import changes
 from nokv.mvcc.watch.recent_changes import RecentChanges
+from nokv.mvcc.watch.search import Search
 from nokv.proto.errors import KeyIsLocked
 from nokv.proto.ids import RegionId, Ts, ts_of
 from nokv.proto.kv import ChangesReply, ChangesRequest, KeyChange
-from nokv.storage.engine import ColumnFamily, Reader
+from nokv.storage.engine import Bucket, ColumnFamily, Reader
 from nokv.storage.keys import decode_key, encode_bounds
+from nokv.storage.sizes import buckets
+from nokv.storage.sizes.buckets import Buckets
+from nokv.storage.sizes.recent_keys import RecentKeys
 from tests.sim.mutants.kinds import Patches, mutant
 
 
@@ -51,8 +55,9 @@ def change_before_its_commit() -> Patches:
         *,
         limits: Limits,
         recent: RecentChanges | None = None,
+        search: Search | None = None,
     ) -> ChangesReply | KeyIsLocked:
-        reply = read(reader, request, start, end, limits=limits, recent=recent)
+        reply = read(reader, request, start, end, limits=limits, recent=recent, search=search)
         if isinstance(reply, KeyIsLocked):
             return reply
         found = list(reply.changes)
@@ -133,3 +138,38 @@ def watch_begins_without_a_fence() -> Patches:
 def get_after_now_without_a_fence() -> Patches:
     """A write in flight can commit after a get, and below the timestamp that `now` has returned before the get."""
     return [patch.object(Fences, "give_out", lambda _self, ts, _origin: ts)]
+
+
+@mutant(workload="watch", seed=1, anomaly="summary:")
+def summary_without_a_snapshot() -> Patches:
+    """The commits that a snapshot or a move writes in runs are counted, but do not enter the summaries."""
+    added_run = Buckets.added_run
+
+    def only_counted(
+        self: Buckets, keys: Sequence[bytes], sizes: Sequence[int], are_first: Sequence[bool], _commits: Sequence[bytes]
+    ) -> None:
+        added_run(self, keys, sizes, are_first, [b""] * len(keys))
+
+    return [patch.object(Buckets, "added_run", only_counted)]
+
+
+@mutant(workload="watch", seed=1, seconds=4, anomaly="summary:")
+def summary_lost_in_a_join() -> Patches:
+    """Joined buckets keep only the bound of the left bucket's expiries."""
+    joined = buckets.joined
+
+    def left_only(left: Bucket, right: Bucket) -> Bucket:
+        return replace(joined(left, right), expire_ms=left.expire_ms)
+
+    return [patch.object(buckets, "joined", left_only)]
+
+
+@mutant(workload="watch", seed=1, anomaly="summary:")
+def summary_list_taken_as_complete() -> Patches:
+    """A search trusts the list of a bucket for positions before the list began, as after a restart."""
+    above = RecentKeys.above
+
+    def always(self: RecentKeys, bucket: Bucket, after_ts: Ts) -> list[bytes] | None:
+        return above(self, bucket, after_ts) or above(self, bucket, Ts(bucket.newest_ts - 1))
+
+    return [patch.object(RecentKeys, "above", always)]

@@ -8,7 +8,7 @@ there is no record, and writes have no additional cost.
   commits may have any timestamp that the oracle has issued. Later a client that has learned the record's id requests a
   new timestamp, and sends both (`known_at`). The id proves that the timestamp was issued after recording began. All
   unrecorded commits are at or below this timestamp.
-- A record has at most `entries_max` entries. A full record drops its older half, and `since` rises.
+- The owner limits the size of a record: `forget_older_half` drops entries, and `since` rises.
 - An entry is a commit record as it is stored. A commit record never changes, so reads need not fetch it again.
 - If many commits are above the `after_ts` of a request, the record is also sorted by key, so that the request visits
   only its range.
@@ -46,14 +46,12 @@ class RecentChanges:
         "_known_ts",
         "_unseen",
         "_unsorted",
-        "entries_max",
         "id",
         "writer",
     )
 
-    def __init__(self, record_id: int, engine: Engine, *, entries_max: int = 1024) -> None:
+    def __init__(self, record_id: int, engine: Engine) -> None:
         self.id: Final = record_id
-        self.entries_max = entries_max
         self._entries: list[Entry] = []
         """The recorded commits, in the order of their timestamps."""
         self._by_key: list[Entry] = []
@@ -70,6 +68,10 @@ class RecentChanges:
         self._forgotten_ts: Ts = NO_TS
         self.writer: Final = cast("Engine", _RecordingEngine(engine, self._added.append))
         """The engine to which the region's commands must be applied."""
+
+    def __len__(self) -> int:
+        """Number of recorded commits."""
+        return len(self._entries) + len(self._added)
 
     @property
     def since(self) -> Ts:
@@ -110,6 +112,16 @@ class RecentChanges:
         found.sort(key=_stored_key)
         return found
 
+    def forget_older_half(self) -> None:
+        """Drop the older half of the entries. REQUIRES: there is an entry."""
+        self._process_added()
+        entries = self._entries
+        forgotten = len(entries) - len(entries) // 2
+        self._forgotten_ts = max(self._forgotten_ts, entries[forgotten - 1][0])
+        del entries[:forgotten]
+        self._by_key = []
+        self._unsorted = []
+
     def _sorted_by_key(self) -> list[Entry]:
         if not self._by_key:
             self._by_key = sorted(self._entries, key=_stored_key)
@@ -137,12 +149,6 @@ class RecentChanges:
         else:
             entries += added
         added.clear()
-        if len(entries) > self.entries_max:
-            forgotten = len(entries) - self.entries_max // 2
-            self._forgotten_ts = max(self._forgotten_ts, entries[forgotten - 1][0])
-            del entries[:forgotten]
-            self._by_key = []
-            self._unsorted = []
 
 
 class _RecordingEngine:

@@ -43,14 +43,12 @@ from nokv.workers.waiting.waiting_ranges import Waiting, WaitingRanges
 
 ENTRIES_MAX: Final = 65_536
 """Maximum number of entries in all change records of a worker. An entry takes 200 to 450 bytes plus the length of its
-key. Each record gets an equal share."""
-ENTRIES_MIN: Final = 256
-"""Each record may hold at least this many entries."""
+key. Beyond this number, the largest record forgets its older half, so idle regions take no space from busy ones."""
 WAITING_MAX: Final = 16_384
 """Maximum number of waiting requests in one worker. Each takes about 1 KiB."""
 RECORD_IDLE_MS: Final = 30_000
 """How long a record is kept without requests. If a client needs longer to process changes, its next read must search
-the engine."""
+the engine (nokv.mvcc.watch.search)."""
 SWEEP_MS: Final = 1000
 """Time between two searches for idle records in all regions.
 
@@ -109,6 +107,8 @@ class ChangeWaits:
         """Id of the newest record. The first id is random, so that a leader never mistakes another leader's record for
         its own."""
         self.regions: Final[dict[RegionId, _WatchedRegion]] = {}
+        self._entries = 0
+        """At least the number of entries that `step` has seen in the present records."""
         self._used: Final = tracker.subscribe(Change.VISITED, Change.STOPPED)
         self.next_sweep_ms = 0
         """Time at which `step` is due even without watched regions, so that stopped replicas are released."""
@@ -193,13 +193,7 @@ class ChangeWaits:
         record = RecentChanges(self._last_id, self._engine)
         machine.record_changes(record)
         region = self.regions[replica.region_id] = _WatchedRegion(replica, machine, record)
-        self._share_entries()
         return region
-
-    def _share_entries(self) -> None:
-        share = max(ENTRIES_MIN, ENTRIES_MAX // max(1, len(self.regions)))
-        for region in self.regions.values():
-            region.record.entries_max = share
 
     # ---- each pass ---------------------------------------------------------------------------------------------------
 
@@ -221,6 +215,8 @@ class ChangeWaits:
             idle = region.waiting.is_empty and now_ms >= region.used_ms + RECORD_IDLE_MS
             if idle or not region.is_current(self._replicas.get(region_id)):
                 self._end(region, effects)
+        if self._entries > ENTRIES_MAX:
+            self._limit_entries()
         if self._undecided and may_read:
             self._decide_turns(effects)
         while self._deadlines and self._deadlines[0][0] <= now_ms:
@@ -230,8 +226,19 @@ class ChangeWaits:
                 region.used_ms = now_ms
                 self._end_wait(region, waiting, effects, _UNCHANGED)
 
+    def _limit_entries(self) -> None:
+        """Free a quarter of ENTRIES_MAX, so that the records need not be counted again soon."""
+        records = [region.record for region in self.regions.values()]
+        self._entries = sum(map(len, records))
+        while self._entries > ENTRIES_MAX * 3 // 4:
+            largest = max(records, key=len)
+            self._entries -= len(largest)
+            largest.forget_older_half()
+            self._entries += len(largest)
+
     def _answer_changed(self, region: _WatchedRegion, effects: Effects) -> None:
         new = region.record.take_new()
+        self._entries += len(new)
         if region.waiting.is_empty:
             return
         concerned = region.waiting.covering(sorted([stored for _ts, stored, _raw in new]))
@@ -281,9 +288,9 @@ class ChangeWaits:
             region.machine.record_changes(None)
         for waiting in list(region.waiting.all()):
             self._end_wait(region, waiting, effects, MUST_READ)
-        self._share_entries()
 
 
 def _answer(region: _WatchedRegion, waiting: Waiting, effects: Effects, reply: AwaitChangeReply) -> None:
-    body = encode_body(replace(reply, recorder=region.record.id))
+    recorder = region.record.id if region.machine.recent is region.record else 0
+    body = encode_body(replace(reply, recorder=recorder))
     effects.reply_untracked(waiting.address, encode(Kind.OK, waiting.request_id, region.replica.region_id, body))

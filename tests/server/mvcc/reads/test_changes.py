@@ -101,11 +101,12 @@ def test_a_record_is_used_only_from_the_first_timestamp_after_its_beginning() ->
     assert recent.commits(b"", b"", ms(10)) == []
 
 
-def test_a_full_record_forgets_its_older_half() -> None:
-    recent = RecentChanges(1, MemoryEngine(), entries_max=4)
+def test_a_record_forgets_its_older_half_by_timestamp() -> None:
+    recent = RecentChanges(1, MemoryEngine())
     recent.known_at(Ts(0))
     for at in (20, 10, 30, 40, 50):  # a commit in two phases may be applied after a later one
         committed(recent, b"%d" % at, at)
+    recent.forget_older_half()
     assert recent.commits(b"", b"", ms(20)) is None
     assert len(recent.commits(b"", b"", ms(31)) or ()) == 2
 
@@ -120,13 +121,15 @@ def test_a_record_finds_commits_that_were_applied_after_later_ones() -> None:
 
 
 def test_a_large_record_returns_the_commits_of_any_range_and_time() -> None:
-    rng, recent, stored = Random(1), RecentChanges(1, MemoryEngine(), entries_max=900), list[tuple[bytes, int]]()
+    rng, recent, stored = Random(1), RecentChanges(1, MemoryEngine()), list[tuple[bytes, int]]()
     recent.known_at(Ts(0))
     for _ in range(100):
         for _ in range(rng.choice((1, 5, 5, 150))):
             key, at = b"%02d" % rng.randrange(100), len(stored) + 2
             committed(recent, key, at)
             stored.append((versioned_key(key, ms(at)), at))
+        if len(recent) > 900:
+            recent.forget_older_half()
         low, high = encode_bounds(*sorted(b"%02d" % number for number in rng.sample(range(100), 2)))
         after = max(0, len(stored) - rng.randrange(400))
         entries = recent.commits(low, high, ms(after))

@@ -1,4 +1,4 @@
-"""Slow requests, the status page and the Redis gateway."""
+"""Slow requests and watches, the status page and the Redis gateway."""
 
 from typing import Final
 
@@ -58,5 +58,12 @@ SLOW_REQUEST: Final = EventType(
     "warning",
     "slow {op}: {duration_ms} ms",
     details=("op", "duration_ms", "outcome", "trace", "request_id", "client"),
+)
+WATCH_SEARCHES: Final = EventType(
+    "watch_searches",
+    "warning",
+    "a watch or continuous backup has searched stored keys for {duration_ms} ms, and gets no change until the search "
+    "ends; see nokv-node doctor",
+    logger="nokv.worker",
 )
 REFUSALS_COUNTED: Final = EventType("refusals_counted", "warning", "{what}: {count}", kind="refusal")

@@ -22,6 +22,9 @@ RECLAIMABLE_BYTES_NOTED: Final = 128 << 20
 COLD_WAIT_PERCENT: Final = 20
 """`top` and `doctor` mention a worker's `disk_wait_percent` from this value on."""
 
+LONG_SEARCH_MS: Final = 10_000
+"""A search of a watch that takes this long is logged, and `doctor` reports it."""
+
 
 class WorkerStats(Struct, array_like=True, frozen=True, gc=False):
     """Counters and gauges of one worker. Fields with a unit are gauges or sums in this unit. All other fields are
@@ -96,6 +99,8 @@ class WorkerStats(Struct, array_like=True, frozen=True, gc=False):
     """Whether a voter needs a snapshot, which the full disk does not accept."""
     repair_age_ms: int = -1
     """Time since a repair has replaced damaged files of the worker; -1: no repair is known."""
+    watch_search_ms: int = 0
+    """How long the longest current search of a watch has taken so far. A search counts until 10 s after its end."""
 
 
 class Histogram(Struct, array_like=True, frozen=True, gc=False):

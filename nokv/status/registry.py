@@ -83,6 +83,10 @@ class Registry:
     watch_lag_ms: int = gauge(
         "nokv_watch_lag_seconds", "Highest age of a watch's position when it read changes, in the last 30 to 60 s."
     )
+    watch_search_ms: int = gauge("nokv_watch_search_seconds", "Duration so far of the longest search of a watch.")
+    watch_searched: int = counter(
+        "nokv_watch_searched_records", "Stored records that watches have scanned to find changes or expiring values."
+    )
 
     # Raft and regions
     proposed: int = counter(

@@ -193,6 +193,8 @@ class WorkerReporter:
         meter.free_bytes = self._host.state.free_bytes
         meter.apply_backlog = self._totals.totals().apply_backlog
         meter.watches, meter.watchers, meter.watch_lag_ms = len(self._change_waits), len(watchers), watchers.lag_ms
+        meter.watch_search_ms = watchers.search_ms
+        meter.watch_searched = self._host.search.records
 
     def _stats(self) -> WorkerStats:
         self._sample()

@@ -156,7 +156,7 @@ class Worker:
         )
 
         self.old_versions: Final = OldVersions()
-        self._watchers: Final = Watchers()
+        self._watchers: Final = Watchers(host.search, host.journal)
         self._contention: Final = ContentionPolicy(host, self.wait_queues, self._held_leases, self._granted_leases)
         self._admission: Final = Admission(
             host=host,

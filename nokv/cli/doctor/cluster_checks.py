@@ -12,7 +12,15 @@ from nokv.proto.formats import HOLD_SETTING, RAISE_COMMAND
 from nokv.proto.ids import StoreId
 from nokv.proto.region import PeerRole, Region, printable
 from nokv.proto.settings import SettingsReply
-from nokv.proto.stats import COLD_WAIT_PERCENT, ORACLE_CLOCK, RECLAIMABLE_BYTES_NOTED, SERVING, NodeStatus, wall_fault
+from nokv.proto.stats import (
+    COLD_WAIT_PERCENT,
+    LONG_SEARCH_MS,
+    ORACLE_CLOCK,
+    RECLAIMABLE_BYTES_NOTED,
+    SERVING,
+    NodeStatus,
+    wall_fault,
+)
 from nokv.proto.vitals import STALLED_MS
 from nokv.settings.dependent_defaults import switch_doubts
 from nokv.settings.useful_ranges import doubt
@@ -317,10 +325,18 @@ def _workers(facts: ClusterFacts) -> list[Finding]:
 
 
 def _watches(facts: ClusterFacts) -> list[Finding]:
-    """Watches that are so far behind that garbage collection may remove their changes. One watch can read from all
-    workers, so only the highest lag is reported."""
+    """Watches that search for long, or are so far behind that garbage collection may remove their changes. One watch
+    can read from all workers, so only the longest search or the highest lag is reported."""
     nodes = [answer.node for answer in facts.replies]
     workers = [(node, worker) for node in nodes for worker in node.workers if worker.state in SERVING]
+    if searching := [pair for pair in workers if pair[1].stats.watch_search_ms >= LONG_SEARCH_MS]:
+        node, worker = max(searching, key=lambda pair: pair[1].stats.watch_search_ms)
+        text = (
+            f"a watch or continuous backup has searched the keys of worker {worker.worker_id} of store {node.store_id} "
+            f"for {worker.stats.watch_search_ms / 1000:.0f} s, and gets no change until the search ends; this happens "
+            "if its range has many expiring values or many changes since its position, and shortly after an upgrade"
+        )
+        return [warn("watches", text)]
     if not any(worker.stats.watchers or worker.stats.watch_lag_ms for _node, worker in workers):
         return [ok("watches", "no client has read changes lately")]
     node, worker = max(workers, key=lambda pair: pair[1].stats.watch_lag_ms)
@@ -330,9 +346,9 @@ def _watches(facts: ClusterFacts) -> list[Finding]:
         most = max(one.stats.watchers for _node, one in workers)
         return [ok("watches", f"watching clients: up to {most:,} for a worker, at most {lag_ms / 1000:.1f} s behind")]
     text = (
-        f"a watch at worker {worker.worker_id} of store {node.store_id} was {lag_ms / 1000:.0f} s behind, because its "
-        f"program takes changes too slowly or has continued at an old position; from {lifetime_ms / 1000:.0f} s "
-        "(gc.lifetime_ms) on, a watch ends with WatchCompactedError"
+        f"a watch at worker {worker.worker_id} of store {node.store_id} was {lag_ms / 1000:.0f} s behind: it has "
+        "searched for long, has continued at an old position, or its program takes changes too slowly; from "
+        f"{lifetime_ms / 1000:.0f} s (gc.lifetime_ms) on, a watch ends with WatchCompactedError"
     )
     fix = f"nokv-node config set --cluster gc.lifetime_ms {2 * lifetime_ms}   # or make the program faster"
     return [warn("watches", text, fix)]

@@ -199,6 +199,16 @@ def test_a_watch_is_reported_when_half_the_lifetime_of_its_changes_has_passed(
     assert ("config set --cluster gc.lifetime_ms 1200000" in script([finding])) == (level is Level.WARN)
 
 
+def test_a_long_search_of_a_watch_is_reported_without_blaming_the_program() -> None:
+    facts = cluster(node(1), node(2, worker(0), worker(1, watch_search_ms=240_000)), node(3))
+
+    finding = found(check_cluster(facts), "watches")
+
+    assert finding.level is Level.WARN
+    assert "searched the keys of worker 1 of store 2 for 240 s" in finding.text
+    assert "program" not in finding.text
+
+
 def test_log_indexes_in_the_wrong_order_are_reported() -> None:
     bad = replica(REGIONS[0], 2, commit=5, applied=9)
     finding = found(check_cluster(cluster(node(1), node(2, regions=(bad,)), node(3))), "indexes")

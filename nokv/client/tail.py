@@ -7,8 +7,7 @@ history to which its position belongs.
 
 import asyncio
 import time
-from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import TYPE_CHECKING, Final
 
 from nokv.client._async.twins.watch_feed import WINDOW_BYTES_MAX
 from nokv.client._async.twins.watch_reader import RangeReader, Subject
@@ -27,8 +26,6 @@ PERIOD_S: Final = 0.05
 search their stored data for changes."""
 IDLE_S: Final = 0.5
 """Longest time between two reads."""
-RECORDING_S: Final = 10.0
-"""Time between two requests that keep the leaders recording, well below their RECORD_IDLE_MS."""
 
 
 async def history_of(db: "AsyncClient") -> tuple[Ts, Ts]:
@@ -46,8 +43,7 @@ class Tail:
 
     def __init__(self, db: "AsyncClient", origin: Ts) -> None:
         self._parts: Final = db._watches.parts
-        self._subject: Final = Subject(EVERYTHING, False, origin)
-        self._reader: Final = RangeReader(self._parts, self._subject)
+        self._reader: Final = RangeReader(self._parts, Subject(EVERYTHING, False, origin))
         self.read_at = 0.0
         """When the last read began, on the monotonic clock."""
 
@@ -76,21 +72,6 @@ class Tail:
         """Keep garbage collection below `ts` for `ttl_ms`, even if this process ends. Replaces the hold of `name`."""
         body = encode_body(HoldSafePointRequest(name, ts, ttl_ms, "continuous backup"))
         await self._parts.sender.call_control(self._reader.context(), Kind.HOLD_SAFE_POINT, body, bytes)
-
-    async def keep_recording(self) -> NoReturn:
-        """Keep the leaders recording their changes.
-
-        A leader stops recording if it gets no wait requests, as during a long `read`. The next read would then have to
-        search the stored data, and would take long too.
-        """
-        reader = RangeReader(self._parts, self._subject)
-        try:
-            while True:
-                await asyncio.sleep(RECORDING_S)
-                with suppress(NokvError):
-                    await reader.wait_for_change(Ts(1), PERIOD_S)
-        finally:
-            reader.stop_waiting()
 
     def close(self) -> None:
         """Cancel the requests that wait for changes."""

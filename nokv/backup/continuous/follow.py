@@ -338,7 +338,6 @@ class _SpanFollower:
                     self._note_setup,
                 ):
                     group.create_task(task())
-                group.create_task(self._tail.keep_recording())
 
     # ---- the log ----------------------------------------------------------------------------------------------------
 

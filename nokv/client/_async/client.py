@@ -193,7 +193,7 @@ class AsyncClient:
         self.access = AsyncAccess(self._begin, sender)
         self._loader_parts = LoaderParts(self._begin, sender, oracle, commits, self.cluster)
         self.locks = AsyncLocks(self._begin, sender, oracle, resolver)
-        self._watches = AsyncWatches(self._begin, sender, oracle, reads, resolver)
+        self._watches = AsyncWatches(self._begin, sender, oracle, reads, resolver, protected)
         self._closed = False
 
     # ---- connection -------------------------------------------------------------------------------------------------

@@ -195,7 +195,7 @@ class Client:
         self.access = Access(self._begin, sender)
         self._loader_parts = LoaderParts(self._begin, sender, oracle, commits, self.cluster)
         self.locks = Locks(self._begin, sender, oracle, resolver)
-        self._watches = BlockingWatches(self._begin, sender, oracle, reads, resolver)
+        self._watches = BlockingWatches(self._begin, sender, oracle, reads, resolver, protected)
         self._closed = False
 
     # ---- connection -------------------------------------------------------------------------------------------------

@@ -48,6 +48,7 @@ delivery         what one watch returns, and the position at which it can be con
 These modules send no requests. The others are in higher layers:
 
 _async/twins/watch_reader   requests to the leaders of all regions of a range
+_async/twins/watch_hold     keeps garbage collection from passing a feed that catches up
 _async/twins/watch_feed     reads a range for all watches of a client that need it
 _async/twins/watch          the watch of an asynchronous client
 _sync/twins/watch           the twin for threads

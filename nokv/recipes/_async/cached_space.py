@@ -1,8 +1,9 @@
 """A local copy of a space that a watch keeps up to date.
 
-The copy begins with a snapshot. The watch starts at the snapshot's timestamp, so no change is missed. If the program
-pauses for so long that garbage collection removes unread changes, or if the cluster is founded again, the copy is
-loaded again. If the right to read is withdrawn, the watch starts again at its position when the right has returned.
+The copy begins with a snapshot. The watch starts at the snapshot's timestamp, so no change is missed. The snapshot
+stays open until the watch has read its backlog, because a long load may already have passed `gc.lifetime_ms`. If the
+program pauses for so long that garbage collection removes unread changes, or if the cluster is founded again, the copy
+is loaded again. If the right to read is withdrawn, the watch starts again at its position when the right has returned.
 
 The age of the copy is measured without comparing clocks: the helper (the background thread or task that follows the
 changes) requests a timestamp from the cluster and records the local time of the request. As soon as the watch has
@@ -11,7 +12,7 @@ passed this timestamp, the copy has everything that was committed before the req
 
 import math
 from asyncio import CancelledError
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from types import TracebackType
 from typing import Final, Self, TypeVar
 
@@ -92,6 +93,8 @@ class AsyncCachedSpace(LocalCopy[K, V]):
         self._measured_ts = 0
         self._measured_at = -math.inf
         """When `_measured_ts` was requested."""
+        self._snapshot = AsyncExitStack()
+        """Has the snapshot of the last load, until the watch no longer needs its timestamp."""
         self._changes: AsyncWatch[tuple[Change[bytes, bytes], ...]] | None = None
         self._failure: NokvError | None = None
         """The error that has ended the updates for good."""
@@ -127,6 +130,7 @@ class AsyncCachedSpace(LocalCopy[K, V]):
             await self._load(helper)
         except BaseException:
             self._helper = None
+            await self._snapshot.aclose()
             raise
         helper.start(self._follow)
 
@@ -138,6 +142,7 @@ class AsyncCachedSpace(LocalCopy[K, V]):
             if self._changes is not None and not self._helper.is_loop_closed():
                 self._changes.close()
             await self._helper.join()
+            await self._snapshot.aclose()
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -234,15 +239,17 @@ class AsyncCachedSpace(LocalCopy[K, V]):
                     self._failure = error
                     break
                 await helper.wait_for(lambda: False, RETRY_S)
+            finally:
+                await self._snapshot.aclose()
         helper.notify()
 
     async def _load(self, helper: AsyncHelper) -> None:
         """Replace the content by that of a new snapshot."""
         began = helper.now()
         found = dict[K, V]()
-        async with self._db.snapshot() as snapshot:
-            async for key, value in snapshot.scan(prefix=self._prefix):
-                self._decode(key, value, found, set())
+        snapshot = await self._snapshot.enter_async_context(self._db.snapshot())
+        async for key, value in snapshot.scan(prefix=self._prefix):
+            self._decode(key, value, found, set())
         self._replace(found)
         self._position = snapshot.ts
         self._complete_at = began
@@ -258,6 +265,7 @@ class AsyncCachedSpace(LocalCopy[K, V]):
                 return
             changes.request_progress()  # for a `refresh` that waits already
             async for batch in changes:
+                await self._snapshot.aclose()
                 written = dict[K, V]()
                 changed = set[K]()
                 for change in batch:

@@ -3,9 +3,10 @@
 # ruff: noqa
 """A local copy of a space that a watch keeps up to date.
 
-The copy begins with a snapshot. The watch starts at the snapshot's timestamp, so no change is missed. If the program
-pauses for so long that garbage collection removes unread changes, or if the cluster is founded again, the copy is
-loaded again. If the right to read is withdrawn, the watch starts again at its position when the right has returned.
+The copy begins with a snapshot. The watch starts at the snapshot's timestamp, so no change is missed. The snapshot
+stays open until the watch has read its backlog, because a long load may already have passed `gc.lifetime_ms`. If the
+program pauses for so long that garbage collection removes unread changes, or if the cluster is founded again, the copy
+is loaded again. If the right to read is withdrawn, the watch starts again at its position when the right has returned.
 
 The age of the copy is measured without comparing clocks: the helper (the background thread or task that follows the
 changes) requests a timestamp from the cluster and records the local time of the request. As soon as the watch has
@@ -14,7 +15,7 @@ passed this timestamp, the copy has everything that was committed before the req
 
 import math
 from asyncio import CancelledError
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from types import TracebackType
 from typing import Final, Self, TypeVar
 
@@ -95,6 +96,8 @@ class CachedSpace(LocalCopy[K, V]):
         self._measured_ts = 0
         self._measured_at = -math.inf
         """When `_measured_ts` was requested."""
+        self._snapshot = ExitStack()
+        """Has the snapshot of the last load, until the watch no longer needs its timestamp."""
         self._changes: Watch[tuple[Change[bytes, bytes], ...]] | None = None
         self._failure: NokvError | None = None
         """The error that has ended the updates for good."""
@@ -130,6 +133,7 @@ class CachedSpace(LocalCopy[K, V]):
             self._load(helper)
         except BaseException:
             self._helper = None
+            self._snapshot.close()
             raise
         helper.start(self._follow)
 
@@ -141,6 +145,7 @@ class CachedSpace(LocalCopy[K, V]):
             if self._changes is not None and not self._helper.is_loop_closed():
                 self._changes.close()
             self._helper.join()
+            self._snapshot.close()
 
     def __enter__(self) -> Self:
         self.start()
@@ -237,15 +242,17 @@ class CachedSpace(LocalCopy[K, V]):
                     self._failure = error
                     break
                 helper.wait_for(lambda: False, RETRY_S)
+            finally:
+                self._snapshot.close()
         helper.notify()
 
     def _load(self, helper: BlockingHelper) -> None:
         """Replace the content by that of a new snapshot."""
         began = helper.now()
         found = dict[K, V]()
-        with self._db.snapshot() as snapshot:
-            for key, value in snapshot.scan(prefix=self._prefix):
-                self._decode(key, value, found, set())
+        snapshot = self._snapshot.enter_context(self._db.snapshot())
+        for key, value in snapshot.scan(prefix=self._prefix):
+            self._decode(key, value, found, set())
         self._replace(found)
         self._position = snapshot.ts
         self._complete_at = began
@@ -261,6 +268,7 @@ class CachedSpace(LocalCopy[K, V]):
                 return
             changes.request_progress()  # for a `refresh` that waits already
             for batch in changes:
+                self._snapshot.close()
                 written = dict[K, V]()
                 changed = set[K]()
                 for change in batch:

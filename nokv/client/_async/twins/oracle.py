@@ -18,7 +18,7 @@ from nokv.client.connections.async_net import fail, settle
 from nokv.client.errors import ClientClosedError, NokvError, TimeoutError, UnavailableError
 from nokv.proto.control import TsoReply, TsoRequest
 from nokv.proto.frame import Kind, encode_body
-from nokv.proto.ids import Ts
+from nokv.proto.ids import Ts, physical_ms
 
 BATCH_MAX: Final = 1024
 """The most calls that share one request."""
@@ -34,6 +34,8 @@ class AsyncOracle(Forkable):
         self._sender = sender
         self.origin = Ts(0)
         """The timestamp at which the cluster's history begins, from the oracle's last reply (see TsoReply)."""
+        self._last_issued = Ts(0), 0.0
+        """The first timestamp of the last reply, and the time of its request."""
         self.write_ids: Final = WriteIds(sender.session, None if sender.dial is None else sender.net.now)
         self.begin_anew()
         sender.net.restart_with(self)
@@ -63,6 +65,11 @@ class AsyncOracle(Forkable):
             raise ctx.expired()
         return ts
 
+    def age_s(self, ts: Ts) -> float:
+        """Estimate how long ago the oracle has issued a timestamp. REQUIRES: `get_timestamp` has returned before."""
+        last_ts, requested_at = self._last_issued
+        return (physical_ms(last_ts) - physical_ms(ts)) / 1000 + self._net.now() - requested_at
+
     def _start(self) -> None:
         """Start the task for the next request. It begins with the next iteration of the loop, so all calls of this
         iteration share the request."""
@@ -89,6 +96,7 @@ class AsyncOracle(Forkable):
                 raise
         else:
             self.origin = reply.origin or self.origin
+            self._last_issued = reply.first, ctx.started
             for at, waiter in enumerate(batch[: reply.count]):
                 settle(waiter, Ts(reply.first + at * reply.step))
             if block is not None:

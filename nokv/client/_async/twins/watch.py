@@ -8,6 +8,7 @@ from datetime import datetime
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
+from nokv.client._async.protected_timestamps import ProtectedTimestamps
 from nokv.client._async.reads import Reads
 from nokv.client._async.request_sender import RequestSender
 from nokv.client._async.transactions.locks import LockResolver
@@ -239,9 +240,10 @@ class AsyncWatches:
         oracle: AsyncOracle,
         reads: Reads,
         resolver: LockResolver,
+        protected: ProtectedTimestamps,
     ) -> None:
         """`begin` begins a call that the program has made."""
-        self.parts: Final = ReaderParts(begin, sender, oracle, reads, resolver)
+        self.parts: Final = ReaderParts(begin, sender, oracle, reads, resolver, protected)
         self.feeds: Final = Feeds(self.parts)
 
     def watch(

@@ -23,6 +23,7 @@ from operator import attrgetter
 from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakSet, WeakValueDictionary
 
+from nokv.client._async.twins.watch_hold import CatchUpHold
 from nokv.client._async.twins.watch_reader import RangeReader, ReaderParts, Subject
 from nokv.client.base.backoff import retry_backoff
 from nokv.client.base.forks import Forkable
@@ -97,7 +98,8 @@ class Feed:
         self._siblings = siblings  # keeps the entry in `Feeds` alive
         self._net = parts.sender.net
         self._random = parts.sender.random
-        self._reader = RangeReader(parts, subject)
+        self._hold = CatchUpHold(parts)
+        self._reader = RangeReader(parts, subject, on_page=self._hold.note_page)
         self._previous = subject.previous
 
         # Volatile
@@ -198,6 +200,7 @@ class Feed:
         finally:
             self._task = None
             self._reader.stop_waiting()
+            self._hold.release()
 
     async def _linger(self) -> bool:
         """Pause up to LINGER_S until a watch waits for changes. Returns whether a watch waits."""
@@ -241,6 +244,7 @@ class Feed:
         """Wait until there may be changes after `end`, and read them."""
         reader = self._reader
         end = Ts(self.end)
+        self._hold.check_lag(end)
         if self._expiries is None:
             self._expiries = Expiries(await self._persist(lambda: reader.expiring(end)), end)
         if not self._is_behind:
@@ -264,6 +268,7 @@ class Feed:
         """
         backoff = retry_backoff()
         while True:
+            self._hold.begin_read()
             try:
                 return await step()
             except NokvError as error:
@@ -272,6 +277,7 @@ class Feed:
                         await self._check_history()
                     raise
                 await self._net.sleep(backoff.next_random(self._random))
+                self._hold.check_lag(Ts(self.end))
 
     async def _check_history(self) -> None:
         """Check whether a refusal means that the cluster was founded again. Nodes refuse timestamps of the previous

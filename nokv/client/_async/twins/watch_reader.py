@@ -4,15 +4,19 @@
   docstring of `nokv.client.watching` has the proof.
 - Several regions are asked at the same time.
 - A request that waits for a change stays pending at the leader, even while other regions are read.
+- A search of a range may take minutes. The leaders must record their changes meanwhile, or the next read would have to
+  search again. So a long read asks them to record, before it takes its timestamp and while it lasts.
 """
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
 
+from nokv.client._async.protected_timestamps import ProtectedTimestamps
 from nokv.client._async.reads import Reads
 from nokv.client._async.request_sender import RequestSender
 from nokv.client._async.transactions.locks import LockResolver
@@ -30,7 +34,7 @@ from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import RegionId, StoreId, Ts
 from nokv.proto.kv import ChangesReply, ChangesRequest, ScanReply, ScanRequest
 from nokv.proto.region import Region, RegionEpoch
-from nokv.proto.waiting.changes import AwaitChangeRequest, decode_await_reply
+from nokv.proto.waiting.changes import AwaitChangeReply, AwaitChangeRequest, decode_await_reply
 
 PAGE: Final = 4096
 """The most changes in one reply."""
@@ -45,6 +49,8 @@ ANSWER_SLACK_S: Final = 2.0
 it may answer that much later than requested."""
 FAILED_PAUSE_S: Final = 0.05
 """Pause after a failed request to wait for a change, e.g. because the region has a new leader."""
+RECORDING_S: Final = 10.0
+"""Time between two requests that keep the leaders recording, well below their RECORD_IDLE_MS."""
 ASK_AGAIN_S: Final = 0.005
 """Pause before the next request if a store answers at once that nothing has changed, as the store in memory does."""
 
@@ -64,6 +70,7 @@ class ReaderParts(NamedTuple):
     oracle: AsyncOracle
     reads: Reads
     resolver: LockResolver
+    protected: ProtectedTimestamps
 
 
 class Subject(NamedTuple):
@@ -83,13 +90,27 @@ class _Part(NamedTuple):
     store_id: StoreId
     keys: KeyRange
 
+    @property
+    def leader(self) -> _WaitKey:
+        """What must stay the same for a request to keep waiting."""
+        return self.route.region.id, self.route.region.epoch, self.store_id
+
 
 class RangeReader:
     """Reads one range. Not for concurrent calls."""
 
-    def __init__(self, parts: ReaderParts, subject: Subject, call: CallContext | None = None) -> None:
-        """`call` is the program's call that waits for this reader, or None if the reader works in the background."""
+    def __init__(
+        self,
+        parts: ReaderParts,
+        subject: Subject,
+        call: CallContext | None = None,
+        *,
+        on_page: Callable[[], None] = lambda: None,
+    ) -> None:
+        """`call` is the program's call that waits for this reader, or None if the reader works in the background.
+        `on_page` is called after each page of changes or of expiring values."""
         # Constant
+        self._on_page = on_page
         self._call = call
         self._parts = parts
         self._sender = parts.sender
@@ -105,8 +126,10 @@ class RangeReader:
         self.has_new_leader = False
         """Whether a leader outside `_asked` has answered a read. The feed must then call `wait_for_change`, because a
         leader begins its record of recent changes only after that request."""
-        self._recorders: dict[RegionId, int] = {}
-        """The id of each region leader's record of recent changes (proto.waiting.changes.AwaitChangeReply)."""
+        self._recorders: dict[_WaitKey, int] = {}
+        """The id of each leader's record of recent changes (proto.waiting.changes.AwaitChangeReply)."""
+        self._recording_at = math.inf
+        """When the read in progress must ask the leaders to continue their records."""
         self._waits: dict[_WaitKey, asyncio.Task[bool]] = {}
         self._has_file = True
         """Whether a window can use a temporary file."""
@@ -160,6 +183,10 @@ class RangeReader:
                 break
         self._must_end_wait = False
 
+        if not self._asked <= self._recorders.keys():
+            await self._ask_to_record([part for part in await self._divide() if part.leader not in self._recorders])
+        self._recording_at = net.now() + RECORDING_S
+
     def end_wait(self) -> None:
         """End the current `wait_for_change`. If none is running, the next `wait_for_change` returns at once."""
         self._must_end_wait = True
@@ -170,7 +197,7 @@ class RangeReader:
         """Send a wait request to each region that has none pending."""
         keys: set[_WaitKey] = set()
         for part in await self._divide():
-            key = part.route.region.id, part.route.region.epoch, part.store_id
+            key = part.leader
             keys.add(key)
             if key not in self._waits:
                 self._waits[key] = self._sender.net.loop.create_task(self._wait_in(part, after, seconds))
@@ -178,30 +205,48 @@ class RangeReader:
         self.has_new_leader = False
         for key in self._waits.keys() - keys:
             self._waits.pop(key).cancel()
+        for key in self._recorders.keys() - keys:
+            del self._recorders[key]
 
     async def _wait_in(self, part: _Part, after: Ts, seconds: float) -> bool:
         """Wait in one region. Returns whether there may be a change."""
-        route, _, keys = part
         net = self._sender.net
-        region = route.region
         began = net.now()
-        request = AwaitChangeRequest(region.epoch, keys.start, keys.end, after, round(seconds * 1000))
-        due = began + seconds + ANSWER_SLACK_S
-        ctx = self.context()
-        asked = RegionRequest(Kind.KV_AWAIT_CHANGE, route, request)
-        ((_, store_id, answer),) = await self._sender.ask_leaders(ctx, [asked], due)
-        if answer[0] != Kind.OK:
-            learn(self._cache, route=route, store_id=store_id, answer=answer)
+        reply = await self._ask(part, after, seconds)
+        if reply is None:
             await net.sleep(FAILED_PAUSE_S)
             return True
-        reply = ctx.decode(decode_await_reply, answer[1])
-        self._recorders[region.id] = reply.recorder
         if not reply.changed and net.now() < began + seconds / 2:
             await net.sleep(min(seconds, ASK_AGAIN_S))
         return reply.changed
 
+    async def _ask(self, part: _Part, after: Ts, seconds: float) -> AwaitChangeReply | None:
+        """Send one wait request, and remember the id of the leader's record. Returns None if the request fails."""
+        route, _, keys = part
+        request = AwaitChangeRequest(route.region.epoch, keys.start, keys.end, after, round(seconds * 1000))
+        due = self._sender.net.now() + seconds + ANSWER_SLACK_S
+        ctx = self.context()
+        asked = RegionRequest(Kind.KV_AWAIT_CHANGE, route, request)
+        ((_, store_id, answer),) = await self._sender.ask_leaders(ctx, [asked], due)
+        earlier = self._recorders.pop(part.leader, 0)
+        if answer[0] != Kind.OK:
+            learn(self._cache, route=route, store_id=store_id, answer=answer)
+            return None
+
+        reply = ctx.decode(decode_await_reply, answer[1])
+        has_ended_record = earlier and not reply.recorder
+        if not has_ended_record:
+            self._recorders[part.leader] = reply.recorder
+        return reply
+
+    async def _ask_to_record(self, parts: Sequence[_Part]) -> None:
+        """Let the leaders of these parts begin or continue their records. A failure costs at most a further search."""
+        # No record reaches back to the first timestamp, so the leaders answer at once.
+        await _together([self._ask(part, Ts(1), ANSWER_SLACK_S) for part in parts])
+
     def stop_waiting(self) -> None:
-        """Cancel the requests that wait."""
+        """Cancel the requests that wait. The leaders will then end their records."""
+        self._recorders.clear()
         for task in self._waits.values():
             task.cancel()
         self._waits.clear()
@@ -238,7 +283,7 @@ class RangeReader:
         """
         # Copy the recorder ids before taking the timestamp. A leader's record of changes is known to be complete only
         # for a timestamp that was requested after the leader sent the id.
-        recorders = dict(self._recorders)
+        recorders = {region_id: recorder for (region_id, _epoch, _store_id), recorder in self._recorders.items()}
         window = Window(after, await self.now(after), bytes_max=bytes_max, has_file=self._has_file)
         try:
             if after < window.until:
@@ -282,6 +327,11 @@ class RangeReader:
             route = self._cache.lookup(start)
             if route is None or (route.region.id, route.region.epoch, route.leader_store) not in self._asked:
                 self.has_new_leader = True
+            self._on_page()
+            if self._sender.net.now() >= self._recording_at:
+                self._recording_at = self._sender.net.now() + RECORDING_S
+                await self._ask_to_record(await self._divide())
+
             if reply.more:
                 start = reply.resume
                 start_ts = reply.resume_ts
@@ -323,6 +373,7 @@ class RangeReader:
             )
             found += ((reply.pairs[at][0], expire_ms) for at, expire_ms in reply.expiries)
             cursor.advance(requested, reply)
+            self._on_page()
         return found
 
     async def values(self, keys: Sequence[bytes], ts: Ts) -> dict[bytes, bytes]:
@@ -335,7 +386,7 @@ class RangeReader:
         return found.present(keys)
 
 
-async def _together(reads: Sequence[Coroutine[object, object, None]]) -> None:
+async def _together(reads: Sequence[Coroutine[object, object, object]]) -> None:
     """Run all reads concurrently. If a read fails, cancel the other reads."""
     if len(reads) == 1:
         await reads[0]

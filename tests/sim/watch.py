@@ -188,14 +188,16 @@ class Watch:
         seen: dict[int, tuple[int, object]] = {}
         applied = [replica.applied for _store_id, _process, replica in replicas]
         for store_id, process, replica in replicas:
-            if not replica.applied or applied.count(replica.applied) < 2 or process.core.host.checkpoint.blocks_engine:
+            if not replica.applied or process.core.host.checkpoint.blocks_engine:
+                continue
+            if region_id != GROUP_ZERO:
+                check_summaries(process, replica.region)
+            if applied.count(replica.applied) < 2:
                 continue
             if region_id == GROUP_ZERO and process.core.founders.is_waiting:
                 continue  # its first state is not complete yet
             state = state_of(process, replica.region)
             check_size(process, replica.region)
-            if region_id != GROUP_ZERO:
-                check_summaries(process, replica.region)
             if self._cluster.options.config.gc != GcSection():
                 check_garbage(process, replica.region)
             other = seen.setdefault(replica.applied, (store_id, state))

@@ -21,10 +21,11 @@ from nokv.proto.ids import RegionId, Ts, ts_of
 from nokv.proto.kv import ChangesReply, ChangesRequest, KeyChange
 from nokv.storage.engine import Bucket, ColumnFamily, Reader
 from nokv.storage.keys import decode_key, encode_bounds
-from nokv.storage.sizes import buckets
 from nokv.storage.sizes.buckets import Buckets
 from nokv.storage.sizes.recent_keys import RecentKeys
 from tests.sim.mutants.kinds import Patches, mutant
+
+SUMMARY = r"(?s).*Broken: summary:"
 
 
 class _IgnoredLocks(Locks):
@@ -140,7 +141,7 @@ def get_after_now_without_a_fence() -> Patches:
     return [patch.object(Fences, "give_out", lambda _self, ts, _origin: ts)]
 
 
-@mutant(workload="watch", seed=1, anomaly="summary:")
+@mutant(workload="watch", seed=2, anomaly=SUMMARY)
 def summary_without_a_snapshot() -> Patches:
     """The commits that a snapshot or a move writes in runs are counted, but do not enter the summaries."""
     added_run = Buckets.added_run
@@ -153,18 +154,19 @@ def summary_without_a_snapshot() -> Patches:
     return [patch.object(Buckets, "added_run", only_counted)]
 
 
-@mutant(workload="watch", seed=1, seconds=4, anomaly="summary:")
-def summary_lost_in_a_join() -> Patches:
-    """Joined buckets keep only the bound of the left bucket's expiries."""
-    joined = buckets.joined
+@mutant(workload="watch", seed=1, seconds=4, anomaly=SUMMARY)
+def summary_lost_in_a_cut() -> Patches:
+    """The parts of a bucket inherit its bound of the timestamps, but not that of the expiries."""
+    replace_bucket = Buckets.replace
 
-    def left_only(left: Bucket, right: Bucket) -> Bucket:
-        return replace(joined(left, right), expire_ms=left.expire_ms)
+    def without_expiries(self: Buckets, at: int, *parts: Bucket) -> None:
+        replace_bucket(self, at, *parts)
+        parts[-1].expire_ms = 0
 
-    return [patch.object(buckets, "joined", left_only)]
+    return [patch.object(Buckets, "replace", without_expiries)]
 
 
-@mutant(workload="watch", seed=1, anomaly="summary:")
+@mutant(workload="watch", seed=1, anomaly=SUMMARY)
 def summary_list_taken_as_complete() -> Patches:
     """A search trusts the list of a bucket for positions before the list began, as after a restart."""
     above = RecentKeys.above

@@ -113,6 +113,28 @@ def test_nothing_is_recorded_without_clients_that_wait() -> None:
     assert machine(cluster).recent is None
 
 
+def test_idle_regions_leave_the_remembered_changes_to_a_busy_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("nokv.workers.waiting.change_waits.ENTRIES_MAX", 1000)
+    cluster = Cluster()
+    leader = cluster.leader()
+    busy, *idle = split_regions(cluster.answer(request_split(cluster, leader, b"m", b"n", b"o")))
+    for region in (busy, *idle):
+        request = AwaitChangeRequest(region.epoch, region.start, region.end, NEVER, 0)
+        reply(cluster, cluster.send(cluster.leader(region.id), Kind.KV_AWAIT_CHANGE, request, region_id=region.id))
+    assert len(cluster.core(leader).change_waits.regions) == 4
+    sizes = []
+
+    for _ in range(2):
+        puts = tuple(kv.Mutation(kv.MutationOp.PUT, b"%03d" % number, b"v") for number in range(700))
+        cluster.answer(
+            cluster.send(leader, Kind.KV_ONE_PHASE, kv.OnePhaseRequest(busy.epoch, puts, cluster.timestamp()))
+        )
+        cluster.run(10)
+        sizes.append(len(machine(cluster).recent))
+
+    assert sizes == [700, 700]
+
+
 def test_a_waiting_request_does_not_keep_a_region_awake() -> None:
     cluster = Cluster()
     token = wait(cluster, after=watch(cluster), ms=20_000)

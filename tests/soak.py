@@ -200,9 +200,10 @@ def chaos(rng: Random) -> Iterator[Command]:
             yield *CLUSTER_TESTS, *program
 
 
-def upgrade(_rng: Random) -> Iterator[Command]:
-    """Upgrade a real cluster under load from the last release."""
+def upgrade(rng: Random) -> Iterator[Command]:
+    """Upgrade a real cluster under load from the last release, and resume watches across a downgrade."""
     yield *CLUSTER_TESTS, "upgrade"
+    yield *CLUSTER_TESTS, "resumed-watches", "--seed", str(rng.randrange(SEED_MAX))
 
 
 def released(_rng: Random) -> Iterator[Command]:

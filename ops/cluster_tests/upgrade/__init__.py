@@ -1,1 +1,2 @@
-"""A rolling upgrade from the last release: `rolling` is the program, and `client` its load in either version."""
+"""Upgrades from the last release. `rolling` is a rolling upgrade, and `client` its load in either version.
+`resumed_watches` checks watches across a downgrade."""

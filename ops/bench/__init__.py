@@ -5,6 +5,7 @@
     calls        the calls that the comparisons make
     gateway      the Redis gateway
     scaling      many workers, clients, regions and watches, and queues
+    watch_search what a watch costs among millions of keys
     storage      stored, deleted and overwritten keys
     profiles     where a call spends its CPU time
     published    measures and renders the results in the manual

@@ -5,6 +5,7 @@ program always comes from this checkout, so that all versions get the same work.
 
 `cluster` starts the nodes, fills them, prints a `Serving` as JSON, and stops when its standard input is closed.
 `client` is the program nokv/cli/bench/load.py, and `python-clients` is python_clients.py.
+`watch-search` is ops/bench/watch_search/cases.py, which has both a cluster and its clients.
 """
 
 import importlib.util
@@ -19,7 +20,11 @@ from msgspec import Struct
 
 CHECKOUT = Path(__file__).resolve().parents[3]
 FILL_BATCH = 500
-CLIENTS = {"client": "nokv.cli.bench.load", "python-clients": "ops.bench.systems.python_clients"}
+CLIENTS = {
+    "client": "nokv.cli.bench.load",
+    "python-clients": "ops.bench.systems.python_clients",
+    "watch-search": "ops.bench.watch_search.cases",
+}
 
 
 class ClusterSpec(Struct, frozen=True):

@@ -88,6 +88,8 @@ class StoreView(Struct, frozen=True, dict=True):
     higher for smaller disks, which therefore get less data (disk_shares.py)."""
     allowed_bytes: int = UNLIMITED_BYTES
     """How much more data the store may get. There is a limit only if its disk was full repeatedly (see disk_shares)."""
+    behind: frozenset[WorkerId] = frozenset()
+    """The workers that have not applied their logs, so that a new leader could not serve at once."""
 
     def weigh(self, size_bytes: int) -> int:
         """Scale an amount of data by `byte_weight`, so that stores with unequal disks can be compared."""

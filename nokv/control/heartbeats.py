@@ -101,6 +101,11 @@ class Heartbeats:
             )
         )
 
+    def behind(self) -> tuple[StoreId, ...]:
+        """Stores whose last heartbeat reports a worker that has not applied its logs."""
+        nodes = {store_id: seen.heartbeat.node for store_id, seen in sorted(self._stores.items())}
+        return tuple(store_id for store_id, node in nodes.items() if any(one.stats.is_behind for one in node.workers))
+
     def space(self, since_ms: int) -> dict[StoreId, StoreSpace]:
         """The disk space of the stores that have sent a heartbeat after `since_ms`. A store is listed if all its
         workers serve requests, or if its disk has only the reserve left (Space.EXHAUSTED). The result is empty if no

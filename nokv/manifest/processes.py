@@ -73,6 +73,7 @@ class Processes:
         self.stores = stores
         self.blocked: tuple[StoreId, ...] = ()
         self._degraded_disks: tuple[StoreId, ...] = ()
+        self._behind: tuple[StoreId, ...] = ()
         self._space: dict[StoreId, StoreSpace] = {}
         self._data_format = FIRST_FORMAT
         self._records = records
@@ -153,6 +154,12 @@ class Processes:
             self._space = space
             self._send_stores(effects)
 
+    def set_behind(self, behind: tuple[StoreId, ...], effects: Effects) -> None:
+        """Tell the workers which stores have not applied their logs."""
+        if behind != self._behind:
+            self._behind = behind
+            self._send_stores(effects)
+
     def set_data_format(self, data_format: int, effects: Effects) -> None:
         """Tell workers and routers the data format of the cluster."""
         if data_format != self._data_format:
@@ -200,6 +207,7 @@ class Processes:
             self._records,
             self._overrides,
             space=self._space,
+            behind=self._behind,
         )
         for worker in range(self._workers):
             self._send(worker, Kind.STORES, stores, effects)

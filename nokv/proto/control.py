@@ -565,6 +565,8 @@ class Stores(Struct, array_like=True, frozen=True):
     """Values that replace those of the node's configuration (nokv.settings.cluster)."""
     space: dict[StoreId, StoreSpace] = {}
     """The disk space of the stores that are running. Empty while no disk is exhausted."""
+    behind: tuple[StoreId, ...] = ()
+    """Stores with a worker that has not applied its logs. A leader that must leave prefers the other stores."""
 
 
 class Routing(Struct, array_like=True, frozen=True):

@@ -101,6 +101,10 @@ class WorkerStats(Struct, array_like=True, frozen=True, gc=False):
     """Time since a repair has replaced damaged files of the worker; -1: no repair is known."""
     watch_search_ms: int = 0
     """How long the longest current search of a watch has taken so far. A search counts until 10 s after its end."""
+    is_starting: bool = False
+    """Whether a replica has not yet applied what its leader had committed when the worker started."""
+    is_behind: bool = False
+    """Whether `is_starting` is set, or a replica has not applied entries that were committed a second ago."""
 
 
 class Histogram(Struct, array_like=True, frozen=True, gc=False):

@@ -35,7 +35,7 @@ from nokv.events.routing import HANDSHAKE_FAILED, NODE_KEYS_INVALID, SENDER_REFU
 from nokv.events.writer import log_event, log_record
 from nokv.proto.control import CONFIRMATION_TERM, PeerTsoGrant, Routing
 from nokv.proto.frame import Kind, encode, encode_body
-from nokv.proto.replication.link import MANIFEST, TO_ROUTER
+from nokv.proto.replication.link import MANIFEST, STAMP_BYTES, TO_ROUTER
 from nokv.proto.replication.memory import UnreadReplies
 from nokv.router.allow_lists import AllowLists
 from nokv.router.auth import Gate
@@ -327,8 +327,9 @@ class Loop:
         if ts != self._told_ts.get(name, 0) and name != MANIFEST:
             self._told_ts[name] = ts
             news = [TO_ROUTER, encode(Kind.PEER_TSO_GRANT, 0, 0, encode_body(PeerTsoGrant(ts, CONFIRMATION_TERM)))]
+        stamp = [] if name == MANIFEST else [now_ms.to_bytes(STAMP_BYTES)]
         for at, batch in enumerate(batches):
-            taken = link is not None and link.send(news + batch.parts)
+            taken = link is not None and link.send([*news, *batch.parts, *stamp])
             if link is None or link.is_broken:
                 dispatcher.link_gone(name, batches[at:])
                 return

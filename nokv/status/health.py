@@ -93,6 +93,8 @@ class NodeRow(Struct, frozen=True):
     labels: dict[str, str] = {}
     reclaimable_bytes: int = 0
     """Disk space that compactions of its data files would return."""
+    catches_up: bool = False
+    """Whether a worker still applies the writes that it has missed before its start."""
 
     @property
     def answers(self) -> bool:
@@ -139,9 +141,9 @@ class ClusterHealth(Struct, frozen=True):
     problems: tuple[ProblemRow, ...] = ()
     """Why the cluster is not HEALTHY: first the reported problems, then those inferred from which nodes answer."""
     ready: bool = False
-    """Whether all nodes acknowledge writes, neither a repair nor a raise of the data format is under way, and the
-    control plane and every region have a leader. If so, all requests are served, and a rolling restart may continue.
-    """
+    """Whether all nodes acknowledge writes and have caught up since their start, neither a repair nor a raise of the
+    data format is under way, and the control plane and every region have a leader. If so, all requests are served, and
+    a rolling restart may continue."""
     survives: Survival | None = None
     """Which further failures the cluster survives. None if the regions or the control plane's voters are unknown."""
     data_format: FormatState | None = None
@@ -300,6 +302,7 @@ def assess_health(
 
     state = _state(facts)
     is_changing = bool(routes and (is_being_raised([node.formats for node in nodes]) or repairing_stores(nodes)))
+    is_changing |= any(row.catches_up for row in rows)
     return ClusterHealth(
         state=state,
         sentence=_sentence(state, facts, survives),
@@ -662,6 +665,7 @@ def _row(store: StoreInfo, answer: StatusReply | str) -> NodeRow:
         worker_states=states,
         damaged=_damaged_processes(answer),
         reclaimable_bytes=sum(worker.stats.reclaimable_bytes for worker in node.workers),
+        catches_up=any(worker.stats.is_starting for worker in node.workers),
     )
 
 

@@ -394,9 +394,10 @@ class Admission:
 
     # ---- leadership --------------------------------------------------------------------------------------------------
 
-    def transfer_leader(self, address: bytes, frame: Frame) -> None:
-        """Begin to transfer a region's leadership, and answer the request."""
-        refusal = self._begin_transfer(frame)
+    def transfer_leader(self, address: bytes, frame: Frame, *, is_for_balance: bool) -> None:
+        """Begin to transfer a region's leadership, and answer the request. A transfer for balance is never urgent, so
+        it waits until the successor has applied its log."""
+        refusal = self._begin_transfer(frame, is_for_balance=is_for_balance)
         if refusal is not None:
             self.refuse(address, frame, refusal)
             return
@@ -404,7 +405,7 @@ class Admission:
         body = encode_body(TransferLeaderReply())
         self._host.effects.reply_untracked(address, encode(Kind.OK, frame.request_id, frame.region_id, body))
 
-    def _begin_transfer(self, frame: Frame) -> errors.ErrorDetail | None:
+    def _begin_transfer(self, frame: Frame, *, is_for_balance: bool) -> errors.ErrorDetail | None:
         host = self._host
         if not frame.deadline_ms:
             self._meter.expired += 1
@@ -425,7 +426,7 @@ class Admission:
             )
             return errors.InvalidArgument("to_store", reason)
 
-        refusal = replica.transfer_leader(to_store)
+        refusal = replica.plan_transfer(to_store) if is_for_balance else replica.transfer_leader(to_store)
         if refusal is None:
             host.touch(replica)
         return refusal

@@ -285,8 +285,7 @@ class LeaderEviction:
         good = [peer for peer in good if peer.id != replica.peer_id]
         if not good or (needs_majority and 2 * len(good) <= len(voters)):
             return None
-        matches = node.match_indexes()
-        return max(good, key=lambda peer: (-node.declined(peer.id), matches.get(peer.id, 0), -peer.id)).store_id
+        return replica.best_successor(good)
 
 
 def _waits_for_own_disk(replica: Replica) -> bool:

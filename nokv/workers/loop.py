@@ -40,6 +40,7 @@ from nokv.storage.wal.reclaimer import LogReclaimer
 from nokv.workers.base.checkpoint import SMALL_CHECKPOINT_DIVISOR, TRANSACTION_BYTES_MAX, Phase
 from nokv.workers.base.disk_quota import DiskQuota
 from nokv.workers.base.effects import NO_EFFECTS, Effects
+from nokv.workers.base.input_wait import WAIT_MS_MIN
 from nokv.workers.base.meter import SlowRequest
 from nokv.workers.base.pacing import NOTHING_DUE_MS
 from nokv.workers.compactor import Compactor
@@ -246,6 +247,8 @@ class Loop:
         self._needs_flush = False
         self._checkpoint_began_ns = 0
         self._blocked_us = 0
+        self._input_wait: Final = core.host.input_wait
+        self._pass_ended_ns = 0
         self._next_checkpoint_ms = environment.boot_ms() + config.storage.checkpoint_ms
         self._next_collect_ms = 0
         """Time of the next step of log reclamation, see COLLECT_PAUSE_FACTOR."""
@@ -337,9 +340,9 @@ class Loop:
         if now_ms >= self._next_early_check_ms and not core.host.state.is_log_full:
             self._check_disk(now_ms, stays_full=self._disk_full)
         if self._link.fd in ready:
-            self._receive(now_ms)
+            self._receive(now_ms, began_ns)
         if now_ms >= self._tick_timer.due_ms:
-            self._tick(now_ms)
+            self._tick(now_ms, began_ns)
         elif self._tick_timer.ticks > 1 and core.idle_ticks == 1:
             self._tick_timer.shorten(now_ms)
         self._end_half(*core.propose(now_ms), is_first=True)
@@ -354,22 +357,40 @@ class Loop:
             core.host.sent(self._link.unsent_bytes(), now_ms)
         if self._journal.records:
             self._events.write(self._journal.take(), now_ms)
-        meter.loop_busy_us_total += (self._stopwatch_ns() - began_ns) // 1000
+        self._pass_ended_ns = self._stopwatch_ns()
+        meter.loop_busy_us_total += (self._pass_ended_ns - began_ns) // 1000
 
-    def _receive(self, now_ms: int) -> None:
+    def _receive(self, now_ms: int, began_ns: int) -> None:
         """Pass messages of the router to the core, up to the limit of one pass."""
         receive = self._core.receive
+        input_wait = self._input_wait
+        input_wait.pass_wait_ms = 0
         for parts in self._link.receive(self._core.host.config.limits.inbox_messages_max):
+            if len(parts) % 2:
+                wait_ms = began_ns // 1_000_000 - int.from_bytes(parts[-1])
+                if wait_ms > input_wait.pass_wait_ms:
+                    input_wait.pass_wait_ms = wait_ms
             for at in range(0, len(parts) - 1, 2):
                 receive(parts[at], parts[at + 1], now_ms)
+        if input_wait.pass_wait_ms >= WAIT_MS_MIN:
+            self._note_wait(input_wait.pass_wait_ms, began_ns)
 
-    def _tick(self, now_ms: int) -> None:
+    def _note_wait(self, wait_ms: int, began_ns: int) -> None:
+        """Record that input has waited for this pass. The time before the pass is counted only once."""
+        idle_us = (began_ns - self._pass_ended_ns) // 1000
+        self._input_wait.note_pass(wait_ms, idle_us)
+        self._pass_ended_ns = began_ns
+
+    def _tick(self, now_ms: int, began_ns: int) -> None:
         core = self._core
         timer = self._tick_timer
         meter = self._core.host.meter
         if timer.due_ms:
             lag_ms = now_ms - timer.due_ms
             meter.loop_lag_us_max = max(meter.loop_lag_us_max, lag_ms * 1000)
+            if lag_ms >= WAIT_MS_MIN:
+                self._note_wait(lag_ms, began_ns)
+            self._input_wait.note_tick()
             if lag_ms > self._config.raft.tick_ms * self._config.raft.heartbeat_ticks // 2:
                 log_event(log, processes.TICK_LATE, late_ms=lag_ms)
         self._write_commit_indexes()
@@ -520,6 +541,8 @@ class Loop:
         meter.note_usage(self._boot_ms(), blocked_us - self._blocked_us, read_bytes)
         self._blocked_us = blocked_us
         host.pacer.note_cpu(running_us, waiting_us)
+        busy_us = meter.loop_busy_us_total - meter.disk_wait_us
+        self._input_wait.update(meter.now_us, busy_us=busy_us, cpu_us=meter.cpu_us_total)
         lags = self._lag_tracker.update(host.awake.values(), self._boot_ms())
         meter.dials = structs.replace(self._transport.update(), lags=lags)
         self._log_disk_speed(now_ms)

@@ -243,7 +243,8 @@ class RegionHost(ReplicaHost):
                 self.meter.peer_frames_refused += 1
 
         try:
-            self.meter.peer_frames += self.hibernation.receive(decode_group_heartbeats(frame.body), step, now_ms)
+            heartbeats = decode_group_heartbeats(frame.body)
+            self.meter.peer_frames += self.hibernation.receive(heartbeats, step, now_ms, self.input_wait.pass_wait_ms)
         except DECODE_ERRORS:
             self.meter.peer_frames_refused += 1
 

@@ -28,6 +28,7 @@ from nokv.workers.base.change_tracker import Change, ChangeTracker
 from nokv.workers.base.checkpoint import TRANSACTION_BYTES_MAX, Checkpoint, Phase, Progress
 from nokv.workers.base.disk_reserve import DiskReserve
 from nokv.workers.base.effects import NO_EFFECTS, Effects, Pending
+from nokv.workers.base.input_wait import InputWait
 from nokv.workers.base.jobs import Jobs
 from nokv.workers.base.meter import Meter
 from nokv.workers.base.pacing import NOTHING_DUE_MS, Pacer
@@ -109,6 +110,7 @@ class ReplicaHost:
         self.ranking: Final = StoreRanking(self.meter, StoreId(config.node.store_id))
         self.tracker: Final = ChangeTracker(self.replicas)
         self.checkpoint: Final = Checkpoint()
+        self.input_wait: Final = InputWait()
         self.pacer: Final = Pacer(clock_ms)
         self.jobs: Final = Jobs()
         self.replies: Final = ReplyBudget(config)

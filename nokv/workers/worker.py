@@ -76,6 +76,7 @@ from nokv.workers.fairness.large_requests import LargeRequests
 from nokv.workers.fairness.write_budget import WriteBudget
 from nokv.workers.gc.collector import GarbageCollector
 from nokv.workers.gc.old_versions import OldVersions
+from nokv.workers.metrics.catch_up import CatchUp
 from nokv.workers.metrics.load_watch import LoadWatch
 from nokv.workers.metrics.region_reports import RegionReports, status_of
 from nokv.workers.metrics.size_watch import SizeWatch
@@ -83,7 +84,7 @@ from nokv.workers.metrics.watchers import Watchers
 from nokv.workers.policies.contention import ContentionPolicy
 from nokv.workers.policies.space import SpacePolicy
 from nokv.workers.policies.timestamps import TimestampPolicy
-from nokv.workers.region_changes.scheduler_steps import request_in, send_outcomes
+from nokv.workers.region_changes.scheduler_steps import STEP_MARK, request_in, send_outcomes
 from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.startup import make_empty_replica, prepare_assigned
@@ -179,6 +180,7 @@ class Worker:
         self.compactions: Final = CompactionCommands(worker_id)
         self.scrubber: Final = Scrubber(self.store_id, worker_id, incarnation, host, engine, wal, self.damage_found)
         self._reports: Final = RegionReports(host)
+        self._catch_up: Final = CatchUp(host)
         self.sizes: Final = SizeWatch(host, engine, clock_ms)
         self._loads: Final = LoadWatch(worker_id, host, self.sizes, Random(incarnation), host.changes.copied_bytes)
         self.metrics: Final = WorkerReporter(
@@ -190,6 +192,7 @@ class Worker:
             old_versions=self.old_versions,
             watchers=self._watchers,
             change_waits=self.change_waits,
+            catch_up=self._catch_up,
             totals=ReplicaTotals(worker_id, host),
             loads=self._loads,
         )
@@ -375,7 +378,8 @@ class Worker:
             self._drain(now_ms)
         else:
             self.scrubber.tick(now_ms, wall_ms)
-        if now_ms >= self._next_heartbeat_ms or self._reports.urgent:
+        self._catch_up.tick(now_ms)
+        if self._catch_up.has_news or now_ms >= self._next_heartbeat_ms or self._reports.urgent:
             self._heartbeat(now_ms)
 
     def propose(self, now_ms: int) -> tuple[Effects, bool]:
@@ -510,7 +514,7 @@ class Worker:
         elif kind in (Kind.KV_RESERVE, Kind.KV_AWAIT_UNLOCK):
             self.wait_queues.request(address, frame, host.effects, now_ms)
         elif kind == Kind.TRANSFER_LEADER:
-            self._admission.transfer_leader(address, frame)
+            self._admission.transfer_leader(address, frame, is_for_balance=address[:1] == STEP_MARK)
         elif kind == Kind.SPLIT_REGION:
             self._changes.splits.request(address, frame, host.effects, now_ms, host.meter.now_us)
         elif kind == Kind.MERGE_REGION:
@@ -622,6 +626,7 @@ class Worker:
         self.state.learn_format(stores.data_format)
         self._follow_access()
         host.pacer.note_node(is_serving=stores.serving)
+        self.state.note_stores_behind(stores.behind)
         host.reserve.note_stores(stores.space, stores.degraded_disks)
         host.leader_eviction.set_degraded_stores(stores.degraded_disks, self.store_id)
 
@@ -683,6 +688,7 @@ class Worker:
         campaign = {seed.region.id for seed in assign.regions if seed.campaign}
         for region in regions:
             self.host.start_region(region.id, now_ms, fresh=region.id in new, first_leader=region.id in campaign)
+        self._catch_up.begin([one for one in self.host.replicas.values() if one.region_id not in new], now_ms)
         self.assigned = True
 
     def _add_empty_replicas(self, assign: Assign, now_ms: int) -> None:

@@ -8,16 +8,20 @@ that it continues on a full disk.
 from typing import Final
 
 from nokv.proto.formats import FIRST_FORMAT
+from nokv.proto.ids import StoreId
 from nokv.workers.damage.findings import Findings
 
 
 class WorkerState:
-    """The disk space, damage, shutdown and data format of one process. Only its own methods change it."""
+    """The disk space, damage, shutdown and data format of one process, and the stores that are behind. Only its own
+    methods change it."""
 
     def __init__(self, findings: Findings) -> None:
         self.findings: Final = findings
         self.data_format = FIRST_FORMAT
         """The data format that the cluster is known to have."""
+        self.stores_behind: tuple[StoreId, ...] = ()
+        """See Stores.behind."""
         self.is_shutting_down = False
         self.is_log_full = False
         """Whether the last write of the log has failed for lack of space. The loop tries again in each pass."""
@@ -76,6 +80,10 @@ class WorkerState:
         """Record the data format of the cluster. It never decreases, although a restarted manifest may report a lower
         format."""
         self.data_format = max(self.data_format, data_format)
+
+    def note_stores_behind(self, store_ids: tuple[StoreId, ...]) -> None:
+        """Record which stores have not applied their logs."""
+        self.stores_behind = store_ids
 
     def begin_shutdown(self) -> None:
         """Record that the node is shutting down."""

@@ -54,8 +54,8 @@ def status(url: str, topology: str, cluster: bool, watch: float | None, timeout:
 def wait_ready(url: str, topology: str, cluster: bool, timeout: float, as_json: bool) -> int:
     """Wait until all nodes acknowledge writes, and the control plane and every region have a leader.
 
-    This includes the gateways of nodes with --redis, and the voters that a repair can add. Exit code 4 if that takes
-    too long, or if a node refuses the key.
+    This includes the gateways of nodes with --redis, the writes that a restarted node has missed, and the voters that a
+    repair can add. Exit code 4 if that takes too long, or if a node refuses the key.
     """
     deadline = time.monotonic() + timeout
     unrefused_at = time.monotonic()
@@ -90,6 +90,8 @@ def ask_health(reach: Reach, *, cluster: bool, timeout_ms: int) -> ClusterHealth
 
 def _note(node: NodeRow) -> str:
     notes = [f"group 0 {node.control_role}"] if node.control_role else []
+    if node.catches_up:
+        notes.append("applies the writes that it has missed")
     if node.reclaimable_bytes >= RECLAIMABLE_BYTES_NOTED:
         notes.append(f"a compaction would return {node.reclaimable_bytes >> 20:,} MiB")
     return "; ".join(notes)

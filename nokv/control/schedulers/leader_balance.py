@@ -21,6 +21,7 @@ from nokv.control.operations import OperationPlan
 from nokv.control.schedulers.common import (
     BATCH,
     US_PER_S,
+    accepts_leader_of,
     accepts_leaders,
     format_cores,
     is_settled,
@@ -100,7 +101,7 @@ def _by_cost(view: ClusterView, costs: dict[StoreId, float], most: int, spread: 
             yield
             if region.leader == source:
                 for target in set(_may_lead(region, spread)) - {source}:
-                    if target in full or target not in costs or not accepts_leaders(view.stores[target]):
+                    if target in full or not accepts_leader_of(region, target, view):
                         continue
                     gap = costs[source] - costs[target]
                     more = _leading_costs(region, target, view)
@@ -191,8 +192,9 @@ def _least_loaded_voter(
 ) -> StoreId | None:
     """Of the stores in `voters`, the one with the fewest leaders. The current leader's store is
     excluded. None if there is no other store."""
-    others = [store_id for store_id in voters if store_id != region.leader and store_id in view.stores]
-    others = [store_id for store_id in others if accepts_leaders(view.stores[store_id])]
+    others = [
+        store_id for store_id in voters if store_id != region.leader and accepts_leader_of(region, store_id, view)
+    ]
     return min(others, key=lambda store_id: (leads[store_id], store_id), default=None)
 
 

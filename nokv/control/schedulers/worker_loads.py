@@ -17,6 +17,7 @@ from nokv.config import MIB, ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView, Worker
 from nokv.control.schedulers.common import (
     US_PER_S,
+    accepts_leader_of,
     accepts_leaders,
     accepts_replicas,
     has_room,
@@ -192,6 +193,8 @@ class WorkerLoads:
                 continue
             follower = self._view.stores[store_id].loads.get(region.id)
             if follower is None or Worker(store_id, follower.worker_id) not in self.costs:
+                continue
+            if not accepts_leader_of(region, store_id, self._view):
                 continue
             more = cost - share * follower.cost_us_per_s
             transfer = TransferLeader(store_id)

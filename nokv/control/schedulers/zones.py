@@ -20,6 +20,7 @@ from nokv.control.operations import OperationPlan
 from nokv.control.schedulers.common import (
     BATCH,
     COPIES_MAX,
+    accepts_leader_of,
     accepts_leaders,
     accepts_replicas,
     has_replica,
@@ -124,6 +125,7 @@ def prefer_zone(view: ClusterView, settings: ScheduleSection) -> Work[list[Opera
         if region.leader in preferred or not may_split(region, view):
             continue
         targets = [id_ for id_ in region.voters if id_ in ready and has_replica(view.stores[id_], region.id)]
+        targets = [id_ for id_ in targets if accepts_leader_of(region, id_, view)]
         target = min(targets, key=lambda id_: (leads[id_], id_), default=None)
         if target is None or 0 < settings.max_leaders <= leads[target]:
             continue

@@ -316,8 +316,8 @@ class SchedulerDriver:
         """For how long passes may be skipped if no region or store changes and no load needs attention. The pause is
         limited, because some plans become due merely because time passes."""
         vacated = stores_to_vacate(view, settings)
-        if vacated or self._bulk_loads.announced:
-            return 0  # skip no pass, because a store that is gone may return at any time
+        if vacated or self._bulk_loads.announced or any(store.behind for store in view.stores.values()):
+            return 0  # skip no pass, because a store may return or catch up at any time
         has_peaks = not self._history.is_cool
         loads = (store.loads.values() for store in view.stores.values())
         if has_peaks and (yield from select(loads, lambda of_store: needs_attention(of_store, settings))):
@@ -555,6 +555,7 @@ class SchedulerDriver:
             repairs=seen.heartbeat.repairs,
             kept_bytes=kept_bytes_of(one.stats for one in workers),
             capacity_bytes=capacity_of([one.stats for one in workers]),
+            behind=frozenset(one.worker_id for one in workers if one.stats.is_behind),
         )
 
     def _region_view(self, region: Region, stores: Mapping[StoreId, StoreView], now_ms: int) -> RegionView:

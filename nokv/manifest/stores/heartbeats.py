@@ -97,6 +97,7 @@ class HeartbeatRecorder:
         degraded_disks = self._heartbeats.degraded_disks()
         space = self._heartbeats.space(since_ms=now_ms - self._host.config.manifest.down_after_ms)
         self._processes.set_disks(degraded_disks, space, self._host.effects)
+        self._processes.set_behind(self._heartbeats.behind(), self._host.effects)
         # Do not transfer the leadership of group 0 to a store that is leaving the cluster, because that store would
         # give the leadership back at once (nokv.control.voters.successor).
         leaving = self._store_lifecycle.others_leaving()

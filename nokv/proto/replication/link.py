@@ -18,6 +18,9 @@ names the sender.
 Frames with the address O use the link between the worker and the manifest. They are requests for timestamps and their
 replies, which are matched by number, so they may overtake other messages. The first router passes on all other messages
 between the processes of the node. So these messages keep their order, even across different senders.
+
+A router ends each message to a worker with one further part, its *stamp*: the time of sending in milliseconds of the
+monotonic clock, as STAMP_BYTES big-endian bytes. Versions before 0.9 send no stamp, and ignore it.
 """
 
 from collections.abc import Sequence
@@ -49,6 +52,8 @@ FROM_WORKER: Final = ord(TO_WORKER)
 FROM_ROUTER: Final = ord(TO_ROUTER)
 FROM_ORACLE_LINK: Final = ord(TO_ORACLE)
 _ROUTER_BOUND: Final = (FROM_CLIENT, FROM_COMBINER)
+
+STAMP_BYTES: Final = 8
 
 MANIFEST: Final = b"m"
 """The name of the manifest for the router."""

@@ -192,9 +192,10 @@ class LedGroup:
 
 
 def has_work(replica: Replica) -> bool:
-    """Whether a replica needs ticks for a reason other than writes: reads wait, the replica is not RUNNING, or no
-    checkpoint contains it yet."""
-    return bool(replica.reads) or replica.state is not _RUNNING or replica.activity is _NEW
+    """Whether a replica needs ticks for a reason other than writes: reads or a transfer wait, the replica is not
+    RUNNING, or no checkpoint contains it yet."""
+    is_waiting = bool(replica.reads) or replica.planned_transfer is not None
+    return is_waiting or replica.state is not _RUNNING or replica.activity is _NEW
 
 
 class Hibernation:
@@ -418,10 +419,12 @@ class Hibernation:
 
     # ---- heartbeats of others ----------------------------------------------------------------------------------------
 
-    def receive(self, heartbeats: GroupHeartbeats, step: Callable[[Replica, Message], None], now_ms: int) -> int:
+    def receive(
+        self, heartbeats: GroupHeartbeats, step: Callable[[Replica, Message], None], now_ms: int, waited_ms: int = 0
+    ) -> int:
         """Handle the heartbeats of another store's worker. Returns the number of messages for replicas of this worker.
 
-        `step` passes a Raft message to a replica.
+        `step` passes a Raft message to a replica. The heartbeats have waited in this node for up to `waited_ms`.
         """
         if heartbeats.store_id == self._store_id:
             return 0
@@ -432,7 +435,7 @@ class Hibernation:
         if known is not None and known.incarnation != heartbeats.incarnation:
             # This call needs the duration of the old process's silence, which `receive` resets below.
             self._worker_lost(known)
-        complete = self._heartbeats.receive(heartbeats, now_ms)
+        complete = self._heartbeats.receive(heartbeats, now_ms, waited_ms)
         if not complete and known is not None:
             self._forget_hibernating(known)
         if not was_heard:
@@ -494,7 +497,10 @@ class Hibernation:
         self, replica: Replica, message: GroupMessage, sender: Peer, remote: RemoteWorker
     ) -> None:
         """Handle a SLEEP_REQUEST, in which the leader asks this follower to hibernate."""
-        if not replica.node.follows(message.sender, message.term) or not replica.node.learn_commit(message.commit):
+        if not replica.node.follows(message.sender, message.term):
+            return
+        replica.note_leader_commit(max(message.index, message.commit))
+        if not replica.node.learn_commit(message.commit):
             return
         if not self._config.hibernate_ticks or self._is_blocked(replica):
             return
@@ -690,7 +696,9 @@ class Hibernation:
     # ---- output ------------------------------------------------------------------------------------------------------
 
     def _send(self, kind: GroupMessageKind, replica: Replica, other: Peer, commit: LogIndex = NO_INDEX) -> None:
-        message = GroupMessage(replica.region_id, kind, other.id, replica.peer_id, replica.term, commit)
+        message = GroupMessage(
+            replica.region_id, kind, other.id, replica.peer_id, replica.term, commit, b"", replica.progress()
+        )
         self.unsent.append((other.store_id, message))
 
     def add_to(self, effects: Effects, clock_ms: Callable[[], int]) -> None:

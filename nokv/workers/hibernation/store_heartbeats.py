@@ -61,6 +61,7 @@ def message_of(message: GroupMessage) -> Message:
         to=message.to,
         sender=message.sender,
         term=message.term,
+        index=message.index,
         commit=message.commit,
         context=message.context,
     )
@@ -143,10 +144,10 @@ class StoreHeartbeats:
         since_ms = self._last_tick_ms - 4 * self._interval_ticks * self._tick_ms
         return any(one.address[0] == store_id and one.echoed_ms > since_ms for one in self._remotes.values())
 
-    def receive(self, heartbeats: GroupHeartbeats, now_ms: int) -> bool:
+    def receive(self, heartbeats: GroupHeartbeats, now_ms: int, waited_ms: int = 0) -> bool:
         """Handle heartbeats of another store's worker. Returns False if a WAKE message of that worker is missing."""
         address = heartbeats.store_id, heartbeats.worker_id
-        self.stalls.receive(heartbeats, now_ms)
+        self.stalls.receive(heartbeats, now_ms, waited_ms)
         if heartbeats.store_id not in self._alive:
             self._alive |= {heartbeats.store_id}
         known = self._remotes.get(address)

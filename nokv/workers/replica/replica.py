@@ -13,6 +13,7 @@ clients when the leadership is lost. states.py lists the states of a replica.
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Final, Protocol
 
@@ -28,7 +29,7 @@ from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, LATEST, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, Ts
 from nokv.proto.kv import UNISSUED_START_TS, GcRequest, LookupRequest, ReadMode, ReadRequest
 from nokv.proto.raft import Entry, EntryType, Message, MessageType, Snapshot, SnapshotMetadata
-from nokv.proto.region import PeerRole, Region, RegionState
+from nokv.proto.region import Peer, PeerRole, Region, RegionState
 from nokv.proto.replication import command
 from nokv.proto.replication.region_changes import CommitMerge
 from nokv.proto.replication.scrub import Difference
@@ -126,6 +127,7 @@ _NORMAL_ENTRY: Final = EntryType.NORMAL
 _OK: Final = int(Kind.OK)
 _ERROR: Final = int(Kind.ERROR)
 _APP: Final = MessageType.APP
+_HEARTBEATS: Final = frozenset({MessageType.HEARTBEAT, MessageType.HEARTBEAT_RESP})
 _PRE_VOTE: Final = MessageType.PRE_VOTE
 _VOTE: Final = MessageType.VOTE
 _MERGING: Final = RegionState.MERGING
@@ -134,6 +136,15 @@ _DAMAGED: Final = State.DAMAGED
 _RESTORING: Final = State.RESTORING
 _RUNNING: Final = State.RUNNING
 """Aliases for the code that runs for each log entry, because Python 3.11 looks up the members of an enum slowly."""
+
+
+@dataclass(slots=True)
+class PlannedTransfer:
+    """A transfer that begins if the voter on `to_store` reports within `ticks_left` that it has applied `index`."""
+
+    to_store: StoreId
+    index: LogIndex
+    ticks_left: int
 
 
 class Host(Protocol):
@@ -263,6 +274,11 @@ class Replica:
         self.leader = PeerId(0)
         self.leads = False
         self.commit = applied
+        self.leader_commit = LogIndex(0)
+        """The last commit index that a leader has sent in a heartbeat. It may be beyond the log of this replica."""
+        self.first_leader_commit: LogIndex | None = None
+        """The first such index since this replica has started."""
+        self.planned_transfer: PlannedTransfer | None = None
         self.awaited_commit = applied
         """An index whose commit the followers must learn soon.
 
@@ -275,6 +291,7 @@ class Replica:
             store_id,
             node,
             partial(host.begin_snapshot, self),
+            self.progress,
             host.ranking,
             lazy_appends=config.raft.lazy_appends,
             message_bytes_max=config.raft.max_message_bytes,
@@ -378,7 +395,7 @@ class Replica:
 
     @property
     def idle(self) -> bool:
-        """Whether no request, sync, snapshot or campaign is in progress."""
+        """Whether no request, sync, snapshot, campaign or planned transfer is in progress."""
         return not (
             len(self.pipeline)
             or len(self.proposals)
@@ -387,6 +404,7 @@ class Replica:
             or self.pending_sync
             or self.state is _RESTORING
             or self._campaign_ticks
+            or self.planned_transfer is not None
             or self.activity is Activity.NEW
         )
 
@@ -403,6 +421,16 @@ class Replica:
     def proposes_after_apply(self) -> bool:
         """Whether writes wait for an entry that this replica is about to apply."""
         return bool(self._to_apply and self.proposals.gathered)
+
+    def progress(self) -> LogIndex:
+        """What this replica reports in heartbeats and their responses (see `GroupMessage.index`)."""
+        return self.commit if self.leads else LogIndex(self.applied + 1)
+
+    def note_leader_commit(self, index: LogIndex) -> None:
+        """Record the commit index in a heartbeat of the leader."""
+        self.leader_commit = index
+        if self.first_leader_commit is None:
+            self.first_leader_commit = index
 
     def not_leader(self) -> errors.NotLeader:
         """The refusal that names the leader, if it is known."""
@@ -656,22 +684,45 @@ class Replica:
         self, to_store: StoreId, cause: str = "a client or a scheduler has asked"
     ) -> errors.ErrorDetail | None:
         """Begin to transfer the leadership to the replica on `to_store`, or return why this is refused."""
+        successor = self._successor_on(to_store)
+        if not isinstance(successor, Peer):
+            return successor
+        self.planned_transfer = None
+        if successor.id != self.peer_id:
+            self.hand_over()
+            self.lease.void(self.term)
+            self.node.transfer_leader(successor.id)
+            self.leadership.transfer = (to_store, cause)
+            self.sender.is_urgent = True
+        return None
+
+    def plan_transfer(self, to_store: StoreId) -> errors.ErrorDetail | None:
+        """Like `transfer_leader`, but only if the successor applies within an election timeout what this leader has
+        applied now. A successor with unapplied entries would serve no request until it has caught up.
+
+        The region serves meanwhile. The successor cannot decline by itself, because by then the writes have stopped.
+        """
+        successor = self._successor_on(to_store)
+        if not isinstance(successor, Peer):
+            return successor
+        is_planned = self.planned_transfer is not None and self.planned_transfer.to_store == to_store
+        if successor.id != self.peer_id and not is_planned:
+            self.planned_transfer = PlannedTransfer(to_store, self.applied, self.config.raft.election_ticks)
+            self.node.send_heartbeats()
+        return None
+
+    def _successor_on(self, to_store: StoreId) -> Peer | errors.ErrorDetail:
+        """The voter on a store, or why it cannot get the leadership."""
         if not self.leads:
             return self.not_leader()
         target = self.region.peer_on(to_store)
         if target is None or target.role is PeerRole.LEARNER:
             return errors.InvalidArgument("to_store", f"region {self.region_id} has no voter on store {to_store}")
-        if target.id != self.peer_id:
-            # Refuse a silent successor, because the region would accept no writes while Raft waits for it.
-            if not self.node.hears(target.id):
-                reason = f"store {to_store} has not answered lately and cannot become leader of region {self.region_id}"
-                return errors.ServerIsBusy(reason, SILENT_RETRY_MS)
-            self.hand_over()
-            self.lease.void(self.term)
-            self.node.transfer_leader(target.id)
-            self.leadership.transfer = (to_store, cause)
-            self.sender.is_urgent = True
-        return None
+        # Refuse a silent successor, because the region would accept no writes while Raft waits for it.
+        if target.id != self.peer_id and not self.node.hears(target.id):
+            reason = f"store {to_store} has not answered lately and cannot become leader of region {self.region_id}"
+            return errors.ServerIsBusy(reason, SILENT_RETRY_MS)
+        return target
 
     def resume_leadership(self, led_term: Term) -> None:
         """Campaign at once if this replica was stopped as the leader of its present term.
@@ -690,20 +741,26 @@ class Replica:
         self.machine.hand_over(self.proposals.propose_handover)
 
     def transfer_target(self, among: Region | None = None) -> StoreId | None:
-        """The store of the best successor: a replica that responds, has not declined before, and lacks the fewest log
-        entries.
+        """The store of the best successor: a replica that responds, has not declined before, whose store has applied
+        its logs, and that lacks the fewest log entries.
 
         Returns None if there is no other voter.
         """
-        node = self.node
-        matches = self.node.match_indexes()
         region = among or (self._blocked_by if isinstance(self._blocked_by, Region) else self.region)
-        ranks = [
-            (node.hears(peer.id), -node.declined(peer.id), matches.get(peer.id, 0), -peer.id, peer.store_id)
-            for peer in region.peers
-            if peer.role is PeerRole.VOTER and peer.id != self.peer_id
-        ]
-        return max(ranks)[-1] if ranks else None
+        voters = [peer for peer in region.peers if peer.role is PeerRole.VOTER and peer.id != self.peer_id]
+        return self.best_successor(voters) if voters else None
+
+    def best_successor(self, voters: Sequence[Peer]) -> StoreId:
+        """The store of the best successor among some other voters. See `transfer_target`."""
+        node = self.node
+        matches = node.match_indexes()
+        behind = self._host.state.stores_behind
+
+        def rank(peer: Peer) -> tuple[int, ...]:
+            has_applied = peer.store_id not in behind
+            return node.hears(peer.id), -node.declined(peer.id), has_applied, matches.get(peer.id, 0), -peer.id
+
+        return max(voters, key=rank).store_id
 
     # ---- Raft input --------------------------------------------------------------------------------------------------
 
@@ -726,7 +783,20 @@ class Replica:
             self.node.step(message)
         except StepError:
             return False
+        if message.type in _HEARTBEATS and message.term >= self.term:
+            self._note_progress(message)
         return True
+
+    def _note_progress(self, heartbeat: Message) -> None:
+        """Follow what another replica reports in a heartbeat or its response. An older version reports 0."""
+        if heartbeat.type is MessageType.HEARTBEAT:
+            self.note_leader_commit(max(heartbeat.index, heartbeat.commit))
+            return
+        planned = self.planned_transfer
+        if planned is None or self.sender.store_of(heartbeat.sender, self.region) != planned.to_store:
+            return
+        if not heartbeat.index or heartbeat.index > planned.index:
+            self.transfer_leader(planned.to_store)
 
     def _finds_log_conflict(self, append: Message) -> bool:
         """Whether an append contradicts the committed entries, so that the replica must leave its group.
@@ -778,6 +848,10 @@ class Replica:
             self._campaign_ticks = 0 if self.node.basic_status().lead else self._campaign_ticks - 1
             if self._campaign_ticks % CAMPAIGN_EVERY_TICKS == 1 or self.timestamp_floor.inherits:
                 self.campaign_again()
+        if self.planned_transfer is not None:
+            self.planned_transfer.ticks_left -= 1
+            if not self.planned_transfer.ticks_left:
+                self.planned_transfer = None
         if not self.leader or self.leadership.transfer is not None:
             self.leadership.tick(self.node)
         self._expire(effects, now_ms)
@@ -1018,6 +1092,7 @@ class Replica:
         """Reply to all waiting clients. The next leader may still commit writes that were proposed. All other waiting
         writes have certainly failed."""
         self.lease.drop()
+        self.planned_transfer = None
         self.log_retention.leadership_lost()
         self.proposals.has_timestamp_floor = False
         self._answer_all(self.pipeline.abandon(), errors.OutcomeUnknown(self.region_id), effects)

@@ -55,6 +55,7 @@ class RaftSender:
         store_id: store of the replica.
         node: Raft node of the replica. The Raft node is told if a snapshot cannot be sent.
         begin_snapshot: begins to send the snapshot of a Raft message, or returns False if it cannot now.
+        progress: returns the `index` for a heartbeat or its response (see GroupMessage).
         ranking: the order in which the process prefers other stores.
         lazy_appends, message_bytes_max: see AppendBatcher.
     """
@@ -65,6 +66,7 @@ class RaftSender:
         store_id: StoreId,
         node: RawNode,
         begin_snapshot: Callable[[Message], bool],
+        progress: Callable[[], LogIndex],
         ranking: StoreRanking,
         *,
         lazy_appends: int,
@@ -72,6 +74,7 @@ class RaftSender:
     ) -> None:
         self._store_id: Final = store_id
         self._node: Final = node
+        self._progress: Final = progress
         self._ranking: Final = ranking
         self.batcher: Final = AppendBatcher(own_id, lazy_appends=lazy_appends, message_bytes_max=message_bytes_max)
         self._large_appends: Final = LargeAppends(node.match_indexes)
@@ -149,7 +152,14 @@ class RaftSender:
             effects.to_store(store_id, frame)
         else:
             group_message = GroupMessage(
-                region.id, kind, message.to, message.sender, message.term, message.commit, message.context
+                region.id,
+                kind,
+                message.to,
+                message.sender,
+                message.term,
+                message.commit,
+                message.context,
+                self._progress(),
             )
             effects.add_group_message(store_id, group_message)
 

@@ -7,7 +7,7 @@ store gives up its leaderships (leader_eviction.py).
 
 - A stall is a gap between two heartbeats that is longer at the receiver than it was at the sender. A sender that is
   busy, paused or down causes no stall. The clocks of two stores are never compared.
-- A gap does not count if the receiving process was late itself.
+- A gap does not count if the receiving process was late itself, or the heartbeats have waited behind its other input.
 - Workers report the stalls that they have seen to the sender, so loss in either direction is detected.
 - A store blames its own network only if most other stores, and at least two, are affected. One bad link or one bad
   store does not make other stores lossy.
@@ -32,7 +32,7 @@ RECOVERED_MS: Final = 30_000
 """Time for which the network counts as lossy after the last evidence, so that leaderships do not move back and
 forth."""
 LATE_MS: Final = 200
-"""If a tick of this process is late by this time, the process may have delayed heartbeats itself."""
+"""If a tick or a message of this process is late by this time, the process may have delayed heartbeats itself."""
 
 
 class _Connection:
@@ -74,8 +74,8 @@ class StallDetector:
         """Number of stalls that the heartbeats of a remote worker have had so far."""
         return self._connections[address].stalls
 
-    def receive(self, heartbeats: GroupHeartbeats, now_ms: int) -> None:
-        """Handle heartbeats of another store's worker."""
+    def receive(self, heartbeats: GroupHeartbeats, now_ms: int, waited_ms: int = 0) -> None:
+        """Handle heartbeats of another store's worker, which have waited in this node for up to `waited_ms`."""
         address = heartbeats.store_id, heartbeats.worker_id
         connection = self._connections.get(address)
         if connection is None or connection.last.incarnation != heartbeats.incarnation:
@@ -84,7 +84,7 @@ class StallDetector:
         last = connection.last
         if heartbeats.number <= last.number:
             return  # these heartbeats are outdated: newer ones have already arrived
-        self._note_lateness(now_ms)
+        self._note_lateness(now_ms, waited_ms)
         delay_ms = (now_ms - connection.heard_ms) - (heartbeats.posted_ms - last.posted_ms)
         if delay_ms >= STALL_MS and self._late_ms < connection.heard_ms:
             stalls = 1 if delay_ms < LONG_STALL_MS else 2
@@ -125,6 +125,6 @@ class StallDetector:
                 return echo.stalls
         return 0
 
-    def _note_lateness(self, now_ms: int) -> None:
-        if now_ms >= self._tick_due_ms + LATE_MS:
+    def _note_lateness(self, now_ms: int, waited_ms: int = 0) -> None:
+        if max(now_ms - self._tick_due_ms, waited_ms) >= LATE_MS:
             self._late_ms = now_ms

@@ -86,7 +86,7 @@ def serve(path: str, index: int, stop: Event) -> None:
         out: list[bytes] = []
         while len(out) < 256 and select.select([link.fd], [], [], 0 if out else 0.2)[0]:
             for parts in link.receive(256):
-                for address, frames in zip(parts[::2], parts[1::2], strict=True):
+                for address, frames in zip(parts[::2], parts[1::2], strict=False):
                     if address[:1] == b"C":
                         out += (address, frames.replace(b"NK\1" + bytes((Kind.KV_GET,)), b"NK\1" + bytes((Kind.OK,))))
         if out:

@@ -252,7 +252,7 @@ def receive_link(source: Process) -> list[tuple[bytes, bytes]]:
     """The next message to a process as (address, frames) pairs."""
     assert source.poll(int(DEADLINE_S * 1000)), "no message has arrived in time"
     parts = source.receive()
-    return list(zip(parts[::2], parts[1::2], strict=True))
+    return list(zip(parts[::2], parts[1::2], strict=False))  # without the stamp
 
 
 def served(client: Socket, worker: Process, request: bytes) -> bool:

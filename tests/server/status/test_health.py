@@ -6,7 +6,7 @@ import pytest
 from nokv.proto.control import RegionRoute, StatusReply
 from nokv.proto.formats import NodeFormats
 from nokv.proto.ids import StoreId, WorkerId
-from nokv.proto.stats import ChildStatus, NodeSummary, Problem, WorkerStats, WorkerStatus
+from nokv.proto.stats import ChildStatus, NodeStatus, NodeSummary, Problem, WorkerStats, WorkerStatus
 from nokv.status.answers import NOT_ASKED, Unasked
 from nokv.status.health import (
     NODE_DOWN,
@@ -242,6 +242,22 @@ def test_a_cluster_is_not_ready_during_a_repair_unless_it_is_stalled_or_no_regio
     answers = {one.client_addr: StatusReply(node) for one, node in zip(STORES, nodes, strict=True)}
 
     assert assess_health(STORES, answers, routes).ready == ready
+
+
+def with_worker_stats(store_id: int, **fields: object) -> NodeStatus:
+    node = node_status(store_id)
+    stats = msgspec.structs.replace(node.workers[0].stats, **fields)
+    return msgspec.structs.replace(node, workers=(msgspec.structs.replace(node.workers[0], stats=stats),))
+
+
+@pytest.mark.parametrize(("is_starting", "ready"), [(True, False), (False, True)])
+def test_readiness_waits_for_the_missed_writes_of_a_start_but_not_for_a_later_backlog(is_starting, ready) -> None:
+    nodes = (with_worker_stats(1, is_starting=is_starting, is_behind=True), node_status(2), node_status(3))
+    answers = {one.client_addr: StatusReply(node) for one, node in zip(STORES, nodes, strict=True)}
+
+    found = assess_health(STORES, answers, ROUTES)
+
+    assert (found.state, found.ready) == (HealthState.HEALTHY, ready)
 
 
 def test_a_recent_repair_is_named_and_leaves_the_cluster_healthy() -> None:

@@ -40,6 +40,7 @@ from nokv.workers.loop import Core, Loop
 from nokv.workers.transport.connections import Transport
 from nokv.workers.worker import Worker
 from tests.sim.environment.clock import NodeClock
+from tests.sim.environment.cpu import Quota
 from tests.sim.environment.disk import DiskPace, Part
 from tests.sim.environment.loop import VirtualLoop
 from tests.sim.environment.network import Network
@@ -109,6 +110,8 @@ class Node:
         self.pace: Final = DiskPace(loop, Random(rng.getrandbits(64)), sync_us=sync_us)
         self.names = names_of(config.node.workers)
         self.router_names: Final = tuple(map(router_name, range(router_count(config))))
+        self.quota: Quota | None = None
+        """The CPU quota of each worker."""
         self.parts: Final = {name: Part(loop, self.pace) for name in self.names[1:]}
         self.rehomed = 0
         """Number of regions that were moved because the node started with another number of workers."""
@@ -315,6 +318,8 @@ class Node:
         process.guard = partial(self._sites.run, self.store_id, process)
         process.after_turn = self._note_turn
         process.clock_stall_us = self.clock_stall_us
+        if name != MANIFEST:
+            process.quota = lambda: self.quota
         self.children[name] = process
         if self.parts[name].condition.finding:
             self._quarantine(process)

@@ -23,6 +23,7 @@ from nokv.workers.damage.quarantine import REPORT_MS, Quarantine
 from nokv.workers.loop import Core, Loop
 from nokv.workers.worker import Worker
 from tests.sim.environment.clock import NodeClock
+from tests.sim.environment.cpu import Cpu, Quota
 from tests.sim.environment.disk import SYNC_FD, DiskPace, SimSyncer, run_directly
 from tests.sim.environment.loop import NEVER_US, VirtualLoop
 
@@ -272,6 +273,9 @@ class LoopProcess(Process):
         self.clock_stall_us: Callable[[], int] | None = None
         """Set by a fault: for how long the process is suspended right after the next pass has read the clock."""
         self._core_free_us = 0
+        self.quota: Callable[[], Quota | None] = lambda: None
+        """With a quota, the work of a pass delays the next pass."""
+        self._cpu: Cpu | None = None
         self.quarantine: tuple[Quarantine, Callable[[Action], None]] | None = None
         """While the files of a worker are closed: its core, and the function that follows the manifest's order."""
 
@@ -353,6 +357,13 @@ class LoopProcess(Process):
             if isinstance(core, Worker) and core.assigned:  # see nokv.workers.__main__
                 loop.replace_damaged_log()
             raise
+        if (quota := self.quota()) is not None:
+            self._cpu = self._cpu or Cpu(core.host.meter)
+            cpu_us, took_us = self._cpu.charge(quota, self._events.now_us)
+            surroundings.busy_us += cpu_us
+            self.stall_us += took_us
+        else:
+            self._cpu = None
         ready.discard(SYNC_FD)
         if not link.inbox:
             ready.discard(LINK_FD)

@@ -18,6 +18,7 @@ from nokv.config import NodeConfig
 from nokv.proto.control import TsoReply
 from nokv.proto.frame import Kind, split
 from nokv.proto.ids import GROUP_ZERO, Incarnation
+from nokv.proto.replication.link import MANIFEST, STAMP_BYTES
 from nokv.router.dispatch import Dispatcher
 from nokv.status.process_status import router_name
 from tests.sim.environment.clock import NodeClock
@@ -127,7 +128,8 @@ class RouterProcess(Process):
                 if process.link.full:
                     dispatcher.link_full(identity, batches[at:], now_ms)
                     break
-                send_to(process, batch.parts, self._events, self.stall_us)
+                stamp = [] if identity == MANIFEST else [(self._events.now_us // 1000).to_bytes(STAMP_BYTES)]
+                send_to(process, batch.parts + stamp, self._events, self.stall_us)
 
     def kill(self) -> None:
         """See Process.kill. All connections of the router break."""

@@ -102,3 +102,17 @@ def test_a_network_without_further_stalls_recovers() -> None:
     assert observer.detector.lossy
     observer.run(WINDOW_MS)
     assert not observer.detector.lossy
+
+
+def test_heartbeats_that_wait_behind_other_input_of_the_receiver_are_no_stall() -> None:
+    observer = Observer()
+
+    for _ in range(3):
+        observer.run(1400, stalled=(2, 3))
+        for waiting in observer.waiting.values():
+            while waiting:
+                heartbeats = waiting.pop(0)
+                observer.detector.receive(heartbeats, observer.now_ms, observer.now_ms - heartbeats.posted_ms)
+        observer.run(600)
+
+    assert not observer.detector.lossy

@@ -1,0 +1,196 @@
+"""A node that is behind, or lacks CPU time, gets no leaders. Real clients and nodes run on virtual time."""
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from itertools import count
+
+import pytest
+from msgspec import structs
+
+from nokv.config import NodeConfig, ScheduleSection
+from nokv.proto.stats import WorkerStats
+from nokv.workers.worker import Worker
+from tests.sim.environment.cpu import Costs, Quota
+from tests.sim.environment.loop import US_PER_S
+from tests.sim.world import World, calm
+
+pytestmark = [pytest.mark.slow, pytest.mark.pure_python]
+
+
+class LongWorld(World):
+    compare_every_us = 60 * US_PER_S
+
+
+class Nodes:
+    """Three nodes with one worker each, and clients that call without a pause."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.db = world.clients.connect(0, timeout_s=30)
+        self.keys: list[bytes] = []
+        """One key of each region."""
+        self.calls = 0
+        self.longest_call_s = 0.0
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def open(self) -> None:
+        self.keys = [route.region.start + b"\x01" for route in await self.db.cluster.regions()]
+        await self.db.put_many(dict.fromkeys(self.keys, b"v"))
+
+    def limit(self, store_id: int, quota: Quota | None) -> None:
+        self.world.cluster.nodes[store_id].quota = quota
+
+    def worker(self, store_id: int) -> Worker | None:
+        cores = [process.core for process in self.world.cluster.nodes[store_id].processes()]
+        return next((core for core in cores if isinstance(core, Worker) and core.assigned), None)
+
+    def stats(self, store_id: int) -> WorkerStats:
+        worker = self.worker(store_id)
+        return WorkerStats() if worker is None else worker.metrics.report().stats
+
+    def leaders(self) -> Counter[int]:
+        return Counter({store_id: self.stats(store_id).leaders for store_id in self.world.cluster.nodes})
+
+    def backlog(self, store_id: int) -> int:
+        """The entries that other nodes have applied, and this node has not."""
+        applied = {id_: one.applied for id_, one in self.worker(store_id).host.replicas.items()}
+        others = self.worker(store_id % 3 + 1).host.replicas
+        return sum(max(0, one.applied - applied[id_]) for id_, one in others.items())
+
+    def call(self, kind: str, tasks: int, pause_s: float = 0.0) -> None:
+        async def repeat(first: int) -> None:
+            db = self.world.clients.connect(3 * first + 3, timeout_s=30)
+            for number in count(first):
+                key, began = self.keys[number % len(self.keys)], self.world.loop.time()
+                await (db.get(key) if kind == "get" else db.put(key + b"%d" % first, b"v"))
+                self.calls += 1
+                self.longest_call_s = max(self.longest_call_s, self.world.loop.time() - began)
+                await asyncio.sleep(pause_s)
+
+        self._tasks += [asyncio.ensure_future(repeat(first)) for first in range(tasks)]
+
+    async def stop_calls(self) -> None:
+        while self._tasks:
+            task = self._tasks.pop()
+            assert not task.done(), task.exception()
+            task.cancel()
+
+    async def rate(self, seconds: float) -> float:
+        before = self.calls
+        await asyncio.sleep(seconds)
+        return (self.calls - before) / seconds
+
+    async def until(self, condition: Callable[[], object], within_s: float) -> None:
+        async with asyncio.timeout(within_s):
+            while not condition():
+                await asyncio.sleep(0.1)
+
+    async def miss_writes(self, store_id: int) -> None:
+        """Restart a node with a complete log, which it needs about 15 s to apply."""
+        node = self.world.cluster.nodes[store_id]
+        node.kill()
+        await asyncio.sleep(3)
+        for number in range(300):
+            await self.db.put(self.keys[number % len(self.keys)], b"v")
+        self.limit(store_id, Quota(1.0, costs=Costs(command_us=50_000)))
+        node.start()
+        await self.until(lambda: self.worker(store_id), 5)
+
+
+def run(scenario: Callable[[Nodes], Awaitable[None]], *, regions: int = 6, **schedule: object) -> None:
+    options = calm(stores=3, regions=regions).options
+    # One entry in each pass, as if each entry were a large batch.
+    limits = structs.replace(NodeConfig().limits, apply_turn_bytes=1)
+    config = structs.replace(options.config, limits=limits, schedule=ScheduleSection(merge_small=False, **schedule))
+    world = LongWorld(structs.replace(options, config=config))
+
+    async def main() -> None:
+        nodes = Nodes(world)
+        await nodes.open()
+        await scenario(nodes)
+        await nodes.stop_calls()
+
+    world.loop.events_max = 40_000_000
+    world.cluster.start()
+    try:
+        world.loop.run_for(2 * US_PER_S)
+        world.loop.run_until_complete(main(), within_us=1500 * US_PER_S)
+    finally:
+        world.loop.end()
+
+
+# ---- a node that has missed writes ----------------------------------------------------------------------------------
+
+
+def test_a_returned_node_leads_only_after_it_has_applied_its_log() -> None:
+    async def scenario(nodes: Nodes) -> None:
+        await nodes.miss_writes(3)
+        nodes.call("put", 1, pause_s=0.3)
+        await asyncio.sleep(3)
+        assert nodes.backlog(3) > 100
+
+        await nodes.until(lambda: any(one.leads for one in nodes.worker(3).host.replicas.values()), 60)
+
+        assert nodes.backlog(3) < 10
+        await nodes.until(lambda: nodes.leaders()[3] == 2, 20)
+        assert nodes.longest_call_s < 1
+        assert not any(nodes.stats(store_id).lossy_network for store_id in (1, 2, 3))
+
+    run(scenario)
+
+
+def test_a_leader_checks_the_successor_even_if_the_schedulers_do_not_know_its_backlog(monkeypatch) -> None:
+    monkeypatch.setattr("nokv.workers.metrics.catch_up.CatchUp.is_behind", False)
+
+    async def scenario(nodes: Nodes) -> None:
+        await nodes.miss_writes(3)
+        nodes.call("put", 1, pause_s=0.3)
+
+        await nodes.until(lambda: nodes.leaders()[3] == 2, 60)
+
+        assert nodes.longest_call_s < 2
+
+    run(scenario, regions=6)
+
+
+def test_a_start_ends_at_a_fixed_index_even_if_the_node_stays_behind() -> None:
+    async def scenario(nodes: Nodes) -> None:
+        await nodes.miss_writes(3)
+        nodes.call("put", 1, pause_s=0.04)
+        await asyncio.sleep(5)
+        assert nodes.stats(3).is_starting
+
+        await nodes.until(lambda: not nodes.stats(3).is_starting, 60)
+
+        assert nodes.backlog(3) > 100
+        assert nodes.stats(3).is_behind
+
+    run(scenario)
+
+
+def test_a_leader_that_stops_prefers_a_node_that_has_applied_its_log() -> None:
+    async def scenario(nodes: Nodes) -> None:
+        await nodes.miss_writes(1)
+        await asyncio.sleep(3)
+        led = [one for one in nodes.worker(2).host.replicas.values() if one.leads]
+
+        assert led
+        assert {one.transfer_target() for one in led} == {3}
+
+    run(scenario)
+
+
+def test_an_operator_can_transfer_a_leadership_to_a_node_that_is_behind() -> None:
+    async def scenario(nodes: Nodes) -> None:
+        await nodes.miss_writes(3)
+        await asyncio.sleep(2)
+        replica = list(nodes.worker(3).host.replicas.values())[-1]
+
+        transfer = asyncio.ensure_future(nodes.db.cluster.transfer_leader(replica.region_id, 3))
+        await nodes.until(lambda: replica.leads, 5)
+
+        assert nodes.backlog(3) > 50
+        await transfer
+
+    run(scenario, spread_leaders=False)

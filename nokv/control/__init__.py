@@ -179,8 +179,8 @@ Modules
   stores), `safe_point` and `data_format`.
 - Decisions of the leader: `tso` (the oracle), `oracle_placement` (which store should lead group 0), and `voters` (which
   stores vote in group 0).
-- Planning changes of regions: `schedulers` plan from a `cluster_view`. `load_history`, `disk_shares` and `split_trials`
-  add earlier observations to that view. `work` lets the planning pause.
+- Planning changes of regions: `schedulers` plan from a `cluster_view`. `load_history`, `disk_shares`, `starvation` and
+  `split_trials` add earlier observations to that view. `work` lets the planning pause.
 - Carrying out the plans: `operations`, `steps`, and `added_learners` (learners that an interrupted operation has left).
 - On every store: `heartbeats`, `change_detector` and `resync_backoff`.
 """

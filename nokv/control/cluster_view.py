@@ -90,6 +90,8 @@ class StoreView(Struct, frozen=True, dict=True):
     """How much more data the store may get. There is a limit only if its disk was full repeatedly (see disk_shares)."""
     behind: frozenset[WorkerId] = frozenset()
     """The workers that have not applied their logs, so that a new leader could not serve at once."""
+    cpu: Mapping[WorkerId, WorkerStats] = {}
+    """The statistics of the running workers that measure how much CPU time they get (starvation.py)."""
 
     def weigh(self, size_bytes: int) -> int:
         """Scale an amount of data by `byte_weight`, so that stores with unequal disks can be compared."""
@@ -200,6 +202,13 @@ class ClusterView(Struct, frozen=True, dict=True):
     of splits that have not helped and should be undone (split_trials.py)."""
     on_trial: frozenset[Structure] = frozenset()
     """The structures whose splits by load are still being measured, and are undone if they have not helped."""
+    leader_limits: Mapping[Worker, int] = {}
+    """The workers that lack CPU time, with the most leaders that each may keep. They get no load (starvation.py)."""
+
+    def worker_of(self, region: RegionView, store_id: StoreId) -> Worker | None:
+        """The worker with a store's replica of a region, or None if the store has not reported the replica."""
+        load = self.stores[store_id].loads.get(region.id) if store_id in self.stores else None
+        return None if load is None else Worker(store_id, load.worker_id)
 
     @cached_property
     def leader_counts(self) -> Mapping[StoreId, int]:

@@ -44,3 +44,13 @@ CLOCK_STEPPED: Final = EventType(
     "clock_stepped", "warning", "the wall clock has stepped back {steps_back} times, jumped {jumps}", kind="clock"
 )
 CLOCK_OFF: Final = EventType("clock_off", "warning", "the wall clock is {fault}", kind="clock")
+WORKER_STARVED: Final = EventType(
+    "worker_starved",
+    "warning",
+    "worker {worker} of node {node} gets only {percent} % of a CPU, less than half of what other replicas use; "
+    "check its CPU quota and its host",
+    kind="nodes",
+)
+WORKER_TRIED_AGAIN: Final = EventType(
+    "worker_tried_again", "info", "worker {worker} of node {node} no longer counts as starved", kind="nodes"
+)

@@ -93,6 +93,7 @@ class StatusReporter:
             node,
             is_repairing=self._repairs.is_under_way,
             stalled_repairs=self._scheduler.stalled,
+            starved=self._scheduler.starved,
             control_scrub=self._scrub.status(now_ms),
         )
 

@@ -105,6 +105,12 @@ class WorkerStats(Struct, array_like=True, frozen=True, gc=False):
     """Whether a replica has not yet applied what its leader had committed when the worker started."""
     is_behind: bool = False
     """Whether `is_starting` is set, or a replica has not applied entries that were committed a second ago."""
+    input_wait_ms: int = 0
+    """How long messages and ticks have lately waited for the worker (nokv.workers.base.input_wait)."""
+    cpu_used: float = -1.0
+    """The recent CPU time per second, in cores; -1 if the worker does not measure it."""
+    cpu_share: float = 1.0
+    """The recent CPU time per second with work, in cores. It is 1 unless the worker has work most of the time."""
 
 
 class Histogram(Struct, array_like=True, frozen=True, gc=False):
@@ -342,6 +348,8 @@ class NodeStatus(Struct, array_like=True, frozen=True):
     each other node judges itself."""
     control_scrub: ScrubStatus | None = None
     """The check of the manifest's files. None if the node runs a version that does not check them."""
+    starved: tuple[tuple[StoreId, WorkerId], ...] = ()
+    """The cluster's workers that lack CPU time (nokv.control.starvation). Only the leader of group 0 knows them."""
 
     @property
     def differences(self) -> list[Difference]:

@@ -95,6 +95,8 @@ class NodeRow(Struct, frozen=True):
     """Disk space that compactions of its data files would return."""
     catches_up: bool = False
     """Whether a worker still applies the writes that it has missed before its start."""
+    starved_workers: tuple[int, ...] = ()
+    """The workers that get much less CPU time than those of other nodes. They do not affect `state`."""
 
     @property
     def answers(self) -> bool:
@@ -323,8 +325,15 @@ def assess_health(
 
 def _labelled_rows(stores: Sequence[StoreInfo], liveness: Liveness, layout: Layout | None) -> tuple[NodeRow, ...]:
     labels = {} if layout is None else layout.labels
+    starved = sorted(
+        {one for reply in liveness.replies if isinstance(reply, StatusReply) for one in reply.node.starved}
+    )
     return tuple(
-        structs.replace(_row(store, reply), labels=labels.get(store.id, NO_LABELS).given())
+        structs.replace(
+            _row(store, reply),
+            labels=labels.get(store.id, NO_LABELS).given(),
+            starved_workers=tuple(worker_id for store_id, worker_id in starved if store_id == store.id),
+        )
         for store, reply in zip(stores, liveness.replies, strict=True)
     )
 

@@ -75,6 +75,7 @@ class Registry:
     index_reads: int = 0
     in_flight: int = gauge("nokv_requests_in_flight", "Accepted requests that wait for their answer.", manifest=True)
     queued: int = gauge("nokv_requests_queued", "Requests that wait for the turn of their user or connection.")
+    input_wait_ms: int = gauge("nokv_worker_input_wait_seconds", "Recent wait of messages until the worker reads them.")
     slow: int = counter("nokv_slow_requests", "Requests that took log.slow_ms or longer.", manifest=True)
     throttled: int = counter("nokv_writes_throttled", "Writes refused by limits.key_writes_per_s_max.")
     locks: int = gauge("nokv_locks", "Locks of transactions in this node's replicas.")

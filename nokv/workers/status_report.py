@@ -196,6 +196,7 @@ class WorkerReporter:
         meter.free_bytes = self._host.state.free_bytes
         meter.apply_backlog = self._totals.totals().apply_backlog
         meter.watches, meter.watchers, meter.watch_lag_ms = len(self._change_waits), len(watchers), watchers.lag_ms
+        meter.input_wait_ms = round(self._host.input_wait.wait_ms)
         meter.watch_search_ms = watchers.search_ms
         meter.watch_searched = self._host.search.records
 
@@ -227,6 +228,8 @@ class WorkerReporter:
             lossy_network=host.leader_eviction.lossy_network,
             is_starting=self._catch_up.is_starting,
             is_behind=self._catch_up.is_behind,
+            cpu_used=round(host.input_wait.cpu_used, 4),
+            cpu_share=round(host.input_wait.cpu_share, 4),
         )
 
     def _log_metrics(self) -> LogMetrics:

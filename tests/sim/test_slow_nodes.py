@@ -3,7 +3,7 @@
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from itertools import count
+from itertools import count, pairwise
 
 import pytest
 from msgspec import structs
@@ -51,6 +51,10 @@ class Nodes:
 
     def leaders(self) -> Counter[int]:
         return Counter({store_id: self.stats(store_id).leaders for store_id in self.world.cluster.nodes})
+
+    async def starved(self) -> list[int]:
+        statuses = [node.status for node in (await self.db.cluster.status()).nodes if node.status is not None]
+        return [store_id for status in statuses for store_id, _worker_id in status.starved]
 
     def backlog(self, store_id: int) -> int:
         """The entries that other nodes have applied, and this node has not."""
@@ -194,3 +198,106 @@ def test_an_operator_can_transfer_a_leadership_to_a_node_that_is_behind() -> Non
         await transfer
 
     run(scenario, spread_leaders=False)
+
+
+# ---- a node that lacks CPU time -------------------------------------------------------------------------------------
+
+HEALTHY, STARVED = Quota(0.24), Quota(0.06)
+
+
+def starve(nodes: Nodes, kind: str) -> None:
+    for store_id, quota in ((1, HEALTHY), (2, HEALTHY), (3, STARVED)):
+        nodes.limit(store_id, quota)
+    nodes.call(kind, 8)
+
+
+@pytest.mark.parametrize("kind", ["get", pytest.param("put", marks=pytest.mark.soak)])
+def test_a_starved_node_sheds_its_leaders_and_leads_again_after_its_limit_ends(kind: str) -> None:
+    async def scenario(nodes: Nodes) -> None:
+        starve(nodes, kind)
+        before = await nodes.rate(8)
+
+        await nodes.until(lambda: not nodes.leaders()[3], 30)
+
+        assert await nodes.rate(8) > 1.5 * before
+        assert await nodes.starved() == [3]
+        await nodes.stop_calls()
+        nodes.limit(3, HEALTHY)
+        await nodes.until(lambda: nodes.leaders()[3] == 2, 70)
+        assert await nodes.starved() == []
+
+    run(scenario)
+
+
+@pytest.mark.soak
+def test_leaders_return_to_a_starved_node_at_most_four_times_in_ten_minutes() -> None:
+    async def scenario(nodes: Nodes) -> None:
+        starve(nodes, "get")
+        leads = []
+
+        for _ in range(600):
+            await asyncio.sleep(1)
+            leads.append(nodes.leaders()[3] > 0)
+
+        assert 1 <= sum(now and not before for before, now in pairwise(leads)) <= 4
+        assert sum(leads) < 120
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("kind", ["get", pytest.param("put", marks=pytest.mark.soak)])
+def test_with_equal_quotas_no_node_is_starved_and_the_leaders_stay_spread(kind: str) -> None:
+    async def scenario(nodes: Nodes) -> None:
+        for store_id in (1, 2, 3):
+            nodes.limit(store_id, STARVED)
+        nodes.call(kind, 12)
+
+        for _ in range(12):
+            await asyncio.sleep(5)
+            assert (await nodes.starved(), set(nodes.leaders().values())) == ([], {2})
+
+    run(scenario)
+
+
+def test_the_only_busy_leader_of_equal_nodes_moves_at_most_once() -> None:
+    async def scenario(nodes: Nodes) -> None:
+        for store_id in (1, 2, 3):
+            nodes.limit(store_id, STARVED)
+        nodes.call("get", 4)
+        leaders = []
+
+        for _ in range(30):
+            await asyncio.sleep(5)
+            leaders.append(nodes.leaders().most_common(1)[0][0])
+            assert await nodes.starved() == []
+
+        assert sum(now != before for before, now in pairwise(leaders)) <= 1
+
+    run(scenario, regions=1, split_by_load=False)
+
+
+def test_manual_placement_stays_on_a_starved_node_if_no_scheduler_places_leaders() -> None:
+    async def scenario(nodes: Nodes) -> None:
+        placed = nodes.leaders()
+        starve(nodes, "get")
+
+        await asyncio.sleep(40)
+
+        assert nodes.leaders() == placed
+
+    run(scenario, spread_leaders=False)
+
+
+@pytest.mark.soak
+def test_a_starved_node_completes_the_quorum_when_a_healthy_node_dies() -> None:
+    async def scenario(nodes: Nodes) -> None:
+        starve(nodes, "put")
+        await nodes.until(lambda: not nodes.leaders()[3], 40)
+
+        nodes.world.cluster.nodes[2].kill()
+        await asyncio.sleep(15)
+
+        assert await nodes.rate(5) > 0
+        assert nodes.longest_call_s < 15
+
+    run(scenario)

@@ -90,6 +90,7 @@ def ask_health(reach: Reach, *, cluster: bool, timeout_ms: int) -> ClusterHealth
 
 def _note(node: NodeRow) -> str:
     notes = [f"group 0 {node.control_role}"] if node.control_role else []
+    notes += [f"worker {worker_id} is starved of CPU time" for worker_id in node.starved_workers]
     if node.catches_up:
         notes.append("applies the writes that it has missed")
     if node.reclaimable_bytes >= RECLAIMABLE_BYTES_NOTED:

@@ -3,7 +3,7 @@
 from typing import Final
 
 from nokv.config import ScheduleSection
-from nokv.control.cluster_view import ROOM_BYTES, ClusterView, RegionView, StoreView, Worker, copy_bytes
+from nokv.control.cluster_view import ROOM_BYTES, ClusterView, RegionView, StoreView, copy_bytes
 from nokv.control.operations import TIMEOUT_MS
 from nokv.control.work import Work, select
 from nokv.proto.ids import RegionId, StoreId
@@ -99,13 +99,8 @@ def accepts_leader_of(region: RegionView, store_id: StoreId, view: ClusterView) 
     store = view.stores.get(store_id)
     if store is None or not accepts_leaders(store):
         return False
-    load = store.loads.get(region.id)
-    return load is None or worker_accepts_leaders(Worker(store_id, load.worker_id), view)
-
-
-def worker_accepts_leaders(worker: Worker, view: ClusterView) -> bool:
-    """Whether a worker of a store that accepts leaders does so too."""
-    return worker.id not in view.stores[worker.store].behind
+    worker = view.worker_of(region, store_id)
+    return worker is None or not (worker.id in store.behind or worker in view.leader_limits)
 
 
 def had_copy_timeout(store: StoreView) -> bool:

@@ -9,10 +9,12 @@ in an idle cluster and the CPU time in a busy one.
 - The cluster's total CPU time decides whether leaders are balanced by count or by CPU time. Transfers do not change
   this total, so the two modes cannot undo each other's work.
 - Balancing by count does not move the leader of a busy region if `balance-workers` would move the load back.
-- Only `limit_leaders` transfers a leadership out of the preferred zone.
+- `spread_leaders` and `balance_leaders` first take leaders from the workers that lack CPU time (starvation.py).
+- Only these transfers and those of `limit_leaders` take a leadership out of the preferred zone.
 """
 
 from collections.abc import Iterable
+from functools import partial
 from typing import Final
 
 from nokv.config import ScheduleSection
@@ -25,12 +27,13 @@ from nokv.control.schedulers.common import (
     accepts_leaders,
     format_cores,
     is_settled,
+    may_split,
     settled_regions,
     spread_of,
 )
 from nokv.control.schedulers.worker_loads import WorkerLoads
 from nokv.control.steps import TransferLeader
-from nokv.control.work import Work
+from nokv.control.work import Work, select
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import OperationKind
 from nokv.region.spread import Spread
@@ -63,16 +66,48 @@ def limit_leaders(view: ClusterView, settings: ScheduleSection) -> Work[list[Ope
 
 def spread_leaders(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationPlan]]:
     """Spread leaders evenly by number, unless `balance_leaders` takes the place of this scheduler."""
-    return [] if settings.balance_leaders else (yield from _by_count(view, settings, "spread-leaders"))
+    if settings.balance_leaders:
+        return []
+    shed = yield from _shed(view, settings, "spread-leaders")
+    return shed or (yield from _by_count(view, settings, "spread-leaders"))
 
 
 def balance_leaders(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationPlan]]:
     """Spread leaders evenly, by CPU time in a busy cluster and by number in an idle one."""
+    if shed := (yield from _shed(view, settings, "balance-leaders")):
+        return shed
     costs = {id_: sum(load.cost_us_per_s for load in store.loads.values()) for id_, store in view.stores.items()}
     total = sum(costs.values())
     if total >= settings.worker_busy_min * US_PER_S:
         return (yield from _by_cost(view, costs, settings.max_leaders, spread_of(view, settings)))
     return (yield from _by_count(view, settings, "balance-leaders")) if _is_idle(total, settings) else []
+
+
+def _shed(view: ClusterView, settings: ScheduleSection, scheduler: str) -> Work[list[OperationPlan]]:
+    """Transfer the busiest leaders of the workers that lead more regions than their `leader_limits` allow."""
+    plans: list[OperationPlan] = []
+    leads = dict(view.leader_counts)
+    for worker, leaders_max in sorted(view.leader_limits.items()):
+        spread = spread_of(view, settings)
+        led = yield from select(view.regions.values(), partial(_is_led_by, worker, view))
+        excess = len(led) - leaders_max
+        for region in sorted(led, key=lambda region: -region.peak_us_per_s):
+            yield
+            if excess <= 0 or len(plans) >= BATCH:
+                break
+            voters = [id_ for id_ in region.voters if not 0 < settings.max_leaders <= leads.get(id_, 0)]
+            in_zone = [id_ for id_ in voters if spread.allows_leader(region.leader, id_)]
+            target = _least_loaded_voter(region, in_zone, view, leads) or _least_loaded_voter(
+                region, voters, view, leads
+            )
+            if target is not None and may_split(region, view):
+                plans.append(_transfer(region, target, leads, scheduler, f"{worker.describe()} waits for CPU time"))
+                excess -= 1
+    return plans
+
+
+def _is_led_by(worker: Worker, view: ClusterView, region: RegionView) -> bool:
+    return region.leader == worker.store and view.worker_of(region, worker.store) == worker
 
 
 def _is_idle(cost_us_per_s: float, settings: ScheduleSection) -> bool:

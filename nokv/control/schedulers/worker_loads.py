@@ -117,9 +117,13 @@ class WorkerLoads:
     def shifts(self, source: Worker, region: RegionView, load: RegionLoad, *, share: float = 1.0) -> Iterator[Shift]:
         """The ways in which a replica can relieve its worker, as far as the settings allow them.
 
-        With a `share` below 1, the shifts move only a part of the region, which has this share of the load.
+        With a `share` below 1, the shifts move only a part of the region, which has this share of the load. A worker
+        that lacks CPU time is no target, although it looks idle.
         """
-        cost = share * load.cost_us_per_s
+        shifts = self._all_shifts(source, region, share * load.cost_us_per_s, share)
+        return (shift for shift in shifts if shift.target not in self._view.leader_limits)
+
+    def _all_shifts(self, source: Worker, region: RegionView, cost: float, share: float) -> Iterator[Shift]:
         target = self._idlest(source.store)
         if target != source and may_change_worker(region, self._view.stores[source.store]):
             move = MoveToWorker(target.store, target.id)
@@ -158,7 +162,7 @@ class WorkerLoads:
         """
         if not self._settings.balance_workers:
             return False
-        if source in self._view.unmeasured:
+        if target in self._view.leader_limits or source in self._view.unmeasured:
             return True
         if cost < self._cool:
             return False
@@ -238,4 +242,5 @@ class WorkerLoads:
         return after < sum(self.costs[worker] for worker in ours) / len(ours)
 
     def _idlest(self, store_id: StoreId) -> Worker:
-        return min(self._workers[store_id], key=lambda worker: (self.costs[worker], worker))
+        limited = self._view.leader_limits
+        return min(self._workers[store_id], key=lambda worker: (worker in limited, self.costs[worker], worker))

@@ -43,6 +43,7 @@ from nokv.control.schedulers.replica_count import underreplicated_regions
 from nokv.control.schedulers.stalled_repairs import stalled_repairs
 from nokv.control.schedulers.zones import STEADY_MS, takes_preferred_leaders, waits_for_zones
 from nokv.control.split_trials import SplitTrials
+from nokv.control.starvation import Starvation, is_delayed
 from nokv.control.state import ControlState
 from nokv.control.steps import (
     AddLearner,
@@ -56,6 +57,7 @@ from nokv.control.steps import (
 )
 from nokv.control.work import Work, finish, select
 from nokv.events.attempts import without_counts
+from nokv.events.cluster import WORKER_STARVED, WORKER_TRIED_AGAIN
 from nokv.events.journal import EventType, Journal
 from nokv.events.regions import OPERATION_DONE, OPERATION_FAILED, OPERATION_PLANNED, OPERATION_STEP_FAILED
 from nokv.manifest.client_handlers import ClientCall, Handler, Handlers, Outcome
@@ -67,7 +69,7 @@ from nokv.proto import errors
 from nokv.proto.control import StoreHeartbeat
 from nokv.proto.formats import DISK_SHARES_FORMAT
 from nokv.proto.frame import Frame, Kind, encode, encode_body
-from nokv.proto.ids import RegionId, StoreId, Term
+from nokv.proto.ids import RegionId, StoreId, Term, WorkerId
 from nokv.proto.labels import Labels
 from nokv.proto.placement.moves import MoveWorkerReply, MoveWorkerRequest
 from nokv.proto.placement.scheduling import (
@@ -88,6 +90,7 @@ from nokv.proto.placement.scheduling import (
 from nokv.proto.region import FIRST_EPOCH, PeerRole, Region, RegionEpoch
 from nokv.proto.replication.link import TO_OWN_STORE
 from nokv.proto.replication.region_changes import ChangeRefusalReason
+from nokv.proto.stats import SERVING
 from nokv.proto.stores import StoreInfo, StoreState
 from nokv.proto.vitals import FRESH_MS
 from nokv.workers.base.effects import Effects
@@ -160,6 +163,7 @@ class SchedulerDriver:
         """Three values for each region: its epoch, the time at which this leader first saw that epoch, and the time at
         which this leader first saw the epoch's `conf_ver`."""
         self._history = LoadHistory()
+        self._starvation = Starvation()
         self._last_move_ms: dict[StoreId, int] = {}
         self._copy_timeout_ms: dict[StoreId, int] = {}
         self._bulk_loads: Final = BulkLoads()
@@ -185,6 +189,11 @@ class SchedulerDriver:
         if self._queue is None or self._queue.pending() or self._trials.is_busy or not chooses_leaders:
             return False
         return all(on == configured_on(name, settings) for name, on in self._enabled.items())
+
+    @property
+    def starved(self) -> tuple[tuple[StoreId, WorkerId], ...]:
+        """See NodeStatus.starved."""
+        return () if self._queue is None else tuple((one.store, one.id) for one in self._starvation.starved)
 
     def in_leader_zone(self, wanted: StoreId | None, now_ms: int) -> StoreId | None:
         """The store that should lead group 0 instead of this store, if any. `wanted` is a store that would be closer to
@@ -272,6 +281,7 @@ class SchedulerDriver:
         self._next_check_ms = now_ms + max(settings.interval_ms, INTERVAL_MS_PER_REGION * len(self._state.directory))
         pending = [operation.plan for operation in queue.pending()]
         view = yield from self._history.annotate((yield from self._view(now_ms)), pending, settings, now_ms)
+        view = yield from self._limit_starved_workers(view, settings, now_ms)
         view = yield from self._trials.annotate(view, settings, now_ms)
         self._skip_until_ms = now_ms + (yield from self._pause_ms(view, settings))
         if self._enabled["repair"]:
@@ -291,6 +301,16 @@ class SchedulerDriver:
             self._request_step(operation, request, now_ms)
         self.missing = yield from explain_missing_replicas(view, settings, self._enabled, queue.pending())
         self.stalled = yield from stalled_repairs(view, settings, self._enabled)
+
+    def _limit_starved_workers(self, view: ClusterView, settings: ScheduleSection, now_ms: int) -> Work[ClusterView]:
+        before = self._starvation.starved
+        view = yield from self._starvation.annotate(view, settings, now_ms)
+        starved = self._starvation.starved
+        for worker in sorted(starved.keys() - before.keys()):
+            self._journal.add(WORKER_STARVED, node=worker.store, worker=worker.id, percent=round(100 * starved[worker]))
+        for worker in sorted(before.keys() - starved.keys()):
+            self._journal.add(WORKER_TRIED_AGAIN, node=worker.store, worker=worker.id)
+        return view
 
     def _offer(self, queue: OperationQueue, plan: OperationPlan, now_ms: int) -> bool:
         """Add a plan to the queue. Returns whether the queue has accepted it."""
@@ -318,6 +338,8 @@ class SchedulerDriver:
         vacated = stores_to_vacate(view, settings)
         if vacated or self._bulk_loads.announced or any(store.behind for store in view.stores.values()):
             return 0  # skip no pass, because a store may return or catch up at any time
+        if self._starvation.is_active:
+            return 0
         has_peaks = not self._history.is_cool
         loads = (store.loads.values() for store in view.stores.values())
         if has_peaks and (yield from select(loads, lambda of_store: needs_attention(of_store, settings))):
@@ -391,6 +413,7 @@ class SchedulerDriver:
         self._copy_timeout_ms.clear()
         self._bulk_loads.clear()
         self._history = LoadHistory()
+        self._starvation = Starvation()
         for info in self._state.stores():
             seen = self._heartbeats.store(info.id)
             if seen is not None and now_ms - seen.seen_ms <= LEARNER_LIST_MS_MAX:
@@ -556,6 +579,7 @@ class SchedulerDriver:
             kept_bytes=kept_bytes_of(one.stats for one in workers),
             capacity_bytes=capacity_of([one.stats for one in workers]),
             behind=frozenset(one.worker_id for one in workers if one.stats.is_behind),
+            cpu={one.worker_id: one.stats for one in workers if one.state in SERVING and one.stats.cpu_used >= 0},
         )
 
     def _region_view(self, region: Region, stores: Mapping[StoreId, StoreView], now_ms: int) -> RegionView:
@@ -703,7 +727,8 @@ def describe_refusal(detail: errors.ErrorDetail) -> str:
 
 
 def _needs_help(heartbeat: StoreHeartbeat) -> bool:
-    """Whether a store has a full disk, or replicas that must be repaired."""
+    """Whether a store has a full disk, a worker that waits for CPU time, or replicas that must be repaired."""
     repairs = heartbeat.repairs
     has_full_disk = any(worker.state == "disk_full" for worker in heartbeat.node.workers)
-    return bool(repairs.given_up or repairs.wanted) or has_full_disk
+    has_delays = any(is_delayed(worker.stats) for worker in heartbeat.node.workers)
+    return bool(repairs.given_up or repairs.wanted) or has_full_disk or has_delays

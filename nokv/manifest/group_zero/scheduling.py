@@ -649,8 +649,7 @@ class SchedulerDriver:
         """Do a step that concerns the workers of this node. Returns False for other steps."""
         if step.kind != Kind.MOVE_WORKER:
             return False
-        cause = f"a scheduler on node {step.store_id} has asked"
-        reply = self._moves.request(_move_request.decode(step.body), now_ms, cause=cause)
+        reply = self._moves.request_of_scheduler(_move_request.decode(step.body), step.store_id, now_ms)
         kind = Kind.ERROR if type(reply) in errors.REMEDY else Kind.OK
         self._send(step.store_id, outcome_frame(step.number, kind, encode_body(reply)), effects)
         return True

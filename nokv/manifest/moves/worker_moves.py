@@ -11,7 +11,8 @@ source has stopped serving, the catalog assigns the replica to the target. The c
 - After a restart of this process, workers may report a move that it does not know. The catalog then determines the
   outcome of that move. So the catalog must still know the region after a crash, and the move of a new region waits
   until the region's entry is durable.
-- After each attempt the region stays where it is for REST_MS.
+- After each attempt the region stays where it is for REST_MS. A scheduler waits longer each time that the source has
+  given up, because every attempt slows the region's writes.
 - If the region is being split, merged or changed, the move is tried again as long as somebody asks for it.
 """
 
@@ -45,6 +46,8 @@ QUEUE_MAX: Final = 64
 """Maximum number of moves in the queue."""
 REST_MS: Final = 1000
 """Pause after an attempt, before the same region can move again."""
+SCHEDULED_REST_MS_MAX: Final = 60_000
+"""A scheduler's pause doubles with each attempt that the source gives up, up to this time."""
 BUSY_REST_MS: Final = 200
 """Pause before the next attempt to move a region that was busy with another change."""
 BUSY_RETRY_MS: Final = 5000
@@ -110,6 +113,8 @@ class WorkerMoves:
         reason, and the time until which the move is tried again."""
         self._failures: dict[RegionId, str] = {}
         self._rest_until_ms: dict[RegionId, int] = {}
+        self._given_up: dict[RegionId, tuple[int, int]] = {}
+        """For regions in `_failures`: the length and the end of a scheduler's pause."""
         self._waits_for_entry = False
         self.draining = False
 
@@ -163,6 +168,15 @@ class WorkerMoves:
                 done=False, worker_id=entry.worker_id, state=state, failed=failed, last_failure=last_failure
             )
         return MoveWorkerReply(done=False, worker_id=entry.worker_id, failed=failed, last_failure=last_failure)
+
+    def request_of_scheduler(
+        self, request: MoveWorkerRequest, store_id: int, now_ms: int
+    ) -> MoveWorkerReply | errors.ErrorDetail:
+        """Like `request`, but a move that the source has given up is started again only after a pause."""
+        _pause_ms, until_ms = self._given_up.get(request.region_id, (0, 0))
+        if now_ms < until_ms:
+            request = msgspec.structs.replace(request, start=False)
+        return self.request(request, now_ms, cause=f"a scheduler on node {store_id} has asked")
 
     def _queue_state(self, region_id: RegionId, now_ms: int) -> str:
         """The state of a queued move as a text."""
@@ -253,6 +267,8 @@ class WorkerMoves:
             move.reported_ms = now_ms
             move.bytes = max(move.bytes, report.bytes)
             if report.stage is MoveStage.FAILED:
+                if not report.temporary:
+                    self._lengthen_pause(move.region_id, now_ms)
                 self._cancel(move, report.reason, effects, now_ms, temporary=report.temporary)
             elif report.stage is MoveStage.STOPPED and not move.stopped_ms:
                 move.stopped_ms = now_ms
@@ -306,7 +322,16 @@ class WorkerMoves:
     def _note_failure(self, region_id: RegionId, reason: str) -> None:
         self._failures[region_id] = reason
         while len(self._failures) > FAILURES_MAX:
-            del self._failures[next(iter(self._failures))]
+            self._forget_failure(next(iter(self._failures)))
+
+    def _forget_failure(self, region_id: RegionId) -> None:
+        self._failures.pop(region_id, None)
+        self._given_up.pop(region_id, None)
+
+    def _lengthen_pause(self, region_id: RegionId, now_ms: int) -> None:
+        last_ms, _until_ms = self._given_up.get(region_id, (REST_MS, 0))
+        pause_ms = min(2 * last_ms, SCHEDULED_REST_MS_MAX)
+        self._given_up[region_id] = pause_ms, now_ms + pause_ms
 
     # ---- the decision ----------------------------------------------------------------------------------------------
 
@@ -332,7 +357,7 @@ class WorkerMoves:
             return
         site("move.decided")
         self._attempts.done(move.attempt, now_ms, bytes=move.bytes)
-        self._failures.pop(move.region_id, None)
+        self._forget_failure(move.region_id)
         self._end(move, now_ms)
         self._send_decision(move, effects, moved=True)
         self._moved(effects)

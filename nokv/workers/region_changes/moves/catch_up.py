@@ -11,7 +11,7 @@ These estimates decide only how long a move and its pause take. No guarantee dep
 
 from typing import Final
 
-from nokv.config import KIB, MIB
+from nokv.config import KIB
 from nokv.proto.ids import LogIndex
 from nokv.workers.fairness.backpressure import WriteCredit
 from nokv.workers.replica.replica import Replica
@@ -22,12 +22,9 @@ REST_MS_MAX: Final = 250
 REST_BYTES_MIN: Final = 16 * KIB
 """A rest of this size is always small enough, so a move without writes need not measure its target."""
 CREDIT_SHARE: Final = 0.5
-CREDIT_BYTES_FIRST: Final = 64 * KIB
-CREDIT_BYTES_MAX: Final = MIB
-"""The first credit lasts until the target's first answer. The maximum limits a burst after a time without writes."""
 GAIN_MIN: Final = 0.1
 BURST_BYTES: Final = 256 * KIB
-"""A follower's target gains if its backlog shrinks by GAIN_MIN of the applied bytes, apart from a burst of writes."""
+"""A target gains if its backlog shrinks by GAIN_MIN of the applied bytes, apart from a burst of writes."""
 HANGS_MS: Final = 1500
 ENTRY_MS_MAX: Final = 1500
 """Writes do not wait for a target whose answer is overdue by HANGS_MS, because clients give up after 5 s. The answer is
@@ -44,7 +41,7 @@ class CatchUp:
         """`applied` is the last entry that the target has applied."""
         self._replica: Final = replica
         self._credit: Final = credit
-        credit.size_bytes = CREDIT_BYTES_FIRST
+        credit.begin()
 
         self._applied = applied
         self._applied_bytes = 0
@@ -68,16 +65,20 @@ class CatchUp:
         self._answered_ms = now_ms
         if self._caught_up_ms is None and last == self._replica.applied:
             self._caught_up_ms = now_ms
-        self._credit.size_bytes = min(self._credit.size_bytes + int(CREDIT_SHARE * size_bytes), CREDIT_BYTES_MAX)
+        self._credit.grant(int(CREDIT_SHARE * size_bytes))
 
     def help_target(self, sent: LogIndex, now_ms: int) -> None:
         """Limit the writes of a leader, or the work of a follower's target. `sent` is the last entry that was sent."""
         replica = self._replica
         self._credit.region_id = replica.region_id if replica.leads and not self._hangs(now_ms) else 0
-        if replica.leads or self.apply_limit is not None:
-            return
-        if self._rest_bytes() > self._first_rest_bytes + BURST_BYTES - GAIN_MIN * self._applied_bytes:
+        if not replica.leads and self.apply_limit is None and not self.gains:
             self.apply_limit = sent
+
+    @property
+    def gains(self) -> bool:
+        """Whether the target applies all entries, and does so faster than they are written."""
+        rest_bytes_max = self._first_rest_bytes + BURST_BYTES - GAIN_MIN * self._applied_bytes
+        return self.apply_limit is None and self._rest_bytes() <= rest_bytes_max
 
     def is_complete(self, now_ms: int) -> bool:
         """Whether the target can apply the rest within a short pause, or waiting does not make the rest smaller."""

@@ -249,7 +249,8 @@ class OutgoingCopy:
         if replica.leads and self._apply_limit is not None:
             raise MoveFailed("the replica has become the leader, and its copy is too far behind", temporary=True)
         written_bytes_max = max(2 * raft.log_lag_bytes_max, self.copied_bytes)
-        if not self.stopped and replica.log.bytes_behind(self._initial_last_index) > written_bytes_max:
+        is_outrun = not self.stopped and replica.log.bytes_behind(self._initial_last_index) > written_bytes_max
+        if is_outrun and not (self._catch_up is not None and self._catch_up.gains):
             raise MoveFailed("clients write to the region faster than the replica is copied")
 
     def _make_chunk(self) -> CopyChunk:

@@ -1,6 +1,8 @@
 """Moves of replicas between workers: workers learn only durable decisions, and a crash of any process leaves one
 replica."""
 
+from itertools import pairwise
+
 from nokv.events.attempts import REPEAT_MS
 from nokv.events.journal import Journal
 from nokv.manifest.catalog import Catalog
@@ -306,3 +308,20 @@ def test_a_move_that_damage_cancels_names_the_damage() -> None:
     manifest.begun()
     manifest.moves.registered(W1, manifest.effects, manifest.now_ms, is_damaged=True)
     assert manifest.ask(W1).last_failure == "worker 1 has damaged files"
+
+
+def test_a_scheduler_repeats_a_move_that_the_source_gives_up_after_growing_pauses() -> None:
+    manifest = Manifest()
+    began_s = []
+
+    for second in range(200):
+        manifest.moves.request_of_scheduler(MoveWorkerRequest(REGION, W1), 1, manifest.now_ms)
+        manifest.tick(1000)
+        for _address, message in manifest.take_messages():
+            if isinstance(message, StartMove):
+                began_s.append(second)
+                manifest.report(message.id, W0, MoveStage.FAILED)
+
+    assert [later - earlier - 1 for earlier, later in pairwise(began_s)] == [2, 4, 8, 16, 32, 60, 60]
+    manifest.take_messages()
+    assert manifest.begun()  # an operator need not wait

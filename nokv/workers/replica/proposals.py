@@ -26,6 +26,7 @@ and the leader chooses commit timestamps from these values.
 """
 
 from collections.abc import Iterator, Sequence
+from itertools import chain
 from operator import attrgetter
 from typing import Final
 
@@ -162,10 +163,10 @@ class Proposals:
         """Gather a write for the next entry, or return why it is refused.
 
         `proposals_max` does not apply to a write for which other calls wait, because a refusal would delay all of them.
-        `requests_waiting_max` limits the number of such writes.
+        `requests_waiting_max` limits the number of such writes. They cannot keep out all other writes either.
         """
         frame_bytes = len(write.frame)
-        if len(self) >= self._limits.proposals_max and not write.is_awaited:
+        if len(self) >= self._limits.proposals_max and not write.is_awaited and self._has_ordinary_write():
             return errors.ServerIsBusy("proposals_max")
         if self._gathered_bytes + self._prefetched_bytes >= self._gathered_bytes_max:
             return errors.ServerIsBusy("uncommitted_bytes")
@@ -178,6 +179,9 @@ class Proposals:
         else:
             self._gather(write)
         return None
+
+    def _has_ordinary_write(self) -> bool:
+        return not all(write.is_awaited for write in chain(self.gathered, self._unasked, self._asked))
 
     def defer(self, write: PendingWrite) -> None:
         """Add a command without a client to the next entry that other writes cause."""

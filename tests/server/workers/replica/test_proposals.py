@@ -1,8 +1,11 @@
 """The proposal pipeline gives each waiting client exactly one answer."""
 
-from nokv.proto.ids import Incarnation
+from nokv.config import LimitsSection, NodeConfig
+from nokv.proto.errors import ServerIsBusy
+from nokv.proto.ids import Incarnation, RegionId
 from nokv.workers.base.meter import Meter
-from nokv.workers.replica.proposals import Pipeline, Waiter
+from nokv.workers.replica.proposals import Pipeline, Proposals, Waiter
+from nokv.workers.replica.waiters import PendingWrite
 
 OURS, THEIRS = Incarnation(11), Incarnation(22)
 
@@ -76,3 +79,13 @@ def test_lost_leadership_does_not_return_expired_waiters_again() -> None:
 def test_sequence_numbers_are_unique() -> None:
     pipeline = Pipeline(incarnation=OURS, proposals_max=4, meter=Meter())
     assert len({pipeline.next_sequence() for _ in range(1000)}) == 1000
+
+
+def test_exempt_writes_leave_room_for_one_other_write() -> None:
+    proposals = Proposals(NodeConfig(limits=LimitsSection(proposals_max=1)), RegionId(1), None, OURS, Meter())
+
+    refusals = [
+        proposals.add(PendingWrite(b"C", 1, 0, b"", is_awaited=exempt)) for exempt in (True, False, False, True)
+    ]
+
+    assert refusals == [None, None, ServerIsBusy("proposals_max"), None]

@@ -15,7 +15,15 @@ class EventType:
     """One sort of line in the log."""
 
     def __init__(
-        self, name: str, level: Level, text: str, *, kind: str = "", details: tuple[str, ...] = (), logger: str = ""
+        self,
+        name: str,
+        level: Level,
+        text: str,
+        *,
+        kind: str = "",
+        details: tuple[str, ...] = (),
+        logger: str = "",
+        delay: str = "",
     ) -> None:
         """Declare an event.
 
@@ -24,6 +32,8 @@ class EventType:
             kind: the word under which the status page and `top` list the event. Without it, the event is only logged.
             details: fields that the text format appends as `name=value`.
             logger: the name of the logger, if it is not that of the module that writes the event.
+            delay: for an event that reports a delay, the field with its milliseconds. An overloaded process has many
+                such events, so it writes only samples and a summary.
         """
         self.name: Final = name
         self.level: Final = level
@@ -31,6 +41,7 @@ class EventType:
         self.kind: Final = kind
         self.details: Final = details
         self.logger: Final = logger
+        self.delay: Final = delay
         named = [field for _literal, field, _format, _conversion in Formatter().parse(text) if field]
         self.fields: Final = tuple(dict.fromkeys([*named, *details]))
 

@@ -4,7 +4,9 @@ from typing import Final
 
 from nokv.events.journal import EventType
 
-TICK_LATE: Final = EventType("tick_late", "warning", "a tick was {late_ms} ms late, which delays heartbeats")
+TICK_LATE: Final = EventType(
+    "tick_late", "warning", "a tick was {late_ms} ms late, which delays heartbeats", delay="late_ms"
+)
 STATUS_FILE_FAILED: Final = EventType(
     "status_file_failed", "warning", "no status file, so status commands lack the metrics of this process: {cause}"
 )

@@ -58,6 +58,7 @@ SLOW_REQUEST: Final = EventType(
     "warning",
     "slow {op}: {duration_ms} ms",
     details=("op", "duration_ms", "outcome", "trace", "request_id", "client"),
+    delay="duration_ms",
 )
 WATCH_SEARCHES: Final = EventType(
     "watch_searches",

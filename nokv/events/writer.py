@@ -15,6 +15,8 @@ BURST_MS: Final = 5000
 """Time from the first of these lines to the summary. Only summaries follow, until the event pauses for this time."""
 SUMMARY_REGIONS_MAX: Final = 1000
 """The most ids in a summary. The line must stay below the 16 KiB at which container runtimes cut it."""
+DELAYS_BURST_MS: Final = 30_000
+"""Replaces BURST_MS for events that report a delay. The first LINES_MAX of them in this time are the samples."""
 RECENT_MAX: Final = 32
 RECENT_CHARACTERS_MAX: Final = 300
 """The status file has the last RECENT_MAX events, with texts of at most this length. They also travel in heartbeats."""
@@ -22,6 +24,7 @@ RECENT_CHARACTERS_MAX: Final = 300
 SUMMARY: Final = EventType(
     "summary", "info", "{count} more times {of}; cause: {cause}", kind="summary", details=("regions",)
 )
+DELAYS_SUMMARY: Final = EventType("delays_summary", "warning", "{count} more times {of}, with up to {longest_ms} ms")
 
 Recent = tuple[int, str, str, str]
 """An event for the status page: its time in nanoseconds since the epoch, its level, its kind and its text."""
@@ -68,14 +71,24 @@ class _Burst:
     omitted: list[object] = field(default_factory=list)
 
 
+@dataclass
+class _Delays:
+    ends_ms: float
+    lines: int = 0
+    omitted: int = 0
+    longest_ms: int = 0
+
+
 class EventWriter:
-    """Writes the events of a core. If many regions have the same event, most of them get only a line at level debug."""
+    """Writes the events of a core. If many regions have the same event, or the core has many delays, most of them get
+    only a line at level debug."""
 
     def __init__(self, log: logging.Logger, *, only_logs: bool = False) -> None:
         """With `only_logs`, the status file does not get the events."""
         self._write: Final = log_record if only_logs else _write
         self._log: Final = log
         self._bursts: Final[dict[tuple[str, str], _Burst]] = {}
+        self._delays: Final[dict[str, _Delays]] = {}
 
     def write(self, records: Iterable[Record], now_ms: int) -> None:
         """Write events, or count them for a summary."""
@@ -84,6 +97,12 @@ class EventWriter:
                 log_record(self._log, record, "debug")
             else:
                 self._write(self._log, record)
+
+    def count_delays(self, event: EventType, count: int, longest_ms: int, now_ms: int) -> None:
+        """Add delays without a line to the next summary."""
+        delays = self._delays_of(event, now_ms)
+        delays.omitted += count
+        delays.longest_ms = max(delays.longest_ms, longest_ms)
 
     def summarize(self, now_ms: float) -> None:
         """Write the summaries that are due."""
@@ -95,8 +114,18 @@ class EventWriter:
                 regions = omitted[start : start + SUMMARY_REGIONS_MAX]
                 fields = {"count": len(regions), "of": name, "cause": cause, "regions": regions}
                 self._write(self._log, Record(SUMMARY, fields))
+        for name in [name for name, delays in self._delays.items() if delays.ends_ms <= now_ms]:
+            delays = self._delays.pop(name)
+            if delays.omitted:
+                fields = {"count": delays.omitted, "of": name, "longest_ms": delays.longest_ms}
+                self._write(self._log, Record(DELAYS_SUMMARY, fields))
+
+    def _delays_of(self, event: EventType, now_ms: int) -> _Delays:
+        return self._delays.setdefault(event.name, _Delays(now_ms + DELAYS_BURST_MS))
 
     def _is_omitted(self, record: Record, now_ms: int) -> bool:
+        if record.type.delay:
+            return self._is_omitted_delay(record, now_ms)
         if "region" not in record.fields or record.type.level in ("debug", "error"):
             return False
         key = (record.type.name, str(record.fields.get("cause", "as above")))
@@ -105,4 +134,14 @@ class EventWriter:
             burst.lines += 1
             return False
         burst.omitted.append(record.fields["region"])
+        return True
+
+    def _is_omitted_delay(self, record: Record, now_ms: int) -> bool:
+        delays = self._delays_of(record.type, now_ms)
+        if delays.lines < LINES_MAX:
+            delays.lines += 1
+            return False
+        delay_ms = record.fields[record.type.delay]
+        assert isinstance(delay_ms, int)
+        self.count_delays(record.type, 1, delay_ms, now_ms)
         return True

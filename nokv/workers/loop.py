@@ -25,15 +25,13 @@ from typing import Final, Protocol
 from msgspec import structs
 
 from nokv.config import NodeConfig
-from nokv.events import cluster, disks, maintenance, processes, serving
+from nokv.events import cluster, disks, maintenance, processes
 from nokv.events.writer import EventWriter, log_event
 from nokv.proto.control import Stores
-from nokv.proto.frame import Kind, trace_text
 from nokv.proto.ids import StoreId
 from nokv.proto.replication.link import TO_OWN_STORE
 from nokv.proto.vitals import SYNC_US, Speed
 from nokv.runtime.fault_sites import site
-from nokv.status.process_status import OUTCOMES
 from nokv.storage.engine import DiskQuotaError, Engine, OutOfSpaceError, StorageError
 from nokv.storage.wal.log import Wal
 from nokv.storage.wal.reclaimer import LogReclaimer
@@ -41,10 +39,10 @@ from nokv.workers.base.checkpoint import SMALL_CHECKPOINT_DIVISOR, TRANSACTION_B
 from nokv.workers.base.disk_quota import DiskQuota
 from nokv.workers.base.effects import NO_EFFECTS, Effects
 from nokv.workers.base.input_wait import WAIT_MS_MIN
-from nokv.workers.base.meter import SlowRequest
 from nokv.workers.base.pacing import NOTHING_DUE_MS
 from nokv.workers.compactor import Compactor
 from nokv.workers.environment import Environment, Link, RealEnvironment
+from nokv.workers.metrics.slow_requests import Origins, SlowRequestLog
 from nokv.workers.replica_host import ReplicaHost
 from nokv.workers.status_report import LagTracker
 from nokv.workers.transport.connections import Transport
@@ -166,21 +164,6 @@ class Core(Protocol):
         ...
 
 
-def log_slow_request(slow: SlowRequest) -> None:
-    """Log one line about a slow request. The trace id of the request is also in the hooks, errors and logs of the
-    client."""
-    log_event(
-        log,
-        serving.SLOW_REQUEST,
-        op=Kind(slow.kind).name.lower().removeprefix("kv_"),
-        duration_ms=slow.us // 1000,
-        outcome=OUTCOMES.get(slow.outcome, "other"),
-        trace=trace_text(slow.trace),
-        request_id=slow.request_id,
-        client=slow.client[1:].hex(),
-    )
-
-
 def join_frames(frames: Sequence[bytes], bytes_max: int) -> Sequence[bytes]:
     """Join the answers for one client into messages of at most `bytes_max`. A larger answer stays alone."""
     if len(frames) == 1:
@@ -211,14 +194,15 @@ class Loop:
         environment: Environment | None = None,
         publish: Callable[[], None] | None = None,
         compactor: Compactor | None = None,
+        origins: Origins = dict,
     ) -> None:
         """Connect a core to its machine.
 
         Args:
             environment: clocks, threads and wake-ups. Simulators provide their own environment.
             publish: called once a second, to write the status file.
-                compactor: returns disk space to the file system. It is None for the manifest, whose files stay small,
-                    and in a simulator, which has no files.
+            compactor: returns disk space to the file system. It is None for the manifest, whose files stay small, and
+                in a simulator, which has no files.
         """
         self._core: Final = core
         self._config = self._reloaded = config
@@ -256,6 +240,7 @@ class Loop:
         self._lag_tracker: Final = LagTracker()
         self._journal: Final = core.host.journal
         self._events: Final = EventWriter(log)
+        self._slow_requests: Final = SlowRequestLog(core.host.meter, log, self._events, origins)
 
     def install_signals(self) -> None:
         """Let SIGTERM stop the core. SIGINT is ignored, because a terminal sends it to the whole process group, and
@@ -392,7 +377,7 @@ class Loop:
                 self._note_wait(lag_ms, began_ns)
             self._input_wait.note_tick()
             if lag_ms > self._config.raft.tick_ms * self._config.raft.heartbeat_ticks // 2:
-                log_event(log, processes.TICK_LATE, late_ms=lag_ms)
+                self._journal.add(processes.TICK_LATE, late_ms=lag_ms)
         self._write_commit_indexes()
         was_lossy = core.host.leader_eviction.lossy_network
         core.tick(now_ms, self._environment.wall_ms(), timer.ticks)
@@ -549,8 +534,7 @@ class Loop:
         self._events.summarize(now_ms)
         if self._publish is not None:
             self._publish()
-        for slow in meter.take_slow():
-            log_slow_request(slow)
+        self._slow_requests.write(now_ms)
 
     def _log_disk_speed(self, now_ms: int) -> None:
         host = self._core.host

@@ -22,7 +22,7 @@ from nokv.cli.node import node
 from nokv.config import NodeConfig
 from nokv.events import administration, cluster, disks, leadership, maintenance, processes, regions, routing, serving
 from nokv.events.journal import EventType
-from nokv.events.writer import BURST_MS, LINES_MAX, SUMMARY
+from nokv.events.writer import BURST_MS, DELAYS_BURST_MS, DELAYS_SUMMARY, LINES_MAX, SUMMARY
 from nokv.gateway.command_info import COMMAND_INFO
 from nokv.node.runtime_settings import CHANGEABLE
 from nokv.runtime import exit_codes
@@ -262,6 +262,8 @@ versions. The status page and `top` show the events that have a kind. Region 0 i
 - `{SUMMARY.name}`: a process gives {LINES_MAX} regions a line each for the same event and cause within
   {BURST_MS // 1000} s. The summary has the further `regions`, their `count`, the event (`of`) and the `cause`.
   Level debug has all lines.
+- `{DELAYS_SUMMARY.name}`: a process logs `slow_request` and `tick_late` {LINES_MAX} times each within
+  {DELAYS_BURST_MS // 1000} s. The summary has the `count` of the others, the event (`of`) and `longest_ms`.
 - `starting`, `rehomed` and `ready` have the `lines` that a terminal shows at a start.
 - `other` is the output of a library, or a traceback.
 """

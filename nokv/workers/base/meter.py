@@ -78,6 +78,23 @@ class SlowRequest(NamedTuple):
     trace: int = 0
 
 
+class SlowRequests:
+    """The first SLOW_KEPT_MAX slow requests of an interval, and the number and longest duration of the others."""
+
+    def __init__(self) -> None:
+        self.kept: Final[list[SlowRequest]] = []
+        self.others = 0
+        self.others_us_max = 0
+
+    def add(self, request: SlowRequest) -> None:
+        """Keep or count a request."""
+        if len(self.kept) < SLOW_KEPT_MAX:
+            self.kept.append(request)
+        else:
+            self.others += 1
+            self.others_us_max = max(self.others_us_max, request.us)
+
+
 class Traffic:
     """Requests that one replica has served as leader."""
 
@@ -121,7 +138,7 @@ class Meter(Registry):
 
         self.slow_us = NEVER_SLOW_US
         """Minimum duration of a slow request."""
-        self._slow_ones: list[SlowRequest] = []
+        self._slow_ones = SlowRequests()
 
     def set_slow_ms(self, slow_ms: int) -> None:
         """Set the minimum duration of a slow request."""
@@ -190,13 +207,12 @@ class Meter(Registry):
             outcomes[key] = outcomes.get(key, 0) + calls
             if us >= slow_us and kind != Kind.CHANGE_PEERS:  # that request waits for a new replica to catch up
                 self.slow += 1
-                if len(self._slow_ones) < SLOW_KEPT_MAX:
-                    self._slow_ones.append(SlowRequest(kind, outcome, us, request_id, client, request.trace))
+                self._slow_ones.add(SlowRequest(kind, outcome, us, request_id, client, request.trace))
 
-    def take_slow(self) -> "list[SlowRequest]":
-        """Return the slow requests since the last call, at most SLOW_KEPT_MAX."""
+    def take_slow(self) -> SlowRequests:
+        """Return the slow requests since the last call."""
         taken = self._slow_ones
-        self._slow_ones = []
+        self._slow_ones = SlowRequests()
         return taken
 
     def refused(self, kind: int, outcome: int) -> None:

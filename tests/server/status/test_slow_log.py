@@ -1,20 +1,50 @@
-"""The log of slow requests: one structured line for each."""
+"""The log of slow requests: structured lines, and a summary if there are many."""
 
 import json
 import logging
 
 import pytest
 
+from nokv.events.writer import DELAYS_BURST_MS, LINES_MAX, EventWriter
 from nokv.proto.frame import Kind
 from nokv.runtime.process import JsonLines, TextLines
-from nokv.workers.base.meter import SlowRequest
-from nokv.workers.loop import log_slow_request
+from nokv.workers.base.meter import SLOW_KEPT_MAX, Meter, SlowRequest
+from nokv.workers.metrics.slow_requests import SlowRequestLog
+
+log = logging.getLogger("nokv.test")
+
+
+def log_seconds(seconds, slow_ms=1000, origin="default"):
+    """Log the slow requests of some seconds, and the summary."""
+    meter, events = Meter(), EventWriter(log)
+    meter.set_slow_ms(slow_ms)
+    slow_log = SlowRequestLog(meter, log, events, lambda: {"log.slow_ms": origin})
+    for second, requests in enumerate(seconds):
+        for request in requests:
+            meter._slow_ones.add(request)
+        slow_log.write(second * 1000)
+    events.summarize(DELAYS_BURST_MS)
+
+
+@pytest.mark.parametrize(
+    ("slow_ms", "origin", "lines"),
+    [(1000, "default", LINES_MAX), (1000, "--set", 10 * SLOW_KEPT_MAX), (500, "default", 10 * SLOW_KEPT_MAX)],
+    ids=["default", "set-to-the-default", "set-for-the-cluster"],
+)
+def test_a_flood_gets_samples_and_an_exact_summary(caplog, slow_ms, origin, lines):
+    second = [SlowRequest(Kind.KV_GET, 0, (1000 + number) * 1000, number, b"C1") for number in range(100)]
+
+    log_seconds([second] * 10, slow_ms, origin)
+
+    *samples, summary = caplog.records
+    assert [record.event for record in samples] == ["slow_request"] * lines
+    assert summary.values == {"count": 1000 - lines, "of": "slow_request", "longest_ms": 1099}
 
 
 def test_a_slow_request_is_logged_on_one_line_with_its_ids(caplog: pytest.LogCaptureFixture) -> None:
     """The line has kind, duration, outcome, trace, request id and client, but no key and no value."""
-    with caplog.at_level(logging.WARNING):
-        log_slow_request(SlowRequest(Kind.KV_ONE_PHASE, 33, 1_534_000, 77, b"C\x00\xab", 0xBEEF))
+    log_seconds([[SlowRequest(Kind.KV_ONE_PHASE, 33, 1_534_000, 77, b"C\x00\xab", 0xBEEF)]])
+
     (record,) = caplog.records
     fields = json.loads(JsonLines("worker 1").format(record))
     assert fields["message"] == "slow one_phase: 1534 ms"

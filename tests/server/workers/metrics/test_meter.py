@@ -79,10 +79,10 @@ def test_slow_requests_are_recorded_up_to_a_limit_and_counted_beyond_it() -> Non
     meter.half_done([(PendingRequest(Kind.KV_GET, 1000, 1, 1), 0, 99, b"Cx")], 1999)
     meter.half_done([(PendingRequest(Kind.CHANGE_PEERS, 0, 1, 1), 0, 99, b"Cx")], 1999)  # it is expected to wait
     assert meter.slow == SLOW_KEPT_MAX + 5
-    told = meter.take_slow()
+    told = meter.take_slow().kept
     assert len(told) == SLOW_KEPT_MAX
     assert (told[3].request_id, told[3].us, told[3].client, told[3].trace) == (3, 1000, b"Cx", 53)
-    assert meter.take_slow() == []
+    assert meter.take_slow().kept == []
 
 
 def test_only_blocked_time_with_reads_counts_as_waiting_for_the_disk() -> None:

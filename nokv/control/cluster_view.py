@@ -255,6 +255,10 @@ class ClusterView(Struct, frozen=True, dict=True):
             return False
         return any(not other.disk_full and other.free_bytes >= store.kept_bytes for other in self.stores.values())
 
+    def forbids_split_by_load(self, key: bytes) -> bool:
+        """Whether a split at a key would cut a structure that is `unsplittable`."""
+        return any(structure.is_cut_by(key) for structure in self.unsplittable)
+
     def has_border(self, key: bytes) -> bool:
         """Whether a region begins at a key."""
         return any(region.description.start == key for region in self.between(key, key + b"\0"))

@@ -1,14 +1,17 @@
-"""Checks whether splitting a table, partition, lock or collection by load has helped, and has the splits undone if not.
+"""Checks whether a split by load has helped, and has it undone if not.
 
-Calls across a border need more requests, so several workers may serve fewer calls than one worker did. The first split
-is the most expensive, and may pay off only after further splits. So all splits of a structure are judged together, as
-one *trial*, when its regions have stopped changing.
+Calls across a border need more requests, and the same writes need more entries in more regions. So several workers may
+serve fewer calls than one worker did. The first split is the most expensive, and may pay off only after further splits.
+So all splits of a structure, or of the plain keys of one region, are judged together, as one *trial*, when its regions
+have stopped changing. A join, a copy or a starved worker begins the measurement again.
 
 - The splits stay if the regions serve more calls than before, or if a call needs hardly more CPU time.
 - Borders between partitions also stay if hardly any call crosses them. Such a border adds almost no cost, so a drop in
   throughput must come from a change of the workload.
+- Borders between plain keys also stay if the input of their leaders does not wait. Then the clients ask for no more.
 - Otherwise `merge-small` removes their borders, and the structure is not split by load for a pause that grows with each
-  failure. The pause ends early if the cluster has more workers, or the structure more load, than in all failed trials.
+  failure. The pause ends early if the cluster has more workers, or the structure more load, than in all failed trials,
+  or if the calls are of other kinds.
 """
 
 from itertools import zip_longest
@@ -20,8 +23,11 @@ from msgspec.structs import replace
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, Worker
 from nokv.control.operations import OperationPlan
+from nokv.control.schedulers.common import pending_copies
+from nokv.control.starvation import WAIT_MS_MIN
 from nokv.control.steps import SplitAt
 from nokv.control.work import Work
+from nokv.proto.region import Region
 from nokv.region.structures import Structure, StructureKind, structures_cut_by
 
 GAIN_MIN: Final = 1.05
@@ -31,6 +37,8 @@ may be errors of measurement."""
 SHARE_MIN: Final = 0.1
 """A kind of call (see `RegionLoad.served_per_s`) with less than this share of all calls has too few samples for a
 comparison."""
+MIX_CHANGE_MIN: Final = 0.3
+"""The calls are of other kinds if the share of one kind has changed by this much."""
 REST_COOLDOWNS: Final = 3
 TRIAL_COOLDOWNS: Final = 60
 PAUSE_COOLDOWNS: Final = 360
@@ -43,19 +51,21 @@ FAILURES_MAX: Final = 4
 
 _Usage = list[float]
 """Sums over the leaders of a range. The first item is their CPU time per second. The second item is the part of this
-time for calls that span partitions. The remaining items are the rates of `RegionLoad.served_per_s`."""
+time for calls that span partitions, and the third the part on workers whose input waits. The remaining items are the
+rates of `RegionLoad.served_per_s`."""
 
 
 class _Trial(Struct):
     """The splits of one structure, whose regions cover the range from `start` to `end`.
 
-    `before` was measured before the first split. `after` has the measurements with the present `layout` (see
-    `_measure`).
+    `before` and the cluster's `workers` were measured before the first split. `after` has the measurements with the
+    present `layout` (see `_measure`).
     """
 
     start: bytes
     end: bytes
     before: _Usage
+    workers: int
     began_ms: int
     changed_ms: int
     layout: int = 0
@@ -65,13 +75,23 @@ class _Trial(Struct):
     def has_helped(self, structure: Structure) -> bool:
         """Whether the splits may stay. Throughput is compared for each frequent kind of call, and the worst result
         counts."""
-        old_us, _spanning_us, *before = self.before
-        new_us, spanning_us, *after = (total / len(self.after) for total in _total(*self.after))
+        old_us, _spanning_us, _delayed_us, *before = self.before
+        new_us, spanning_us, delayed_us, *after = (total / len(self.after) for total in _total(*self.after))
+        if structure.kind is StructureKind.PLAIN and delayed_us <= SHARE_MIN * new_us:
+            return True
         if structure.kind is StructureKind.TABLE and spanning_us < SHARE_MIN * new_us:
             return True
         rates = zip_longest(before, after, fillvalue=0.0)
         gain = min((new / old for old, new in rates if old > SHARE_MIN * sum(before)), default=1.0)
         return gain >= GAIN_MIN or new_us <= COST_MAX * gain * old_us
+
+    def had_other_calls(self, usage: _Usage) -> bool:
+        """Whether the calls before the split were of other kinds than those of `usage`."""
+        (_, _, _, *before), (_, _, _, *now) = self.before, usage
+        if not (sum(before) and sum(now)):
+            return False
+        rates = zip_longest(before, now, fillvalue=0.0)
+        return any(abs(old / sum(before) - new / sum(now)) >= MIX_CHANGE_MIN for old, new in rates)
 
 
 class _Failure(NamedTuple):
@@ -97,22 +117,28 @@ class SplitTrials:
         return bool(self.running) or any(failure.trial.borders for failure in self._failures.values())
 
     def record(self, plan: OperationPlan, view: ClusterView, settings: ScheduleSection, now_ms: int) -> Work[None]:
-        """Begin or extend a trial if the plan cuts a structure to relieve a worker."""
+        """Begin or extend a trial if the plan splits a region to relieve a worker."""
         step = plan.steps[0]
-        by_load = plan.scheduler == "split-by-load" and not settings.split_requests_per_s
-        if by_load and isinstance(step, SplitAt) and (cut := structures_cut_by(step.keys[0])):
-            if (structure := cut[-1]) not in self.running:
-                regions = view.between(structure.start, structure.end)
-                start, end = regions[0].description.start, regions[-1].description.end
-                before, _layout = yield from _measure(view, start, end)
-                self.running[structure] = _Trial(start, end, before, now_ms, now_ms)
-            self.running[structure].borders.update(step.keys)
-            self.running[structure].layout = 0
+        if plan.scheduler != "split-by-load" or settings.split_requests_per_s or not isinstance(step, SplitAt):
+            return
+        structure = self._structure_cut_by(step.keys[0], view.regions[plan.region_id].description)
+        if structure not in self.running:
+            regions = view.between(structure.start, structure.end)
+            start, end = regions[0].description.start, regions[-1].description.end
+            before, _layout = yield from _measure(view, start, end)
+            self.running[structure] = _Trial(start, end, before, _workers(view), now_ms, now_ms)
+        self.running[structure].borders.update(step.keys)
+        self.running[structure].layout = 0
+
+    def _structure_cut_by(self, key: bytes, region: Region) -> Structure:
+        if cut := structures_cut_by(key):
+            return cut[-1]
+        plain_keys = Structure(StructureKind.PLAIN, region.start, region.end)
+        return next((structure for structure in self.running if structure.is_cut_by(key)), plain_keys)
 
     def annotate(self, view: ClusterView, settings: ScheduleSection, now_ms: int) -> Work[ClusterView]:
         """Judge the trials that have ended, and return the view with the state of all trials."""
         cooldown_ms = max(settings.cooldown_ms, settings.interval_ms)
-        workers = sum(one.workers for one in view.stores.values())
         unsplittable = set[Structure]()
         harmful = set[bytes]()
         for structure, trial in list(self.running.items()):
@@ -129,7 +155,7 @@ class SplitTrials:
                 del self.running[structure]
                 if not trial.has_helped(structure):
                     last = self._failures.get(structure, _Failure(trial, 0, 0, 0, 0.0))
-                    highest = max(workers, last.workers), max(trial.before[0], last.cost_us)
+                    highest = max(trial.workers, last.workers), max(trial.before[0], last.cost_us)
                     self._failures[structure] = _Failure(trial, min(last.number + 1, FAILURES_MAX), now_ms, *highest)
         for structure, (trial, number, at_ms, workers_max, cost_us) in list(self._failures.items()):
             pauses = (now_ms - at_ms) / (PAUSE_COOLDOWNS * cooldown_ms)
@@ -139,7 +165,8 @@ class SplitTrials:
                 del self._failures[structure]
             elif pauses < 4 ** (number - 1) and structure not in self.running:
                 usage, _layout = yield from _measure(view, trial.start, trial.end)
-                if trial.borders or (workers <= workers_max and usage[0] <= COST_MAX * cost_us):
+                has_grown = _workers(view) > workers_max or usage[0] > COST_MAX * cost_us
+                if trial.borders or not (has_grown or trial.had_other_calls(usage)):
                     unsplittable.add(structure)
         on_trial = frozenset([*self.running, *(one for one, last in self._failures.items() if last.trial.borders)])
         return replace(
@@ -148,18 +175,25 @@ class SplitTrials:
 
 
 def _measure(view: ClusterView, start: bytes, end: bytes) -> Work[tuple[_Usage, int]]:
-    """The usage of a range, and a hash of its regions and of the workers that lead them. The hash is 0 while the load
-    of one of these workers is not measured yet."""
-    usage = [0.0, 0.0]
-    layout = 1
+    """The usage of a range, and a hash of its regions, of the workers that lead them, and of the usable workers. The
+    hash is 0 during a copy, and while the load of one of the leaders' workers is not measured yet."""
+    usage = [0.0, 0.0, 0.0]
+    layout = 0 if pending_copies(view) else hash((_workers(view), frozenset(view.leader_limits)))
     for region in view.between(start, end):
         yield
         if (load := region.load) is not None:
             cost_us = load.cost_us_per_s
-            usage = _total(usage, [cost_us, cost_us * load.multi_partition_percent / 100, *load.served_per_s])
+            spanning_us = cost_us * load.multi_partition_percent / 100
+            stats = view.stores[region.leader].cpu.get(load.worker_id)
+            delayed_us = cost_us if stats is not None and stats.input_wait_ms >= WAIT_MS_MIN else 0.0
+            usage = _total(usage, [cost_us, spanning_us, delayed_us, *load.served_per_s])
             is_steady = layout and Worker(region.leader, load.worker_id) not in view.unmeasured
             layout = hash((layout, region.id, region.leader, load.worker_id)) if is_steady else 0
     return usage, layout
+
+
+def _workers(view: ClusterView) -> int:
+    return sum(store.workers for store in view.stores.values())
 
 
 def _total(*usages: _Usage) -> _Usage:

@@ -46,6 +46,8 @@ class StructureKind(Enum):
     LOCK = auto()
     COLLECTION = auto()
     PARTITION = auto()
+    PLAIN = auto()
+    """The other keys of a range, whose `end` may be empty. No key has this form; see nokv.control.split_trials."""
 
 
 class Structure(NamedTuple):
@@ -54,6 +56,12 @@ class Structure(NamedTuple):
     kind: StructureKind
     start: bytes
     end: bytes
+
+    def is_cut_by(self, key: bytes) -> bool:
+        """Whether a split at a key would divide the structure."""
+        if self.kind is StructureKind.PLAIN:
+            return self.start < key and (not self.end or key < self.end) and not structures_cut_by(key)
+        return self in structures_cut_by(key)
 
     def lies_in(self, region: Region) -> bool:
         """Whether a region has all keys of the structure."""

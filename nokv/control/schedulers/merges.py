@@ -116,7 +116,8 @@ def _is_unneeded(left: RegionView, right: RegionView, view: ClusterView, setting
         return False
     if _harm(right, view, settings):
         parts = 1 if right.description.start in view.harmful_borders else 2
-        sizes = zip(left.live, right.live, size_limits(settings, of_structure=True), strict=True)
+        limits = size_limits(settings, of_structure=structure_cut_by(right.description.start) is not None)
+        sizes = zip(left.live, right.live, limits, strict=True)
         return all(lower + upper <= limit // parts for lower, upper, limit in sizes)
     if left.size_bytes + right.size_bytes > settings.merge_bytes:
         return False

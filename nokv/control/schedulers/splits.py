@@ -248,7 +248,7 @@ def _has_busier_part(region: RegionView, view: ClusterView, loads: WorkerLoads, 
         keys = _load_keys(part)
         if worker in view.unmeasured:
             calls[worker] = max(calls[worker], part.requests_per_s)  # its parts are about to be separated
-        elif keys and view.unsplittable.isdisjoint(structures_cut_by(keys[0])):
+        elif keys and not view.forbids_split_by_load(keys[0]):
             calls[worker] += part.requests_per_s
 
     own = calls[Worker(region.leader, region.load.worker_id)]
@@ -259,12 +259,15 @@ def _has_busier_part(region: RegionView, view: ClusterView, loads: WorkerLoads, 
 
 
 def _may_cut(region: RegionView, source: Worker, view: ClusterView, loads: WorkerLoads, busy: float) -> bool:
-    """Whether a split by load may cut the structure that contains the split key. True if the key is in no structure."""
-    if region.load is None or not (cut := structures_cut_by(_load_keys(region)[0])):
+    """Whether a split by load may cut the plain keys or the structure that contain the split key."""
+    key = _load_keys(region)[0]
+    if view.forbids_split_by_load(key):
+        return False
+    if region.load is None or not (cut := structures_cut_by(key)):
         return True
     structure = cut[-1]
     percent = region.load.multi_key_percent
-    if structure.kind is StructureKind.QUEUE or not view.unsplittable.isdisjoint(cut):
+    if structure.kind is StructureKind.QUEUE:
         return False
     if not structure.lies_in(region.description):
         return True  # the structure already spans several regions, so the cost of its first split is paid

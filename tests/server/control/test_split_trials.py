@@ -15,6 +15,7 @@ from nokv.control.steps import TransferLeader
 from nokv.control.work import finish
 from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.placement.scheduling import OperationKind, RegionLoad
+from nokv.proto.stats import WorkerStats
 from tests.server.control.builders import region
 
 STORE, KEY = StoreId(1), b"_table/t/r/5"
@@ -27,6 +28,7 @@ class Node:
         self.key, self.workers, self.multi_key_percent = key, workers, multi_key_percent
         self.settings, self.size_bytes = ScheduleSection(), MIB
         self.multi_partition_percent, self.pending = 100, list[OperationPlan]()
+        self.wait_ms = 0
         self.history, self.trials, self.now_ms = LoadHistory(), SplitTrials(), 0
 
     def _view(self, parts: int, cores: float, served: tuple[float, ...]) -> ClusterView:
@@ -46,14 +48,15 @@ class Node:
             )
             description = replace(region(id_, borders[at], borders[at + 1], stores=(1,)), automatic_start=at > 0)
             regions[id_] = RegionView(description, STORE, epoch_age_ms=0, load=loads[id_])
-        return ClusterView({STORE: StoreView(STORE, 0, self.workers, loads=loads)}, regions)
+        cpu = {WorkerId(at): WorkerStats(input_wait_ms=self.wait_ms) for at in range(parts)}
+        return ClusterView({STORE: StoreView(STORE, 0, self.workers, loads=loads, cpu=cpu)}, regions)
 
     def plans(
-        self, parts: int, cores: float = 1.0, served: tuple[float, ...] = (0, 1000, 0), minutes: int = 1
+        self, parts: int, cores: float = 1.0, served: tuple[float, ...] = (0, 1000, 0), minutes: float = 1
     ) -> list[str]:
         """Keep a load until a scheduler plans something, and return the names of the schedulers."""
         measured, settings = self._view(parts, cores, served), self.settings
-        for _ in range(minutes * 12):
+        for _ in range(round(minutes * 12)):
             self.now_ms += 5000
             view = finish(self.history.annotate(measured, self.pending, settings, self.now_ms))
             view = finish(self.trials.annotate(view, settings, self.now_ms))
@@ -178,3 +181,54 @@ def test_a_split_stays_if_the_parts_have_outgrown_one_region(part_mib: int, plan
     assert node.plans(1) == SPLIT
     node.size_bytes = part_mib * MIB
     assert node.plans(2) == plans
+
+
+# ---- plain keys ---------------------------------------------------------------------------------------------------
+
+PUTS, FEWER_PUTS = (0, 0, 1000), (0, 0, 750)
+
+
+def split_plain_keys(wait_ms: int = 50) -> Node:
+    node = Node(b"user:5")
+    node.wait_ms = wait_ms
+    assert node.plans(1, served=PUTS) == SPLIT
+    return node
+
+
+@pytest.mark.parametrize(
+    ("wait_ms", "served", "plans"),
+    [
+        pytest.param(50, FEWER_PUTS, MERGE, id="fewer calls are served"),
+        pytest.param(0, FEWER_PUTS, [], id="fewer calls arrive"),
+        pytest.param(50, (0, 0, 1500), [], id="more calls are served"),
+    ],
+)
+def test_a_split_of_plain_keys_is_undone_if_it_slows_saturated_workers(wait_ms, served, plans) -> None:
+    assert split_plain_keys(wait_ms).plans(2, served=served) == plans
+
+
+def test_plain_keys_stay_whole_after_a_failed_trial_until_the_calls_are_of_another_kind() -> None:
+    node = split_plain_keys()
+    assert node.plans(2, served=FEWER_PUTS) == MERGE
+
+    assert node.plans(1, served=PUTS, minutes=10) == []
+    assert node.plans(1, served=(1000, 0, 0)) == SPLIT
+
+
+def test_a_failed_trial_of_plain_keys_does_not_protect_the_tables_in_their_range() -> None:
+    node = split_plain_keys()
+    assert node.plans(2, served=FEWER_PUTS) == MERGE
+
+    node.key = KEY
+
+    assert node.plans(1, served=PUTS) == SPLIT
+
+
+def test_workers_that_join_during_a_trial_delay_its_verdict_and_allow_another_trial() -> None:
+    node = split_plain_keys()
+    for _ in range(6):
+        node.workers += 1
+        assert node.plans(2, served=FEWER_PUTS, minutes=1 / 3) == []
+
+    assert node.plans(2, served=FEWER_PUTS) == MERGE
+    assert node.plans(1, served=PUTS) == SPLIT

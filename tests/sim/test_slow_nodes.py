@@ -106,7 +106,9 @@ def run(scenario: Callable[[Nodes], Awaitable[None]], *, regions: int = 6, **sch
     options = calm(stores=3, regions=regions).options
     # One entry in each pass, as if each entry were a large batch.
     limits = structs.replace(NodeConfig().limits, apply_turn_bytes=1)
-    config = structs.replace(options.config, limits=limits, schedule=ScheduleSection(merge_small=False, **schedule))
+    config = structs.replace(
+        options.config, limits=limits, schedule=ScheduleSection(**{"merge_small": False} | schedule)
+    )
     world = LongWorld(structs.replace(options, config=config))
 
     async def main() -> None:
@@ -301,3 +303,29 @@ def test_a_starved_node_completes_the_quorum_when_a_healthy_node_dies() -> None:
         assert nodes.longest_call_s < 15
 
     run(scenario)
+
+
+# ---- splits on nodes that lack CPU time -----------------------------------------------------------------------------
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("kind", "stays_split"), [("put", False), ("get", True)])
+def test_a_split_of_plain_keys_stays_only_if_it_serves_more_calls(kind: str, stays_split: bool) -> None:
+    async def scenario(nodes: Nodes) -> None:
+        for store_id in (1, 2, 3):
+            nodes.limit(store_id, Quota(0.1, costs=Costs(entry_us=10_000)))
+        nodes.keys = [b"k%02d" % number for number in range(64)]
+        nodes.call(kind, 16)
+        unsplit = await nodes.rate(8)
+        await nodes.until(lambda: nodes.leaders().total() > 1, 60)
+
+        if stays_split:
+            await asyncio.sleep(180)
+        else:
+            await nodes.until(lambda: nodes.leaders().total() == 1, 300)
+            await asyncio.sleep(30)
+
+        assert (nodes.leaders().total() > 1) == stays_split
+        assert await nodes.rate(10) >= (2 if stays_split else 0.9) * unsplit
+
+    run(scenario, regions=1, merge_small=True, worker_busy_min=0.02)

@@ -38,6 +38,10 @@ administrator replaces a replica, the new region would inherit the learner, and 
 BYTES_SLACK: Final = 20
 """Sizes are estimates, so `evens_bytes` ignores a difference of up to 1/BYTES_SLACK of the larger amount."""
 
+HEARD_MS: Final = 1_500
+"""A store gets leaders only if it has missed no heartbeat. Transfers to a store that has just stopped would only wait
+in the queue of operations."""
+
 US_PER_S: Final = 1_000_000
 
 
@@ -91,7 +95,7 @@ def accepts_replicas(store: StoreView) -> bool:
 
 def accepts_leaders(store: StoreView) -> bool:
     """Whether a store accepts leaders. A store with a slow disk or lossy network would transfer them away at once."""
-    return accepts_replicas(store) and not (store.slow_disk or store.lossy_network)
+    return accepts_replicas(store) and store.age_ms <= HEARD_MS and not (store.slow_disk or store.lossy_network)
 
 
 def accepts_leader_of(region: RegionView, store_id: StoreId, view: ClusterView) -> bool:

@@ -11,6 +11,7 @@ do not undo the work of these two schedulers.
 """
 
 from collections.abc import Iterator
+from math import inf
 from typing import Final, NamedTuple
 
 from nokv.config import MIB, ScheduleSection
@@ -27,6 +28,7 @@ from nokv.control.schedulers.common import (
     may_split,
     spread_of,
 )
+from nokv.control.starvation import WAIT_MS_MIN
 from nokv.control.steps import AddLearner, MoveToWorker, Replace, Step, TransferLeader
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import OperationKind, RegionLoad
@@ -213,6 +215,7 @@ class WorkerLoads:
         """Shifts that move the replica to the idlest worker of a less busy store. If the replica leads, the leadership
         moves too."""
         leads = region.leader == source.store
+        relief = self._relief_before_copy(source, region) if leads else ()
         for store_id in self._workers:
             store = self._view.stores[store_id]
             if store_id in region.stores or not accepts_replicas(store) or not has_room(store, region):
@@ -224,9 +227,26 @@ class WorkerLoads:
             if not self._evens_stores(cost, source.store, store_id):
                 continue
             target = self._idlest(store_id)
-            steps: tuple[Step, ...] = (AddLearner(store_id), Replace(store_id, source.store))
+            steps: tuple[Step, ...] = (*relief, AddLearner(store_id), Replace(store_id, source.store))
             steps += (MoveToWorker(store_id, target.id), *([TransferLeader(store_id)] if leads else []))
             yield Shift(region, source, target, cost, cost, OperationKind.REPLACE_PEER, steps, 3)
+
+    def _relief_before_copy(self, source: Worker, region: RegionView) -> tuple[Step, ...]:
+        """A transfer that lets another voter send the copy, if the leader is saturated and that voter leads clearly
+        fewer regions. A saturated worker divides a small share of its time among all its copies."""
+        stats = self._view.stores[source.store].cpu.get(source.id)
+        if stats is None or stats.input_wait_ms < WAIT_MS_MIN:
+            return ()
+        senders = [
+            (self.costs[worker], store_id)
+            for store_id in region.voters
+            if self._takes_leader(source.store, store_id)
+            and accepts_leader_of(region, store_id, self._view)
+            and self._leader_counts[store_id] + 1 < self._leader_counts[source.store]
+            and (worker := self._view.worker_of(region, store_id)) is not None
+            and self.costs.get(worker, inf) < self.costs[source]
+        ]
+        return (TransferLeader(min(senders)[1]),) if senders else ()
 
     def _takes_leader(self, source: StoreId, target: StoreId) -> bool:
         if target not in self._workers or not accepts_leaders(self._view.stores[target]):

@@ -40,9 +40,6 @@ from nokv.region.spread import Cost, Spread
 STEADY_MS: Final = 10_000
 """A store gets preferred leaders when it has run for this long. It has then usually caught up, and a node that crashes
 after each start gets none."""
-HEARD_MS: Final = 1_500
-"""A store gets preferred leaders only if it has missed no heartbeat. Transfers to a store that has just failed would
-only wait in the queue of operations."""
 
 
 def spread_replicas(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationPlan]]:
@@ -138,7 +135,7 @@ def prefer_zone(view: ClusterView, settings: ScheduleSection) -> Work[list[Opera
 
 def takes_preferred_leaders(store: StoreView) -> bool:
     """Whether a store is healthy and has been running steadily."""
-    return accepts_leaders(store) and store.age_ms <= HEARD_MS and store.up_ms >= STEADY_MS
+    return accepts_leaders(store) and store.up_ms >= STEADY_MS
 
 
 def waits_for_zones(view: ClusterView, settings: ScheduleSection) -> Work[bool]:

@@ -94,7 +94,7 @@ from nokv.proto.stats import SERVING
 from nokv.proto.stores import StoreInfo, StoreState
 from nokv.proto.vitals import FRESH_MS
 from nokv.workers.base.effects import Effects
-from nokv.workers.region_changes.causes import is_redirect, refusal_cause, shortened
+from nokv.workers.region_changes.causes import is_redirect, is_usual_wait, refusal_cause, shortened
 from nokv.workers.region_changes.scheduler_steps import outcome_frame
 from nokv.workers.replica.replica import Replica
 
@@ -578,7 +578,7 @@ class SchedulerDriver:
             repairs=seen.heartbeat.repairs,
             kept_bytes=kept_bytes_of(one.stats for one in workers),
             capacity_bytes=capacity_of([one.stats for one in workers]),
-            behind=frozenset(one.worker_id for one in workers if one.stats.is_behind),
+            behind=frozenset(one.worker_id for one in workers if one.stats.is_behind or one.state not in SERVING),
             cpu={one.worker_id: one.stats for one in workers if one.state in SERVING and one.stats.cpu_used >= 0},
         )
 
@@ -633,7 +633,9 @@ class SchedulerDriver:
             return True  # the outcome belongs to an earlier step or an earlier leader
         if outcome.kind == Kind.ERROR:
             detail = errors.decode_error(outcome.body)
-            if not is_final(detail) and not is_redirect(detail):
+            if is_usual_wait(detail):
+                operation.last_failure = refusal_cause(detail)
+            elif not is_final(detail) and not is_redirect(detail):
                 self._note_failure(operation, refusal_cause(detail))
             queue.step_refused(id_, describe_refusal(detail), now_ms, final=is_final(detail))
         elif isinstance(operation.plan.steps[at], MoveToWorker):

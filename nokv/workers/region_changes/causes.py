@@ -5,7 +5,7 @@ from typing import Final
 
 from nokv.proto import errors
 from nokv.proto.region import ROLE_WORDS, Region, printable
-from nokv.proto.replication.region_changes import PeerChange, PeerChangeKind
+from nokv.proto.replication.region_changes import ChangeRefusalReason, PeerChange, PeerChangeKind
 from nokv.workers.region_changes.scheduler_steps import STEP_ADDRESS, STEP_MARK
 
 _CHANGES: Final = {
@@ -18,11 +18,23 @@ _TEXT_CHARACTERS_MAX: Final = 500
 """Longest description of a request, which may be invalid and of any size."""
 
 
+def is_from_scheduler(address: bytes) -> bool:
+    """Whether a scheduler has sent the request with this reply address."""
+    return address[:1] == STEP_MARK and len(address) == STEP_ADDRESS.size
+
+
 def request_cause(address: bytes) -> str:
     """Who has sent a request with this reply address."""
-    if address[:1] == STEP_MARK and len(address) == STEP_ADDRESS.size:
+    if is_from_scheduler(address):
         return f"a scheduler on node {STEP_ADDRESS.unpack(address)[1]} has asked"
     return "a client has asked"
+
+
+def is_usual_wait(refusal: errors.ErrorDetail) -> bool:
+    """Whether every move of a replica gets this refusal: a scheduler asks for the promotion while the copy still runs,
+    and for the removal of a leader before that has handed over."""
+    usual = ChangeRefusalReason.NOT_CAUGHT_UP, ChangeRefusalReason.LEADER
+    return isinstance(refusal, errors.ChangeRefused) and refusal.code in usual
 
 
 def is_redirect(refusal: errors.ErrorDetail) -> bool:

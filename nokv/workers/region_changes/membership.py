@@ -54,7 +54,9 @@ from nokv.workers.base.pending_request import PendingRequest
 from nokv.workers.region_changes.causes import (
     describe_changes,
     describe_members,
+    is_from_scheduler,
     is_redirect,
+    is_usual_wait,
     refusal_cause,
     request_cause,
 )
@@ -443,7 +445,9 @@ class MembershipChanges:
 
     def _answer(self, region_id: RegionId, outcome: ChangePeersReply | errors.ErrorDetail, effects: Effects) -> None:
         pending = self._pending.pop(region_id)
-        if not isinstance(outcome, ChangePeersReply):
-            self._attempts.failed(pending.attempt, refusal_cause(outcome))
         waiter = pending.waiter
+        if not isinstance(outcome, ChangePeersReply) and not (
+            is_from_scheduler(waiter.address) and is_usual_wait(outcome)
+        ):
+            self._attempts.failed(pending.attempt, refusal_cause(outcome))
         effects.reply(waiter.address, waiter.request_id, reply_frame(outcome, waiter.request_id, region_id))

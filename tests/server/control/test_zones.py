@@ -12,7 +12,8 @@ from nokv.control.cluster_view import StoreView
 from nokv.control.operations import Operation
 from nokv.control.schedulers import SCHEDULERS, configured_on
 from nokv.control.schedulers.bulk_loads import prepare_loads
-from nokv.control.schedulers.zones import HEARD_MS, STEADY_MS
+from nokv.control.schedulers.common import HEARD_MS
+from nokv.control.schedulers.zones import STEADY_MS
 from nokv.control.steps import StepRequest, view_after
 from nokv.control.work import finish
 from nokv.proto.ids import StoreId

@@ -85,7 +85,7 @@ class SchedulingManifest:
             serves_reads=True, leads=True, term=Term(5), not_leader=lambda: errors.NotLeader(RegionId(0))
         )
         self.moves = SimpleNamespace(
-            request=lambda wanted, _now, **_cause: MoveWorkerReply(done=False, worker_id=wanted.worker_id)
+            request_of_scheduler=lambda wanted, *_others: MoveWorkerReply(done=False, worker_id=wanted.worker_id)
         )
         self.stopwatch: Iterator[int] = itertools.repeat(0)
         self.journal = Journal()

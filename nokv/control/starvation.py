@@ -170,7 +170,7 @@ class Starvation:
 def _leaders_and_other_voters(worker: Worker, view: ClusterView) -> Work[tuple[int, set[Worker]]]:
     """The number of regions that a worker leads, and the workers with the other voters of all its regions."""
     leaders = 0
-    others = set()
+    others = set[Worker]()
     for load in view.stores[worker.store].loads.values():
         yield
         region = view.regions.get(load.region_id)

@@ -4,7 +4,9 @@ Real clients and nodes run on virtual time. Short pages that take long stand in 
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec import structs
@@ -47,7 +49,7 @@ class Files:
                 host = process.core.host
                 host.set_limits(structs.replace(host.limits, scan_visited_max=PAGE_RECORDS))
 
-    async def delay_s(self, changes: nokv.AsyncWatch) -> float:
+    async def delay_s(self, changes: AsyncIterator[Any]) -> float:
         """The time from a put until the watch returns it."""
         await self.db.put(b"file/new", b"")
         began = self.world.loop.time()
@@ -59,6 +61,7 @@ class Files:
 
 
 Scenario = Callable[[Files], Awaitable[None]]
+Run = Callable[..., None]
 
 
 @pytest.fixture(params=["unknown", "expiring"])
@@ -99,7 +102,7 @@ def run(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Call
 
 
 @pytest.mark.parametrize("cause", ["split", "split during a wait", "pause"])
-def test_a_watch_searches_at_most_once_after_its_leader_has_lost_the_record(run, cause: str) -> None:
+def test_a_watch_searches_at_most_once_after_its_leader_has_lost_the_record(run: Run, cause: str) -> None:
     async def scenario(files: Files) -> None:
         async with files.db.watch(prefix=b"file/") as changes:
             assert await files.delay_s(changes) >= SEARCH_S
@@ -121,7 +124,7 @@ def test_a_watch_searches_at_most_once_after_its_leader_has_lost_the_record(run,
     run(scenario, lifetime_s=600)
 
 
-def test_a_first_read_that_outlasts_the_lifetime_is_protected_until_the_watch_has_caught_up(run) -> None:
+def test_a_first_read_that_outlasts_the_lifetime_is_protected_until_the_watch_has_caught_up(run: Run) -> None:
     async def scenario(files: Files) -> None:
         async with files.db.watch(prefix=b"file/") as changes:
             first = asyncio.ensure_future(files.delay_s(changes))
@@ -138,7 +141,7 @@ def test_a_first_read_that_outlasts_the_lifetime_is_protected_until_the_watch_ha
     run(scenario)
 
 
-def test_a_program_that_stops_waiting_loses_the_hold_and_gets_the_error(run) -> None:
+def test_a_program_that_stops_waiting_loses_the_hold_and_gets_the_error(run: Run) -> None:
     async def scenario(files: Files) -> None:
         async with files.db.watch(prefix=b"file/") as changes:
             await files.delay_s(changes)
@@ -151,7 +154,7 @@ def test_a_program_that_stops_waiting_loses_the_hold_and_gets_the_error(run) -> 
     run(scenario)
 
 
-def test_a_read_that_gets_no_pages_loses_the_hold(run) -> None:
+def test_a_read_that_gets_no_pages_loses_the_hold(run: Run) -> None:
     async def scenario(files: Files) -> None:
         async with files.db.watch(prefix=b"file/") as changes:
             first = asyncio.ensure_future(files.delay_s(changes))
@@ -169,7 +172,9 @@ def test_a_read_that_gets_no_pages_loses_the_hold(run) -> None:
 
 
 @pytest.mark.parametrize("run", ["unknown"], indirect=True)
-def test_a_watch_that_reads_more_slowly_than_others_write_gets_the_error(run, monkeypatch) -> None:
+def test_a_watch_that_reads_more_slowly_than_others_write_gets_the_error(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("nokv.client._async.twins.watch_reader.PAGE", PAGE_RECORDS)
 
     async def scenario(files: Files) -> None:
@@ -188,11 +193,12 @@ def test_a_watch_that_reads_more_slowly_than_others_write_gets_the_error(run, mo
     run(scenario)
 
 
-def test_a_cached_space_whose_load_outlasts_the_lifetime_is_loaded_once(run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_cached_space_whose_load_outlasts_the_lifetime_is_loaded_once(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def scenario(files: Files) -> None:
-        snapshots = []
-        snapshot = files.db.snapshot
-        monkeypatch.setattr(files.db, "snapshot", lambda: snapshots.append(snapshot()) or snapshots[-1])
+        snapshot = Mock(wraps=files.db.snapshot)
+        monkeypatch.setattr(files.db, "snapshot", snapshot)
 
         async with AsyncCachedSpace(files.db.space(b"file/", key=nokv.Raw(), value=nokv.Raw())) as cache:
             await files.db.put(b"file/new", b"")
@@ -201,6 +207,6 @@ def test_a_cached_space_whose_load_outlasts_the_lifetime_is_loaded_once(run, mon
             files.page_s = 0
             await asyncio.sleep(LIFETIME_S)
 
-            assert (len(cache), len(snapshots), await files.has_hold()) == (KEYS + 1, 1, False)
+            assert (len(cache), snapshot.call_count, await files.has_hold()) == (KEYS + 1, 1, False)
 
     run(scenario)

@@ -2,14 +2,17 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from itertools import count, pairwise
+from typing import Any
 
 import pytest
 from msgspec import structs
 
 from nokv.config import NodeConfig, ScheduleSection
+from nokv.proto.ids import RegionId
 from nokv.proto.stats import WorkerStats
+from nokv.workers.replica.replica import Replica
 from nokv.workers.worker import Worker
 from tests.sim.environment.cpu import Costs, Quota
 from tests.sim.environment.loop import US_PER_S
@@ -45,6 +48,11 @@ class Nodes:
         cores = [process.core for process in self.world.cluster.nodes[store_id].processes()]
         return next((core for core in cores if isinstance(core, Worker) and core.assigned), None)
 
+    def replicas(self, store_id: int) -> Mapping[RegionId, Replica]:
+        worker = self.worker(store_id)
+        assert worker is not None
+        return worker.host.replicas
+
     def stats(self, store_id: int) -> WorkerStats:
         worker = self.worker(store_id)
         return WorkerStats() if worker is None else worker.metrics.report().stats
@@ -58,8 +66,8 @@ class Nodes:
 
     def backlog(self, store_id: int) -> int:
         """The entries that other nodes have applied, and this node has not."""
-        applied = {id_: one.applied for id_, one in self.worker(store_id).host.replicas.items()}
-        others = self.worker(store_id % 3 + 1).host.replicas
+        applied = {id_: one.applied for id_, one in self.replicas(store_id).items()}
+        others = self.replicas(store_id % 3 + 1)
         return sum(max(0, one.applied - applied[id_]) for id_, one in others.items())
 
     def call(self, kind: str, tasks: int, pause_s: float = 0.0) -> None:
@@ -102,12 +110,12 @@ class Nodes:
         await self.until(lambda: self.worker(store_id), 5)
 
 
-def run(scenario: Callable[[Nodes], Awaitable[None]], *, regions: int = 6, **schedule: object) -> None:
+def run(scenario: Callable[[Nodes], Awaitable[None]], *, regions: int = 6, **schedule: Any) -> None:
     options = calm(stores=3, regions=regions).options
     # One entry in each pass, as if each entry were a large batch.
     limits = structs.replace(NodeConfig().limits, apply_turn_bytes=1)
     config = structs.replace(
-        options.config, limits=limits, schedule=ScheduleSection(**{"merge_small": False} | schedule)
+        options.config, limits=limits, schedule=structs.replace(ScheduleSection(merge_small=False), **schedule)
     )
     world = LongWorld(structs.replace(options, config=config))
 
@@ -136,7 +144,7 @@ def test_a_returned_node_leads_only_after_it_has_applied_its_log() -> None:
         await asyncio.sleep(3)
         assert nodes.backlog(3) > 100
 
-        await nodes.until(lambda: any(one.leads for one in nodes.worker(3).host.replicas.values()), 60)
+        await nodes.until(lambda: any(one.leads for one in nodes.replicas(3).values()), 60)
 
         assert nodes.backlog(3) < 10
         await nodes.until(lambda: nodes.leaders()[3] == 2, 20)
@@ -146,7 +154,9 @@ def test_a_returned_node_leads_only_after_it_has_applied_its_log() -> None:
     run(scenario)
 
 
-def test_a_leader_checks_the_successor_even_if_the_schedulers_do_not_know_its_backlog(monkeypatch) -> None:
+def test_a_leader_checks_the_successor_even_if_the_schedulers_do_not_know_its_backlog(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("nokv.workers.metrics.catch_up.CatchUp.is_behind", False)
 
     async def scenario(nodes: Nodes) -> None:
@@ -179,7 +189,7 @@ def test_a_leader_that_stops_prefers_a_node_that_has_applied_its_log() -> None:
     async def scenario(nodes: Nodes) -> None:
         await nodes.miss_writes(1)
         await asyncio.sleep(3)
-        led = [one for one in nodes.worker(2).host.replicas.values() if one.leads]
+        led = [one for one in nodes.replicas(2).values() if one.leads]
 
         assert led
         assert {one.transfer_target() for one in led} == {3}
@@ -191,7 +201,7 @@ def test_an_operator_can_transfer_a_leadership_to_a_node_that_is_behind() -> Non
     async def scenario(nodes: Nodes) -> None:
         await nodes.miss_writes(3)
         await asyncio.sleep(2)
-        replica = list(nodes.worker(3).host.replicas.values())[-1]
+        replica = list(nodes.replicas(3).values())[-1]
 
         transfer = asyncio.ensure_future(nodes.db.cluster.transfer_leader(replica.region_id, 3))
         await nodes.until(lambda: replica.leads, 5)

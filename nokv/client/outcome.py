@@ -121,7 +121,10 @@ class Progress(Struct, gc=False):
     def decide(self, commit_ts: Ts) -> None:
         """Record the final answer of the store. A `commit_ts` of 0 means that the attempt is rolled back."""
         self.commit_ts = commit_ts
-        self.note(Event.COMMITTED if commit_ts else Event.RULED_OUT)
+        if commit_ts and self.outcome is Outcome.IN_FLIGHT:  # nearly every write ends so, and this saves a call
+            self.outcome = Outcome.COMMITTED
+        else:
+            self.note(Event.COMMITTED if commit_ts else Event.RULED_OUT)
 
     def add_to(self, error: NokvError) -> None:
         """Count this write in the error of a call. The error says "unknown" if any write of the call may be applied."""

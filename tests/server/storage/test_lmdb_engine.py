@@ -561,7 +561,8 @@ def test_runs_are_counted_exactly_if_they_divide_the_versions_of_a_key(tmp_path:
             engine.delete_run(CF.WRITE, run[0], b"", len(run))
         stored, total = list(engine.scan(CF.WRITE, b"", b"")), reduce(joined, buckets.items)
         user_keys = {key[:-TS_BYTES] for key, _value in stored}
-        assert total == Bucket(b"", sum(len(key + value) for key, value in stored), len(stored), len(user_keys))
+        exact = sum(len(key + value) for key, value in stored), len(stored), len(user_keys), False
+        assert (total.size_bytes, total.records, total.keys, total.estimated) == exact
     engine.close()
 
 

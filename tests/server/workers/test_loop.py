@@ -176,7 +176,7 @@ def test_on_a_full_disk_checkpoints_are_small() -> None:
     collection need no more space."""
     core, here, free_bytes = Cluster(stores=1, config=CONFIG).core(1), Still(), 1 << 40
     loop = Loop(core, CONFIG, here, here, lambda: free_bytes, here)  # type: ignore[arg-type]
-    core.engine.put(ColumnFamily.WRITE, b"k", b"v" * (CONFIG.storage.checkpoint_bytes // SMALL_CHECKPOINT_DIVISOR))
+    core.engine.put(ColumnFamily.META, b"k", b"v" * (CONFIG.storage.checkpoint_bytes // SMALL_CHECKPOINT_DIVISOR))
     loop.run_once(())
     assert not core.host.checkpoint.blocks_engine
     free_bytes = CONFIG.storage.free_bytes_min - 1

@@ -35,7 +35,7 @@ BUCKET_BYTES_MAX: Final = 8 << 20
 PAGE_BUCKETS: Final = 32
 """Number of buckets in a new page. A page is divided when it has twice as many. Random writes change most buckets
 between two checkpoints, so storing each bucket under its own key would double the number of writes."""
-NEW_COMMITS_MAX: Final = 512
+NEW_COMMITS_MAX: Final = 4096
 """Number of commits that are collected before they enter the summaries together. For the adjacent keys of a bulk load,
 this is much cheaper than entering each commit."""
 

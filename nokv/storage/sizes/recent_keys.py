@@ -59,14 +59,18 @@ class RecentKeys:
         """Record new commits of a bucket."""
         if not keys or bucket.newest_ts == UNKNOWN_BOUND:
             return
+        before_ts = bucket.newest_ts
+        bucket.newest_ts = max(before_ts, decode_ts(min(keys, key=_encoded_ts)))
+        if len(keys) > LISTED_MAX:  # a bulk write, whose keys are not worth sorting
+            self.drop(bucket.start)
+            return
+
         listed = self._lists.get(bucket.start)
         if listed is None:
-            listed = self._lists[bucket.start] = _List([], bucket.newest_ts)
+            listed = self._lists[bucket.start] = _List([], before_ts)
             self.size_bytes += LIST_OVERHEAD_BYTES
         listed.keys.extend(keys)
         self.size_bytes += _size_of(keys)
-        bucket.newest_ts = max(bucket.newest_ts, decode_ts(min(keys, key=_encoded_ts)))
-
         if len(listed.keys) > LISTED_MAX:
             self._shorten(listed, LISTED_MAX // 2)
         while self.size_bytes > BYTES_MAX:

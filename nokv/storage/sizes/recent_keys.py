@@ -17,7 +17,7 @@ from nokv.storage.engine import UNKNOWN_BOUND, Bucket
 from nokv.storage.keys import TS_BYTES, decode_ts, encode_ts
 
 LISTED_MAX: Final = 128
-"""A longer list keeps only its newest half of this number. So a watch scans a bucket at most once for 64 writes."""
+"""A longer list keeps at most its newest half of this number. So a watch scans a bucket at most once for 64 writes."""
 BYTES_MAX: Final = 32 << 20
 """Memory of all lists of an engine, which is about 400,000 short keys. Beyond it, the lists are halved in turns."""
 KEY_OVERHEAD_BYTES: Final = 48

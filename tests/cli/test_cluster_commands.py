@@ -311,19 +311,29 @@ def test_a_node_with_other_keys_is_not_down(encrypted: str) -> None:
 
 
 def test_a_connection_that_is_refused_before_the_request_is_sent_does_not_block(
-    encrypted: str, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    """A real CURVE socket may hang up before its greeting is complete. ZeroMQ then connects again instead of giving
+    up, so this test sends the greeting itself."""
+    curve_greeting = (b"\xff" + bytes(8) + b"\x7f\x03\x00" + b"CURVE".ljust(20, b"\0") + b"\x01").ljust(64, b"\0")
     connect = zmq.Socket.connect
 
     def connect_until_refused(socket: zmq.Socket, address: str) -> None:
         connect(socket, address)
-        while address.startswith("tcp") and socket.poll(0, zmq.POLLOUT):
-            socket.poll(1, zmq.POLLIN)
+        if address.startswith("tcp"):
+            with listener.accept()[0] as accepted:
+                accepted.sendall(curve_greeting)
+                while socket.poll(0, zmq.POLLOUT):
+                    socket.poll(1, zmq.POLLIN)
 
     monkeypatch.setattr(zmq.Socket, "connect", connect_until_refused)
-    with AdminClient() as admin, pytest.raises(AdminError) as raised:
-        admin.status(Address(encrypted), timeout_ms=20_000)
-    assert raised.value.fault in (ConnectionFault.ONE_SIDED_CURVE, ConnectionFault.NO_HANDSHAKE)
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        AdminClient() as admin,
+        pytest.raises(AdminError) as raised,
+    ):
+        admin.status(Address(f"127.0.0.1:{listener.getsockname()[1]}"), timeout_ms=20_000)
+    assert raised.value.fault is ConnectionFault.ONE_SIDED_CURVE
 
 
 def test_wait_ready_does_not_wait_for_a_node_that_refuses_the_key(

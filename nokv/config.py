@@ -600,6 +600,8 @@ class LogSection(Struct, frozen=True, forbid_unknown_fields=True):
     """text, json, or auto: text on a terminal, JSON lines otherwise."""
     slow_ms: int = 1000
     """Requests that take a node this long or longer are logged with their kind, result and trace."""
+    sample_delays: bool = False
+    """Log only samples of `slow_request` and `tick_late`, and count the others in a summary."""
 
 
 class NodeConfig(Struct, frozen=True, forbid_unknown_fields=True):

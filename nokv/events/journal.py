@@ -33,7 +33,7 @@ class EventType:
             details: fields that the text format appends as `name=value`.
             logger: the name of the logger, if it is not that of the module that writes the event.
             delay: for an event that reports a delay, the field with its milliseconds. An overloaded process has many
-                such events, so it writes only samples and a summary.
+                such events, and `log.sample_delays` reduces them to samples and a summary.
         """
         self.name: Final = name
         self.level: Final = level

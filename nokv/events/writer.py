@@ -80,11 +80,11 @@ class _Delays:
 
 
 class EventWriter:
-    """Writes the events of a core. If many regions have the same event, or the core has many delays, most of them get
-    only a line at level debug."""
+    """Writes the events of a core. If many regions have the same event, most of them get only a line at level debug."""
 
-    def __init__(self, log: logging.Logger, *, only_logs: bool = False) -> None:
-        """With `only_logs`, the status file does not get the events."""
+    def __init__(self, log: logging.Logger, *, only_logs: bool = False, samples_delays: bool = False) -> None:
+        """With `only_logs`, the status file does not get the events. `samples_delays` is `log.sample_delays`."""
+        self._samples_delays: Final = samples_delays
         self._write: Final = log_record if only_logs else _write
         self._log: Final = log
         self._bursts: Final[dict[tuple[str, str], _Burst]] = {}
@@ -125,7 +125,7 @@ class EventWriter:
 
     def _is_omitted(self, record: Record, now_ms: int) -> bool:
         if record.type.delay:
-            return self._is_omitted_delay(record, now_ms)
+            return self._samples_delays and self._is_omitted_delay(record, now_ms)
         if "region" not in record.fields or record.type.level in ("debug", "error"):
             return False
         key = (record.type.name, str(record.fields.get("cause", "as above")))

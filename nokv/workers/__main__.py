@@ -127,10 +127,7 @@ def _serve(config: NodeConfig, worker_id: WorkerId, findings: Findings) -> None:
     compactor = Compactor(
         core, opened.engine, Turn(Path(config.node.run_dir)), lambda: aside.observe(opened.free_bytes())
     )
-    origins = partial(process.load_origins, config.node.run_dir)
-    loop = Loop(
-        core, config, link, transport, compactor.free_bytes, publish=publish, compactor=compactor, origins=origins
-    )
+    loop = Loop(core, config, link, transport, compactor.free_bytes, publish=publish, compactor=compactor)
     loop.install_signals()
     process.on_reload(loop.apply_settings)
     try:

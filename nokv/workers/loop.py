@@ -42,7 +42,7 @@ from nokv.workers.base.input_wait import WAIT_MS_MIN
 from nokv.workers.base.pacing import NOTHING_DUE_MS
 from nokv.workers.compactor import Compactor
 from nokv.workers.environment import Environment, Link, RealEnvironment
-from nokv.workers.metrics.slow_requests import Origins, SlowRequestLog
+from nokv.workers.metrics.slow_requests import log_slow_requests
 from nokv.workers.replica_host import ReplicaHost
 from nokv.workers.status_report import LagTracker
 from nokv.workers.transport.connections import Transport
@@ -194,7 +194,6 @@ class Loop:
         environment: Environment | None = None,
         publish: Callable[[], None] | None = None,
         compactor: Compactor | None = None,
-        origins: Origins = dict,
     ) -> None:
         """Connect a core to its machine.
 
@@ -239,8 +238,7 @@ class Loop:
         self._unreachable: set[StoreId] = set()
         self._lag_tracker: Final = LagTracker()
         self._journal: Final = core.host.journal
-        self._events: Final = EventWriter(log)
-        self._slow_requests: Final = SlowRequestLog(core.host.meter, log, self._events, origins)
+        self._events: Final = EventWriter(log, samples_delays=config.log.sample_delays)
 
     def install_signals(self) -> None:
         """Let SIGTERM stop the core. SIGINT is ignored, because a terminal sends it to the whole process group, and
@@ -534,7 +532,7 @@ class Loop:
         self._events.summarize(now_ms)
         if self._publish is not None:
             self._publish()
-        self._slow_requests.write(now_ms)
+        log_slow_requests(meter.take_slow(), self._events, now_ms)
 
     def _log_disk_speed(self, now_ms: int) -> None:
         host = self._core.host

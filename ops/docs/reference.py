@@ -262,8 +262,8 @@ versions. The status page and `top` show the events that have a kind. Region 0 i
 - `{SUMMARY.name}`: a process gives {LINES_MAX} regions a line each for the same event and cause within
   {BURST_MS // 1000} s. The summary has the further `regions`, their `count`, the event (`of`) and the `cause`.
   Level debug has all lines.
-- `{DELAYS_SUMMARY.name}`: a process logs `slow_request` and `tick_late` {LINES_MAX} times each within
-  {DELAYS_BURST_MS // 1000} s. The summary has the `count` of the others, the event (`of`) and `longest_ms`.
+- `{DELAYS_SUMMARY.name}` counts the `slow_request` and `tick_late` events that got no line within
+  {DELAYS_BURST_MS // 1000} s. With `log.sample_delays`, only {LINES_MAX} of each get a line in this time.
 - `starting`, `rehomed` and `ready` have the `lines` that a terminal shows at a start.
 - `other` is the output of a library, or a traceback.
 """

@@ -5,36 +5,34 @@ import logging
 
 import pytest
 
+from nokv.config import LogSection
 from nokv.events.writer import DELAYS_BURST_MS, LINES_MAX, EventWriter
 from nokv.proto.frame import Kind
 from nokv.runtime.process import JsonLines, TextLines
-from nokv.workers.base.meter import SLOW_KEPT_MAX, Meter, SlowRequest
-from nokv.workers.metrics.slow_requests import SlowRequestLog
+from nokv.workers.base.meter import SLOW_KEPT_MAX, SlowRequest, SlowRequests
+from nokv.workers.metrics.slow_requests import log_slow_requests
 
 log = logging.getLogger("nokv.test")
 
 
-def log_seconds(seconds, slow_ms=1000, origin="default"):
+def log_seconds(seconds, *, samples_delays=False):
     """Log the slow requests of some seconds, and the summary."""
-    meter, events = Meter(), EventWriter(log)
-    meter.set_slow_ms(slow_ms)
-    slow_log = SlowRequestLog(meter, log, events, lambda: {"log.slow_ms": origin})
+    events = EventWriter(log, samples_delays=samples_delays)
     for second, requests in enumerate(seconds):
+        slow = SlowRequests()
         for request in requests:
-            meter._slow_ones.add(request)
-        slow_log.write(second * 1000)
+            slow.add(request)
+        log_slow_requests(slow, events, second * 1000)
     events.summarize(DELAYS_BURST_MS)
 
 
 @pytest.mark.parametrize(
-    ("slow_ms", "origin", "lines"),
-    [(1000, "default", LINES_MAX), (1000, "--set", 10 * SLOW_KEPT_MAX), (500, "default", 10 * SLOW_KEPT_MAX)],
-    ids=["default", "set-to-the-default", "set-for-the-cluster"],
+    ("settings", "lines"), [(LogSection(), 10 * SLOW_KEPT_MAX), (LogSection(sample_delays=True), LINES_MAX)]
 )
-def test_a_flood_gets_samples_and_an_exact_summary(caplog, slow_ms, origin, lines):
+def test_a_flood_gets_lines_up_to_a_limit_and_an_exact_summary(caplog, settings, lines):
     second = [SlowRequest(Kind.KV_GET, 0, (1000 + number) * 1000, number, b"C1") for number in range(100)]
 
-    log_seconds([second] * 10, slow_ms, origin)
+    log_seconds([second] * 10, samples_delays=settings.sample_delays)
 
     *samples, summary = caplog.records
     assert [record.event for record in samples] == ["slow_request"] * lines

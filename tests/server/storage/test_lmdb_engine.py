@@ -561,8 +561,9 @@ def test_runs_are_counted_exactly_if_they_divide_the_versions_of_a_key(tmp_path:
             engine.delete_run(CF.WRITE, run[0], b"", len(run))
         stored, total = list(engine.scan(CF.WRITE, b"", b"")), reduce(joined, buckets.items)
         user_keys = {key[:-TS_BYTES] for key, _value in stored}
-        exact = sum(len(key + value) for key, value in stored), len(stored), len(user_keys), False
-        assert (total.size_bytes, total.records, total.keys, total.estimated) == exact
+        exact = Bucket(b"", sum(len(key + value) for key, value in stored), len(stored), len(user_keys))
+        exact.newest_ts, exact.expire_ms = total.newest_ts, total.expire_ms  # test_search.py checks the summaries
+        assert total == exact
     engine.close()
 
 

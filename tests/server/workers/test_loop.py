@@ -13,11 +13,12 @@ from hypothesis import strategies as st
 from nokv.config import NodeConfig, StorageSection
 from nokv.proto.control import CONFIRMATION_TERM, PeerTsoGrant, Stores, TransferLeaderRequest
 from nokv.proto.frame import Kind
-from nokv.proto.ids import LogIndex, PeerId, RegionId, StoreId, Term
+from nokv.proto.ids import LogIndex, PeerId, RegionId, StoreId, Term, Ts
 from nokv.proto.raft import HardState
 from nokv.status.process_status import DialMetrics
 from nokv.storage.disk import raise_os_error
 from nokv.storage.engine import ColumnFamily
+from nokv.storage.keys import versioned_key
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import SEGMENT_BYTES_MIN, Wal
 from nokv.storage.wal.reclaimer import LogReclaimer
@@ -176,7 +177,8 @@ def test_on_a_full_disk_checkpoints_are_small() -> None:
     collection need no more space."""
     core, here, free_bytes = Cluster(stores=1, config=CONFIG).core(1), Still(), 1 << 40
     loop = Loop(core, CONFIG, here, here, lambda: free_bytes, here)  # type: ignore[arg-type]
-    core.engine.put(ColumnFamily.META, b"k", b"v" * (CONFIG.storage.checkpoint_bytes // SMALL_CHECKPOINT_DIVISOR))
+    value = b"v" * (CONFIG.storage.checkpoint_bytes // SMALL_CHECKPOINT_DIVISOR)
+    core.engine.put(ColumnFamily.WRITE, versioned_key(b"k", Ts(1)), bytes(1) + value)
     loop.run_once(())
     assert not core.host.checkpoint.blocks_engine
     free_bytes = CONFIG.storage.free_bytes_min - 1

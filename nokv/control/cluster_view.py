@@ -205,10 +205,16 @@ class ClusterView(Struct, frozen=True, dict=True):
     leader_limits: Mapping[Worker, int] = {}
     """The workers that lack CPU time, with the most leaders that each may keep. They get no load (starvation.py)."""
 
+    def worker_id_of(self, region_id: RegionId, store_id: StoreId) -> WorkerId | None:
+        """The worker that serves a replica, or None if the store has not reported the replica."""
+        store = self.stores.get(store_id)
+        load = None if store is None else store.loads.get(region_id)
+        return None if load is None else load.worker_id
+
     def worker_of(self, region: RegionView, store_id: StoreId) -> Worker | None:
-        """The worker with a store's replica of a region, or None if the store has not reported the replica."""
-        load = self.stores[store_id].loads.get(region.id) if store_id in self.stores else None
-        return None if load is None else Worker(store_id, load.worker_id)
+        """Like `worker_id_of`, but with the store."""
+        worker_id = self.worker_id_of(region.id, store_id)
+        return None if worker_id is None else Worker(store_id, worker_id)
 
     @cached_property
     def leader_counts(self) -> Mapping[StoreId, int]:

@@ -24,7 +24,7 @@ from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, Worker
 from nokv.control.operations import OperationPlan
 from nokv.control.schedulers.common import pending_copies
-from nokv.control.starvation import WAIT_MS_MIN
+from nokv.control.starvation import has_waiting_input
 from nokv.control.steps import SplitAt
 from nokv.control.work import Work
 from nokv.proto.region import Region
@@ -185,7 +185,7 @@ def _measure(view: ClusterView, start: bytes, end: bytes) -> Work[tuple[_Usage, 
             cost_us = load.cost_us_per_s
             spanning_us = cost_us * load.multi_partition_percent / 100
             stats = view.stores[region.leader].cpu.get(load.worker_id)
-            delayed_us = cost_us if stats is not None and stats.input_wait_ms >= WAIT_MS_MIN else 0.0
+            delayed_us = cost_us if has_waiting_input(stats) else 0.0
             usage = _total(usage, [cost_us, spanning_us, delayed_us, *load.served_per_s])
             is_steady = layout and Worker(region.leader, load.worker_id) not in view.unmeasured
             layout = hash((layout, region.id, region.leader, load.worker_id)) if is_steady else 0

@@ -40,9 +40,14 @@ PAUSE_MS_MAX: Final = 600_000
 """The shortest and the longest limit. Shares and earlier limits are remembered for the longest time too."""
 
 
+def has_waiting_input(stats: WorkerStats | None) -> bool:
+    """Whether the input of a worker waits for any reason. False if the worker reports no waits."""
+    return stats is not None and stats.input_wait_ms >= WAIT_MS_MIN
+
+
 def is_delayed(stats: WorkerStats) -> bool:
     """Whether the input of a worker waits because the worker lacks CPU time."""
-    return stats.input_wait_ms >= WAIT_MS_MIN and stats.cpu_share < 1 / FACTOR
+    return has_waiting_input(stats) and stats.cpu_share < 1 / FACTOR
 
 
 @dataclass(slots=True)

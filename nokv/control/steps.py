@@ -117,7 +117,7 @@ def is_done(step: Step, region_id: RegionId, view: ClusterView) -> bool:
         case MergeInto():
             return region is None
         case MoveToWorker():
-            return worker_of(region_id, step.store, view) == step.worker
+            return view.worker_id_of(region_id, step.store) == step.worker
         case _:
             assert_never(step)
 
@@ -330,13 +330,6 @@ def describe(step: Step) -> str:
             return f"move the replica on store {step.store} to worker {step.worker}"
         case _:
             assert_never(step)
-
-
-def worker_of(region_id: RegionId, store_id: StoreId, view: ClusterView) -> WorkerId | None:
-    """The worker that serves a replica, or None if the store has not reported the replica."""
-    store = view.stores.get(store_id)
-    load = None if store is None else store.loads.get(region_id)
-    return None if load is None else load.worker_id
 
 
 def _leaves(store_id: StoreId, view: ClusterView) -> bool:

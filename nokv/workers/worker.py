@@ -84,7 +84,8 @@ from nokv.workers.metrics.watchers import Watchers
 from nokv.workers.policies.contention import ContentionPolicy
 from nokv.workers.policies.space import SpacePolicy
 from nokv.workers.policies.timestamps import TimestampPolicy
-from nokv.workers.region_changes.scheduler_steps import STEP_MARK, request_in, send_outcomes
+from nokv.workers.region_changes.causes import is_from_scheduler
+from nokv.workers.region_changes.scheduler_steps import request_in, send_outcomes
 from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.startup import make_empty_replica, prepare_assigned
@@ -514,7 +515,7 @@ class Worker:
         elif kind in (Kind.KV_RESERVE, Kind.KV_AWAIT_UNLOCK):
             self.wait_queues.request(address, frame, host.effects, now_ms)
         elif kind == Kind.TRANSFER_LEADER:
-            self._admission.transfer_leader(address, frame, is_for_balance=address[:1] == STEP_MARK)
+            self._admission.transfer_leader(address, frame, is_for_balance=is_from_scheduler(address))
         elif kind == Kind.SPLIT_REGION:
             self._changes.splits.request(address, frame, host.effects, now_ms, host.meter.now_us)
         elif kind == Kind.MERGE_REGION:

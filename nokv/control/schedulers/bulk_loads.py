@@ -30,7 +30,7 @@ from nokv.control.schedulers.common import (
     settled_regions,
     spread_of,
 )
-from nokv.control.steps import AddLearner, MoveToWorker, Replace, SplitAt, Step, worker_of
+from nokv.control.steps import AddLearner, MoveToWorker, Replace, SplitAt, Step
 from nokv.control.work import Work
 from nokv.proto.ids import StoreId, WorkerId
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, OperationKind
@@ -106,7 +106,7 @@ def _splits(settled: dict[bytes, RegionView], keys: Iterable[bytes]) -> list[Ope
 def _workers_are_known(region: RegionView, view: ClusterView) -> bool:
     """Whether each running store of a region has reported the worker of its replica."""
     running = (id_ for id_ in region.stores if id_ in view.stores and is_fresh(view.stores[id_]))
-    return all(worker_of(region.id, id_, view) is not None for id_ in running)
+    return all(view.worker_id_of(region.id, id_) is not None for id_ in running)
 
 
 class _Placement:
@@ -128,7 +128,7 @@ class _Placement:
             for store_id in region.stores:
                 store = self._view.stores.get(store_id)
                 self._store_bytes[store_id] += size_bytes if store is None else store.weigh(size_bytes)
-                self._worker_bytes[store_id, worker_of(region.id, store_id, self._view)] += size_bytes
+                self._worker_bytes[store_id, self._view.worker_id_of(region.id, store_id)] += size_bytes
 
     def plan(self, region: RegionView) -> OperationPlan | None:
         """The next move of an empty, announced region: first to other stores, then to other workers."""
@@ -169,7 +169,7 @@ class _Placement:
         for store in self._view.stores.values():
             if store.id not in region.stores or store.workers < 2 or not accepts_replicas(store):
                 continue
-            source = store.id, worker_of(region.id, store.id, self._view)
+            source = store.id, self._view.worker_id_of(region.id, store.id)
             target = min(((store.id, WorkerId(index)) for index in range(store.workers)), key=lambda one: held[one])
             if _helps(self._filled_bytes, held[source], held[target]):
                 held[source] -= self._filled_bytes

@@ -37,7 +37,7 @@ from nokv.control.schedulers.common import (
     size_limits,
     spread_of,
 )
-from nokv.control.steps import AddLearner, MergeInto, MoveToWorker, Replace, Step, worker_of
+from nokv.control.steps import AddLearner, MergeInto, MoveToWorker, Replace, Step
 from nokv.control.work import Work, select
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.placement.scheduling import OperationKind
@@ -155,8 +155,8 @@ def _steps_to_join(source: RegionView, target: RegionView, view: ClusterView, sp
     for gone_id, new_id in _moves(set(source.stores), set(target.stores), spread):
         steps += (AddLearner(new_id), Replace(new_id, gone_id))
     for store_id in sorted(target.stores):
-        here = worker_of(source.id, store_id, view)
-        there = worker_of(target.id, store_id, view)
+        here = view.worker_id_of(source.id, store_id)
+        there = view.worker_id_of(target.id, store_id)
         if there is None or (here is None and store_id not in new):
             return None
         if here != there:

@@ -28,7 +28,7 @@ from nokv.control.schedulers.common import (
     may_split,
     spread_of,
 )
-from nokv.control.starvation import WAIT_MS_MIN
+from nokv.control.starvation import has_waiting_input
 from nokv.control.steps import AddLearner, MoveToWorker, Replace, Step, TransferLeader
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import OperationKind, RegionLoad
@@ -234,8 +234,7 @@ class WorkerLoads:
     def _relief_before_copy(self, source: Worker, region: RegionView) -> tuple[Step, ...]:
         """A transfer that lets another voter send the copy, if the leader is saturated and that voter leads clearly
         fewer regions. A saturated worker divides a small share of its time among all its copies."""
-        stats = self._view.stores[source.store].cpu.get(source.id)
-        if stats is None or stats.input_wait_ms < WAIT_MS_MIN:
+        if not has_waiting_input(self._view.stores[source.store].cpu.get(source.id)):
             return ()
         senders = [
             (self.costs[worker], store_id)

@@ -39,6 +39,7 @@ from nokv.proto.placement.moves import (
     StartMove,
 )
 from nokv.proto.replication.link import worker_address
+from nokv.runtime.backoff import Backoff
 from nokv.runtime.fault_sites import site
 from nokv.workers.base.effects import Effects
 
@@ -113,8 +114,8 @@ class WorkerMoves:
         reason, and the time until which the move is tried again."""
         self._failures: dict[RegionId, str] = {}
         self._rest_until_ms: dict[RegionId, int] = {}
-        self._given_up: dict[RegionId, tuple[int, int]] = {}
-        """For regions in `_failures`: the length and the end of a scheduler's pause."""
+        self._given_up: dict[RegionId, tuple[Backoff[int], int]] = {}
+        """For regions in `_failures`: the pauses of the schedulers, and the end of the last pause."""
         self._waits_for_entry = False
         self.draining = False
 
@@ -173,7 +174,7 @@ class WorkerMoves:
         self, request: MoveWorkerRequest, store_id: int, now_ms: int
     ) -> MoveWorkerReply | errors.ErrorDetail:
         """Like `request`, but a move that the source has given up is started again only after a pause."""
-        _pause_ms, until_ms = self._given_up.get(request.region_id, (0, 0))
+        _backoff, until_ms = self._given_up.get(request.region_id, (None, 0))
         if now_ms < until_ms:
             request = msgspec.structs.replace(request, start=False)
         return self.request(request, now_ms, cause=f"a scheduler on node {store_id} has asked")
@@ -329,9 +330,8 @@ class WorkerMoves:
         self._given_up.pop(region_id, None)
 
     def _lengthen_pause(self, region_id: RegionId, now_ms: int) -> None:
-        last_ms, _until_ms = self._given_up.get(region_id, (REST_MS, 0))
-        pause_ms = min(2 * last_ms, SCHEDULED_REST_MS_MAX)
-        self._given_up[region_id] = pause_ms, now_ms + pause_ms
+        backoff, _until_ms = self._given_up.get(region_id, (Backoff(2 * REST_MS, SCHEDULED_REST_MS_MAX), 0))
+        self._given_up[region_id] = backoff, now_ms + backoff.next()
 
     # ---- the decision ----------------------------------------------------------------------------------------------
 

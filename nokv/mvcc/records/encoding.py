@@ -41,12 +41,11 @@ from nokv.storage.keys import TS_BYTES
 _KIND_MASK: Final = 0x03
 _INLINE: Final = 0x04
 _RAISED: Final = 0x08
-_EXPIRES: Final = EXPIRES
 _FIXED: Final = 0x20
 _UPDATE: Final = 0x40
 _CLOSED: Final = 0x80
-_PUT_LOCK_BITS: Final = _INLINE | _RAISED | _EXPIRES | _FIXED | _UPDATE
-_HEAD_BITS: Final = _KIND_MASK | _INLINE | _RAISED | _EXPIRES
+_PUT_LOCK_BITS: Final = _INLINE | _RAISED | EXPIRES | _FIXED | _UPDATE
+_HEAD_BITS: Final = _KIND_MASK | _INLINE | _RAISED | EXPIRES
 
 _LOCK: Final = struct.Struct(">BBQIQIH")
 _COMMIT: Final = struct.Struct(">BQ")
@@ -76,7 +75,7 @@ _RAISED_HEAD_BYTES: Final = 1 + _U64.size
 def encode_lock(lock: LockRecord) -> bytes:
     """The bytes of a lock."""
     lifetime = lock.value_expire_ms or lock.value_ttl_ms
-    flags = (0 if lock.value is None else _INLINE) | (_EXPIRES if lifetime else 0)
+    flags = (0 if lock.value is None else _INLINE) | (EXPIRES if lifetime else 0)
     flags |= (_RAISED if lock.raised else 0) | (_FIXED if lock.value_expire_ms else 0)
     flags |= (_UPDATE if lock.is_update else 0) | (_CLOSED if lock.is_closed else 0)
     head = _LOCK.pack(
@@ -97,13 +96,13 @@ def decode_lock(raw: bytes) -> LockRecord:
     kind, flags, start_ts, ttl_ms, min_commit_ts, txn_size, primary_bytes = _LOCK.unpack_from(raw)
     primary_end = _LOCK.size + primary_bytes
     inline = flags & _INLINE
-    expires = flags & _EXPIRES
+    expires = flags & EXPIRES
     value_at = primary_end + (_U64.size if expires else 0)
     known = kind < len(_KINDS) and not flags & ~(_CLOSED | (_PUT_LOCK_BITS if kind == _PUT else 0))
     if not known or len(raw) < value_at or (not inline and len(raw) > value_at):
         raise InconsistentDataError(f"lock record {raw[:64].hex()} has an unknown format")
     value_ttl_ms = int.from_bytes(raw[primary_end:value_at]) if expires else 0
-    if flags & (_EXPIRES | _FIXED) and not value_ttl_ms:
+    if flags & (EXPIRES | _FIXED) and not value_ttl_ms:
         raise InconsistentDataError(f"lock record {raw[:64].hex()} lacks the lifetime of its value")
     primary = raw[_LOCK.size : primary_end]
     value = raw[value_at:] if inline else None
@@ -141,7 +140,7 @@ def encode_put(start_ts: Ts, value: bytes | None, *, raised: bool = False, expir
     head = _PUT | (_RAISED if raised else 0)
     if expire_ms:
         inline = 0 if value is None else _INLINE
-        return _COMMIT.pack(head | _EXPIRES | inline, start_ts) + _U64.pack(expire_ms) + (value or b"")
+        return _COMMIT.pack(head | EXPIRES | inline, start_ts) + _U64.pack(expire_ms) + (value or b"")
     if value is None:
         return _COMMIT.pack(head, start_ts)
     return _COMMIT.pack(head | _INLINE, start_ts) + value
@@ -173,7 +172,7 @@ def decode_commit(raw: bytes) -> CommitRecord:
     kind = head & _KIND_MASK
     inline = head & _INLINE
     raised = bool(head & _RAISED)
-    expires = head & _EXPIRES
+    expires = head & EXPIRES
     tail = raw[_COMMIT_BYTES:]
     if head & ~_HEAD_BITS or kind >= len(_KINDS) or ((inline or expires) and kind != _PUT):
         raise InconsistentDataError(f"commit record {raw[:64].hex()} has an unknown header")
@@ -193,7 +192,7 @@ def decode_commit(raw: bytes) -> CommitRecord:
 
 def is_permanent_put(raw: bytes) -> bool:
     """Whether a commit record is a PUT of a value that does not expire."""
-    return not raw[0] & (_KIND_MASK | _EXPIRES)
+    return not raw[0] & (_KIND_MASK | EXPIRES)
 
 
 def permanent_short_value(raw: bytes) -> bytes | None:

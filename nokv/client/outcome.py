@@ -121,7 +121,8 @@ class Progress(Struct, gc=False):
     def decide(self, commit_ts: Ts) -> None:
         """Record the final answer of the store. A `commit_ts` of 0 means that the attempt is rolled back."""
         self.commit_ts = commit_ts
-        if commit_ts and self.outcome is Outcome.IN_FLIGHT:  # nearly every write ends so, and this saves a call
+        # The usual end of a write needs no further call. tests/processes/test_path_length.py counts the calls.
+        if commit_ts and self.outcome is Outcome.IN_FLIGHT:
             self.outcome = Outcome.COMMITTED
         else:
             self.note(Event.COMMITTED if commit_ts else Event.RULED_OUT)

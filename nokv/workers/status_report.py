@@ -25,7 +25,7 @@ from nokv.storage.wal.log import Wal
 from nokv.workers.base.change_tracker import Change
 from nokv.workers.gc.lock_age import LockWatch
 from nokv.workers.gc.old_versions import OldVersions
-from nokv.workers.metrics.catch_up import CatchUp
+from nokv.workers.metrics.apply_lag import ApplyLag
 from nokv.workers.metrics.load_watch import LoadWatch
 from nokv.workers.metrics.watchers import Watchers
 from nokv.workers.region_host import RegionHost
@@ -131,7 +131,7 @@ class WorkerReporter:
         old_versions: OldVersions,
         watchers: Watchers,
         change_waits: ChangeWaits,
-        catch_up: CatchUp,
+        apply_lag: ApplyLag,
         totals: ReplicaTotals,
         loads: LoadWatch,
     ) -> None:
@@ -143,7 +143,7 @@ class WorkerReporter:
         self._old_versions: Final = old_versions
         self._watchers: Final = watchers
         self._change_waits: Final = change_waits
-        self._catch_up: Final = catch_up
+        self._apply_lag: Final = apply_lag
         self._totals: Final = totals
         self._loads: Final = loads
         self._locks: Final = LockWatch(engine)
@@ -226,8 +226,8 @@ class WorkerReporter:
             repair_age_ms=host.state.findings.repair_age_ms(host.oracle_clock.wall_ms),
             slow_disk=host.leader_eviction.declines,
             lossy_network=host.leader_eviction.lossy_network,
-            is_starting=self._catch_up.is_starting,
-            is_behind=self._catch_up.is_behind,
+            is_starting=self._apply_lag.is_starting,
+            is_behind=self._apply_lag.is_behind,
             cpu_used=round(host.input_wait.cpu_used, 4),
             cpu_share=round(host.input_wait.cpu_share, 4),
         )

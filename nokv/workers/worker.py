@@ -76,7 +76,7 @@ from nokv.workers.fairness.large_requests import LargeRequests
 from nokv.workers.fairness.write_budget import WriteBudget
 from nokv.workers.gc.collector import GarbageCollector
 from nokv.workers.gc.old_versions import OldVersions
-from nokv.workers.metrics.catch_up import CatchUp
+from nokv.workers.metrics.apply_lag import ApplyLag
 from nokv.workers.metrics.load_watch import LoadWatch
 from nokv.workers.metrics.region_reports import RegionReports, status_of
 from nokv.workers.metrics.size_watch import SizeWatch
@@ -181,7 +181,7 @@ class Worker:
         self.compactions: Final = CompactionCommands(worker_id)
         self.scrubber: Final = Scrubber(self.store_id, worker_id, incarnation, host, engine, wal, self.damage_found)
         self._reports: Final = RegionReports(host)
-        self._catch_up: Final = CatchUp(host)
+        self._apply_lag: Final = ApplyLag(host)
         self.sizes: Final = SizeWatch(host, engine, clock_ms)
         self._loads: Final = LoadWatch(worker_id, host, self.sizes, Random(incarnation), host.changes.copied_bytes)
         self.metrics: Final = WorkerReporter(
@@ -193,7 +193,7 @@ class Worker:
             old_versions=self.old_versions,
             watchers=self._watchers,
             change_waits=self.change_waits,
-            catch_up=self._catch_up,
+            apply_lag=self._apply_lag,
             totals=ReplicaTotals(worker_id, host),
             loads=self._loads,
         )
@@ -379,8 +379,8 @@ class Worker:
             self._drain(now_ms)
         else:
             self.scrubber.tick(now_ms, wall_ms)
-        self._catch_up.tick(now_ms)
-        if self._catch_up.has_news or now_ms >= self._next_heartbeat_ms or self._reports.urgent:
+        self._apply_lag.tick(now_ms)
+        if self._apply_lag.has_news or now_ms >= self._next_heartbeat_ms or self._reports.urgent:
             self._heartbeat(now_ms)
 
     def propose(self, now_ms: int) -> tuple[Effects, bool]:
@@ -689,7 +689,7 @@ class Worker:
         campaign = {seed.region.id for seed in assign.regions if seed.campaign}
         for region in regions:
             self.host.start_region(region.id, now_ms, fresh=region.id in new, first_leader=region.id in campaign)
-        self._catch_up.begin([one for one in self.host.replicas.values() if one.region_id not in new], now_ms)
+        self._apply_lag.begin([one for one in self.host.replicas.values() if one.region_id not in new], now_ms)
         self.assigned = True
 
     def _add_empty_replicas(self, assign: Assign, now_ms: int) -> None:

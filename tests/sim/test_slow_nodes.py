@@ -157,7 +157,7 @@ def test_a_returned_node_leads_only_after_it_has_applied_its_log() -> None:
 def test_a_leader_checks_the_successor_even_if_the_schedulers_do_not_know_its_backlog(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("nokv.workers.metrics.catch_up.CatchUp.is_behind", False)
+    monkeypatch.setattr("nokv.workers.metrics.apply_lag.ApplyLag.is_behind", False)
 
     async def scenario(nodes: Nodes) -> None:
         await nodes.miss_writes(3)

@@ -2,7 +2,7 @@
 
 - Commits, rollbacks and heartbeats are not delayed, because other transactions wait for their locks. Neither are writes
   that drain data, which include the renewals of leases.
-- A large write puts the credit into debt, which a slow target needs seconds to repay. So small writes have a part of
+- A large write makes the credit negative, and with a slow target for several seconds. So small writes have a part of
   the credit for themselves, and pass the queue while it lasts. The worker cannot tell which of them renew a lock.
 - A write never passes a waiting write of its connection that has a key in common with it (policies/contention.py).
 """

@@ -32,7 +32,7 @@ def request_cause(address: bytes) -> str:
 
 def is_usual_wait(refusal: errors.ErrorDetail) -> bool:
     """Whether every move of a replica gets this refusal: a scheduler asks for the promotion while the copy still runs,
-    and for the removal of a leader before that has handed over."""
+    and for the removal of a leader before its transfer."""
     usual = ChangeRefusalReason.NOT_CAUGHT_UP, ChangeRefusalReason.LEADER
     return isinstance(refusal, errors.ChangeRefused) and refusal.code in usual
 

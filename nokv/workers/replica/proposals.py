@@ -163,7 +163,7 @@ class Proposals:
         """Gather a write for the next entry, or return why it is refused.
 
         `proposals_max` does not apply to a write for which other calls wait, because a refusal would delay all of them.
-        `requests_waiting_max` limits the number of such writes. They cannot keep out all other writes either.
+        `requests_waiting_max` limits the number of such writes. One ordinary write is always accepted.
         """
         frame_bytes = len(write.frame)
         if len(self) >= self._limits.proposals_max and not write.is_awaited and self._has_ordinary_write():

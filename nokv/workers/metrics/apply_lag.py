@@ -22,7 +22,7 @@ CONTACT_MS: Final = 10_000
 while its node was down. If the leader exists but cannot be reached, other checks report that."""
 
 
-class CatchUp:
+class ApplyLag:
     """The state of one worker. Times are monotonic milliseconds."""
 
     def __init__(self, host: ReplicaHost) -> None:

@@ -5,9 +5,9 @@ Such a worker looks idle to the schedulers that compare CPU time, so they would 
 - A worker is *delayed* if its input waits, and it gets less than half a core while it has work. Its *share* is the CPU
   time that it gets meanwhile. Shares are remembered, because a worker without load is never delayed.
 - A worker is *starved* if another voter's worker uses more than twice its share. It sheds all leaders.
-- Clients that wait for a delayed worker leave the other workers idle, and the share of an idle worker is
-  unknown. So a *trial* sheds half of the leaders. The trial ends if a worker of another node is delayed at a similar share,
-  as in a cluster whose containers have equal quotas.
+- Clients that wait for a delayed worker leave the other workers idle, and the share of an idle worker is unknown. So a
+  *trial* sheds half of the leaders. The trial ends if a worker of another node is delayed at a similar share, as in a
+  cluster whose containers have equal quotas.
 - A limit ends after a pause, once the worker is no longer delayed. The pause doubles with each limit.
 
 Workers of versions before 0.9 report no waits. They get no limit, and are no reason for a limit.

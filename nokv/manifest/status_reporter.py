@@ -32,6 +32,9 @@ from nokv.status.process_status import ManifestMetrics
 from nokv.workers.replica_host import ReplicaHost
 from nokv.workers.status_report import raft_metrics, totals_of
 
+JOINING_MS: Final = 30_000
+"""A new store that has sent no heartbeat for this long has failed to start."""
+
 
 class NodeReport(NamedTuple):
     """The status, the leaders and the loads of a node. `StoreHeartbeat` describes the fields."""
@@ -83,6 +86,7 @@ class StatusReporter:
         self._cluster_id: Final = cluster_id
         self._store_id: Final = StoreId(host.config.node.store_id)
         self._replica: Final = host.replicas[GROUP_ZERO]
+        self._first_listed_ms: Final[dict[StoreId, int]] = {}
 
     def node_status(self, now_ms: int) -> NodeStatus:
         """The status of this node, which other stores get in heartbeats."""
@@ -95,7 +99,17 @@ class StatusReporter:
             stalled_repairs=self._scheduler.stalled,
             starved=self._scheduler.starved,
             control_scrub=self._scrub.status(now_ms),
+            joining=tuple(store.id for store in self._processes.stores if self._is_joining(store.id, now_ms)),
         )
+
+    def _is_joining(self, store_id: StoreId, now_ms: int) -> bool:
+        """A node registers before it starts its processes. Group 0 records the start with the first heartbeat."""
+        if self._heartbeats.store(store_id) is not None:
+            return False
+        record = self._machine.state.store_record(store_id)
+        if record is None or not record.nonce or record.start.count:
+            return False
+        return now_ms - self._first_listed_ms.setdefault(store_id, now_ms) < JOINING_MS
 
     def for_heartbeat(self, now_ms: int) -> NodeReport:
         """What the other stores learn about the state of this node."""

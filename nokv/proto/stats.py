@@ -350,6 +350,8 @@ class NodeStatus(Struct, array_like=True, frozen=True):
     """The check of the manifest's files. None if the node runs a version that does not check them."""
     starved: tuple[tuple[StoreId, WorkerId], ...] = ()
     """The cluster's workers that lack CPU time (nokv.control.starvation). Only the leader of group 0 knows them."""
+    joining: tuple[StoreId, ...] = ()
+    """The stores that have just been registered, and whose processes are starting for the first time."""
 
     @property
     def differences(self) -> list[Difference]:

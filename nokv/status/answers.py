@@ -4,7 +4,7 @@ The difference matters: an operator who believes that a running node is lost may
 a recovery.
 
 A node without a status counts as down only if nothing shows that it runs. It may run if it has refused the request or
-the connection, or if other nodes receive its heartbeats.
+the connection, if other nodes receive its heartbeats, or if it has just joined.
 """
 
 from collections.abc import Iterable, Mapping

@@ -211,12 +211,13 @@ def liveness_of(stores: Sequence[StoreInfo], answers: Answers) -> Liveness:
     replies = [reply_of(store, answers) for store in stores]
     heard = heard_stores(replies)
     refusing = {problem.store_id: problem for _by, problem in _reports(stores, answers) if problem.kind == REFUSES}
+    joining = {store_id for reply in replies if isinstance(reply, StatusReply) for store_id in reply.node.joining}
     alive = set[int]()
     is_certain = True
     for at, (store, reply) in enumerate(zip(stores, replies, strict=True)):
         if isinstance(reply, StatusReply) or store.id in heard:
             alive.add(store.id)
-        elif isinstance(reply, Unasked) or store.id in refusing:
+        elif isinstance(reply, Unasked) or store.id in refusing or store.id in joining:
             is_certain = False
         if isinstance(reply, StatusReply | Unasked):
             continue
@@ -224,6 +225,8 @@ def liveness_of(stores: Sequence[StoreInfo], answers: Answers) -> Liveness:
             replies[at] = Unasked(f"{reply}, but other nodes receive its heartbeats", _REACH_IT)
         elif store.id in refusing:
             replies[at] = Unasked(reply, refusing[store.id].remedy)
+        elif store.id in joining:
+            replies[at] = Unasked("it has just joined, and is starting", "wait a few seconds; then read its log")
     return Liveness(tuple(replies), frozenset(alive), is_certain and bool(alive))
 
 

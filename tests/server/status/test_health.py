@@ -130,6 +130,7 @@ REFUSED = Unasked("it refuses the key", "use another key")
         ((status(1, control_leader=0), REFUSED, "no answer"), ["up", "unknown", "DOWN"]),
         ((status(1, peers_seen_ms=((2, 900), (3, 0))), "no answer", "no answer"), ["up", "unknown", "unknown"]),
         ((status(1, problems=(problem(REFUSES, 2),)), "no answer", "no answer"), ["up", "unknown", "DOWN"]),
+        ((status(1, joining=(2,)), "no answer", "no answer"), ["up", "unknown", "DOWN"]),
         (("no answer",) * 3, ["DOWN"] * 3),
     ],
 )

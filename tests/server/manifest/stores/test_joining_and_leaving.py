@@ -7,6 +7,7 @@ from msgspec import structs
 from nokv.config import NodeConfig, ScheduleSection
 from nokv.manifest.bootstrap import start
 from nokv.manifest.identity import RetiredError
+from nokv.manifest.status_reporter import JOINING_MS
 from nokv.proto.control import AllocIdsReply, AllocIdsRequest, StoreHeartbeat, Stores, WorkerHeartbeat
 from nokv.proto.errors import ClusterMismatch, InvalidArgument, NotLeader, StoreRefused, decode_error
 from nokv.proto.frame import Kind, encode, encode_body, split
@@ -79,6 +80,36 @@ def test_a_joining_store_gets_a_snapshot_and_then_a_vote() -> None:
     assert newcomer.host.snapshot_receiver is not None
     assert newcomer.host.meter.snapshots_taken >= 1
     assert newcomer.host.replicas[GROUP].log.first_index() > 5
+
+
+def joining(cores: Cores) -> tuple[int, ...]:
+    return cores.core(1).node_status(cores.now_ms).joining
+
+
+def test_a_new_store_is_joining_until_its_first_heartbeat_and_never_again() -> None:
+    cores = Cores()
+    new = cores.join()
+    cores.crash(new)
+    cores.until(lambda: joining(cores) == (new,))
+
+    cores.start(new)
+    cores.until(lambda: new in cores.core(1).machine.state.runs())
+    assert joining(cores) == ()
+
+    cores.crash(new)
+    cores.crash(1)
+    cores.start(1)
+    cores.run(2000)
+    assert joining(cores) == ()
+
+
+def test_a_new_store_that_never_starts_stops_joining() -> None:
+    cores = Cores()
+    new = cores.join()
+    cores.crash(new)
+    cores.until(lambda: joining(cores) == (new,))
+
+    assert cores.core(1).node_status(cores.now_ms + JOINING_MS).joining == ()
 
 
 def test_a_joining_store_gets_a_snapshot_even_if_the_log_is_complete() -> None:

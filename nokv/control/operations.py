@@ -25,6 +25,7 @@ from msgspec import Struct
 
 from nokv.control.cluster_view import ClusterView
 from nokv.control.steps import (
+    AddLearner,
     MoveToWorker,
     SplitAt,
     Step,
@@ -68,6 +69,8 @@ assert set(TIMEOUT_MS) == set(OperationKind)
 REPORT_TIMEOUT_MS: Final = 300_000
 """Time for which an operation waits until a store reports its new replica. Copying the data may take long, but begins
 within seconds if the store can be reached. A restarting node is back within this time."""
+CATCH_UP_MS: Final = 120_000
+"""Time after the end of a copy for which an operation waits until the new replica can lead."""
 
 
 class OperationPlan(Struct, frozen=True):
@@ -326,10 +329,14 @@ class OperationQueue:
         if copied > operation.copied_bytes:
             operation.copied_bytes = copied
             operation.progress_ms = now_ms
-        # Each attempt of a transfer may pause the writes, so a transfer keeps its short timeout even as a step of an
-        # operation with a long timeout.
         due_ms = operation.progress_ms + TIMEOUT_MS[plan.kind]
         if isinstance(step, TransferLeader):
+            if _awaits_new_replica(operation, step, view, now_ms):
+                operation.waiting = f"the new replica on store {step.to_store} applies its log"
+                operation.step_began_ms = now_ms
+                return None
+            # Each attempt of a transfer may pause the writes, so a transfer keeps its short timeout even as a step of
+            # an operation with a long timeout.
             due_ms = min(due_ms, operation.step_began_ms + TIMEOUT_MS[OperationKind.TRANSFER_LEADER])
         if now_ms >= due_ms:
             self._end(operation, OperationState.TIMED_OUT, operation.waiting, now_ms)
@@ -369,3 +376,13 @@ class OperationQueue:
         """The remaining time until the next operation of this kind may begin on the region."""
         last_ms = self._last_ms.get(operation.key)
         return 0 if last_ms is None or operation.plan.is_urgent else last_ms + self._cooldown_ms - now_ms
+
+
+def _awaits_new_replica(operation: Operation, step: TransferLeader, view: ClusterView, now_ms: int) -> bool:
+    """Whether the operation has added the successor, which has not applied the writes during its copy yet."""
+    plan = operation.plan
+    if AddLearner(step.to_store) not in plan.steps[: operation.step_index]:
+        return False
+    worker_id = view.worker_id_of(plan.region_id, step.to_store)
+    is_behind = worker_id is not None and worker_id in view.stores[step.to_store].behind
+    return is_behind and now_ms < operation.progress_ms + CATCH_UP_MS

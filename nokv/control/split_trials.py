@@ -9,6 +9,7 @@ have stopped changing. A join, a copy or a starved worker begins the measurement
 - Borders between partitions also stay if hardly any call crosses them. Such a border adds almost no cost, so a drop in
   throughput must come from a change of the workload.
 - Borders between plain keys also stay if the input of their leaders does not wait. Then the clients ask for no more.
+  And they stay if the parts have moved to different stores. A merge would copy them back, and use fewer nodes.
 - Otherwise `merge-small` removes their borders, and the structure is not split by load for a pause that grows with each
   failure. The pause ends early if the cluster has more workers, or the structure more load, than in all failed trials,
   or if the calls are of other kinds.
@@ -153,7 +154,7 @@ class SplitTrials:
                 trial.after.append(usage)
             if now_ms - trial.changed_ms >= 2 * REST_COOLDOWNS * cooldown_ms:
                 del self.running[structure]
-                if not trial.has_helped(structure):
+                if not trial.has_helped(structure) and not _has_spread(structure, view):
                     last = self._failures.get(structure, _Failure(trial, 0, 0, 0, 0.0))
                     highest = max(trial.workers, last.workers), max(trial.before[0], last.cost_us)
                     self._failures[structure] = _Failure(trial, min(last.number + 1, FAILURES_MAX), now_ms, *highest)
@@ -190,6 +191,12 @@ def _measure(view: ClusterView, start: bytes, end: bytes) -> Work[tuple[_Usage, 
             is_steady = layout and Worker(region.leader, load.worker_id) not in view.unmeasured
             layout = hash((layout, region.id, region.leader, load.worker_id)) if is_steady else 0
     return usage, layout
+
+
+def _has_spread(structure: Structure, view: ClusterView) -> bool:
+    """Whether the regions of plain keys have their replicas on different stores."""
+    placements = {frozenset(region.stores) for region in view.between(structure.start, structure.end)}
+    return structure.kind is StructureKind.PLAIN and len(placements) > 1
 
 
 def _workers(view: ClusterView) -> int:

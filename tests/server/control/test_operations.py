@@ -8,6 +8,7 @@ import pytest
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView
 from nokv.control.operations import (
+    CATCH_UP_MS,
     HISTORY_MAX,
     REPORT_TIMEOUT_MS,
     STEP_RETRY_MS,
@@ -23,7 +24,7 @@ from nokv.control.steps import AddLearner, MergeInto, MoveToWorker, RemovePeer, 
 from nokv.control.work import finish
 from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.placement.repairs import RepairNeeds
-from nokv.proto.placement.scheduling import OperationKind, OperationState
+from nokv.proto.placement.scheduling import OperationKind, OperationState, RegionLoad
 from nokv.region.split import with_fixed_start
 from tests.server.control.model import Model, key_at
 
@@ -351,3 +352,21 @@ def test_a_repair_displaces_a_queued_split_but_no_running_operation_and_no_merge
 
     assert (removal.region_id, removal.kind) == (1, OperationKind.REMOVE_PEER)
     assert [one.plan for one in operations.pending()] == [transfer(2, 2), merge, removal]
+
+
+@pytest.mark.parametrize(("behind_ms", "requests"), [(60_000, 1), (CATCH_UP_MS + 20_000, 0)])
+def test_a_move_gives_its_new_replica_time_to_apply_the_log(behind_ms: int, requests: int) -> None:
+    caught_up = model().view()
+    load = RegionLoad(RegionId(1), WorkerId(0))
+    target = msgspec.structs.replace(caught_up.stores[StoreId(2)], loads={load.region_id: load})
+    caught_up = msgspec.structs.replace(caught_up, stores={**caught_up.stores, target.id: target})
+    target = msgspec.structs.replace(target, behind=frozenset({load.worker_id}))
+    behind = msgspec.structs.replace(caught_up, stores={**caught_up.stores, target.id: target})
+    operations = queue()
+    steps = (AddLearner(target.id), TransferLeader(target.id))
+    operations.offer(OperationPlan(OperationKind.REPLACE_PEER, load.region_id, steps, "test", ""), 0)
+
+    early = [now_ms for now_ms in range(0, behind_ms, 1000) if operations.tick(behind, now_ms)]
+
+    assert all(now_ms >= CATCH_UP_MS for now_ms in early)
+    assert len(operations.tick(caught_up, behind_ms)) == requests

@@ -29,6 +29,7 @@ class Node:
         self.settings, self.size_bytes = ScheduleSection(), MIB
         self.multi_partition_percent, self.pending = 100, list[OperationPlan]()
         self.wait_ms = 0
+        self.stores = [(1,), (1,)]
         self.history, self.trials, self.now_ms = LoadHistory(), SplitTrials(), 0
 
     def _view(self, parts: int, cores: float, served: tuple[float, ...]) -> ClusterView:
@@ -46,7 +47,9 @@ class Node:
                 multi_key_percent=self.multi_key_percent,
                 multi_partition_percent=self.multi_partition_percent,
             )
-            description = replace(region(id_, borders[at], borders[at + 1], stores=(1,)), automatic_start=at > 0)
+            description = replace(
+                region(id_, borders[at], borders[at + 1], stores=self.stores[at]), automatic_start=at > 0
+            )
             regions[id_] = RegionView(description, STORE, epoch_age_ms=0, load=loads[id_])
         cpu = {WorkerId(at): WorkerStats(input_wait_ms=self.wait_ms) for at in range(parts)}
         return ClusterView({STORE: StoreView(STORE, 0, self.workers, loads=loads, cpu=cpu)}, regions)
@@ -205,6 +208,14 @@ def split_plain_keys(wait_ms: int = 50) -> Node:
 )
 def test_a_split_of_plain_keys_is_undone_if_it_slows_saturated_workers(wait_ms, served, plans) -> None:
     assert split_plain_keys(wait_ms).plans(2, served=served) == plans
+
+
+def test_a_split_of_plain_keys_stays_if_a_merge_would_need_a_copy() -> None:
+    node = split_plain_keys()
+    node.stores = [(1, 2), (1, 3)]
+
+    assert node.plans(2, served=FEWER_PUTS) == []
+    assert not node.trials.is_busy
 
 
 def test_plain_keys_stay_whole_after_a_failed_trial_until_the_calls_are_of_another_kind() -> None:

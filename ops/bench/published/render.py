@@ -56,6 +56,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     workers.draw_chart(run, workers.CHART)
     if "schedulers" in run.parts:
         workers.draw_growth(run, workers.GROWTH_CHART)
+    if "changing-nodes" in run.parts:
+        workers.draw_changing_nodes(run, workers.NODES_CHART)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The tables and the charts that show how the rate of one table grows with the number of workers."""
+"""The tables and the charts that show how the throughput depends on the workers and nodes."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -11,6 +11,7 @@ if TYPE_CHECKING:
 
 GROWTH_CHART: Final = ROOT / "docs" / "images" / "schedulers.svg"
 CHART: Final = ROOT / "docs" / "images" / "workers.svg"
+NODES_CHART: Final = ROOT / "docs" / "images" / "changing-nodes.svg"
 TITLES: Final = {
     "owned-get": "get by key",
     "owned-find": "find by a local index",
@@ -64,6 +65,16 @@ def growth(report: Report) -> str:
     return table(header, [("inserts per second", *map(number, per_s), f"{report['of_manual']:.2f}")])
 
 
+def changing_nodes(report: Report) -> str:
+    """The rates before and after a node starves, and before and after nodes join."""
+    titles = {"starving": "one of three nodes gets a quarter of its CPU time", "joining": "three nodes join"}
+    rows = [
+        (title, *(number(report[name][rate]) for rate in ("before_per_s", "after_per_s", "control_per_s")))
+        for name, title in titles.items()
+    ]
+    return table(("puts per second", "before", "afterwards", "with manual placement"), rows)
+
+
 def chart_caption(run: Run, part: str = "workers") -> str:
     """The conditions of a chart, which must stay with the picture wherever it is shown."""
     share = f"{run.parts[part].report['share'] * 100:g} % of a core"
@@ -107,6 +118,27 @@ def draw_growth(run: Run, path: Path) -> None:
     _save(figure, path, part.commit)
 
 
+def draw_changing_nodes(run: Run, path: Path) -> None:
+    """Write an SVG file with the rate over time while a node starves, and while nodes join."""
+    part = run.parts["changing-nodes"]
+    share = f"{part.report['share'] * 100:g} % of a core"
+    figure = _figure(f"Each node has one worker, which is limited to {share}. NoKV {run.release}.")
+    titles = {"starving": "Puts per second while a node starves", "joining": "Puts per second while three nodes join"}
+    for axes, (name, title) in zip(figure.subplots(1, 2), titles.items(), strict=True):
+        median = part.report[name]
+        for report in part.reports:
+            axes.plot(report[name]["after_s"], report[name]["per_s"], color="C0", alpha=0.3, linewidth=1)
+        axes.plot(median["after_s"], median["per_s"], color="C0", marker="o", label="median, and single rounds")
+        axes.axhline(median["control_per_s"], color="C1", linestyle="--", label="manual placement")
+        axes.axvspan(*median["changed_s"], color="grey", alpha=0.15, linewidth=0)
+
+        axes.set(title=title, xlabel="seconds under load", xlim=(0, None), ylim=(0, None))
+        axes.spines[["top", "right"]].set_visible(False)
+        axes.grid(axis="y", alpha=0.3)
+        axes.legend(loc="lower right", fontsize="small", frameon=False)
+    _save(figure, path, part.commit)
+
+
 def _figure(caption: str) -> "Figure":
     from matplotlib.figure import Figure  # only the extra `bench` has it, and the tests render the tables without it
 
@@ -128,5 +160,6 @@ BLOCKS: Final[dict[str, Block]] = {
     "schedulers": of_part("schedulers", growth),
     "replicated": of_part("replicated", replicated),
     "busy-regions": of_part("busy-regions", replicated),
+    "changing-nodes": of_part("changing-nodes", changing_nodes),
 }
 """The blocks by the names in their markers."""

@@ -86,6 +86,8 @@ WINDOW_S: Final = 10.0
 """The rate under the schedulers is measured in periods of this length."""
 PERIOD_US: Final = 20_000
 """A worker gets its share of each such period."""
+QUOTA_US_MIN: Final = 1000
+"""The kernel accepts no lower quota, so a very small share needs a longer period."""
 
 
 @dataclass
@@ -238,14 +240,15 @@ def _client(
 @contextmanager
 def limited(pid: int, share: float) -> Iterator[None]:
     """Limit a process to a share of a core during the block."""
-    quota_us = round(share * PERIOD_US)
+    quota_us = max(QUOTA_US_MIN, round(share * PERIOD_US))
+    period_us = round(quota_us / share)
     groups = list(cgroups.directories(cgroups.PROC_SELF, "cpu"))
     of_version_1 = [one for one in groups if (one / "cpu.cfs_quota_us").exists()]
     # In version 2, only the top group can have both processes and limited children.
     root = of_version_1[0] if of_version_1 else groups[-1]
-    limits: dict[str, object] = {"cpu.max": f"{quota_us} {PERIOD_US}"}
+    limits: dict[str, object] = {"cpu.max": f"{quota_us} {period_us}"}
     if of_version_1:
-        limits = {"cpu.cfs_period_us": PERIOD_US, "cpu.cfs_quota_us": quota_us}
+        limits = {"cpu.cfs_period_us": period_us, "cpu.cfs_quota_us": quota_us}
     group = root / f"nokv-bench-{pid}"
     group.mkdir()
     try:

@@ -205,6 +205,7 @@ Files
     limits         limits per node, and limits that must be equal on all replicas
     records        bytes of locks, commit records and transaction records
     key_state      state of one key: lock, newest commit, outcome of a transaction
+    runs           the same for many keys in one pass, and their commit
     reader, scan   reads of single keys and of ranges
     scan_index     lets scans skip deleted and expired keys
     watch          reads of the changes between two timestamps

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 
 from nokv.mvcc.key_state import (
     ROLLED_BACK,
+    StoredCommit,
     locked_error,
     newest_version,
     outcome_of,
@@ -30,9 +31,14 @@ from nokv.mvcc.records import (
     decode_lock,
     encode_commit,
     encode_raised_record,
+    is_deletion,
+    is_lock,
+    is_permanent_put,
 )
+from nokv.mvcc.runs import Run, commit_run, has_any
+from nokv.mvcc.scan import Skips, versions_up
 from nokv.proto.errors import KeyIsLocked, SnapshotTooOld, WriteConflict
-from nokv.proto.ids import Ts
+from nokv.proto.ids import LATEST, Ts
 from nokv.proto.kv import DeleteRangeReply, DeleteRangeRequest
 from nokv.storage.engine import ColumnFamily, Engine, Reader
 from nokv.storage.keys import TS_BYTES, after_versions, decode_key, decode_ts, encode_bounds, encode_ts
@@ -77,6 +83,9 @@ def delete_range(
         return SnapshotTooOld(request.start_ts, safe_point)
     end = min(request.end or region_end, region_end or request.end)
     low, high = encode_bounds(max(request.start, region_start), end)
+    if (reply := _delete_run(engine, request, low, high, commit_ts, limits)) is not None:
+        return reply
+
     targets = _collect(engine, request, low, high, limits)
     stopped = _first_lock(engine, request, low, high, targets, limits) or _first_rollback(engine, request, targets)
     if stopped is not None:
@@ -94,6 +103,51 @@ def delete_range(
         more=bool(targets.resume),
         resume=decode_key(targets.resume) if targets.resume else b"",
         commit_ts=Ts(max((deleted_ts or commit_ts for deleted_ts in targets.keys.values()), default=0)),
+    )
+
+
+def _delete_run(
+    engine: Engine, request: DeleteRangeRequest, low: bytes, high: bytes, commit_ts: Ts, limits: ApplyLimits
+) -> DeleteRangeReply | None:
+    """Delete a page in one pass (runs.py). Returns None and writes nothing if the page has a lock, a commit above
+    start_ts, a committed LOCK or a record of this transaction."""
+    start_ts = request.start_ts
+    started = encode_ts(start_ts)
+    limit = min(request.limit, limits.delete_range_keys_max)
+    keys: list[bytes] = []
+    newest: list[StoredCommit | None] = []
+    resume = b""
+    visited = 0
+    is_adjacent = True
+    skipped = False  # whether a key without a value has followed the last key
+    for encoded, commit, _cost in versions_up(engine, low, high, Skips(None, LATEST, empty_since=LATEST)):
+        if len(keys) >= limit or visited >= limits.delete_range_visited_max:
+            resume = encoded
+            break
+        visited += 1
+        if commit is None or commit[0] < encoded + started:  # newer timestamps sort first
+            return None
+        raw = commit[1]
+        if not is_permanent_put(raw):
+            if is_lock(raw):
+                return None
+            if is_deletion(raw) or not decode_commit(raw).has_value_at(start_ts):
+                skipped = bool(keys)
+                continue
+        if skipped:
+            is_adjacent = False
+        keys.append(encoded)
+        newest.append(commit)
+
+    if next(engine.scan(ColumnFamily.LOCK, low, resume or high), None) is not None:
+        return None
+    if has_any(engine, ColumnFamily.DEFAULT, keys, started):
+        return None
+    if keys:
+        record = encode_commit(CommitRecord(WriteKind.DELETE, start_ts))
+        commit_run(engine, Run(keys, newest, is_adjacent), commit_ts, [record] * len(keys))
+    return DeleteRangeReply(
+        len(keys), bool(resume), decode_key(resume) if resume else b"", commit_ts if keys else NO_TS
     )
 
 

@@ -180,8 +180,9 @@ def evaluate_read(
                 bytes_max=limits.scan_bytes_max,
                 visited_max=limits.scan_visited_max,
                 reverse=request.reverse,
-                keys_only=request.keys_only,
+                keys_only=request.keys_only or request.count_only,
                 expiring_only=request.expiring_only,
+                count_only=request.count_only,
                 index=index,
                 search=search,
             )

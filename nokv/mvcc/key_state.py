@@ -124,7 +124,7 @@ def committed_keys(reader: Reader, keys: Sequence[bytes], start_ts: Ts, commit_t
         # Newer timestamps sort first. So the newest commit is above start_ts if its key sorts before (key, start_ts).
         if newest is not None and newest.startswith(key):
             is_newer = newer[key] = newest < own
-            if is_newer and (decode_ts(newest) >= commit_ts or _first_commit_above(reader, key, start_ts) is not None):
+            if is_newer and (decode_ts(newest) >= commit_ts or first_commit_above(reader, key, start_ts) is not None):
                 return None
         if reader.get(_LOCK, key) is not None or reader.get(_DEFAULT, own) is not None:
             return None
@@ -162,7 +162,7 @@ def outcome_of(reader: Reader, encoded: bytes, start_ts: Ts, newest_ts: Ts = LAT
     raw = reader.get(_DEFAULT, encoded + encode_ts(start_ts))
     if raw is not None and (record := decode_txn_record(raw)).tag is not TxnRecordTag.VALUE:
         return record.ts if record.tag is TxnRecordTag.RAISED else ROLLED_BACK
-    return _first_commit_above(reader, encoded, start_ts) if newest_ts > start_ts else None
+    return first_commit_above(reader, encoded, start_ts) if newest_ts > start_ts else None
 
 
 def read_txn_record(reader: Reader, encoded: bytes, start_ts: Ts) -> TxnRecord | None:
@@ -171,7 +171,7 @@ def read_txn_record(reader: Reader, encoded: bytes, start_ts: Ts) -> TxnRecord |
     return None if raw is None else decode_txn_record(raw)
 
 
-def _first_commit_above(reader: Reader, encoded: bytes, start_ts: Ts) -> Ts | None:
+def first_commit_above(reader: Reader, encoded: bytes, start_ts: Ts) -> Ts | None:
     """The commit_ts of the transaction, if it is the first commit above its own start_ts."""
     found = reader.seek_back(_WRITE, encoded + encode_ts(start_ts))
     if found is None or not found[0].startswith(encoded):

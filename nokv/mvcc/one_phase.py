@@ -13,8 +13,8 @@ evaluated as a ConditionalWriteRequest.
   blind or has a condition or an update. So the final refusal of such a request leaves a rollback record.
 - Three refusals are not final: KeyIsLocked; CommitTsTooLow, after which the request needs a new timestamp; and
   LimitExceeded for REFRESH_LIMIT, after which the client commits in two phases.
-- Puts of short values to keys without conflicts take a shorter path, which writes the same bytes
-  (tests/server/mvcc/writes/test_short_puts.py). It saves a fifth of the time for each key of a bulk load
+- Deletes and puts of short values take a shorter path if their keys have no conflicts, and many such keys take one pass
+  (runs.py). Both write the same bytes as the general path. The shorter path saves a fifth of the time for each key
   (`nokv-node bench`).
 
 nokv.workers.replica.proposals chooses commit_ts and ts_limit on the leader. The documentation of the package
@@ -22,6 +22,7 @@ nokv.workers.replica.proposals chooses commit_ts and ts_limit on the leader. The
 """
 
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import Final
 
 from msgspec.structs import astuple, replace
@@ -39,8 +40,9 @@ from nokv.mvcc.records import (
     encode_without_value,
 )
 from nokv.mvcc.refresh import RefreshRefusal, refresh
+from nokv.mvcc.runs import RUN_KEYS_MIN, Run, commit_run, free_run
 from nokv.mvcc.two_phase.commit import expiry_ms
-from nokv.mvcc.two_phase.prewrite import KIND_OF, NEEDS_ABSENCE
+from nokv.mvcc.two_phase.prewrite import KIND_OF, NEEDS_ABSENCE, are_short
 from nokv.mvcc.two_phase.rollback import write_rollback_record
 from nokv.proto.errors import (
     AlreadyExists,
@@ -69,9 +71,11 @@ from nokv.storage.keys import encode_key, encode_ts
 _WRITE: Final = ColumnFamily.WRITE
 _DEFAULT: Final = ColumnFamily.DEFAULT
 _PUT: Final = WriteKind.PUT
+_DELETE: Final = WriteKind.DELETE
 _LOCK: Final = WriteKind.LOCK
 _PUT_OP: Final = MutationOp.PUT
 _UPDATE: Final = MutationOp.UPDATE
+_key: Final = attrgetter("key")
 
 OnePhaseRefusal = (
     KeyIsLocked | WriteConflict | AlreadyExists | SnapshotTooOld | ReadConflict | StepRefusal | CommitTsTooLow
@@ -100,7 +104,7 @@ def one_phase(
     assert commit_ts > request.start_ts
     start_ts = request.start_ts
     commit_ts = max(commit_ts, request.min_commit_ts)
-    if are_short_puts(request) and start_ts >= safe_point and commit_short_puts(engine, request, commit_ts, limits):
+    if are_short(request.mutations) and start_ts >= safe_point and commit_short(engine, request, commit_ts, limits):
         return OnePhaseReply(commit_ts)
 
     write = request if isinstance(request, ConditionalWriteRequest) else ConditionalWriteRequest(*astuple(request))
@@ -161,8 +165,8 @@ def _check_dependencies(
     limits: ApplyLimits,
 ) -> Ts | OnePhaseRefusal:
     """Check the reads, the conditions, the keys that must have no value, and `commit_before`. Returns the first
-    refusal, or `effective_ts` raised above the versions that satisfy the conditions. `commit_short_puts` passes no
-    `states`, because a put does not require its key to be absent.
+    refusal, or `effective_ts` raised above the versions that satisfy the conditions. `commit_short` passes no
+    `states`, because puts and deletes do not require their keys to be absent.
     """
     if write.reads and (stale := refresh_in_entry(engine, write, commit_ts, limits)) is not None:
         return stale
@@ -266,28 +270,28 @@ def write_commit(
         engine.put(_DEFAULT, state.encoded + encode_ts(start_ts), encode_value_record(long_value))
 
 
-# ---- short puts -----------------------------------------------------------------------------------------------------
+# ---- short puts and deletes -----------------------------------------------------------------------------------------
 
 
-def are_short_puts(request: OnePhaseRequest) -> bool:
-    """Whether the request consists of puts of short values that do not expire."""
-    for mutation in request.mutations:
-        if mutation.op is not _PUT_OP or mutation.ttl_ms or len(mutation.value) > SHORT_VALUE_BYTES_MAX:
-            return False
-    return True
+def commit_short(engine: Engine, request: OnePhaseRequest, commit_ts: Ts, limits: ApplyLimits) -> bool:
+    """Commit at `commit_ts`. Returns False if nothing was changed and the general path must check the keys.
 
-
-def commit_short_puts(engine: Engine, request: OnePhaseRequest, commit_ts: Ts, limits: ApplyLimits) -> bool:
-    """Commit the puts at `commit_ts`. Returns False if nothing was changed and the general path must check the keys.
-
-    REQUIRES: are_short_puts(request), and the keys are distinct.
+    REQUIRES: the mutations `are_short`, and the keys are distinct.
     """
-    mutations = request.mutations
     start_ts = request.start_ts
+    is_run = len(request.mutations) >= RUN_KEYS_MIN
+    mutations = sorted(request.mutations, key=_key) if is_run else request.mutations
     keys = [encode_key(mutation.key) for mutation in mutations]
-    newer = committed_keys(engine, keys, start_ts, commit_ts if request.blind else start_ts)
+    below_ts = commit_ts if request.blind else start_ts
+    run: Run | None = None
+    newer: dict[bytes, bool] | None
+    if is_run:
+        run, newer = free_run(engine, keys, start_ts, below_ts) or (None, None)
+    else:
+        newer = committed_keys(engine, keys, start_ts, below_ts)
     if newer is None:
         return False
+
     if type(request) is not OnePhaseRequest:
         write = request if isinstance(request, ConditionalWriteRequest) else ConditionalWriteRequest(*astuple(request))
         if write.conditions:  # a key without a commit or a lock need not be read again
@@ -297,10 +301,20 @@ def commit_short_puts(engine: Engine, request: OnePhaseRequest, commit_ts: Ts, l
         if _check_dependencies(engine, write, (), commit_ts, commit_ts, limits) != commit_ts:
             return False
 
+    if run is not None and True not in newer.values():
+        put = encode_put(start_ts, b"")
+        deletion = encode_without_value(_DELETE, start_ts, NO_TS, raised=False)
+        commit_run(engine, run, commit_ts, [put + one.value if one.op is _PUT_OP else deletion for one in mutations])
+        return True
+
     committed = encode_ts(commit_ts)
     for at, key in enumerate(keys):
         raised = newer.get(key, False)
-        engine.put(_WRITE, key + committed, encode_put(start_ts, mutations[at].value, raised=raised))
+        if mutations[at].op is _PUT_OP:
+            record = encode_put(start_ts, mutations[at].value, raised=raised)
+        else:
+            record = encode_without_value(_DELETE, start_ts, NO_TS, raised=raised)
+        engine.put(_WRITE, key + committed, record)
         if raised:
             engine.put(_DEFAULT, key + encode_ts(start_ts), encode_raised_record(commit_ts, None))
     return True

@@ -98,7 +98,8 @@ class BatchGetReply(Struct, array_like=True, frozen=True):
 
 class ScanRequest(Struct, array_like=True, frozen=True, gc=False):
     """Read up to `limit` pairs of `start <= key < end` at `ts`. `reverse` starts at the high end of the range.
-    `expiring_only` leaves out values that never expire."""
+    `expiring_only` leaves out values that never expire. `count_only` allows a CountReply. Versions before 0.9 ignore
+    it, so set `keys_only` too."""
 
     epoch: RegionEpoch
     start: bytes
@@ -108,6 +109,7 @@ class ScanRequest(Struct, array_like=True, frozen=True, gc=False):
     reverse: bool = False
     keys_only: bool = False
     expiring_only: bool = False
+    count_only: bool = False
 
 
 class CheckedScan(ScanRequest, frozen=True):
@@ -130,6 +132,12 @@ class ScanReply(Struct, array_like=True, frozen=True):
     more: bool = False
     resume: bytes = b""
     expiries: tuple[tuple[int, int], ...] = ()
+
+
+class CountReply(ScanReply, frozen=True):
+    """The reply to a scan with `count_only`. The page has `count` keys in addition to those in `pairs`."""
+
+    count: int = 0
 
 
 class Follow(Struct, array_like=True, frozen=True, gc=False):

@@ -189,11 +189,16 @@ class FileUse(Struct, frozen=True):
 
 class Watcher(Protocol):
     """Receives all changes of a column family, to maintain derived data. A watcher may read the engine in every call.
-    It may write only in `before_checkpoint`, and only to other column families. `put_run` and `delete_run` may make all
-    their changes before they report the first change."""
+    It may write only in `before_checkpoint`, and only to other column families. `delete_run` may make all its changes
+    before it reports the first change."""
 
     def written(self, key: bytes, value: bytes) -> None:
         """The open transaction contains this new value."""
+        ...
+
+    def written_run(self, keys: Sequence[bytes], values: Sequence[bytes], *, is_adjacent: bool) -> None:
+        """The open transaction contains all these new values. The keys ascend. `is_adjacent` is False unless they are
+        the newest commits of their user keys, have one timestamp, and no other user key has a record between them."""
         ...
 
     def removed(self, keys: Sequence[bytes]) -> None:
@@ -268,6 +273,12 @@ class Tracker(Protocol):
         """A record was added or replaced. `is_first` has the same meaning as for Tally."""
         ...
 
+    def added_run(
+        self, cf: ColumnFamily, keys: Sequence[bytes], values: Sequence[bytes], are_first: Sequence[bool]
+    ) -> None:
+        """Like a call of `added` for each of these ascending keys."""
+        ...
+
     def before_checkpoint(self) -> None:
         """The open transaction is about to be committed."""
         ...
@@ -339,6 +350,16 @@ class Engine(Reader, Protocol):
     def put_run(self, cf: ColumnFamily, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
         """Set many keys. REQUIRES: there is at least one key, and the keys ascend. If no stored key lies between them,
         this is several times as fast as `put`."""
+        ...
+
+    def add_commits(
+        self, keys: Sequence[bytes], values: Sequence[bytes], are_first: Sequence[bool], *, is_adjacent: bool
+    ) -> None:
+        """`put_run` in WRITE for a caller that has read the keys, so that it is also fast between stored keys.
+
+        REQUIRES: the keys are new, have one timestamp, and are the newest commits of distinct user keys. Tally explains
+        `are_first`, and Watcher explains `is_adjacent`.
+        """
         ...
 
     def delete_run(self, cf: ColumnFamily, start: bytes, end: bytes, records_max: int) -> int:

@@ -170,34 +170,49 @@ class MemoryEngine(_Tables):
         return True
 
     def put_run(self, cf: ColumnFamily, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
-        """Set ascending keys. As in LMDB, the watcher is told afterwards."""
-        assert keys and list(keys) == sorted(keys)
-        watcher = self._watcher
-        self._watcher = None
+        """Set ascending keys."""
         following = self.seek_key(cf, keys[0])
-        if self._tally is not None and cf in COUNTED_FAMILIES and (following is None or following > keys[-1]):
-            self._put_counted_run(cf, keys, values, self._tally)
-        else:
-            for key, value in zip(keys, values, strict=True):
-                self.put(cf, key, value)
-        self._watcher = watcher
-        if cf is self._watched and watcher is not None:
-            for key, value in zip(keys, values, strict=True):
-                watcher.written(key, value)
+        if following is None or following > keys[-1]:
+            self._put_new(cf, keys, values, is_adjacent=False)
+            return
+        for key, value in zip(keys, values, strict=True):
+            self.put(cf, key, value)
 
-    def _put_counted_run(self, cf: ColumnFamily, keys: Sequence[bytes], values: Sequence[bytes], tally: Tally) -> None:
-        """Set adjacent new keys. As in LMDB, the tally gets them in one call."""
-        self._tally = None
+    def add_commits(
+        self, keys: Sequence[bytes], values: Sequence[bytes], are_first: Sequence[bool], *, is_adjacent: bool
+    ) -> None:
+        """See Engine. It checks the promises of the caller, on which LMDB relies."""
+        table = self.tables[ColumnFamily.WRITE]
+        assert not any(key in table for key in keys)
+        were_first = self._put_new(ColumnFamily.WRITE, keys, values, is_adjacent=is_adjacent)
+        assert were_first == list(are_first)
+        if is_adjacent:
+            assert len({key[:-TS_BYTES] for key in table.irange(keys[0], keys[-1])}) == len(keys)
+
+    def _put_new(
+        self, cf: ColumnFamily, keys: Sequence[bytes], values: Sequence[bytes], *, is_adjacent: bool
+    ) -> list[bool]:
+        """Set new keys, and return which are the first records of their user keys. As in LMDB, the tally, the tracker
+        and the watcher each get one call afterwards."""
+        assert keys and list(keys) == sorted(keys)
+        tally = self._tally
+        watcher = self._watcher
+        self._tally = self._watcher = None
         are_first = []
         for key, value in zip(keys, values, strict=True):
             self.put(cf, key, value)
             are_first.append(self._is_only_version(cf, key))
-            if self._tracker is not None:
-                self._tracker.added(cf, key, value, are_first[-1])
         self._tally = tally
+        self._watcher = watcher
 
-        sizes = [len(key) + len(value) for key, value in zip(keys, values, strict=True)]
-        tally.added_run(keys, sizes, are_first, values if cf is ColumnFamily.WRITE else [b""] * len(keys))
+        if tally is not None and cf in COUNTED_FAMILIES:
+            sizes = [len(key) + len(value) for key, value in zip(keys, values, strict=True)]
+            tally.added_run(keys, sizes, are_first, values if cf is ColumnFamily.WRITE else [b""] * len(keys))
+            if self._tracker is not None:
+                self._tracker.added_run(cf, keys, values, are_first)
+        if cf is self._watched and watcher is not None:
+            watcher.written_run(keys, values, is_adjacent=is_adjacent)
+        return are_first
 
     def delete_run(self, cf: ColumnFamily, start: bytes, end: bytes, records_max: int) -> int:
         """Remove the first keys of a range, and return their number. As in LMDB, the watcher is told afterwards."""

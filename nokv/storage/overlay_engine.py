@@ -4,7 +4,7 @@ node, and a leader can read the result of commands that are not in its log yet.
 The memory grows with the written records. Deleting a range needs no memory for its records. Nothing is ever durable.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from heapq import merge
 from itertools import islice
 from operator import itemgetter
@@ -60,6 +60,12 @@ class OverlayEngine(MemoryEngine):
         """See Engine."""
         super().put(cf, key, value)
         self._hidden_keys[cf].add(key)
+
+    def add_commits(
+        self, keys: Sequence[bytes], values: Sequence[bytes], are_first: Sequence[bool], *, is_adjacent: bool
+    ) -> None:
+        """See Engine."""
+        self.put_run(ColumnFamily.WRITE, keys, values)
 
     def delete(self, cf: ColumnFamily, key: bytes) -> bool:
         """See Engine."""

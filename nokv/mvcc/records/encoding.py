@@ -125,6 +125,12 @@ def decode_lock(raw: bytes) -> LockRecord:
     )
 
 
+def lock_head_bytes(raw: bytes) -> int:
+    """The length of a lock up to the end of its primary. The locks of one prewrite differ only after this head, except
+    for their kinds and flags. REQUIRES: `decode_lock` accepts the lock."""
+    return _LOCK.size + int.from_bytes(raw[_LOCK.size - 2 : _LOCK.size])
+
+
 def with_min_commit_ts(raw: bytes, known: Mapping[tuple[Ts, bytes], Ts]) -> bytes:
     """Raise the min_commit_ts of an encoded lock to the value that `known` has for the lock's start_ts and primary."""
     kind, flags, start_ts, ttl_ms, min_commit_ts, txn_size, primary_bytes = _LOCK.unpack_from(raw)

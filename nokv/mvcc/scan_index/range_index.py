@@ -202,6 +202,26 @@ class RangeIndex:
             if len(self._pending) >= self.limits.pending_max:
                 self.process_pending()
 
+    def written_run(self, keys: Sequence[bytes], values: Sequence[bytes], *, is_adjacent: bool) -> None:
+        """See Watcher. Adjacent deletions become ranges without being read again."""
+        if not self.ranges.pages and all(map(is_permanent_put, values)):
+            return
+        if is_adjacent and all(map(is_deletion, set(values))) and self._add_deleted(keys):
+            return
+        for stored, raw in zip(keys, values, strict=True):
+            self.written(stored, raw)
+
+    def _add_deleted(self, keys: Sequence[bytes]) -> bool:
+        """Add the run of adjacent commit records that delete their keys. Returns False if a range has a part of it."""
+        self.ranges.thin_out()
+        first = keys[0][:-TS_BYTES]
+        preceding, following = self.ranges.around(first)
+        if (preceding is not None and first < preceding.end) or (following is not None and following.start <= keys[-1]):
+            return False
+        self._now = since = decode_ts(keys[0])
+        self._add_with_neighbours([(stored[:-TS_BYTES], since) for stored in keys], preceding, following, LATEST)
+        return True
+
     def before_scan(self) -> None:
         """Process the pending keys, unless they are so few that reading them one by one costs less."""
         if 2 * len(self._pending) >= self.limits.pending_max:
@@ -349,25 +369,33 @@ class RangeIndex:
             return 0
         try:
             since = self._key_dead_since(key)
-            if since is None or since > ts:
-                return 1
-            start, below = self._explore_down(key, BEGIN if preceding is None else preceding.end, ts)
-            end, above = self._explore_up(key, END if following is None else following.start, ts)
         except CorruptionError as error:
             raise_unless_guarded(self._engine, error)
             return 1
+        if since is None or since > ts:
+            return 1
+        return self._add_with_neighbours([(key, since)], preceding, following, ts) + 1
+
+    def _add_with_neighbours(
+        self, known: list[_DeadKey], preceding: EmptyRange | None, following: EmptyRange | None, ts: Ts
+    ) -> int:
+        """Add adjacent dead keys between two ranges, and their neighbours that are dead from `ts` on. Returns the
+        number of all these keys."""
+        try:
+            start, below = self._explore_down(known[0][0], BEGIN if preceding is None else preceding.end, ts)
+            end, above = self._explore_up(known[-1][0], END if following is None else following.start, ts)
+        except CorruptionError as error:
+            raise_unless_guarded(self._engine, error)
+            return 0
         if preceding is not None and preceding.end != start:
             preceding = None
         if following is not None and following.start != end:
             following = None
-        if below or above:
-            dead = [*reversed(below), (key, since), *above]
-            if preceding is not None or following is not None or len(dead) >= self.limits.run_keys_min:
-                self._add_run(start, end, dead, preceding, following)
-            return len(dead) + 1
-        if preceding is not None or following is not None:
-            self._add_or_extend(start, end, since, 1, preceding, following)
-        return 2
+
+        dead = [*reversed(below), *known, *above]
+        if preceding is not None or following is not None or len(dead) >= max(2, self.limits.run_keys_min):
+            self._add_run(start, end, dead, preceding, following)
+        return len(dead)
 
     def _cut_out(self, found: EmptyRange, key: bytes) -> int:
         """Cut the keys around `key` that are already dead out of a range whose `since` is still in the future.

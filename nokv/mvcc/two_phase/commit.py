@@ -10,6 +10,7 @@ record is written; the other keys are committed later, by the client or by a rea
 resolve.py finishes the locks of transactions whose outcome is already known.
 """
 
+from collections.abc import Iterable
 from typing import Final
 
 from nokv.mvcc.key_state import ROLLED_BACK, locked_error, newest_commit, outcome_of, read_value
@@ -22,7 +23,9 @@ from nokv.mvcc.records import (
     encode_commit,
     encode_put,
     encode_raised_record,
+    lock_head_bytes,
 )
+from nokv.mvcc.runs import RUN_KEYS_MIN, commit_run, read_run
 from nokv.proto.errors import CommitTsTooLow, KeyIsLocked, LockNotFound, RolledBack, SnapshotTooOld
 from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.proto.kv import CommitReply, CommitRequest, Until
@@ -43,6 +46,9 @@ def commit(engine: Engine, request: CommitRequest, *, collected: Ts = NO_TS) -> 
 
     REQUIRES: validate(request) found nothing.
     """
+    if len(request.keys) >= RUN_KEYS_MIN and commit_locks(engine, request.keys, request.start_ts, request.commit_ts):
+        return CommitReply(request.commit_ts)
+
     stands: Ts | None = None
     ready: list[tuple[bytes, LockRecord]] = []
     for key in dict.fromkeys(request.keys):
@@ -65,6 +71,45 @@ def commit(engine: Engine, request: CommitRequest, *, collected: Ts = NO_TS) -> 
     for encoded, lock in ready:
         commit_lock(engine, encoded, lock, request.commit_ts)
     return CommitReply(request.commit_ts if stands is None else stands)
+
+
+def commit_locks(engine: Engine, keys: Iterable[bytes], start_ts: Ts, commit_ts: Ts) -> int:
+    """Commit many keys in one pass (runs.py), and return their number.
+
+    Returns 0 and writes nothing, unless each key has a lock of the transaction for a delete or a permanent put.
+    """
+    encoded = sorted(set(map(encode_key, keys)))
+    records = []
+    head_bytes = 0
+    commit_heads: dict[bytes, bytes] = {}  # by the head of a lock; both are followed by the same short value
+    for found in read_run(engine, _LOCK, encoded).records:
+        if found is None:
+            return 0
+        raw = found[1]
+        commit_head = commit_heads.get(raw[:head_bytes])
+        if commit_head is None:
+            commit_head = _commit_head(decode_lock(raw), start_ts, commit_ts)
+            if commit_head is None:
+                return 0
+            head_bytes = lock_head_bytes(raw)
+            commit_heads[raw[:head_bytes]] = commit_head
+        records.append(commit_head + raw[head_bytes:])
+
+    commit_run(engine, read_run(engine, _WRITE, encoded), commit_ts, records)
+    for key in encoded:
+        engine.delete(_LOCK, key)
+    return len(encoded)
+
+
+def _commit_head(lock: LockRecord, start_ts: Ts, commit_ts: Ts) -> bytes | None:
+    """The commit record of a lock without its value. None if `commit_lock` must handle the lock."""
+    if lock.start_ts != start_ts or check_commit_ts(b"", lock, commit_ts) is not None:
+        return None
+    if lock.kind is WriteKind.DELETE:
+        return encode_commit(CommitRecord(WriteKind.DELETE, start_ts))
+    if lock.kind is not _PUT or lock.raised or lock.value_ttl_ms or lock.value_expire_ms:
+        return None
+    return encode_put(start_ts, None if lock.value is None else b"")
 
 
 def check_commit_ts(key: bytes, lock: LockRecord, commit_ts: Ts) -> CommitTsTooLow | None:

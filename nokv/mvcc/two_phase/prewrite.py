@@ -6,12 +6,15 @@ it until the outcome of the primary is known (Percolator, figure 6).
 - An existing lock of the same transaction is not changed.
 """
 
+from collections.abc import Iterable
+from operator import attrgetter
 from typing import Final
 
 from msgspec.structs import replace
 
 from nokv.mvcc.key_state import KeyState, committed_keys, locked_error, read_key_state
 from nokv.mvcc.records import NO_TS, SHORT_VALUE_BYTES_MAX, LockRecord, WriteKind, encode_lock, encode_value_record
+from nokv.mvcc.runs import RUN_KEYS_MIN, free_run
 from nokv.proto.errors import AlreadyExists, SnapshotTooOld
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Mutation, MutationOp, PrewriteError, PrewriteReply, PrewriteRequest, Until
@@ -28,6 +31,11 @@ KIND_OF: Final = {
 NEEDS_ABSENCE: Final = frozenset({MutationOp.INSERT, MutationOp.CHECK_NOT_EXISTS})
 """Mutations that are refused if the key has a value."""
 
+_LOCK: Final = ColumnFamily.LOCK
+_PUT_OP: Final = MutationOp.PUT
+_DELETE_OP: Final = MutationOp.DELETE
+_key: Final = attrgetter("key")
+
 
 def prewrite(
     engine: Engine, request: PrewriteRequest, *, commit_ts: Ts = NO_TS, safe_point: Ts = NO_TS
@@ -41,10 +49,7 @@ def prewrite(
     REQUIRES: validate(request) found nothing.
     """
     min_commit_ts = max(request.min_commit_ts, commit_ts) if request.assign_min_commit_ts else request.min_commit_ts
-    keys = [encode_key(mutation.key) for mutation in request.mutations]
-    if request.start_ts >= safe_point and _are_free(engine, request, keys):
-        for mutation, key in zip(request.mutations, keys, strict=True):
-            _lock(engine, request, mutation, key, min_commit_ts)
+    if request.start_ts >= safe_point and _lock_free_keys(engine, request, min_commit_ts):
         return PrewriteReply((), min_commit_ts) if request.assign_min_commit_ts else PrewriteReply()
     states = [read_key_state(engine, mutation.key, request.start_ts) for mutation in request.mutations]
     errors = [
@@ -59,7 +64,7 @@ def prewrite(
         return SnapshotTooOld(request.start_ts, safe_point)
     for mutation, state in missing:
         if mutation.op is not MutationOp.CHECK_NOT_EXISTS:
-            _lock(engine, request, mutation, state.encoded, min_commit_ts)
+            write_lock(engine, state.encoded, _lock_of(request, mutation, min_commit_ts))
     if not request.assign_min_commit_ts:
         return PrewriteReply()
     # A repeated request returns the min_commit_ts of the existing locks, which is still safe: every read since the
@@ -68,16 +73,41 @@ def prewrite(
     return PrewriteReply((), max([*assigned, min_commit_ts] if missing or not assigned else assigned))
 
 
-def _are_free(reader: Reader, request: PrewriteRequest, keys: list[bytes]) -> bool:
-    """A quick check that all encoded keys can be locked.
+def _lock_free_keys(engine: Engine, request: PrewriteRequest, min_commit_ts: Ts) -> bool:
+    """Lock all keys if a quick check shows that they are free.
 
-    False does not mean that a key is refused, but only that the caller must do the full check.
+    False does not mean that a key is refused, but only that nothing was written and the caller must do the full check.
     """
-    committed = committed_keys(reader, keys, request.start_ts, request.start_ts)
+    start_ts = request.start_ts
+    is_run = len(request.mutations) >= RUN_KEYS_MIN
+    mutations = sorted(request.mutations, key=_key) if is_run else request.mutations
+    keys = [encode_key(mutation.key) for mutation in mutations]
+    committed: dict[bytes, bool] | None
+    if is_run:
+        _run, committed = free_run(engine, keys, start_ts, start_ts) or (None, None)
+    else:
+        committed = committed_keys(engine, keys, start_ts, start_ts)
     if committed is None:
         return False
-    for mutation, key in zip(request.mutations, keys, strict=True):
+    for mutation, key in zip(mutations, keys, strict=True):
         if mutation.op in NEEDS_ABSENCE and (key in committed or mutation.op not in KIND_OF):
+            return False
+
+    if is_run and are_short(mutations):
+        put = encode_lock(_lock_of(request, Mutation(_PUT_OP, b""), min_commit_ts))
+        deletion = encode_lock(_lock_of(request, Mutation(_DELETE_OP, b""), min_commit_ts))
+        engine.put_run(_LOCK, keys, [put + one.value if one.op is _PUT_OP else deletion for one in mutations])
+        return True
+    for mutation, key in zip(mutations, keys, strict=True):
+        write_lock(engine, key, _lock_of(request, mutation, min_commit_ts))
+    return True
+
+
+def are_short(mutations: Iterable[Mutation]) -> bool:
+    """Whether all mutations are deletes, or puts of short values that do not expire."""
+    for mutation in mutations:
+        is_plain = mutation.op is _PUT_OP or mutation.op is _DELETE_OP
+        if not is_plain or mutation.ttl_ms or len(mutation.value) > SHORT_VALUE_BYTES_MAX:
             return False
     return True
 
@@ -96,10 +126,10 @@ def _refusal(reader: Reader, request: PrewriteRequest, mutation: Mutation, state
     return None
 
 
-def _lock(engine: Engine, request: PrewriteRequest, mutation: Mutation, encoded: bytes, min_commit_ts: Ts) -> None:
+def _lock_of(request: PrewriteRequest, mutation: Mutation, min_commit_ts: Ts) -> LockRecord:
     kind = KIND_OF[mutation.op]
     ttl_ms = mutation.ttl_ms if kind is WriteKind.PUT else 0
-    lock = LockRecord(
+    return LockRecord(
         kind=kind,
         primary=request.primary,
         start_ts=request.start_ts,
@@ -110,7 +140,6 @@ def _lock(engine: Engine, request: PrewriteRequest, mutation: Mutation, encoded:
         value_ttl_ms=0 if isinstance(ttl_ms, Until) else ttl_ms,
         value_expire_ms=ttl_ms.expire_ms if isinstance(ttl_ms, Until) else 0,
     )
-    write_lock(engine, encoded, lock)
 
 
 def write_lock(engine: Engine, encoded: bytes, lock: LockRecord) -> None:
@@ -118,4 +147,4 @@ def write_lock(engine: Engine, encoded: bytes, lock: LockRecord) -> None:
     if lock.value is not None and len(lock.value) > SHORT_VALUE_BYTES_MAX:
         engine.put(ColumnFamily.DEFAULT, encoded + encode_ts(lock.start_ts), encode_value_record(lock.value))
         lock = replace(lock, value=None)
-    engine.put(ColumnFamily.LOCK, encoded, encode_lock(lock))
+    engine.put(_LOCK, encoded, encode_lock(lock))

@@ -12,7 +12,8 @@ from collections.abc import Iterator
 
 from nokv.mvcc.limits import ApplyLimits
 from nokv.mvcc.records import LockRecord, decode_lock
-from nokv.mvcc.two_phase.commit import check_commit_ts, commit_lock
+from nokv.mvcc.runs import RUN_KEYS_MIN
+from nokv.mvcc.two_phase.commit import check_commit_ts, commit_lock, commit_locks
 from nokv.mvcc.two_phase.rollback import rollback_lock
 from nokv.proto.errors import CommitTsTooLow
 from nokv.proto.ids import Ts
@@ -32,6 +33,10 @@ def resolve(
 
     REQUIRES: validate(request) found nothing.
     """
+    is_run = len(request.keys) >= RUN_KEYS_MIN and not request.others
+    if is_run and (count := commit_locks(engine, request.keys, request.start_ts, request.commit_ts)):
+        return ResolveLockReply(count, False, b"")
+
     resume = b""
     if request.keys:
         held: Held = {}

@@ -15,7 +15,7 @@ there is no record, and writes have no additional cost.
 """
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from operator import itemgetter
 from typing import Final, cast
 
@@ -156,7 +156,9 @@ class _RecordingEngine:
     A committed LOCK changes no value and is not reported."""
 
     __slots__ = (
+        "_add_commits",
         "_put",
+        "_put_run",
         "_record",
         "delete",
         "delete_run",
@@ -170,6 +172,8 @@ class _RecordingEngine:
 
     def __init__(self, engine: Engine, record: Callable[[Entry], None]) -> None:
         self._put: Final = engine.put
+        self._put_run: Final = engine.put_run
+        self._add_commits: Final = engine.add_commits
         self._record: Final = record
         self.delete: Final = engine.delete
         self.delete_run: Final = engine.delete_run
@@ -185,3 +189,18 @@ class _RecordingEngine:
         self._put(cf, key, value)
         if cf is _WRITE and not is_lock(value):
             self._record((decode_ts(key), key, value))
+
+    def put_run(self, cf: ColumnFamily, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+        """See Engine."""
+        assert cf is not _WRITE
+        self._put_run(cf, keys, values)
+
+    def add_commits(
+        self, keys: Sequence[bytes], values: Sequence[bytes], are_first: Sequence[bool], *, is_adjacent: bool
+    ) -> None:
+        """See Engine."""
+        self._add_commits(keys, values, are_first, is_adjacent=is_adjacent)
+        commit_ts = decode_ts(keys[0])
+        for key, value in zip(keys, values, strict=True):
+            if not is_lock(value):
+                self._record((commit_ts, key, value))

@@ -396,27 +396,39 @@ class LmdbEngine(LmdbReads):
             for key, value in zip(keys, values, strict=True):
                 self.put(cf, key, value)
             return
+        are_first = self._only_versions(cf, keys) if self._tallies[cf] is not None else []
+        self._bound.note_new_run(cf, self._put_new(cf, keys, values, are_first))
+        if cf is self._watched and self._watcher is not None:
+            self._watcher.written_run(keys, values, is_adjacent=False)
+
+    def add_commits(
+        self, keys: Sequence[bytes], values: Sequence[bytes], are_first: Sequence[bool], *, is_adjacent: bool
+    ) -> None:
+        """See Engine."""
+        self._bound.note_all(_WRITE, self._put_new(_WRITE, keys, values, are_first))
+        if self._watched is _WRITE and self._watcher is not None:
+            self._watcher.written_run(keys, values, is_adjacent=is_adjacent)
+
+    def _put_new(
+        self, cf: ColumnFamily, keys: Sequence[bytes], values: Sequence[bytes], are_first: Sequence[bool]
+    ) -> list[int]:
+        """Store and count ascending keys that do not exist. Returns the size of each key with its value."""
         sizes = list(map(add, map(len, keys), map(len, values)))
-        if (tally := self._tallies[cf]) is not None:
-            are_first = self._only_versions(cf, keys)
-            tally.added_run(keys, sizes, are_first, values if cf is _WRITE else [b""] * len(keys))
-            if self._tracker is not None:
-                for key, value, is_first in zip(keys, values, are_first, strict=True):
-                    self._tracker.added(cf, key, value, is_first)
         self._empty[cf] = False
         pairs = seal_all(cf, keys, values)
         try:
             self._cursors[cf].putmulti(pairs)
         except lmdb.Error as error:
             raise self._failed(translate(error, "writing")) from error
-        self._bound.note_new_run(cf, sizes)
+
+        if (tally := self._tallies[cf]) is not None:
+            tally.added_run(keys, sizes, are_first, values if cf is _WRITE else [b""] * len(keys))
+            if self._tracker is not None:
+                self._tracker.added_run(cf, keys, values, are_first)
         if self.copy is not None:
             for key, stored in pairs:
                 self.copy.put(cf, key, stored)
-        if cf is self._watched and self._watcher is not None:
-            written = self._watcher.written
-            for key, value in zip(keys, values, strict=True):
-                written(key, value)
+        return sizes
 
     def delete_run(self, cf: ColumnFamily, start: bytes, end: bytes, records_max: int) -> int:
         """Remove the first keys of a range, and return their number."""

@@ -79,19 +79,24 @@ class PageBound:
             pair_bytes = self._page_bytes // 4
         self._bytes[tree] += pair_bytes + NODE_OVERHEAD_BYTES
 
+    def note_all(self, tree: int, pair_bytes: Sequence[int]) -> None:
+        """Like a call of `note` for each of these sizes."""
+        if max(pair_bytes) > self._node_max:
+            for size in pair_bytes:
+                self.note(tree, size)
+            return
+        self._changes[tree] += len(pair_bytes)
+        self._bytes[tree] += sum(pair_bytes) + len(pair_bytes) * NODE_OVERHEAD_BYTES
+        self.known_estimate = None
+
     def note_new_run(self, tree: int, pair_bytes: Sequence[int]) -> None:
         """Count ascending keys between which the tree had no key.
 
         `pair_bytes` has the size of each key with its value.
         """
         changes = self._changes[tree]
-        if max(pair_bytes) <= self._page_bytes // 4:
-            self._bytes[tree] += sum(pair_bytes) + len(pair_bytes) * NODE_OVERHEAD_BYTES
-        else:
-            for size in pair_bytes:
-                self.note(tree, size)
+        self.note_all(tree, pair_bytes)
         self._changes[tree] = changes + 2
-        self.known_estimate = None
 
     def note_deleted_run(self, tree: int, freed_pages: int) -> None:
         """Count the deletion of adjacent keys, after which the tree has `freed_pages` fewer leaves and branches."""

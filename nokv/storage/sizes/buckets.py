@@ -38,6 +38,8 @@ between two checkpoints, so storing each bucket under its own key would double t
 NEW_COMMITS_MAX: Final = 4096
 """Number of commits that are collected before they enter the summaries together. For the adjacent keys of a bulk load,
 this is much cheaper than entering each commit."""
+RUN_RECORDS_MIN: Final = 8
+"""Fewer new records of a bucket are counted faster one by one."""
 
 _META: Final = ColumnFamily.META
 _STAMP: Final = b"1 %d"
@@ -208,12 +210,29 @@ class Buckets:
         self, keys: Sequence[bytes], sizes: Sequence[int], are_first: Sequence[bool], commits: Sequence[bytes]
     ) -> None:
         """See Tally."""
-        bucket = self.items[self.index(keys[-1])]
-        # The keys span several buckets, so count each record separately.
-        if bucket.start > keys[0][:-TS_BYTES]:
-            for key, size_bytes, is_first, commit in zip(keys, sizes, are_first, commits, strict=True):
-                self.added(key, size_bytes, is_first, commit)
-            return
+        first = 0
+        while first < len(keys):
+            at = self.index(keys[first])
+            bucket = self.items[at]
+            end = self.end(at)
+            last = bisect_left(keys, end, first) if end else len(keys)
+            # A bucket may begin between two versions of the first key. That key is counted in another bucket.
+            if last - first < RUN_RECORDS_MIN or bucket.start > keys[first][:-TS_BYTES]:
+                for one in range(first, last):
+                    self.added(keys[one], sizes[one], are_first[one], commits[one])
+            else:
+                part = slice(first, last)
+                self._added_to(bucket, keys[part], sizes[part], are_first[part], commits[part])
+            first = last
+
+    def _added_to(
+        self,
+        bucket: Bucket,
+        keys: Sequence[bytes],
+        sizes: Sequence[int],
+        are_first: Sequence[bool],
+        commits: Sequence[bytes],
+    ) -> None:
         bucket.size_bytes += sum(sizes)
         bucket.records += len(keys)
         bucket.keys += sum(are_first)

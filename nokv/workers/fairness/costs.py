@@ -5,8 +5,10 @@ The work of a range request is known only from its reply: most scans ask for a f
 
 from typing import Final
 
+from msgspec import Raw, Struct, msgpack
+
 from nokv.mvcc.footprint import Footprint
-from nokv.proto.frame import DECODE_ERRORS, HEADER_BYTES
+from nokv.proto.frame import DECODE_ERRORS, HEADER_BYTES, Kind
 from nokv.proto.kv import REPLY_DECODERS, ChangesReply, DeleteRangeReply, LookupReply, ScanReply
 
 REQUEST_KEYS: Final = 4
@@ -21,6 +23,20 @@ pages.
 """
 
 
+class _ScanSize(Struct, array_like=True, gc=False):
+    """A ScanReply or CountReply whose pairs are not decoded."""
+
+    pairs: tuple[Raw, ...]
+    more: bool = False
+    resume: Raw = Raw()
+    expiries: Raw = Raw()
+    count: int = 0
+
+
+_SCAN: Final = int(Kind.KV_SCAN)
+_SCAN_SIZE: Final = msgpack.Decoder(_ScanSize)
+
+
 def known_cost(footprint: Footprint, size_bytes: int) -> int:
     """The cost of a request by its keys, its bytes or its page, whichever is highest."""
     page = footprint.page if footprint.page <= SMALL_COST_MAX else SHORT_PAGE_KEYS
@@ -31,11 +47,13 @@ def page_cost(kind: int, reply_frame: bytes, limit: int) -> int:
     """The cost of a successful range request. If more pages follow, the page costs at least `limit` even if it has
     fewer keys, because the request may have skipped many deleted keys."""
     try:
-        reply = REPLY_DECODERS[kind].decode(memoryview(reply_frame)[HEADER_BYTES:])
+        reply = (_SCAN_SIZE if kind == _SCAN else REPLY_DECODERS[kind]).decode(memoryview(reply_frame)[HEADER_BYTES:])
     except DECODE_ERRORS:
         return limit  # the client has used the id of the request twice, so this is another reply
     page = reply.page if isinstance(reply, LookupReply) else reply
-    if isinstance(page, ScanReply):
+    if isinstance(page, _ScanSize):
+        keys = len(page.pairs) + page.count
+    elif isinstance(page, ScanReply):
         keys = len(page.pairs)
     elif isinstance(page, ChangesReply):
         keys = len(page.changes)

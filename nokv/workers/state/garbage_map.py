@@ -20,11 +20,13 @@ Format in META (keys.py): for each section, the MessagePack array [rest, {encode
 """
 
 from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 import msgspec
 
 from nokv.mvcc.garbage import NEVER, dead_run, due_after_write, due_of, survey
+from nokv.mvcc.records import is_permanent_put
 from nokv.proto.ids import Ts
 from nokv.storage.engine import (
     COUNTED_FAMILIES,
@@ -34,7 +36,15 @@ from nokv.storage.engine import (
     decode_stored,
     raise_unless_guarded,
 )
-from nokv.storage.keys import GARBAGE_PREFIX, TS_BYTES, decode_ts, has_timestamp, next_key, prefix_bounds
+from nokv.storage.keys import (
+    ABOVE_ALL_KEYS,
+    GARBAGE_PREFIX,
+    TS_BYTES,
+    decode_ts,
+    has_timestamp,
+    next_key,
+    prefix_bounds,
+)
 from nokv.storage.sizes.buckets import buckets_of, was_tracked
 
 
@@ -136,6 +146,25 @@ class GarbageMap:
         if due < NEVER:
             self.produced += 1
             self._mark(key[:-TS_BYTES], due)
+
+    def added_run(
+        self, cf: ColumnFamily, keys: Sequence[bytes], values: Sequence[bytes], are_first: Sequence[bool]
+    ) -> None:
+        """See Tracker."""
+        # Once a section's `rest` is as low as the due timestamp of a commit, its further keys change nothing.
+        suffix = covered_end = b""
+        for key, value, is_first in zip(keys, values, are_first, strict=True):
+            if is_first and value and is_permanent_put(value):
+                continue
+            if not is_first and key < covered_end and key.endswith(suffix):
+                self.produced += 1
+                continue
+            self.added(cf, key, value, is_first)
+            if cf is ColumnFamily.WRITE and not is_first and len(key) > TS_BYTES:
+                at = self._index(key[:-TS_BYTES])
+                if self._sections[at].rest <= decode_ts(key):
+                    suffix = key[-TS_BYTES:]
+                    covered_end = self._starts[at + 1] if at + 1 < len(self._starts) else ABOVE_ALL_KEYS
 
     def refresh(self, low: bytes, high: bytes) -> None:
         """Read the due timestamps of the listed keys in a range again, for example after they were collected."""

@@ -352,13 +352,14 @@ def list_tables(url: str | None, timeout: float | None, as_json: bool) -> None:
 
 @table.command("show")
 @click.argument("name")
+@click.option("--no-count", is_flag=True, help="Do not count the records, which takes long in a large table.")
 @_reaching
-def show_table(name: str, url: str | None, timeout: float | None, as_json: bool) -> None:
+def show_table(name: str, no_count: bool, url: str | None, timeout: float | None, as_json: bool) -> None:
     """Print the definition of the table NAME, its number of records, and how far its indexes are built."""
     from nokv.cli import table_reports
 
     with _client(url, timeout) as db, db.snapshot() as snapshot:
-        table_reports.print_table(snapshot, name, as_json=as_json)
+        table_reports.print_table(snapshot, name, as_json=as_json, counts=not no_count)
 
 
 @table.command("get")

@@ -6,6 +6,7 @@ way: 42 finds both the number 42 and the text "42".
 """
 
 import os
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
@@ -22,6 +23,7 @@ import nokv
 from nokv.access.rights import rights_of
 from nokv.cli.common.entry import CommandError, unread
 from nokv.cli.common.output import counted, emit_json, table, write_line
+from nokv.cli.common.progress import counting
 from nokv.cli.common.questions import ask_to_continue
 from nokv.client._sync.space_calls import Readable
 from nokv.client.key_range import KeyRange, prefix_end
@@ -31,9 +33,10 @@ from nokv.proto.region import KEY_BYTES_MAX
 from nokv.runtime.exit_codes import EXIT_DEGRADED
 from nokv.tables import values
 from nokv.tables._sync.batches import Steps
-from nokv.tables._sync.catalog import TABLES_END, definitions, drop
+from nokv.tables._sync.catalog import TABLES_END, definitions
 from nokv.tables._sync.check import check
-from nokv.tables._sync.walks import Walk
+from nokv.tables._sync.drops import drop
+from nokv.tables._sync.walks import Walk, count_in
 from nokv.tables.comparison import DIFFERENCES_MAX
 from nokv.tables.definition import (
     DECODE_ERRORS,
@@ -81,11 +84,10 @@ def print_list(db: nokv.Client, snapshot: nokv.Snapshot, *, as_json: bool) -> No
         click.echo(table(["TABLE", "KEY", "INDEXES"], rows) if rows else "no tables", err=not rows)
 
 
-def print_table(snapshot: nokv.Snapshot, name: str, *, as_json: bool) -> None:
-    """Print the definition of a table and its number of records."""
+def print_table(snapshot: nokv.Snapshot, name: str, *, as_json: bool, counts: bool = True) -> None:
+    """Print the definition of a table and, if `counts` is set, its number of records."""
     layout = Layout(name)
     definition = stored_definition(snapshot, layout)
-    records = sum(1 for _ in Walk(snapshot, layout.record_place, keys_only=True, page=10_000))
     built = {
         index: BuildPosition.decode(snapshot.get(layout.build_position(index))).records
         for index, stored in definition.indexes.items()
@@ -94,17 +96,32 @@ def print_table(snapshot: nokv.Snapshot, name: str, *, as_json: bool) -> None:
     spanning = [
         index for index, stored in definition.indexes.items() if not stored.local and stored.state != "dropping"
     ]
+
+    def count() -> int:
+        return count_in(snapshot, layout.record_place, layout.record_place.range, definition)
+
     if as_json:
-        counts = {"records": records, "built": built, "global_indexes": spanning}
-        emit_json("nokv.table.show.v1", {"table": name, **structs.asdict(definition), **counts})
+        numbers = {"records": count() if counts else None, "built": built, "global_indexes": spanning}
+        emit_json("nokv.table.show.v1", {"table": name, **structs.asdict(definition), **numbers})
         return
+
     click.echo(f"table    {_with_state(name, definition.state)}")
     click.echo(f"key      {_harmless(', '.join(definition.key))}")
     click.echo(f"codec    {definition.codec}")
     if definition.version > 1:
         older = f", with records from version {definition.oldest} until migrate() has completed"
         click.echo(f"version  {definition.version}{older if definition.oldest < definition.version else ''}")
-    click.echo(f"records  {records:,}")
+    # A person sees the slow count last. Scripts rely on the order of the lines.
+    counts_last = sys.stdout.isatty()
+    if counts and not counts_last:
+        click.echo(f"records  {count():,}")
+    _print_indexes(definition, built, spanning)
+    if counts and counts_last:
+        click.echo("\nrecords  " if definition.indexes else "records  ", nl=False)
+        click.echo(f"{count():,}")
+
+
+def _print_indexes(definition: Definition, built: dict[str, int], spanning: list[str]) -> None:
     if len(definition.key) > 1 and definition.indexes:
         kept = f"not local, because of the global {'index' if len(spanning) == 1 else 'indexes'} {', '.join(spanning)}"
         click.echo(_harmless(f"writes   {kept if spanning else f'local to each {definition.key[0]}'}"))
@@ -127,7 +144,8 @@ def print_checks(db: nokv.Client, snapshot: nokv.Snapshot, names: Sequence[str],
         click.echo("no tables", err=True)
     is_fine = True
     for layout in layouts:
-        report = check(snapshot, layout)
+        with counting(f"{layout.name}: records and entries read") as add:
+            report = check(snapshot, layout, on_read=add)
         is_fine &= report.ok
         (_print_json if as_json else _print_text)(report)
     return is_fine
@@ -141,8 +159,8 @@ def print_drop(db: nokv.Client, name: str, index: str | None, *, yes: bool, as_j
     if index is not None and index not in definition.indexes:
         raise CommandError(f"{dropped} does not exist: nokv table show {name} shows the indexes", EXIT_DEGRADED)
     ask_to_continue(f"Drop the {dropped}{' with all its records' if index is None else ''}?", yes=yes)
-    with Steps(db, is_resumable=True) as steps:
-        drop(steps, layout, index)
+    with counting(f"{dropped}: keys deleted") as add, Steps(db, is_resumable=True) as steps:
+        drop(steps, layout, index, add)
     if as_json:
         emit_json("nokv.table.drop.v1", {"table": name, "index": index})
     else:

@@ -236,7 +236,8 @@ def entries_of(schema: Schema[Any, R], indexer: Indexer[R], records: Mapping[byt
     for primary, (_key, raw) in records.items():
         entries = indexer.entries(schema.records.decoded(primary, raw))
         indexer.check_stable(entries, schema.records.decoded(primary, raw))
-        found += [(entry, primary) for entry in entries]
+        for entry in entries:
+            found.append((entry, primary))  # noqa: PERF401 - a comprehension for each record costs more
     return found
 
 

@@ -1,6 +1,7 @@
 """The check finds differences between indexes and records, in a program and with `nokv table`."""
 
 import json
+import sys
 from collections.abc import Callable
 from datetime import date
 from typing import Annotated
@@ -109,6 +110,9 @@ def test_the_command_lists_and_shows_tables(db: MemoryClient, command: Command) 
     ]
     assert "city   on city     building, 2 records done" in command("show", "users")[1]
     assert json.loads(command("show", "users", "--json")[1])["records"] == 2
+    assert json.loads(command("show", "users", "--json", "--no-count")[1])["records"] is None
+    assert "records  2" in command("show", "users")[1]
+    assert "records  " not in command("show", "users", "--no-count")[1]
     assert "not checked: everything, because the index is building" in command("check", "users")[1]
     assert command("show", "none") == (3, 'error: table "none" does not exist: nokv table list shows the tables\n')
     assert command("check", "a b")[0] == 2
@@ -120,6 +124,19 @@ def test_the_command_drops_an_index_or_a_table(users: Users, db: MemoryClient, c
     assert command("drop", "users", "--index", "email") == (0, 'dropped the index "email" of table "users"\n')
     assert (users.index_states(), users.count()) == ({"place": "ready"}, 1)
     assert command("drop", "users")[0] == 0 and list(db.scan()) == []
+
+
+def test_a_terminal_gets_the_count_last_and_the_progress_of_long_commands(
+    users: Users, command: Command, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    users.put_many(User(id_, f"u{id_}") for id_ in range(5))
+    for stream in (sys.stdout, sys.stderr):
+        monkeypatch.setattr(stream, "isatty", lambda: True)
+    monkeypatch.setenv("TERM", "xterm")
+
+    assert command("show", "users")[1].endswith("ready\n\nrecords  5\n")
+    assert "users: records and entries read: 15" in command("check", "users")[1]
+    assert 'table "users": keys deleted: 17' in command("drop", "users", "--yes")[1]
 
 
 def test_a_check_names_unreadable_records_without_an_index_and_errors_of_a_function(db: MemoryClient) -> None:

@@ -9,7 +9,7 @@ import pytest
 from msgspec import Struct, field
 
 import nokv
-from nokv.tables._sync import batches, catalog
+from nokv.tables._sync import batches, drops
 from nokv.testing import ManualClock, MemoryClient
 from tests.tables.support import EMAIL, PLACE, User, Users, assert_correct, expiries, ids, users_with
 
@@ -42,7 +42,7 @@ class BeforeCommits(nokv.Hooks):
 @pytest.fixture(autouse=True)
 def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batches, "BATCH_RECORDS", 4)
-    monkeypatch.setattr(catalog, "DROP_KEYS", 4)
+    monkeypatch.setattr(drops, "DROP_KEYS", 4)
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from msgspec import Struct, defstruct
 from msgspec.structs import replace
 
 import nokv
-from nokv.tables._sync import batches, catalog
+from nokv.tables._sync import batches, drops
 from nokv.testing import MemoryClient
 
 RECORDS = b"_table/orders/r/"
@@ -327,7 +327,7 @@ def test_a_watch_returns_no_entries_and_no_batch_for_a_build(db: MemoryClient, s
 
 @pytest.mark.slow
 def test_a_drop_that_is_killed_at_each_step_removes_only_its_entries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(catalog, "DROP_KEYS", 2)
+    monkeypatch.setattr(drops, "DROP_KEYS", 2)
     others: dict[str, Any] = {"s": STATE, "state.2": STATE, "state0": STATE, "payment": PAYMENT}
     for last in count(1):
 
@@ -352,7 +352,7 @@ def test_a_drop_that_is_killed_at_each_step_removes_only_its_entries(monkeypatch
 def test_a_slow_drop_also_removes_the_entries_of_the_next_index_of_that_name(
     db: MemoryClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(catalog, "DROP_KEYS", 2)
+    monkeypatch.setattr(drops, "DROP_KEYS", 2)
     orders = filled(db, "abc", 2, state=STATE)
 
     def kill(_number: int) -> None:

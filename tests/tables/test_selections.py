@@ -394,3 +394,23 @@ def test_once_without_a_job_deletes_nothing(users: Users) -> None:
     with pytest.raises(nokv.UsageError, match="without a job"):
         users.scan().delete(once=True)
     assert users.count() == 1
+
+
+def test_an_update_with_the_transaction_reads_the_entries_of_a_batch_together(users: Users, db: MemoryClient) -> None:
+    class Calls(nokv.Hooks):
+        count = 0
+
+        def start(self, operation: str) -> None:
+            self.count += 1
+
+    def count(user: User, tx: nokv.Txn) -> User:
+        tx.add(b"changed")
+        return older(user)
+
+    users.put_many(User(id_, f"many{id_}") for id_ in range(1000, 1300))
+    with MemoryClient(db.store, hooks=[calls := Calls()]) as counted:
+        assert users.on(counted).scan(start=1000).update(count, with_tx=True) == 300
+
+    assert calls.count < 60
+    assert db.get(b"changed") == b"300"
+    assert_correct(users)

@@ -20,6 +20,7 @@ from nokv.client._async.admin.cluster import AsyncCluster
 from nokv.client._async.loader import AsyncLoader, LoaderParts
 from nokv.client._async.lookups import Lookups
 from nokv.client._async.protected_timestamps import ProtectedTimestamps
+from nokv.client._async.range_deletions import RangeDeletions
 from nokv.client._async.reads import Reads
 from nokv.client._async.request_sender import RequestSender
 from nokv.client._async.scan import AsyncScan
@@ -182,7 +183,8 @@ class AsyncClient:
         self._lookups = lookups = Lookups(reads)
         commit_parts = CommitParts(sender, oracle, reads, resolver, reservations)
         self._commits = commits = Commits(commit_parts, lookups, hooks, self._commit_unknown)
-        self._writes = Writes(commit_parts, commits, protected)
+        self._writes = Writes(commit_parts, commits)
+        self._range_deletions = RangeDeletions(commit_parts, protected)
 
         # Programs use the following parts directly. So these parts get `_begin` or `_begin_until` to begin calls.
         self._admission = admission = admission_of(sender.net, self.config)
@@ -569,15 +571,24 @@ class AsyncClient:
         return None
 
     async def delete_range(
-        self, start: BytesLike | None = None, end: BytesLike | None = None, *, prefix: BytesLike | None = None
+        self,
+        start: BytesLike | None = None,
+        end: BytesLike | None = None,
+        *,
+        prefix: BytesLike | None = None,
+        concurrency: int = 1,
     ) -> int:
         """Remove every key of `start <= key < end` (None: no bound) with `prefix`. Returns their number.
 
         This removes the keys that the range has when the call begins, except those that are written meanwhile. It
         deletes page by page. Each page has its own deadline and is committed separately.
 
+        Args:
+            concurrency: the number of regions in which the call deletes at the same time. With 1, an interrupted call
+                has deleted the lowest keys of the range. Otherwise it may have deleted any of them.
+
         Raises:
-            UsageError: there is no range, or it is empty.
+            UsageError: there is no range, or it is empty, or `concurrency` is invalid.
             NokvError: a part of the range may have been removed; calling it again removes the rest.
         """
         if start is None and end is None and prefix is None:
@@ -585,7 +596,9 @@ class AsyncClient:
         wanted = scan_range(b"" if start is None else start, end, prefix)
         if wanted.is_empty:
             raise UsageError("the range is empty: no key satisfies all of start, end and prefix")
-        return await self._writes.delete_range(self._begin, wanted)
+        if not isinstance(concurrency, int) or concurrency < 1:
+            raise UsageError(f"concurrency must be an int above 0, not {concurrency!r:.80}")
+        return await self._range_deletions.delete(self._begin, wanted, concurrency)
 
     def space(self, prefix: BytesLike, *, key: Codec[K], value: Codec[V]) -> AsyncSpace[K, V]:
         """The keys that begin with `prefix`, with keys and values of Python types, which the two codecs convert.

@@ -29,7 +29,16 @@ from nokv.client.timestamps import refuse_before_origin
 from nokv.proto.errors import KeyIsLocked
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import LATEST, Ts, physical_ms
-from nokv.proto.kv import BatchGetReply, BatchGetRequest, GetReply, GetRequest, ReadMode, ScanReply, ScanRequest
+from nokv.proto.kv import (
+    BatchGetReply,
+    BatchGetRequest,
+    CountReply,
+    GetReply,
+    GetRequest,
+    ReadMode,
+    ScanReply,
+    ScanRequest,
+)
 from nokv.proto.region import Region
 
 BATCH_KEYS: Final = 1024
@@ -43,6 +52,7 @@ _GET: Final = int(Kind.KV_GET)
 _FOLLOWER: Final = ReadMode.FOLLOWER
 _decode_get: Final = msgspec.msgpack.Decoder(GetReply).decode
 _decode_batch: Final = msgspec.msgpack.Decoder(BatchGetReply).decode
+_decode_count: Final = msgspec.msgpack.Decoder(CountReply).decode
 _decode_scan: Final = msgspec.msgpack.Decoder(ScanReply).decode
 
 
@@ -213,6 +223,45 @@ class Reads:
             await self.check_history(ctx, ts)
         cursor.advance(requested, reply)
         return reply
+
+    async def count_pages(self, ctx: CallContext, cursors: Sequence[Cursor], *, limit: int, ts: Ts) -> int:
+        """Count the next page of each ascending cursor at the same time, and advance the cursors.
+
+        Raises:
+            NokvError: see RequestSender.call.
+        """
+        ctx.read_ts = ts
+        count = 0
+        has_empty_page = False
+        while cursors:
+            requests = []
+            for cursor in cursors:
+                route = await self.sender.route_of(ctx, cursor.start)
+                part = cursor.clip(route.region)
+                body = ScanRequest(route.region.epoch, part.start, part.end, limit, ts, keys_only=True, count_only=True)
+                requests.append(RegionRequest(Kind.KV_SCAN, route, body))
+            answers = await self.sender.ask_leaders(ctx, requests)
+
+            failed = []
+            delay_s = 0.0
+            for cursor, ((_kind, route, _body, _trace), store_id, answer) in zip(cursors, answers, strict=True):
+                if answer[0] == Kind.OK:
+                    reply = ctx.decode(_decode_count, answer[1])
+                    count += reply.count + len(reply.pairs)  # older nodes send the keys
+                    has_empty_page |= not (reply.count or reply.pairs)
+                    cursor.advance(cursor.clip(route.region), reply)
+                    if route.leader_store != store_id:
+                        self._cache.leader_answered(route, store_id)
+                else:
+                    failed.append(cursor)
+                    failure = failure_of(ctx, Kind.KV_SCAN, route, store_id, answer)
+                    delay_s = max(delay_s, await self.sender.delay_after(ctx, failure, self._resolver.resolve_one))
+            cursors = failed
+            if delay_s:
+                await self.sender.pause(ctx, delay_s)
+        if has_empty_page:
+            await self.check_history(ctx, ts)
+        return count
 
     def next_region(self, cursor: Cursor) -> tuple[Locate, bytes]:
         """How to find the region at which a scan continues."""

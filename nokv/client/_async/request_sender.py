@@ -30,6 +30,7 @@ from nokv.client.connections.connection import Dial, Endpoint
 from nokv.client.connections.link import UNSENT, Answer, Session
 from nokv.client.connections.net import BUSY, BuildBody, NetSettings
 from nokv.client.errors import BusyError, LimitError, NokvError, SnapshotTooOldError, UnavailableError, error_of
+from nokv.client.key_range import KeyRange
 from nokv.client.routing.discovery import Discovery
 from nokv.client.routing.local_reads import LocalReads
 from nokv.client.routing.older_nodes import OlderNodes
@@ -345,6 +346,18 @@ class RequestSender:
     async def route_of(self, ctx: CallContext, key: bytes) -> RegionRoute:
         """The route of a key, as the cache knows it. Raises as `find_leader`."""
         return self.cache.lookup(key) or (await self.find_leader(ctx, self.cache.lookup, key))[0]
+
+    async def parts_of(self, ctx: CallContext, keys: KeyRange, count_max: int | None = None) -> list[KeyRange]:
+        """Divide a range at the boundaries of its regions, as the cache knows them. With `count_max`, the last part may
+        span several regions. Raises as `find_leader`."""
+        parts: list[KeyRange] = []
+        while len(parts) + 1 != count_max:
+            end = (await self.route_of(ctx, keys.start)).region.end
+            if not end or not keys.has(end):
+                break
+            parts.append(KeyRange(keys.start, end))
+            keys = KeyRange(end, keys.end)
+        return [*parts, keys]
 
     async def _leader_for(self, ctx: CallContext, route: RegionRoute) -> tuple[StoreId, Endpoint]:
         """The store that receives the request for the keys of this route. If the route is outdated, the store refuses.

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
 from copy import copy
 from functools import partial
+from typing import Final
 
 from nokv.client._async.protected_timestamps import ProtectedTimestamps
 from nokv.client._async.reads import Reads
@@ -26,6 +27,11 @@ from nokv.client.transactions.read_set import ReadSet, ScannedRange
 from nokv.client.transactions.write_buffer import WriteBuffer
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Mutation
+
+COUNT_PAGE: Final = 10_000
+"""The `page` of a scan that is only counted. The limits of the cluster may shorten it."""
+COUNTED_REGIONS_MAX: Final = 8
+"""The most regions in which a count has a request at the same time."""
 
 
 class AsyncScan(AsyncIterator[KV]):
@@ -84,15 +90,8 @@ class AsyncScan(AsyncIterator[KV]):
         before = copy(self._cursor), self._left
         try:
             with self._begin("scan") as ctx:
-                if self._ts is None:
-                    self._ts = await self._reads.oracle.get_timestamp(ctx)
-                    if self._protected is not None:
-                        self._protected.protect(self, self._ts, "scan")
-                if self._check is not None:
-                    await self._check(ctx)
-                reply = await self._reads.scan_page(
-                    ctx, self._cursor, limit=limit, ts=self._ts, keys_only=self._keys_only
-                )
+                ts = await self._page_ts(ctx)
+                reply = await self._reads.scan_page(ctx, self._cursor, limit=limit, ts=ts, keys_only=self._keys_only)
             if self._left is not None:
                 self._left -= len(reply.pairs)
             self._buffer.extend(pairs_of(reply))
@@ -104,6 +103,47 @@ class AsyncScan(AsyncIterator[KV]):
             raise
         if self._protected is not None and (self._cursor.done or self._left == 0):
             self._protected.release(self)
+
+    async def _page_ts(self, ctx: CallContext) -> Ts:
+        """The timestamp at which the next page may be read."""
+        if self._ts is None:
+            self._ts = await self._reads.oracle.get_timestamp(ctx)
+            if self._protected is not None:
+                self._protected.protect(self, self._ts, "scan")
+        if self._check is not None:
+            await self._check(ctx)
+        return self._ts
+
+    async def _count(self) -> int:
+        """Let the workers count the pairs that are not fetched yet. REQUIRES: the scan ascends, and has no limit."""
+        cursors = [] if self._cursor.done else [self._cursor]
+        count = 0
+        # A worker treats a connection as bulk work only after a long page, so the first round asks only one region.
+        regions = 1
+        try:
+            while cursors:
+                with self._begin("scan") as ctx:
+                    ts = await self._page_ts(ctx)
+                    last = cursors.pop()
+                    parts = await self._reads.sender.parts_of(
+                        ctx, KeyRange(last.start, last.end), regions - len(cursors)
+                    )
+                    cursors += [Cursor(part, reverse=False) for part in parts]
+                    count += await self._reads.count_pages(ctx, cursors, limit=self._page, ts=ts)
+                cursors = [cursor for cursor in cursors if not cursor.done]
+                regions = min(2 * regions, COUNTED_REGIONS_MAX)
+        finally:
+            if self._protected is not None:
+                self._protected.release(self)
+        return count
+
+    def _take_fetched(self, limit: int | None = None) -> list[KV]:
+        """Remove up to `limit` pairs that are already fetched."""
+        buffer = self._buffer
+        if limit is not None and limit < len(buffer):
+            return [buffer.popleft() for _ in range(limit)]
+        self._buffer = deque()
+        return list(buffer)
 
 
 class AsyncTxnScan(AsyncIterator[KV]):
@@ -141,6 +181,7 @@ class AsyncTxnScan(AsyncIterator[KV]):
         self._scanned = ScannedRange(wanted, reverse=reverse)
         if reads_of_txn is not None:
             reads_of_txn.add_scan(self._scanned)
+        self._is_recorded = reads_of_txn is not None
         self._reverse = reverse
         self._keys_only = keys_only
         # Each delete of the transaction may hide a stored pair, so request one extra pair per delete.
@@ -169,6 +210,19 @@ class AsyncTxnScan(AsyncIterator[KV]):
                 return pair
         raise StopAsyncIteration
 
+    def _take_fetched(self) -> list[KV]:
+        """Remove the fetched pairs, unless they must be merged with writes, or the commit depends on each of them."""
+        if self._stored is None or self._peeked is not None or self._is_recorded:
+            return []
+        if self._buffer.next_written(self._scanned.rest, reverse=self._reverse) is not None:
+            return []
+        pairs = self._stored._take_fetched(self._left)
+        if pairs:
+            self._scanned.advance(pairs[-1].key)
+        if self._left is not None:
+            self._left -= len(pairs)
+        return pairs
+
     async def _peek(self) -> KV | None:
         """The next stored pair, or None after the last one."""
         if self._peeked is None and not self._exhausted and not self._scanned.rest.is_empty:
@@ -191,3 +245,21 @@ class AsyncTxnScan(AsyncIterator[KV]):
             self._peeked = None
         self._scanned.advance(own.key)
         return None if value is None else KV(own.key, b"" if self._keys_only else value)
+
+
+def take_fetched(pairs: AsyncIterator[KV]) -> list[KV]:
+    """Remove the next pairs of a scan that need no request. This is much faster than iterating over them."""
+    return pairs._take_fetched() if isinstance(pairs, AsyncScan | AsyncTxnScan) else []
+
+
+async def count_pairs(pairs: AsyncIterator[KV]) -> int:
+    """The number of pairs of a new scan, which must not be used afterwards.
+
+    The workers count a plain scan of a client or a snapshot, in several regions at once. Any other scan is iterated.
+    """
+    if type(pairs) is AsyncScan and pairs._left is None and not (pairs._cursor.reverse or pairs._buffer):
+        return await pairs._count()
+    count = 0
+    async for _ in pairs:
+        count += 1 + len(take_fetched(pairs))
+    return count

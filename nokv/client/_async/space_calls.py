@@ -10,6 +10,7 @@ from datetime import datetime
 from typing import Any, Final, Literal, Protocol, Self, TypeVar, cast, overload
 
 from nokv.client._async.loader import AsyncLoader
+from nokv.client._async.scan import COUNT_PAGE, count_pairs
 from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client._async.twins.watch import AsyncWatch
@@ -389,15 +390,12 @@ class AsyncSpaceCalls(AsyncView, SpaceEncoding[K, V]):
         return changes.decoded(self._change_decoder(errors, bounds))
 
     async def count(self, start: K | None = None, end: K | None = None, *, prefix: bytes = b"") -> int:
-        """The number of keys with values. This reads all of them.
+        """The number of keys with values. The time grows with this number, because the workers visit each key.
 
         Raises:
             NokvError: as the client's `scan`.
         """
-        found = 0
-        async for _ in self._stored_pairs(start, end, prefix, keys_only=True):
-            found += 1
-        return found
+        return await count_pairs(self._stored_pairs(start, end, prefix, page=COUNT_PAGE, keys_only=True))
 
     # ---- writes -----------------------------------------------------------------------------------------------------
 

@@ -2,39 +2,30 @@
 
 - Concurrent puts and deletes of single keys share a request.
 - Atomic operations and sequences return results. Their requests are sent like every other commit in one request.
-- A range is deleted page by page.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
-from nokv.client._async.protected_timestamps import ProtectedTimestamps
-from nokv.client._async.request_sender import DECODERS
 from nokv.client._async.transactions.commits import Commits
 from nokv.client._async.transactions.one_phase import CommitParts, OnePhaseCommit, Reply
 from nokv.client.batching.async_coalescer import AsyncCoalescer
 from nokv.client.calls.call_context import CallContext
-from nokv.client.compound import CompoundCall
-from nokv.client.connections.net import BuildBody
-from nokv.client.errors import ConflictError, NokvError
-from nokv.client.key_range import Cursor, KeyRange, ManyRegionsError
-from nokv.client.outcome import Event, Progress
+from nokv.client.errors import NokvError
+from nokv.client.key_range import ManyRegionsError
+from nokv.client.outcome import Progress
 from nokv.client.routing.retry import OnRefusal, WriteStep
 from nokv.client.transactions.commit_attempt import CommitAttempt
 from nokv.client.transactions.write import Declined, Write
 from nokv.proto.errors import ErrorDetail
-from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts
 from nokv.proto.kv import (
     AtomicOp,
     AtomicReply,
     AtomicRequest,
     Claim,
-    DeleteRangeReply,
-    DeleteRangeRequest,
     Mutation,
     MutationOp,
-    ScanReply,
     SequenceReply,
     SequenceRequest,
 )
@@ -42,8 +33,6 @@ from nokv.proto.region import Region, RegionEpoch
 
 BATCHED_VALUE_BYTES_MAX: Final = 4096
 """Longer values are not batched: a separate request adds little to their cost, and a batch would be a long message."""
-DELETE_PAGE_KEYS: Final = 1000
-"""Keys that one log entry deletes. This takes about 20 ms on each replica. Stores may stop earlier."""
 
 _NO_EPOCH: Final = RegionEpoch(0, 0)
 
@@ -81,11 +70,10 @@ class _BatchCommit(OnePhaseCommit):
 class Writes:
     """Writes of one client."""
 
-    def __init__(self, parts: CommitParts, commits: Commits, protected: ProtectedTimestamps) -> None:
+    def __init__(self, parts: CommitParts, commits: Commits) -> None:
         self._parts = parts
-        self._sender = sender = parts.sender
+        sender = parts.sender
         self._commits = commits
-        self._protected = protected
         self._coalescer = AsyncCoalescer(sender.net, sender.cache, self._write_batch, commits.commit, writes=True)
 
     async def write(self, ctx: CallContext, *mutations: Mutation) -> None:
@@ -134,32 +122,6 @@ class Writes:
         )
         return reply if isinstance(reply, SequenceReply | Declined) else SequenceReply(reply.commit_ts, None)
 
-    async def delete_range(self, begin: Callable[[str], CallContext], wanted: KeyRange) -> int:
-        """Delete the keys that the range has at one timestamp and that are not written after it. Returns their number.
-
-        Each page is a separate write with its own deadline. All pages carry the timestamp of the first page. So keys
-        that are written meanwhile stay, and a retried page recognises its own earlier deletes.
-
-        Raises:
-            NokvError: see RequestSender.call. Earlier pages have been deleted.
-        """
-        cursor = Cursor(wanted, reverse=False)
-        start_ts = Ts(0)
-        deleted = 0
-        try:
-            with CompoundCall(remedy="call delete_range again to remove the rest") as call:
-                while not cursor.done:
-                    with begin("delete_range") as ctx:
-                        if not start_ts:
-                            start_ts = await self._parts.oracle.get_timestamp(ctx)
-                            self._protected.protect(cursor, start_ts, "delete_range")
-                        deleted += await self._delete_page(ctx, cursor, start_ts)
-                    if deleted:
-                        call.note_applied()
-        finally:
-            self._protected.release(cursor)
-        return deleted
-
     # ---- requests ---------------------------------------------------------------------------------------------------
 
     async def _operate(
@@ -180,46 +142,3 @@ class Writes:
         if isinstance(reply := await _BatchCommit(self._parts, ctx, pending, on_refusal).run(), Declined):
             raise ManyRegionsError
         return dict.fromkeys(keys, reply.commit_ts)
-
-    async def _delete_page(self, ctx: CallContext, cursor: Cursor, start_ts: Ts) -> int:
-        requested = KeyRange(cursor.start, cursor.end)
-
-        def build(region: Region) -> bytes:
-            nonlocal requested
-            requested = cursor.clip(region)
-            return encode_body(
-                DeleteRangeRequest(region.epoch, requested.start, requested.end, start_ts, DELETE_PAGE_KEYS)
-            )
-
-        while True:
-            try:
-                reply = await self._delete_in_turn(ctx, cursor.start, build)
-            except ConflictError as conflict:
-                if not conflict.other_ts:
-                    # Our start_ts was rolled back on the key, so a retry cannot succeed. No client normally causes
-                    # this.
-                    raise
-                # Another transaction has locked the key and committed without changing it. The delete must commit above
-                # that transaction, but the leader has not seen such a high timestamp yet. So read the key at a new
-                # timestamp, and try again. Keep the old start_ts, because a new one would also delete keys that were
-                # written after this call began.
-                await self._sender.back_off(ctx, conflict)
-                await self._parts.reads.raise_commit_floor(ctx, conflict.key)
-            else:
-                cursor.advance(requested, ScanReply((), reply.more, reply.resume))
-                return reply.deleted
-
-    async def _delete_in_turn(self, ctx: CallContext, start: bytes, build: BuildBody) -> DeleteRangeReply:
-        """Send the request for one page until it has a reply. It queues for locked and reserved keys."""
-        sender = self._sender
-        try:
-            while True:
-                leader = await sender.find_leader(ctx, sender.cache.lookup, start)
-                result = await sender.attempt(ctx, Kind.KV_DELETE_RANGE, leader, build)
-                if isinstance(result, bytes):
-                    ctx.progress.note(Event.PART_APPLIED)  # also if the reply is unreadable
-                    reply: DeleteRangeReply = ctx.decode(DECODERS[Kind.KV_DELETE_RANGE], result)
-                    return reply
-                await self._parts.reservations.wait_for_turn(ctx, result)
-        finally:
-            self._parts.reservations.end_turn(ctx)

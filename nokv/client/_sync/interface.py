@@ -7,14 +7,31 @@ interface. These are functions instead of methods, so that they do not become a 
 from collections.abc import Awaitable, Callable
 
 from nokv.client._sync.client import Client
+from nokv.client._sync.scan import COUNT_PAGE, count_pairs, take_fetched
 from nokv.client._sync.transactions.reservations import TICK_S
+from nokv.client.background.blocking_lanes import BlockingLanes
 from nokv.client.calls.call_context import CLOCK_S
 from nokv.client.calls.contention import tenant
 from nokv.client.connections.blocking_net import across_loops, let_others_run
 from nokv.client.deadline import block_deadline
+from nokv.client.key_range import KeyRange
 from nokv.client.watching.delivery import Decode
 
-__all__ = ["CLOCK_S", "TICK_S", "Decode", "across_loops", "let_others_run", "run_shared", "tenant"]
+__all__ = [
+    "CLOCK_S",
+    "COUNT_PAGE",
+    "TICK_S",
+    "BlockingLanes",
+    "Decode",
+    "across_loops",
+    "count_pairs",
+    "lanes_of",
+    "let_others_run",
+    "parts_of",
+    "run_shared",
+    "take_fetched",
+    "tenant",
+]
 
 
 def run_shared(db: Client, name: str, work: Callable[[], None], timeout_s: float) -> None:
@@ -28,3 +45,18 @@ def run_shared(db: Client, name: str, work: Callable[[], None], timeout_s: float
         work()
 
     db._net.run_shared(name, run, due=min(db._net.now() + timeout_s, block_deadline()))
+
+
+def parts_of(db: Client, keys: KeyRange, timeout_s: float) -> list[KeyRange]:
+    """Divide a range at the boundaries of its regions, as far as the client knows them.
+
+    Raises:
+        NokvError: no node has named the regions within `timeout_s`.
+    """
+    sender = db._reads.sender
+    return sender.parts_of(sender.context("regions", min(timeout_s, block_deadline() - db._net.check())), keys)
+
+
+def lanes_of(db: Client, count: int) -> BlockingLanes:
+    """Up to `count` tasks or threads for the work of one call."""
+    return BlockingLanes(db._net, count)

@@ -13,6 +13,7 @@ from datetime import datetime
 from typing import Any, Final, Literal, Protocol, Self, TypeVar, cast, overload
 
 from nokv.client._sync.loader import Loader
+from nokv.client._sync.scan import COUNT_PAGE, count_pairs
 from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client._sync.twins.watch import Watch
@@ -392,15 +393,12 @@ class SpaceCalls(View, SpaceEncoding[K, V]):
         return changes.decoded(self._change_decoder(errors, bounds))
 
     def count(self, start: K | None = None, end: K | None = None, *, prefix: bytes = b"") -> int:
-        """The number of keys with values. This reads all of them.
+        """The number of keys with values. The time grows with this number, because the workers visit each key.
 
         Raises:
             NokvError: as the client's `scan`.
         """
-        found = 0
-        for _ in self._stored_pairs(start, end, prefix, keys_only=True):
-            found += 1
-        return found
+        return count_pairs(self._stored_pairs(start, end, prefix, page=COUNT_PAGE, keys_only=True))
 
     # ---- writes -----------------------------------------------------------------------------------------------------
 

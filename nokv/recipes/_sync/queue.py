@@ -13,6 +13,7 @@ from functools import partial
 from typing import Final, Self, TypeVar, get_args
 
 from nokv.client._sync.client import Client
+from nokv.client._sync.interface import COUNT_PAGE, count_pairs
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.compound import CompoundCall
 from nokv.client.errors import CodecError, LimitError, PermissionDeniedError, UnreachableError, UsageError, no_job_error
@@ -63,6 +64,8 @@ KEYS_PER_JOB: Final = 8
 """The most keys that the claim of a job in a batch writes. A retried job needs more, but comes alone."""
 RETRIED_TOGETHER_MAX: Final = 64
 """The most jobs that one transaction of `retry` moves. It conflicts with a worker that takes one of them."""
+SHORT_QUEUE_JOBS: Final = 1000
+"""`size` reads the keys of up to this many jobs before it lets the workers count."""
 
 R = TypeVar("R")
 V = TypeVar("V")
@@ -217,25 +220,22 @@ class Queue(Iterator[Job[V]]):
 
     def size(self) -> int:
         """The number of jobs that are neither finished nor dead, including delayed ones. The future times of schedules
-        do not count. This reads the keys of all jobs and schedules.
+        do not count. The workers visit the keys of all jobs, and the client reads those of the schedules.
 
         Raises:
             NokvError: the request has failed.
         """
+        # A short queue without schedules needs one request less.
         prefix = self._keys.jobs
-        found = 0
-        for key, _ in self._db.scan(prefix=prefix, keys_only=True):
-            if key.startswith(SCHEDULED, len(prefix) + TS_DIGITS):
-                return self._size_beside_schedules()
-            found += 1
-        return found
+        first = [key for key, _ in self._db.scan(prefix=prefix, limit=SHORT_QUEUE_JOBS, keys_only=True)]
+        if len(first) < SHORT_QUEUE_JOBS and not any(
+            key.startswith(SCHEDULED, len(prefix) + TS_DIGITS) for key in first
+        ):
+            return len(first)
 
-    def _size_beside_schedules(self) -> int:
-        found = 0
         with self._db.snapshot() as snapshot:
-            for _ in snapshot.scan(prefix=self._keys.jobs, keys_only=True):
-                found += 1
-            return found - count_future_jobs(snapshot, self._keys)
+            stored = count_pairs(snapshot.scan(prefix=prefix, keys_only=True, page=COUNT_PAGE))
+            return stored - count_future_jobs(snapshot, self._keys)
 
     # ---- inspection -------------------------------------------------------------------------------------------------
 

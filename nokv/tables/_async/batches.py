@@ -26,7 +26,7 @@ from nokv.client.errors import (
 from nokv.client.limits import COMMIT_LIMITS
 from nokv.client.priority import low_priority
 from nokv.client.results import KV
-from nokv.tables._async.walks import Walk
+from nokv.tables._async.walks import Walk, count_in
 from nokv.tables.definition import BuildPosition, Layout
 from nokv.tables.results import BuildProgress, OnProgress
 from nokv.tables.schema import Schema
@@ -173,11 +173,13 @@ class RecordJob(BatchJob[int], Generic[R]):
         """Continue the job at its stored position until it is complete."""
         if self._on_progress is not None:
             layout = self.schema.layout
-            position = BuildPosition.decode(await steps.db.get(self.position_key))
+            found = await steps.db.get_many([layout.definition, self.position_key])
+            position = BuildPosition.decode(found.get(self.position_key))
             self.total = position.records
-            with low_priority():
-                async for _ in Walk(steps.db, layout.record_place, layout.records_after(position), keys_only=True):
-                    self.total += 1
+            if (raw := found.get(layout.definition)) is not None:
+                rest = layout.records_after(position)
+                with low_priority():
+                    self.total += await count_in(steps.db, layout.record_place, rest, layout.decoded(raw))
         await self.run(steps, 0)
 
     def committed(self, cursor: int, *, is_last: bool) -> None:
@@ -203,7 +205,7 @@ async def next_batch(tx: AsyncTxn, layout: Layout, stored_position: bytes | None
     records: dict[bytes, KV] = {}
     size_bytes = 0
     is_last = True
-    async for pair in Walk(tx, layout.record_place, layout.records_after(position), limit=size):
+    async for pair in Walk(tx, layout.record_place, layout.records_after(position), limit=size, isolation="snapshot"):
         records[pair.key[len(prefix) :]] = pair
         size_bytes += len(pair.key) + len(pair.value)
         if len(records) == size or size_bytes >= BATCH_BYTES:

@@ -1,18 +1,15 @@
-"""Creates, lists and drops tables and indexes. Every step is a transaction, so any program can continue after a crash.
+"""Creates and lists tables and indexes. Every step is a transaction, so any program can continue after a crash.
 
 - A new index is first tried on the record type and on some records, because a faulty index would make all writers fail.
   If the build fails later, all indexes that this call of `create` was building are removed again.
 - An import of an older definition can leave entries of an index that the table no longer has. These entries are deleted
   before an index gets that name again.
 - The table lists its dropped indexes in `Annex.dropped`, so that the start of an older program does not add them again.
-- A drop first sets the state "dropping", which stops all writers. Each later step checks that the state is still
-  "dropping". Otherwise a slow program could delete the keys of a new table or index with the same name.
 """
 
 from collections.abc import Container, Iterable
 from contextlib import suppress
-from dataclasses import dataclass
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, TypeVar
 
 from msgspec import structs
 
@@ -21,21 +18,20 @@ from nokv.client._async.client import AsyncClient
 from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import NokvError
-from nokv.client.key_range import KeyRange, prefix_end, successor
-from nokv.client.lookup import NO_RANGE
-from nokv.tables._async.batches import BATCH_RECORDS, BatchJob, Steps, next_batch
+from nokv.client.key_range import prefix_end, successor
+from nokv.tables._async.batches import BATCH_RECORDS, Steps, next_batch
 from nokv.tables._async.builder import Build, find_duplicates
 from nokv.tables._async.definitions import prepare
+from nokv.tables._async.drops import DROP_PAGES, finish_drop
 from nokv.tables._async.samples import check_key_types
 from nokv.tables._async.trials import confirm, record, try_release
 from nokv.tables._async.walks import Walk
 from nokv.tables.changes import entries_of
 from nokv.tables.definition import TABLES, Annex, BuildPosition, Definition, Layout, is_name
-from nokv.tables.errors import TableError, UniqueError
+from nokv.tables.errors import TableError, UniqueError, log, subject
 from nokv.tables.indexers import Indexers
 from nokv.tables.indexes import BAD_RECORD
-from nokv.tables.placement import LocalPlace, Place
-from nokv.tables.releases.declaration import is_dropping, missing_indexes, stored_or_new, unfinished_drops, with_indexes
+from nokv.tables.releases.declaration import missing_indexes, stored_or_new, unfinished_drops, with_indexes
 from nokv.tables.releases.trial import Trial
 from nokv.tables.results import OnProgress
 from nokv.tables.schema import Schema
@@ -43,12 +39,6 @@ from nokv.tables.schema import Schema
 R = TypeVar("R")
 
 TABLES_END: Final = prefix_end(TABLES)
-DROP_KEYS: Final = 500
-DROP_PAGES: Final = 16
-"""One step of a drop deletes at most DROP_KEYS keys.
-
-It scans at most DROP_PAGES pages to find them, because the entries of a local index lie between other keys.
-"""
 
 
 async def definitions(view: AsyncReadable, start: bytes = TABLES, end: bytes = TABLES_END) -> dict[str, Definition]:
@@ -95,7 +85,8 @@ async def define_and_build(
         definition, annex = await steps.run(_define, schema, restored, cleared)
         if drops := unfinished_drops(schema, definition):
             for index in drops:
-                await _finish_drop(steps, schema.layout, index)
+                log.warning("create() first finishes the drop of the earlier %s", subject(schema.layout.name, index))
+                await finish_drop(steps, schema.layout, index)
             cleared.update(drops)
             continue
         # A build checks the suspects, and may refuse the release. The previous release then keeps writing, so the next
@@ -109,13 +100,6 @@ async def define_and_build(
             restored = ()  # another program has dropped the index, or has rolled its build back
         else:
             return await record(steps.db, trial, definition) if trial.suspects else definition
-
-
-async def drop(steps: Steps, layout: Layout, index: str | None) -> bool:
-    """Remove an index, or the whole table if `index` is None. Returns whether it existed."""
-    existed = await steps.run(_begin_drop, layout, index)
-    await _finish_drop(steps, layout, index)
-    return existed
 
 
 async def _define(
@@ -195,7 +179,7 @@ async def _build_all(
         if isinstance(error, TableError) and error.code != "definition":
             raise
         for name in await steps.run(_begin_rollback, schema.layout, names, definition.created_ts):
-            await _finish_drop(steps, schema.layout, name)
+            await finish_drop(steps, schema.layout, name)
         complete = None
         if isinstance(error, UniqueError) and error.index is not None:
             with suppress(NokvError):
@@ -219,70 +203,3 @@ async def _begin_rollback(tx: AsyncTxn, layout: Layout, names: list[str], create
         definition = definition.with_index(name, definition.indexes[name].in_state("dropping"))
         await tx.write_many({layout.definition: definition.encode(), layout.build_position(name): None})
     return undone
-
-
-async def _begin_drop(tx: AsyncTxn, layout: Layout, index: str | None) -> bool:
-    raw = await tx.get(layout.definition)
-    if index is None:
-        if raw is not None:
-            await tx.put(layout.definition, structs.replace(layout.decoded(raw), state="dropping").encode())
-        return raw is not None
-    definition = layout.usable(raw)
-    if (stored := definition.indexes.get(index)) is not None:
-        dropping = definition.with_index(index, stored.in_state("dropping"))
-        annex = layout.decoded_annex(await tx.get(layout.annex)).after_drop(index, stored.in_state("ready"))
-        await tx.write_many(
-            {layout.definition: dropping.encode(), layout.annex: annex.encode(), layout.build_position(index): None}
-        )
-    return stored is not None
-
-
-async def _finish_drop(steps: Steps, layout: Layout, index: str | None) -> None:
-    await _Drop(layout, index).run(steps, _DropCursor(NO_RANGE, None), min(DROP_KEYS, steps.db.limits.txn_keys_max))
-
-
-class _DropCursor(NamedTuple):
-    """The range `rest` that a drop still has to scan.
-
-    `since` is the time of the definition's last write. If the definition is written again, `rest` is outdated.
-    """
-
-    rest: KeyRange
-    since: int | None
-
-
-@dataclass
-class _Drop(BatchJob[_DropCursor]):
-    """Deletes the keys of an index, or of the whole table if `index` is None.
-
-    The job stores no position, so it also works on a full disk.
-    """
-
-    layout: Layout
-    index: str | None
-    has_low_priority = False
-
-    async def batch(self, tx: AsyncTxn, cursor: _DropCursor, size: int) -> tuple[_DropCursor, bool]:
-        layout = self.layout
-        index = self.index
-        raw = await tx.get(layout.definition, isolation="serializable")
-        definition = None if raw is None else layout.decoded(raw)
-        if definition is None or not is_dropping(definition, index):
-            return cursor, True
-        place = Place(layout.prefix) if index is None else layout.place(index, definition.indexes[index])
-        whole = place.range.within(successor(layout.definition), b"")
-        since = await tx.written_at(layout.definition)
-        # If the definition was written since the last batch, start over. The table or index may have been created or
-        # restored, and dropped again, so the part that was scanned may have new keys.
-        rest = cursor.rest if cursor.since == since else whole
-        walk = Walk(tx, place, rest, limit=size, pages=DROP_PAGES, keys_only=True)
-        keys = [key async for key, _ in walk]
-        await tx.delete_many(keys)
-        if keys or not walk.rest.is_empty:
-            return _DropCursor(walk.rest, since), False
-        if rest != whole and not isinstance(place, LocalPlace):
-            # Scan the whole range once more, to find keys that a restore has added meanwhile. A local index skips this
-            # second scan, because its range also contains all records.
-            return _DropCursor(whole, since), False
-        await tx.write_many({layout.definition: None if index is None else definition.with_index(index, None).encode()})
-        return cursor, True

@@ -19,7 +19,7 @@ from nokv.client.lookup import NO_RANGE
 from nokv.client.results import KV
 from nokv.tables._async import definitions
 from nokv.tables._async.samples import check_types
-from nokv.tables._async.walks import Target, Walk, one_snapshot
+from nokv.tables._async.walks import Target, Walk, count_in, one_snapshot
 from nokv.tables.bounds import Bounds, selected
 from nokv.tables.cache import Accepted
 from nokv.tables.definition import primary_in
@@ -30,9 +30,8 @@ from nokv.tables.schema import Schema
 
 R = TypeVar("R")
 
-COUNT_PAGE: Final = 10_000
 VISIT_PAGE: Final = 2000
-"""The entries that one request reads: COUNT_PAGE if they are only counted, and VISIT_PAGE if a visitor handles each."""
+"""The entries that one request reads for a visitor."""
 
 
 class EntryReader(Generic[R]):
@@ -132,30 +131,34 @@ class EntryReader(Generic[R]):
             accepted = await definitions.read(view, self.schema)
             await self.follow(view, accepted)
             is_ordered = self.index is None or self.selected.searched is not None
-            async for primary in self._primaries(view, above, only_counts=visitor is None):
-                count += 1
-                if visitor is not None and not visitor(primary) and is_ordered:
-                    break
+            if visitor is None and not self.selected.searched:
+                for keys in self._ranges_after(above):
+                    count += await count_in(view, self.selected.order.place, keys, accepted.definition)
+            else:
+                async for primary in self._primaries(view, above):
+                    count += 1
+                    if visitor is not None and not visitor(primary) and is_ordered:
+                        break
             await check_types(view, self.selected.order, self.selected.rows, is_empty=not count)
             if not count and not above:
                 await definitions.check_empty_lookup(view, self.schema, accepted, self.index)
         return count
 
-    async def _primaries(self, view: Target, above: bytes, *, only_counts: bool) -> AsyncIterator[bytes]:
-        prefix = self.schema.layout.records
-        place = self.selected.order.place
-        page = COUNT_PAGE if only_counts else VISIT_PAGE
+    def _ranges_after(self, above: bytes) -> list[KeyRange]:
+        if self.index is not None:
+            return self.selected.ranges
+        return self.selected.after(self.schema.layout.records + above, reverse=False)
+
+    async def _primaries(self, view: Target, above: bytes) -> AsyncIterator[bytes]:
         if self.selected.searched:
             async for _entry, primary, _raw in self._computed(view, self.selected.ranges, above):
                 yield primary
-        elif self.index is None:
-            for keys in self.selected.after(prefix + above, reverse=False):
-                async for key, _ in Walk(view, place, keys, keys_only=True, page=page):
-                    yield key[len(prefix) :]
-        else:
-            for keys in self.selected.ranges:
-                async for _, value in Walk(view, place, keys, keys_only=only_counts, page=page):
-                    yield primary_in(value)
+            return
+        prefix = self.schema.layout.records
+        by_key = self.index is None
+        for keys in self._ranges_after(above):
+            async for key, value in Walk(view, self.selected.order.place, keys, keys_only=by_key, page=VISIT_PAGE):
+                yield key[len(prefix) :] if by_key else primary_in(value)
 
     async def _fetch(
         self, view: Target, ranges: list[KeyRange], limit: int, *, reverse: bool

@@ -17,8 +17,9 @@ from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.key_range import KeyRange
 from nokv.tables._async import definitions
 from nokv.tables._async.batches import BatchJob, RecordJob, Steps, next_batch
-from nokv.tables._async.catalog import DROP_PAGES, define_and_build, drop
+from nokv.tables._async.catalog import define_and_build
 from nokv.tables._async.check import FIRST_CHUNK, next_chunk_size
+from nokv.tables._async.drops import DROP_PAGES, drop
 from nokv.tables._async.trials import confirm, retire, try_release
 from nokv.tables._async.walks import Walk
 from nokv.tables._async.writes import write

@@ -26,6 +26,7 @@ from nokv.tables import values
 from nokv.tables._async import catalog, definitions, migration
 from nokv.tables._async.batches import Steps
 from nokv.tables._async.check import check
+from nokv.tables._async.drops import drop
 from nokv.tables._async.samples import check_types
 from nokv.tables._async.selection import AsyncSelection
 from nokv.tables._async.selection_jobs import Forget, list_jobs
@@ -222,12 +223,12 @@ class AsyncTable(AsyncView, Generic[K, R]):
         """Remove an index and its entries. Returns whether it existed. After an error, call it again to continue."""
         self._schema.dropped_here.add(checked_name("an index", name))
         with self._steps("drop_index") as steps:
-            return await catalog.drop(steps, self._schema.layout, name)
+            return await drop(steps, self._schema.layout, name)
 
     async def drop(self) -> bool:
         """Remove the table with all records. Returns whether it existed. After an error, call it again to continue."""
         with self._steps("drop") as steps:
-            return await catalog.drop(steps, self._schema.layout, None)
+            return await drop(steps, self._schema.layout, None)
 
     async def check(self) -> CheckReport:
         """Compare the indexes with the records, in one snapshot. This reads the whole table and changes nothing.
@@ -358,7 +359,7 @@ class AsyncTable(AsyncView, Generic[K, R]):
         return AsyncSelection(self._target, self._schema, None, bounds, reverse=reverse, errors=errors)
 
     async def count(self) -> int:
-        """The number of records. This reads all their keys."""
+        """The number of records. The workers visit all their keys."""
         return await self.scan().count()
 
     @overload

@@ -11,12 +11,14 @@ from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, Final
 
 from nokv.client._async.client import AsyncClient
+from nokv.client._async.interface import COUNT_PAGE, count_pairs, take_fetched
 from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.key_range import KeyRange, successor
 from nokv.client.limits import Isolation
 from nokv.client.results import KV
+from nokv.tables.definition import Definition
 from nokv.tables.placement import Place
 
 Target = AsyncClient | AsyncTxn | AsyncSnapshot
@@ -61,18 +63,22 @@ class Walk:
             gap = None
             count = 0
             skippable = 0
-            async for pair in self.view.scan(self.rest.start, self.rest.end, limit=size, page=size, **options):
-                count += 1
-                if gap is not None and gap.start <= pair.key < gap.end:
-                    skippable += 1
-                    continue
-                gap = self.place.gap(pair.key)
-                skippable = 0
-                if gap is None:
-                    yield pair
-                    left = left and left - 1
-                    if left == 0:
-                        break
+            scan = self.view.scan(self.rest.start, self.rest.end, limit=size, page=size, **options)
+            async for first in scan:
+                for pair in (first, *take_fetched(scan)):
+                    count += 1
+                    if gap is not None and gap.start <= pair.key < gap.end:
+                        skippable += 1
+                        continue
+                    gap = self.place.gap(pair.key)
+                    skippable = 0
+                    if gap is None:
+                        yield pair
+                        left = left and left - 1
+                        if left == 0:
+                            break
+                if left == 0:
+                    break
             passed = self.rest if count < size and left != 0 else gap or KeyRange(pair.key, successor(pair.key))
             self.rest = self.rest.within(b"", passed.start) if self.reverse else self.rest.within(passed.end, b"")
             pages = pages and pages - 1
@@ -84,6 +90,19 @@ def sample(view: AsyncReadable, place: Place, limit: int, *, reverse: bool = Fal
     return Walk(
         view, place, limit=limit, pages=SAMPLE_PAGES, reverse=reverse, keys_only=keys_only, isolation="snapshot"
     )
+
+
+async def count_in(view: AsyncReadable, place: Place, keys: KeyRange, definition: Definition) -> int:
+    """The number of records or entries of `place` in a range. `definition` is the table's stored definition."""
+    if keys.is_empty:
+        return 0
+    # Only the client can tell the entries of local indexes from the records among which they lie.
+    if type(place) is Place or not any(index.local for index in definition.indexes.values()):
+        return await count_pairs(view.scan(keys.start, keys.end, keys_only=True, page=COUNT_PAGE))
+    found = 0
+    async for _ in Walk(view, place, keys, keys_only=True, page=COUNT_PAGE):
+        found += 1
+    return found
 
 
 def one_snapshot(target: Target) -> AbstractAsyncContextManager[Target]:

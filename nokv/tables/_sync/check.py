@@ -3,14 +3,17 @@
 # ruff: noqa
 """Reads the records and the entries of a table for a check, in one snapshot. comparison.py compares them."""
 
-from collections.abc import Container, Mapping
+from collections.abc import Callable, Container, Mapping
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.space_calls import Readable
+from nokv.client.results import KV
 from nokv.tables._sync.walks import Walk
 from nokv.tables.comparison import Findings, untyped_schema
 from nokv.tables.definition import Layout, primary_in
+from nokv.tables.placement import Place
 from nokv.tables.results import CheckReport
 from nokv.tables.schema import Schema
 
@@ -26,8 +29,13 @@ CHUNK_BYTES: Final = 4 << 20
 The size of the previous chunk is used to estimate how many records fit into CHUNK_BYTES.
 """
 
+OnRead = Callable[[int], object] | None
+"""Gets the number of records and entries that were read since its last call."""
 
-def check(snapshot: Snapshot, layout: Layout, schema: Schema[Any, R] | None = None) -> CheckReport:
+
+def check(
+    snapshot: Snapshot, layout: Layout, schema: Schema[Any, R] | None = None, on_read: OnRead = None
+) -> CheckReport:
     """Read all records, and compare all indexes that are ready. Raises TableError if there is no such table."""
     found = snapshot.get_many([layout.definition, layout.annex])
     raw = found.get(layout.definition)
@@ -35,28 +43,39 @@ def check(snapshot: Snapshot, layout: Layout, schema: Schema[Any, R] | None = No
     definition = layout.usable(raw) if schema is None else schema.accept(raw).definition
     declared = schema or untyped_schema(layout, definition)
     findings = Findings(declared, definition, annex, has_type=schema is not None)
-    compare(snapshot, findings, definition.indexes)
+    compare(snapshot, findings, definition.indexes, on_read)
     return findings.report(snapshot.ts)
 
 
-def compare(snapshot: Readable, findings: Findings[R], names: Container[str]) -> None:
+def compare(
+    snapshot: Readable, findings: Findings[R], names: Container[str], on_read: OnRead = None
+) -> None:
     """Check the records, and the indexes with these names."""
     for name in findings.places:
         if name in names and findings.add_index(name):
-            _follow_entries(snapshot, findings, name)
+            _follow_entries(snapshot, findings, name, on_read)
     while True:
         findings.begin_pass()
-        for pair in Walk(snapshot, findings.layout.record_place, page=PAGE):
-            findings.add_record(pair)
+        _read_all(snapshot, findings.layout.record_place, findings.add_record, on_read)
         for name in findings.passes:
-            for pair in Walk(snapshot, findings.places[name], page=PAGE):
-                findings.add_entry(name, pair)
+            _read_all(snapshot, findings.places[name], partial(findings.add_entry, name), on_read)
         findings.end_pass()
         if not findings.passes:
             return
 
 
-def _follow_entries(snapshot: Readable, findings: Findings[R], name: str) -> None:
+def _read_all(snapshot: Readable, place: Place, add: Callable[[KV], None], on_read: OnRead) -> None:
+    count = 0
+    for pair in Walk(snapshot, place, page=PAGE):
+        add(pair)
+        count += 1
+        if on_read is not None and not count % PAGE:
+            on_read(PAGE)
+    if on_read is not None:
+        on_read(count % PAGE)
+
+
+def _follow_entries(snapshot: Readable, findings: Findings[R], name: str, on_read: OnRead) -> None:
     """Read the record of each entry of an index."""
     place = findings.places[name]
     records = findings.layout.records
@@ -69,6 +88,8 @@ def _follow_entries(snapshot: Readable, findings: Findings[R], name: str) -> Non
         rest = walk.rest
         size = next_chunk_size(size, found)
         findings.add_followed(name, pairs, found)
+        if on_read is not None:
+            on_read(len(pairs))
 
 
 def next_chunk_size(size: int, found: Mapping[bytes, bytes]) -> int:

@@ -20,8 +20,9 @@ from nokv.client._sync.transactions.txn import Txn
 from nokv.client.key_range import KeyRange
 from nokv.tables._sync import definitions
 from nokv.tables._sync.batches import BatchJob, RecordJob, Steps, next_batch
-from nokv.tables._sync.catalog import DROP_PAGES, define_and_build, drop
+from nokv.tables._sync.catalog import define_and_build
 from nokv.tables._sync.check import FIRST_CHUNK, next_chunk_size
+from nokv.tables._sync.drops import DROP_PAGES, drop
 from nokv.tables._sync.trials import confirm, retire, try_release
 from nokv.tables._sync.walks import Walk
 from nokv.tables._sync.writes import write

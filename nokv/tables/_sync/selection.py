@@ -148,8 +148,8 @@ class Selection(Generic[R]):
     def count(self) -> int:
         """The number of records.
 
-        This reads all their keys. A table stores no counter, because records expire without a write that could update
-        it.
+        The workers visit all their keys. A table stores no counter, because records expire without a write that could
+        update it.
 
         With a filter, the call reads the records too.
         """

@@ -21,7 +21,7 @@ from nokv.tables._sync.batches import BATCH_BYTES, FAILED_READS_MAX, BatchJob, S
 from nokv.tables._sync.merges import Reader, reader_of
 from nokv.tables._sync.walks import Target, one_snapshot
 from nokv.tables._sync.writes import write, write_in_parts
-from nokv.tables.changes import Entries
+from nokv.tables.changes import Entries, Plan
 from nokv.tables.definition import BuildPosition, Layout
 from nokv.tables.errors import RecordError, log, subject
 from nokv.tables.jobs import END, JobCall, Window, job_state, skipped_key
@@ -181,12 +181,16 @@ class Change(Generic[R]):
         # A snapshot read is enough, because `write` reads the records that it changes again, as serializable.
         found, accepted = definitions.lookup(tx, schema, keys, "snapshot")
         self.entries.follow(tx, accepted)
-        definitions.prepare(tx, schema, accepted, ())
+        prepared = definitions.prepare(tx, schema, accepted, ())
         stored = found.present(keys)
         if stored:
             self._record_bytes = 1 + sum(map(len, stored.values())) // len(stored)
         if not self.with_tx:
             return self._apply_together(tx, stored, postponed, ignores_errors=ignores_errors)
+
+        # The transaction keeps what it has read, so the writes below need no request for the entries of their records.
+        old = {key[len(schema.layout.records) :]: raw for key, raw in stored.items()}
+        tx.get_many(Plan(schema, prepared, {}, old).expected(), isolation="snapshot")
 
         began_s = time.monotonic()
         handled: set[bytes] = set()

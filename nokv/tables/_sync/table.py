@@ -29,6 +29,7 @@ from nokv.tables import values
 from nokv.tables._sync import catalog, definitions, migration
 from nokv.tables._sync.batches import Steps
 from nokv.tables._sync.check import check
+from nokv.tables._sync.drops import drop
 from nokv.tables._sync.samples import check_types
 from nokv.tables._sync.selection import Selection
 from nokv.tables._sync.selection_jobs import Forget, list_jobs
@@ -225,12 +226,12 @@ class Table(View, Generic[K, R]):
         """Remove an index and its entries. Returns whether it existed. After an error, call it again to continue."""
         self._schema.dropped_here.add(checked_name("an index", name))
         with self._steps("drop_index") as steps:
-            return catalog.drop(steps, self._schema.layout, name)
+            return drop(steps, self._schema.layout, name)
 
     def drop(self) -> bool:
         """Remove the table with all records. Returns whether it existed. After an error, call it again to continue."""
         with self._steps("drop") as steps:
-            return catalog.drop(steps, self._schema.layout, None)
+            return drop(steps, self._schema.layout, None)
 
     def check(self) -> CheckReport:
         """Compare the indexes with the records, in one snapshot. This reads the whole table and changes nothing.
@@ -361,7 +362,7 @@ class Table(View, Generic[K, R]):
         return Selection(self._target, self._schema, None, bounds, reverse=reverse, errors=errors)
 
     def count(self) -> int:
-        """The number of records. This reads all their keys."""
+        """The number of records. The workers visit all their keys."""
         return self.scan().count()
 
     @overload

@@ -14,12 +14,14 @@ from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, Final
 
 from nokv.client._sync.client import Client
+from nokv.client._sync.interface import COUNT_PAGE, count_pairs, take_fetched
 from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.space_calls import Readable
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.key_range import KeyRange, successor
 from nokv.client.limits import Isolation
 from nokv.client.results import KV
+from nokv.tables.definition import Definition
 from nokv.tables.placement import Place
 
 Target = Client | Txn | Snapshot
@@ -64,18 +66,22 @@ class Walk:
             gap = None
             count = 0
             skippable = 0
-            for pair in self.view.scan(self.rest.start, self.rest.end, limit=size, page=size, **options):
-                count += 1
-                if gap is not None and gap.start <= pair.key < gap.end:
-                    skippable += 1
-                    continue
-                gap = self.place.gap(pair.key)
-                skippable = 0
-                if gap is None:
-                    yield pair
-                    left = left and left - 1
-                    if left == 0:
-                        break
+            scan = self.view.scan(self.rest.start, self.rest.end, limit=size, page=size, **options)
+            for first in scan:
+                for pair in (first, *take_fetched(scan)):
+                    count += 1
+                    if gap is not None and gap.start <= pair.key < gap.end:
+                        skippable += 1
+                        continue
+                    gap = self.place.gap(pair.key)
+                    skippable = 0
+                    if gap is None:
+                        yield pair
+                        left = left and left - 1
+                        if left == 0:
+                            break
+                if left == 0:
+                    break
             passed = self.rest if count < size and left != 0 else gap or KeyRange(pair.key, successor(pair.key))
             self.rest = self.rest.within(b"", passed.start) if self.reverse else self.rest.within(passed.end, b"")
             pages = pages and pages - 1
@@ -87,6 +93,19 @@ def sample(view: Readable, place: Place, limit: int, *, reverse: bool = False, k
     return Walk(
         view, place, limit=limit, pages=SAMPLE_PAGES, reverse=reverse, keys_only=keys_only, isolation="snapshot"
     )
+
+
+def count_in(view: Readable, place: Place, keys: KeyRange, definition: Definition) -> int:
+    """The number of records or entries of `place` in a range. `definition` is the table's stored definition."""
+    if keys.is_empty:
+        return 0
+    # Only the client can tell the entries of local indexes from the records among which they lie.
+    if type(place) is Place or not any(index.local for index in definition.indexes.values()):
+        return count_pairs(view.scan(keys.start, keys.end, keys_only=True, page=COUNT_PAGE))
+    found = 0
+    for _ in Walk(view, place, keys, keys_only=True, page=COUNT_PAGE):
+        found += 1
+    return found
 
 
 def one_snapshot(target: Target) -> AbstractContextManager[Target]:

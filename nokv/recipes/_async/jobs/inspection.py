@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeVar
 
+from nokv.client._async.interface import count_pairs
 from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client.errors import PermissionDeniedError
 from nokv.client.spaces.codecs import Codec
@@ -186,9 +187,8 @@ async def count_jobs(snapshot: AsyncSnapshot, keys: QueueKeys, limit: int | None
 
 async def count_keys(snapshot: AsyncSnapshot, prefix: bytes, limit: int | None) -> tuple[int, bool]:
     """The number of keys with a prefix, up to `limit`, and whether there are more."""
-    count = 0
-    async for _ in snapshot.scan(prefix=prefix, limit=None if limit is None else limit + 1, keys_only=True, page=PAGE):
-        count += 1
+    keys = snapshot.scan(prefix=prefix, limit=None if limit is None else limit + 1, keys_only=True, page=PAGE)
+    count = await count_pairs(keys)
     if limit is not None and count > limit:
         return limit, True
     return count, False

@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeVar
 
+from nokv.client._sync.interface import count_pairs
 from nokv.client._sync.snapshot import Snapshot
 from nokv.client.errors import PermissionDeniedError
 from nokv.client.spaces.codecs import Codec
@@ -189,9 +190,8 @@ def count_jobs(snapshot: Snapshot, keys: QueueKeys, limit: int | None) -> tuple[
 
 def count_keys(snapshot: Snapshot, prefix: bytes, limit: int | None) -> tuple[int, bool]:
     """The number of keys with a prefix, up to `limit`, and whether there are more."""
-    count = 0
-    for _ in snapshot.scan(prefix=prefix, limit=None if limit is None else limit + 1, keys_only=True, page=PAGE):
-        count += 1
+    keys = snapshot.scan(prefix=prefix, limit=None if limit is None else limit + 1, keys_only=True, page=PAGE)
+    count = count_pairs(keys)
     if limit is not None and count > limit:
         return limit, True
     return count, False

@@ -1,0 +1,184 @@
+"""Counts, range deletions and drops work on pages, and in several regions at once. The clients use real sockets."""
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+import nokv
+from nokv.client._async import interface as async_interface
+from nokv.client._async import range_deletions as async_deletions
+from nokv.client._sync import interface as sync_interface
+from nokv.client._sync import range_deletions as sync_deletions
+from nokv.mvcc.evaluate import evaluate_read
+from nokv.proto import kv
+from nokv.proto.access import denial
+from nokv.proto.errors import NotLeader
+from nokv.proto.frame import Kind
+from nokv.proto.ids import RegionId
+from nokv.tables._async import drops as async_drops
+from nokv.tables._sync import drops as sync_drops
+from tests.client.fakes.any_client import AnyClient
+from tests.client.fakes.fake_cluster import FakeCluster, ReceivedRequest
+
+KEYS = [b"%c%03d" % (letter, number) for letter in b"ajq" for number in range(40)]
+"""Forty keys in each of the three regions."""
+
+
+@pytest.fixture(autouse=True)
+def small_pages(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster.limits["scan_page_keys_max"] = 7
+    for module in (async_deletions, sync_deletions):
+        monkeypatch.setattr(module, "DELETE_PAGE_KEYS", 10)
+    for module in (async_drops, sync_drops):
+        monkeypatch.setattr(module, "DROP_KEYS", 5)
+
+
+@pytest.fixture
+def filled(db: AnyClient) -> AnyClient:
+    db.put_many(dict.fromkeys(KEYS, b"v"))
+    return db
+
+
+def count(db: AnyClient, *bounds: bytes) -> int:
+    interface = sync_interface if db.kind == "blocking" else async_interface
+    return db.wait(interface.count_pairs(db.client.scan(*bounds, keys_only=True)))
+
+
+# ---- counts ---------------------------------------------------------------------------------------------------------
+
+
+def test_a_count_asks_all_regions_at_one_timestamp_and_gets_no_keys(filled: AnyClient, cluster: FakeCluster) -> None:
+    assert count(filled) == len(KEYS)
+
+    requests: list[Any] = cluster.requests(Kind.KV_SCAN)
+    assert all(request.count_only for request in requests)
+    assert len({request.ts for request in requests}) == 1
+    assert {request.start for request in requests[:6]} >= {b"", b"h", b"p"}
+
+
+def test_the_workers_count_spaces_tables_and_selections(table: Any, filled: AnyClient, cluster: FakeCluster) -> None:
+    space = filled.client.space(b"j", key=nokv.Raw(), value=nokv.Raw())
+    cluster.received.clear()
+
+    counts = [filled.wait(one.count()) for one in (space, table, table.find("n", start=30))]
+
+    assert counts == [40, 40, 10]
+    assert all(request.count_only or request.limit == 1 for request in cluster.requests(Kind.KV_SCAN))
+
+
+def test_a_count_has_bounds(filled: AnyClient) -> None:
+    assert [count(filled, b"a035", b"q002"), count(filled, b"h", b"j"), count(filled, b"j005", b"p")] == [47, 0, 35]
+
+
+def test_a_count_is_exact_with_an_older_node_a_split_and_a_new_leader(filled: AnyClient, cluster: FakeCluster) -> None:
+    @cluster.rule
+    def older_node(received: ReceivedRequest) -> object:
+        if received.kind != Kind.KV_SCAN:
+            return None
+        if cluster.count(Kind.KV_SCAN) == 4:
+            cluster.split(b"q020")
+            cluster.put([(b"a039+", b"too late")])
+            return NotLeader(RegionId(received.region_id))
+        is_older = received.region_id == 2 and received.store_id == cluster.leaders[received.region_id]
+        return evaluate_read(cluster.engine, replace(received.decoded(), count_only=False)) if is_older else None
+
+    assert count(filled) == len(KEYS)
+
+
+# ---- range deletions ------------------------------------------------------------------------------------------------
+
+
+def test_concurrent_deletions_have_one_timestamp(filled: AnyClient, cluster: FakeCluster) -> None:
+    assert filled.delete_range(b"a005", b"q035", concurrency=4) == 110
+
+    assert [pair.key for pair in filled.scan()] == KEYS[:5] + KEYS[-5:]
+    assert len({request.start_ts for request in cluster.requests(Kind.KV_DELETE_RANGE)}) == 1
+
+
+@pytest.mark.parametrize("concurrency", [1, 3])
+def test_a_failed_deletion_reports_its_applied_part(filled: AnyClient, cluster: FakeCluster, concurrency: int) -> None:
+    @cluster.rule
+    def refuse(received: ReceivedRequest) -> object:
+        return denial("no") if received.kind == Kind.KV_DELETE_RANGE and received.decoded().start >= b"j010" else None
+
+    with pytest.raises(nokv.PermissionDeniedError) as raised:
+        filled.delete_range(b"a", b"p", concurrency=concurrency)
+
+    left = [pair.key for pair in filled.scan()]
+    assert raised.value.outcome == "unknown"
+    assert left[-70:] == KEYS[50:]
+    assert concurrency > 1 or len(left) == 70
+
+
+@pytest.mark.parametrize("concurrency", [0, -1, "4", None])
+def test_the_concurrency_must_be_a_positive_int(db: AnyClient, concurrency: object) -> None:
+    with pytest.raises(nokv.UsageError, match="concurrency must be an int above 0"):
+        db.delete_range(prefix=b"a", concurrency=concurrency)
+
+
+def test_a_repeated_deletion_begins_at_the_first_key_with_a_value(filled: AnyClient, cluster: FakeCluster) -> None:
+    assert filled.delete_range(b"a", b"j030") == 70
+    cluster.received.clear()
+
+    assert filled.delete_range(b"a", b"j033") == 3
+
+    assert [request.start for request in cluster.requests(Kind.KV_DELETE_RANGE)] == [b"j030"]
+
+
+def test_a_short_page_is_followed_by_a_scan(filled: AnyClient, cluster: FakeCluster) -> None:
+    filled.delete_many(KEYS[:30])
+    pages = [kv.DeleteRangeReply(0, True, b"a010", 0)]
+    cluster.rule(lambda received: pages.pop() if pages and received.kind == Kind.KV_DELETE_RANGE else None)
+
+    assert filled.delete_range(prefix=b"a") == 10
+
+    assert [request.start for request in cluster.requests(Kind.KV_DELETE_RANGE)] == [b"a", b"a030"]
+
+
+def test_a_user_who_may_only_write_can_repeat_a_deletion(filled: AnyClient, cluster: FakeCluster) -> None:
+    cluster.rule(lambda received: denial("no") if received.kind == Kind.KV_SCAN else None)
+
+    assert [filled.delete_range(b"a", end) for end in (b"a025", b"j025")] == [25, 40]
+
+
+# ---- drops ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def table(db: AnyClient, cluster: FakeCluster) -> Any:
+    """A table with its definition, its index and each half of its records in different regions."""
+    kind = nokv.Table if db.kind == "blocking" else nokv.AsyncTable
+    table = kind(db.client, "t", nokv.Json(dict[str, int]), key="id", indexes={"n": nokv.Index("n")})
+    for boundary in (b"_table/t/i/", b"_table/t/r/", table.partition_key(20)):
+        cluster.split(boundary)
+    db.wait(table.create())
+    db.wait(table.put_many([{"id": number, "n": number} for number in range(40)]))
+    return table
+
+
+def test_a_drop_empties_its_regions_at_the_same_time(table: Any, db: AnyClient, cluster: FakeCluster) -> None:
+    cluster.received.clear()
+
+    assert db.wait(table.drop())
+
+    scanned = [received.region_id for received in cluster.received if received.kind == Kind.KV_SCAN]
+    index, last = cluster.region_of(b"_table/t/i/").id, cluster.region_of(b"_table/t/s").id
+    assert scanned[: scanned.index(last)].count(index) < 8
+    assert db.scan() == []
+
+
+def test_a_failed_part_keeps_the_definition_until_a_create_finishes_the_drop(
+    table: Any, db: AnyClient, cluster: FakeCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    last = cluster.region_of(b"_table/t/s").id
+    cluster.rule(lambda received: denial("no") if received.region_id == last else None)
+    with pytest.raises(nokv.PermissionDeniedError, match="a part of the call may be done"):
+        db.wait(table.drop())
+    assert b"dropping" in db.get(b"_table/t/")
+    cluster.rules.clear()
+
+    db.wait(table.create())
+
+    assert db.scan(b"_table/t/i/", b"_table/t/s") == []
+    assert 'create() first finishes the drop of the earlier table "t"' in caplog.text

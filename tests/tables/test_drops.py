@@ -1,0 +1,88 @@
+"""A drop over several regions, while other programs restore or create the table."""
+
+from collections.abc import Callable, Iterator
+from itertools import count
+
+import pytest
+
+import nokv
+from nokv.tables._sync import drops
+from nokv.testing import MemoryClient
+from tests.tables.support import EMAIL, User, assert_correct, ids, users_with
+
+RECORDS = 8
+
+
+class BeforeCommit(nokv.Hooks):
+    """Runs a step just before a certain commit of its client."""
+
+    def __init__(self, number: int, step: Callable[[], object]) -> None:
+        self.left = number
+        self._step = step
+
+    def start(self, operation: str) -> None:
+        if operation == "commit":
+            self.left -= 1
+            if not self.left:
+                self._step()
+
+
+@pytest.fixture(autouse=True)
+def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(drops, "DROP_KEYS", 2)
+
+
+def paused_drops(step: Callable[[MemoryClient, dict[bytes, bytes]], object]) -> Iterator[MemoryClient]:
+    """Drop a new table once for each commit of a drop, except the first. `step` runs while the drop pauses there, and
+    gets all pairs of the table."""
+    for number in count(2):
+        with MemoryClient() as db:
+            users = users_with(db, email=EMAIL)
+            for boundary in (b"_table/users/i/", b"_table/users/r/", users.partition_key(RECORDS // 2)):
+                db.store.split(boundary)
+            users.create()
+            users.put_many(User(id_, f"u{id_}") for id_ in range(RECORDS))
+            backup = dict(db.scan())
+
+            pause = BeforeCommit(number, lambda db=db, backup=backup: step(db, backup))
+            with MemoryClient(db.store, hooks=[pause]) as slow:
+                users.on(slow).drop()
+            if pause.left > 0:
+                assert number > RECORDS
+                return
+            yield db
+
+
+def restore(db: MemoryClient, backup: dict[bytes, bytes]) -> None:
+    """Like a real restore, this skips the keys that are unchanged."""
+    stored = dict(db.scan())
+    db.put_many({key: value for key, value in backup.items() if stored.get(key) != value})
+
+
+def test_a_paused_drop_spares_a_restored_table() -> None:
+    for db in paused_drops(restore):
+        users = users_with(db, email=EMAIL)
+        assert ids(users.scan()) == list(range(RECORDS))
+        assert_correct(users)
+
+
+def test_a_paused_drop_spares_a_new_table() -> None:
+    def create_again(db: MemoryClient, _backup: object) -> None:
+        users = users_with(db, email=EMAIL)
+        users.create()
+        users.put_many(User(id_, f"u{id_}") for id_ in (0, 7))
+
+    for db in paused_drops(create_again):
+        users = users_with(db, email=EMAIL)
+        assert ids(users.scan()) == [0, 7]
+        assert_correct(users)
+
+
+def test_a_paused_drop_begins_again_if_the_table_was_restored_and_dropped_again() -> None:
+    def restore_and_begin_drop(db: MemoryClient, backup: dict[bytes, bytes]) -> None:
+        dropping = db.get(b"_table/users/")
+        restore(db, backup)
+        db.put(b"_table/users/", dropping)
+
+    for db in paused_drops(restore_and_begin_drop):
+        assert list(db.scan()) == []

@@ -643,8 +643,10 @@ def test_every_module_has_a_docstring() -> None:
     assert not silent, f"without a docstring: {silent}"
 
 
-THREAD_MAINS = frozenset({"workers.environment", "recipes._async.worker", "recipes._sync.worker"})
-"""Modules with the main of a helper thread, which hands every error to its owner or logs that of a job's handler."""
+THREAD_MAINS = frozenset(
+    {"workers.environment", "recipes._async.worker", "recipes._sync.worker", "client.background.async_lanes"}
+)
+"""Modules with the main of a thread or task, which hands every error to its owner or logs that of a job's handler."""
 
 
 def test_only_process_mains_catch_all_exceptions() -> None:

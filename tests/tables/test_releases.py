@@ -419,8 +419,9 @@ def test_a_migration_works_after_an_interrupted_drop_of_a_declared_index(monkeyp
     (old := nokv.Table(db, "rows", nokv.Json(dict), key="id", indexes=indexes)).create()
     old.put({"id": 1, "team": "a", "town": "Oslo"})
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-        patch.setattr(nokv.Txn, "delete_many", Mock(side_effect=KeyboardInterrupt))
+        patch.setattr("nokv.tables._sync.drops.finish_drop", Mock(side_effect=KeyboardInterrupt))
         old.drop_index("team")
+    assert old.index_states() == {"team": "dropping"}
     new = nokv.Table(
         db, "rows", nokv.Json(dict), key="id", indexes=indexes, migrations={2: nokv.Rename({"town": "city"})}
     )

@@ -93,7 +93,7 @@ def retry_not_recognised() -> Patches:
 
     return [
         patch.object(key_state, "outcome_of", patched),
-        patch.object(one_phase, "commit_short_puts", lambda *_given: False),
+        patch.object(one_phase, "commit_short", lambda *_given: False),
     ]
 
 

@@ -183,6 +183,7 @@ def evaluate_read(
                 keys_only=request.keys_only or request.count_only,
                 expiring_only=request.expiring_only,
                 count_only=request.count_only,
+                records=request.records if request.count_only else b"",
                 index=index,
                 search=search,
             )

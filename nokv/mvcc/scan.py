@@ -24,6 +24,7 @@ from nokv.mvcc.watch.search import Search
 from nokv.proto.errors import KeyIsLocked
 from nokv.proto.ids import LATEST, Ts
 from nokv.proto.kv import CountReply, ScanReply
+from nokv.proto.table_keys import local_index_of
 from nokv.storage.engine import ColumnFamily, Reader
 from nokv.storage.keys import TS_BYTES, after_versions, decode_key, decode_ts, encode_bounds, encode_ts, successor
 
@@ -50,6 +51,7 @@ def scan(
     keys_only: bool = False,
     expiring_only: bool = False,
     count_only: bool = False,
+    records: bytes = b"",
     index: RangeIndex | None = None,
     dead_since: Ts = NO_TS,
     search: Search | None = None,
@@ -60,7 +62,8 @@ def scan(
     `start` of the next page, or its `end` with `reverse`. `index` is the range index of the engine that `reader` reads.
     With `expiring_only`, `search` skips the ranges without expiries. Both affect only where pages end. A scan at LATEST
     also returns expired values, so it skips only the keys that have had no value from `dead_since` on. With
-    `count_only`, the reply has the number of the pairs instead, and `bytes_max` has no effect.
+    `count_only`, the reply has the number of the pairs instead, and `bytes_max` has no effect. Entries of local
+    indexes behind the prefix `records` are left out.
     """
     assert limit >= 0
     assert bytes_max > 0
@@ -80,6 +83,7 @@ def scan(
     pairs: list[tuple[bytes, bytes | None]] = []
     expiries: list[tuple[int, int]] = []
     count = size = visited = 0
+    slashes = records.count(b"/")
 
     def page(encoded: bytes) -> ScanReply:
         """A page that ends before the key `encoded`."""
@@ -101,6 +105,9 @@ def scan(
             visited += 1
         visited += cost
         if commit is None:
+            continue
+        # The name of an index ends with a slash, so most keys need no decoding.
+        if records and encoded.count(b"/") > slashes and local_index_of(decode_key(encoded), records):
             continue
         if count_only and not expiring_only and is_permanent_put(commit[1]):
             count += 1

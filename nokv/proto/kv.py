@@ -98,8 +98,11 @@ class BatchGetReply(Struct, array_like=True, frozen=True):
 
 class ScanRequest(Struct, array_like=True, frozen=True, gc=False):
     """Read up to `limit` pairs of `start <= key < end` at `ts`. `reverse` starts at the high end of the range.
-    `expiring_only` leaves out values that never expire. `count_only` allows a CountReply. Versions before 0.9 ignore
-    it, so set `keys_only` too."""
+    `expiring_only` leaves out values that never expire.
+
+    `count_only` allows a CountReply. If `records` is the prefix of a table's records, the count leaves out the entries
+    of local indexes. Versions before 0.9 ignore both, so set `keys_only` too.
+    """
 
     epoch: RegionEpoch
     start: bytes
@@ -110,6 +113,7 @@ class ScanRequest(Struct, array_like=True, frozen=True, gc=False):
     keys_only: bool = False
     expiring_only: bool = False
     count_only: bool = False
+    records: bytes = b""
 
 
 class CheckedScan(ScanRequest, frozen=True):

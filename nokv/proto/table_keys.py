@@ -1,6 +1,7 @@
 """Finds the end of a column in a key of a table without decoding it.
 
-Clients use this to tell local index entries from records, and nodes use it to split regions between partitions.
+Clients and counting workers use this to tell local index entries from records, and nodes use it to split regions
+between partitions.
 `nokv.tables.values` has the encoding.
 """
 
@@ -16,6 +17,7 @@ _SCALAR: Final = re.compile(
 a constant."""
 _TUPLE: Final = b"\x50"
 _TUPLE_END: Final = b"\x00"
+_INDEX_MARK: Final = re.compile(rb"\x00([A-Za-z0-9_.-]{1,64})/")
 
 
 def column_end(data: bytes, at: int = 0) -> int:
@@ -32,3 +34,12 @@ def column_end(data: bytes, at: int = 0) -> int:
             return 0
         if not depth:
             return at
+
+
+def local_index_of(key: bytes, records: bytes) -> str | None:
+    """The name of the local index if a key is one of its entries. `records` is the prefix of a table's records."""
+    at = len(records)
+    if not key.startswith(records) or _INDEX_MARK.search(key, at) is None:  # faster than finding the column
+        return None
+    mark = _INDEX_MARK.match(key, end) if (end := column_end(key, at)) else None
+    return None if mark is None else mark[1].decode()

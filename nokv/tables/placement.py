@@ -11,13 +11,10 @@ indexes. These entries lie directly before the records, so that one region can a
   between the entries of two partitions. These stretches are the *gaps* of the index.
 """
 
-import re
 from typing import Final
 
 from nokv.client.key_range import KeyRange, prefix_end, successor
-from nokv.proto.table_keys import column_end
-
-_MARK: Final = re.compile(rb"\x00([A-Za-z0-9_.-]{1,64})/")
+from nokv.proto.table_keys import column_end, local_index_of
 
 
 class Place:
@@ -52,11 +49,7 @@ class RecordPlace(Place):
 
     def index_of(self, key: bytes) -> str | None:
         """The name of the local index if a key is one of its entries."""
-        at = len(self.prefix)
-        if not key.startswith(self.prefix) or _MARK.search(key, at) is None:  # faster than finding the column
-            return None
-        mark = _MARK.match(key, end) if (end := column_end(key, at)) else None
-        return None if mark is None else mark[1].decode()
+        return local_index_of(key, self.prefix)
 
     def gap(self, key: bytes) -> KeyRange | None:
         """See Place."""

@@ -30,6 +30,8 @@ class BeforeCommit(nokv.Hooks):
 @pytest.fixture(autouse=True)
 def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(drops, "DROP_KEYS", 2)
+    monkeypatch.setattr(drops, "SMALL_BATCHES", 1)
+    monkeypatch.setattr(drops, "may_use_lanes", lambda _db: True)  # in spite of the hook that pauses the drop
 
 
 def paused_drops(step: Callable[[MemoryClient, dict[bytes, bytes]], object]) -> Iterator[MemoryClient]:

@@ -414,3 +414,19 @@ def test_an_update_with_the_transaction_reads_the_entries_of_a_batch_together(us
     assert calls.count < 60
     assert db.get(b"changed") == b"300"
     assert_correct(users)
+
+
+def test_an_update_with_the_transaction_prefetches_few_entries_of_unchanged_records(db: MemoryClient) -> None:
+    indexed = []
+    table = nokv.Table(
+        db, "t", nokv.Json(dict), key="id", indexes={"n": nokv.Index(lambda row: indexed.append(1) or 0)}
+    )
+    table.create()
+    table.put_many({"id": id_} for id_ in range(200))
+    indexed.clear()
+
+    assert (
+        table.scan().update(lambda row, _tx: {**row, "n": 1} if row["id"] == 5 else nokv.UNCHANGED, with_tx=True) == 1
+    )
+
+    assert len(indexed) < 10

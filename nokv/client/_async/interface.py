@@ -24,6 +24,7 @@ __all__ = [
     "count_pairs",
     "lanes_of",
     "let_others_run",
+    "may_use_lanes",
     "parts_of",
     "run_shared",
     "take_fetched",
@@ -57,3 +58,11 @@ async def parts_of(db: AsyncClient, keys: KeyRange, timeout_s: float) -> list[Ke
 def lanes_of(db: AsyncClient, count: int) -> AsyncLanes:
     """Up to `count` tasks or threads for the work of one call."""
     return AsyncLanes(db._net, count)
+
+
+def may_use_lanes(db: AsyncClient) -> bool:
+    """Whether a call may use lanes although the program has not asked for them.
+
+    Hooks must run in the thread or task of the call. Under a rate limit, lanes would only delay the role's other calls.
+    """
+    return not (db._hooks or db._reads.sender.was_throttled)

@@ -46,6 +46,7 @@ from nokv.client.routing.retry import (
     failure_of,
     is_temporary,
 )
+from nokv.proto.access import is_throttling
 from nokv.proto.control import HelloReply, RegionRoute, RoutesRequest, StoreInfo
 from nokv.proto.errors import KeyIsLocked, NotLeader, OutcomeUnknown, decode_error
 from nokv.proto.frame import Kind, encode_body
@@ -102,6 +103,8 @@ class RequestSender:
         self.older_nodes: Final = OlderNodes(self.net.now)
         self._local_reads: Final = LocalReads(self.cache, config.zone)
         self._attempt_timeout: Final = AttemptTimeout()
+        self.was_throttled = False
+        """Whether a request has ever exceeded the rate limit of the user's roles."""
 
     async def attempt(
         self,
@@ -410,6 +413,8 @@ class RequestSender:
         code, reason = failure.answer
         if code == BUSY:
             raise ctx.failed(BusyError(reason.decode(), code="max_inflight"))
+        if is_throttling(failure.refusal):
+            self.was_throttled = True
         try:
             decision = classify(ctx, self.cache, failure)
         except (LimitError, SnapshotTooOldError):

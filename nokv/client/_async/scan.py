@@ -27,6 +27,7 @@ from nokv.client.transactions.read_set import ReadSet, ScannedRange
 from nokv.client.transactions.write_buffer import WriteBuffer
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Mutation
+from nokv.proto.table_keys import local_index_of
 
 COUNT_PAGE: Final = 10_000
 """The `page` of a scan that is only counted. The limits of the cluster may shorten it."""
@@ -114,7 +115,7 @@ class AsyncScan(AsyncIterator[KV]):
             await self._check(ctx)
         return self._ts
 
-    async def _count(self) -> int:
+    async def _count(self, records: bytes) -> int:
         """Let the workers count the pairs that are not fetched yet. REQUIRES: the scan ascends, and has no limit."""
         cursors = [] if self._cursor.done else [self._cursor]
         count = 0
@@ -129,7 +130,7 @@ class AsyncScan(AsyncIterator[KV]):
                         ctx, KeyRange(last.start, last.end), regions - len(cursors)
                     )
                     cursors += [Cursor(part, reverse=False) for part in parts]
-                    count += await self._reads.count_pages(ctx, cursors, limit=self._page, ts=ts)
+                    count += await self._reads.count_pages(ctx, cursors, self._page, ts, records)
                 cursors = [cursor for cursor in cursors if not cursor.done]
                 regions = min(2 * regions, COUNTED_REGIONS_MAX)
         finally:
@@ -252,14 +253,16 @@ def take_fetched(pairs: AsyncIterator[KV]) -> list[KV]:
     return pairs._take_fetched() if isinstance(pairs, AsyncScan | AsyncTxnScan) else []
 
 
-async def count_pairs(pairs: AsyncIterator[KV]) -> int:
+async def count_pairs(pairs: AsyncIterator[KV], records: bytes = b"") -> int:
     """The number of pairs of a new scan, which must not be used afterwards.
 
     The workers count a plain scan of a client or a snapshot, in several regions at once. Any other scan is iterated.
+    If `records` is the prefix of a table's records, entries of local indexes are not counted.
     """
     if type(pairs) is AsyncScan and pairs._left is None and not (pairs._cursor.reverse or pairs._buffer):
-        return await pairs._count()
+        return await pairs._count(records)
     count = 0
-    async for _ in pairs:
-        count += 1 + len(take_fetched(pairs))
+    async for first in pairs:
+        page = (first, *take_fetched(pairs))
+        count += sum(not local_index_of(pair.key, records) for pair in page) if records else len(page)
     return count

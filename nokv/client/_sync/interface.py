@@ -27,6 +27,7 @@ __all__ = [
     "count_pairs",
     "lanes_of",
     "let_others_run",
+    "may_use_lanes",
     "parts_of",
     "run_shared",
     "take_fetched",
@@ -60,3 +61,11 @@ def parts_of(db: Client, keys: KeyRange, timeout_s: float) -> list[KeyRange]:
 def lanes_of(db: Client, count: int) -> BlockingLanes:
     """Up to `count` tasks or threads for the work of one call."""
     return BlockingLanes(db._net, count)
+
+
+def may_use_lanes(db: Client) -> bool:
+    """Whether a call may use lanes although the program has not asked for them.
+
+    Hooks must run in the thread or task of the call. Under a rate limit, lanes would only delay the role's other calls.
+    """
+    return not (db._hooks or db._reads.sender.was_throttled)

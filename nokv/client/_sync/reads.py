@@ -43,6 +43,7 @@ from nokv.proto.kv import (
     ScanRequest,
 )
 from nokv.proto.region import Region
+from nokv.proto.table_keys import local_index_of
 
 BATCH_KEYS: Final = 1024
 """Keys in one request, so that no request occupies a node for long. Halved if a reply would be too large."""
@@ -227,44 +228,52 @@ class Reads:
         cursor.advance(requested, reply)
         return reply
 
-    def count_pages(self, ctx: CallContext, cursors: Sequence[Cursor], *, limit: int, ts: Ts) -> int:
+    def count_pages(self, ctx: CallContext, cursors: Sequence[Cursor], limit: int, ts: Ts, records: bytes) -> int:
         """Count the next page of each ascending cursor at the same time, and advance the cursors.
+
+        This returns as soon as an attempt has advanced some cursors, so that each page has a whole timeout. See
+        ScanRequest for `records`.
 
         Raises:
             NokvError: see RequestSender.call.
         """
         ctx.read_ts = ts
-        count = 0
-        has_empty_page = False
-        while cursors:
+        counts: list[int] = []
+        while not counts:
             requests = []
             for cursor in cursors:
                 route = self.sender.route_of(ctx, cursor.start)
                 part = cursor.clip(route.region)
-                body = ScanRequest(route.region.epoch, part.start, part.end, limit, ts, keys_only=True, count_only=True)
+                body = ScanRequest(
+                    route.region.epoch,
+                    part.start,
+                    part.end,
+                    limit,
+                    ts,
+                    keys_only=True,
+                    count_only=True,
+                    records=records,
+                )
                 requests.append(RegionRequest(Kind.KV_SCAN, route, body))
             answers = self.sender.ask_leaders(ctx, requests)
 
-            failed = []
             delay_s = 0.0
             for cursor, ((_kind, route, _body, _trace), store_id, answer) in zip(cursors, answers, strict=True):
                 if answer[0] == Kind.OK:
                     reply = ctx.decode(_decode_count, answer[1])
-                    count += reply.count + len(reply.pairs)  # older nodes send the keys
-                    has_empty_page |= not (reply.count or reply.pairs)
+                    sent = [key for key, _ in reply.pairs if not (records and local_index_of(key, records))]
+                    counts.append(reply.count + len(sent))  # older nodes send the keys
                     cursor.advance(cursor.clip(route.region), reply)
                     if route.leader_store != store_id:
                         self._cache.leader_answered(route, store_id)
                 else:
-                    failed.append(cursor)
                     failure = failure_of(ctx, Kind.KV_SCAN, route, store_id, answer)
                     delay_s = max(delay_s, self.sender.delay_after(ctx, failure, self._resolver.resolve_one))
-            cursors = failed
-            if delay_s:
+            if delay_s and not counts:
                 self.sender.pause(ctx, delay_s)
-        if has_empty_page:
+        if not all(counts):
             self.check_history(ctx, ts)
-        return count
+        return sum(counts)
 
     def next_region(self, cursor: Cursor) -> tuple[Locate, bytes]:
         """How to find the region at which a scan continues."""

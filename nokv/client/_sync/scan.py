@@ -30,6 +30,7 @@ from nokv.client.transactions.read_set import ReadSet, ScannedRange
 from nokv.client.transactions.write_buffer import WriteBuffer
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Mutation
+from nokv.proto.table_keys import local_index_of
 
 COUNT_PAGE: Final = 10_000
 """The `page` of a scan that is only counted. The limits of the cluster may shorten it."""
@@ -117,7 +118,7 @@ class Scan(Iterator[KV]):
             self._check(ctx)
         return self._ts
 
-    def _count(self) -> int:
+    def _count(self, records: bytes) -> int:
         """Let the workers count the pairs that are not fetched yet. REQUIRES: the scan ascends, and has no limit."""
         cursors = [] if self._cursor.done else [self._cursor]
         count = 0
@@ -132,7 +133,7 @@ class Scan(Iterator[KV]):
                         ctx, KeyRange(last.start, last.end), regions - len(cursors)
                     )
                     cursors += [Cursor(part, reverse=False) for part in parts]
-                    count += self._reads.count_pages(ctx, cursors, limit=self._page, ts=ts)
+                    count += self._reads.count_pages(ctx, cursors, self._page, ts, records)
                 cursors = [cursor for cursor in cursors if not cursor.done]
                 regions = min(2 * regions, COUNTED_REGIONS_MAX)
         finally:
@@ -255,14 +256,16 @@ def take_fetched(pairs: Iterator[KV]) -> list[KV]:
     return pairs._take_fetched() if isinstance(pairs, Scan | TxnScan) else []
 
 
-def count_pairs(pairs: Iterator[KV]) -> int:
+def count_pairs(pairs: Iterator[KV], records: bytes = b"") -> int:
     """The number of pairs of a new scan, which must not be used afterwards.
 
     The workers count a plain scan of a client or a snapshot, in several regions at once. Any other scan is iterated.
+    If `records` is the prefix of a table's records, entries of local indexes are not counted.
     """
     if type(pairs) is Scan and pairs._left is None and not (pairs._cursor.reverse or pairs._buffer):
-        return pairs._count()
+        return pairs._count(records)
     count = 0
-    for _ in pairs:
-        count += 1 + len(take_fetched(pairs))
+    for first in pairs:
+        page = (first, *take_fetched(pairs))
+        count += sum(not local_index_of(pair.key, records) for pair in page) if records else len(page)
     return count

@@ -34,6 +34,11 @@ FUNCTION_S_MAX: Final = 0.5
 
 A slow function gets smaller batches, because other writers of these records must wait while a batch is retried.
 """
+PREFETCHED_RECORDS: Final = 4
+"""With `with_tx`, each written record allows the prefetch of the entries of this many records.
+
+This bounds the waste if the function leaves most records unchanged.
+"""
 USE_A_JOB: Final = "check the records, and pass job=NAME to make an update or delete safe to repeat"
 
 
@@ -141,6 +146,7 @@ class Change(Generic[R]):
         self._record_bytes = 16 << 10
         self._record_s = 0.0
         """The mean size of the records in the last batch, and the mean duration of the filter and the function."""
+        self._may_prefetch = 0
 
     def fitting(self, size: int) -> int:
         """The number of records for the next batch, at most `size`."""
@@ -185,18 +191,21 @@ class Change(Generic[R]):
         if not self.with_tx:
             return await self._apply_together(tx, stored, postponed, ignores_errors=ignores_errors)
 
-        # The transaction keeps what it has read, so the writes below need no request for the entries of their records.
-        old = {key[len(schema.layout.records) :]: raw for key, raw in stored.items()}
-        await tx.get_many(Plan(schema, prepared, {}, old).expected(), isolation="snapshot")
-
+        old = [(key[len(schema.layout.records) :], raw) for key, raw in stored.items()]
         began_s = time.monotonic()
         handled: set[bytes] = set()
-        written = 0
-        for key in stored:  # one at a time, because the function may read and write the other records
+        written = prefetched = 0
+        for at, key in enumerate(stored):  # one at a time, because the function may read and write the other records
+            if at >= prefetched and (ahead := dict(old[at : at + self._may_prefetch])):
+                # The transaction keeps what it has read, so the writes of these records need no request for entries.
+                await tx.get_many(Plan(schema, prepared, {}, ahead).expected(), isolation="snapshot")
+                prefetched = at + len(ahead)
+                self._may_prefetch -= len(ahead)
             found, _ = await definitions.lookup(tx, schema, [key], "snapshot")
             applied = await self._apply_together(tx, found.present([key]), postponed, ignores_errors=ignores_errors)
             handled |= applied.handled
             written += applied.written
+            self._may_prefetch += PREFETCHED_RECORDS * applied.written
         if stored:
             self._record_s = (time.monotonic() - began_s) / len(stored)
         return _Applied(handled, written)

@@ -96,9 +96,11 @@ async def count_in(view: AsyncReadable, place: Place, keys: KeyRange, definition
     """The number of records or entries of `place` in a range. `definition` is the table's stored definition."""
     if keys.is_empty:
         return 0
-    # Only the client can tell the entries of local indexes from the records among which they lie.
+    # Only the client skips the gaps that local indexes leave.
     if type(place) is Place or not any(index.local for index in definition.indexes.values()):
-        return await count_pairs(view.scan(keys.start, keys.end, keys_only=True, page=COUNT_PAGE))
+        # An import of an older definition may have left entries of a local index among the records.
+        records = b"" if type(place) is Place else place.prefix
+        return await count_pairs(view.scan(keys.start, keys.end, keys_only=True, page=COUNT_PAGE), records)
     found = 0
     async for _ in Walk(view, place, keys, keys_only=True, page=COUNT_PAGE):
         found += 1

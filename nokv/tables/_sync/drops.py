@@ -17,8 +17,9 @@ from typing import Final, NamedTuple
 from msgspec import structs
 
 from nokv.client._sync.client import Client
-from nokv.client._sync.interface import BlockingLanes, lanes_of, parts_of
+from nokv.client._sync.interface import BlockingLanes, lanes_of, may_use_lanes, parts_of
 from nokv.client._sync.transactions.txn import Txn
+from nokv.client.errors import TimeoutError
 from nokv.client.key_range import KeyRange, successor
 from nokv.client.lookup import NO_RANGE, Query
 from nokv.tables._sync.batches import STEP_TIMEOUT_S, BatchJob, Steps
@@ -35,6 +36,11 @@ It scans at most DROP_PAGES pages to find them, because the entries of a local i
 """
 DROPPED_REGIONS_MAX: Final = 8
 """The most parts of a drop that run at the same time."""
+SMALL_BATCHES: Final = 4
+"""A drop uses parts and a lease only after this many batches.
+
+The removal of the definition must wait for the end of the lease. And the first batches meet a low rate limit.
+"""
 
 OnDeleted = Callable[[int], object] | None
 """Gets the number of keys that a step has deleted. Several threads may call it."""
@@ -78,8 +84,8 @@ class _Cursor(NamedTuple):
     since: int | None
     deleted: int = 0
     """The keys that the last batch has deleted."""
-    may_divide: bool = False
-    """Whether `rest` probably has further keys, so that parts are worthwhile."""
+    batches: int = 0
+    """The consecutive batches that have not reached the end of `rest`."""
 
 
 @dataclass
@@ -99,11 +105,12 @@ class _Batches(BatchJob[_Cursor]):
         if self.on_deleted is not None and cursor.deleted:
             self.on_deleted(cursor.deleted)
 
-    def dropping(self, tx: Txn) -> Definition | None:
+    def dropping(self, tx: Txn, cursor: _Cursor) -> Definition | None:
         """The definition, or None if the drop has ended. The commit of the batch checks that it is unchanged."""
         key = self.layout.definition
         # As a stable key, the definition can be leased. A batch in another region then commits in one phase.
-        raw = (tx.lookup(Query([key], stable=key), isolation="serializable")).values[key]
+        query = Query([key], stable=key) if cursor.batches >= SMALL_BATCHES else Query([key])
+        raw = (tx.lookup(query, isolation="serializable")).values[key]
         definition = None if raw is None else self.layout.decoded(raw)
         return definition if definition is not None and is_dropping(definition, self.index) else None
 
@@ -121,33 +128,42 @@ class _Batches(BatchJob[_Cursor]):
 
 @dataclass
 class _Part(_Batches):
-    """Empties a range. It ends early if the definition is written again, or if another part has failed."""
+    """Empties a range. It ends early if the definition is written again, if another part has failed, or at a rate
+    limit."""
 
     lanes: BlockingLanes
 
     def batch(self, tx: Txn, cursor: _Cursor, size: int) -> tuple[_Cursor, bool]:
-        definition = None if self.lanes.is_ending else self.dropping(tx)
+        may_continue = not self.lanes.is_ending and may_use_lanes(self.steps.db)
+        definition = self.dropping(tx, cursor) if may_continue else None
         if definition is None or tx.written_at(self.layout.definition) != cursor.since:
-            return _Cursor(cursor.rest, cursor.since), True
+            return cursor._replace(deleted=0), True
         rest, deleted = self.delete_first(tx, self.place_in(definition), cursor.rest, size)
-        return _Cursor(rest, cursor.since, deleted), rest.is_empty
+        return cursor._replace(rest=rest, deleted=deleted), rest.is_empty
 
 
 class _Drop(_Batches):
     """Empties the whole range, by itself or through parts, and then removes the definition."""
 
     def prepare(self, db: Client, cursor: _Cursor) -> _Cursor:
-        if not cursor.may_divide or len(parts := parts_of(db, cursor.rest, STEP_TIMEOUT_S)) == 1:
+        if cursor.batches < SMALL_BATCHES or not may_use_lanes(db):
+            return cursor
+        if len(parts := parts_of(db, cursor.rest, STEP_TIMEOUT_S)) == 1:
             return cursor
         part = _Part(self.steps, self.layout, self.index, self.on_deleted, lanes_of(db, DROPPED_REGIONS_MAX))
-        part.lanes.run(part.finish, [_Cursor(keys, cursor.since) for keys in parts])
-        # If a part has ended early, the next batch also finds that the definition was written.
-        return _Cursor(NO_RANGE, cursor.since)
+        try:
+            part.lanes.run(part.finish, [cursor._replace(rest=keys) for keys in parts])
+        except TimeoutError:
+            if may_use_lanes(db):
+                raise
+        # After a rate limit, continue without parts. If a part has ended early for another reason, the next batch also
+        # finds that the definition was written.
+        return _Cursor(NO_RANGE, cursor.since) if may_use_lanes(db) else cursor
 
     def batch(self, tx: Txn, cursor: _Cursor, size: int) -> tuple[_Cursor, bool]:
         layout = self.layout
         index = self.index
-        definition = self.dropping(tx)
+        definition = self.dropping(tx, cursor)
         if definition is None:
             return _Cursor(NO_RANGE, None), True
         place = self.place_in(definition)
@@ -159,7 +175,7 @@ class _Drop(_Batches):
         keys = cursor.rest if cursor.since == since else whole
         rest, deleted = self.delete_first(tx, place, keys, size)
         if deleted or not rest.is_empty:
-            return _Cursor(rest, since, deleted, may_divide=not rest.is_empty), False
+            return _Cursor(rest, since, deleted, 0 if rest.is_empty else cursor.batches + 1), False
         if keys != whole and not isinstance(place, LocalPlace):
             # Scan the whole range once more, to find keys that a restore has added meanwhile. A local index skips this
             # second scan, because its range also contains all records.

@@ -1,5 +1,7 @@
 """Counts, range deletions and drops work on pages, and in several regions at once. The clients use real sockets."""
 
+import threading
+from itertools import cycle, pairwise
 from typing import Any
 
 import pytest
@@ -12,7 +14,7 @@ from nokv.client._sync import interface as sync_interface
 from nokv.client._sync import range_deletions as sync_deletions
 from nokv.mvcc.evaluate import evaluate_read
 from nokv.proto import kv
-from nokv.proto.access import denial
+from nokv.proto.access import denial, throttling
 from nokv.proto.errors import NotLeader
 from nokv.proto.frame import Kind
 from nokv.proto.ids import RegionId
@@ -32,6 +34,7 @@ def small_pages(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, "DELETE_PAGE_KEYS", 10)
     for module in (async_drops, sync_drops):
         monkeypatch.setattr(module, "DROP_KEYS", 5)
+        monkeypatch.setattr(module, "SMALL_BATCHES", 2)
 
 
 @pytest.fixture
@@ -84,6 +87,49 @@ def test_a_count_is_exact_with_an_older_node_a_split_and_a_new_leader(filled: An
         return evaluate_read(cluster.engine, replace(received.decoded(), count_only=False)) if is_older else None
 
     assert count(filled) == len(KEYS)
+
+
+def test_each_page_of_a_count_has_a_whole_timeout(filled: AnyClient, cluster: FakeCluster, nodes: Any) -> None:
+    class Calls(nokv.Hooks):
+        pages = 0
+
+        def start(self, operation: str) -> None:
+            self.pages += operation == "scan"
+
+    waits = cycle([None, throttling("rate", 1), throttling("rate", 1)])
+    cluster.rule(lambda received: next(waits) if received.kind == Kind.KV_SCAN else None)
+    hooked = AnyClient(filled.kind, nodes.url, hooks=[calls := Calls()])
+    try:
+        assert count(hooked) == len(KEYS)
+    finally:
+        hooked.end()
+
+    assert calls.pages == cluster.count(Kind.KV_SCAN) // 3 + 1  # one call for each page that was not refused
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+def test_entries_that_an_imported_definition_has_left_are_no_records(
+    db: AnyClient, cluster: FakeCluster, is_older: bool
+) -> None:
+    kind = nokv.Table if db.kind == "blocking" else nokv.AsyncTable
+    plain, indexed = (
+        kind(db.client, "t", nokv.Json(dict[str, str]), key=("shop", "id"), indexes=indexes)
+        for indexes in ({}, {"state": nokv.Index("shop", "state", local=True)})
+    )
+    db.wait(plain.create())
+    db.wait(plain.put_many([{"shop": "a/b", "id": f"\0x/{number}", "state": "new"} for number in range(10)]))
+    exported = dict(db.scan())
+    db.wait(indexed.create())
+    db.put_many(exported)
+
+    @cluster.rule
+    def older_node(received: ReceivedRequest) -> object:
+        if is_older and received.kind == Kind.KV_SCAN:
+            return evaluate_read(cluster.engine, replace(received.decoded(), count_only=False))
+        return None
+
+    assert len(db.scan(prefix=b"_table/t/r/")) == 20
+    assert db.wait(plain.count()) == 10
 
 
 # ---- range deletions ------------------------------------------------------------------------------------------------
@@ -165,6 +211,42 @@ def test_a_drop_empties_its_regions_at_the_same_time(table: Any, db: AnyClient, 
     scanned = [received.region_id for received in cluster.received if received.kind == Kind.KV_SCAN]
     index, last = cluster.region_of(b"_table/t/i/").id, cluster.region_of(b"_table/t/s").id
     assert scanned[: scanned.index(last)].count(index) < 8
+    assert db.scan() == []
+
+
+def is_serial(cluster: FakeCluster, first: int = 0) -> bool:
+    """Whether a drop has scanned its keys in ascending order, apart from the final rescan."""
+    starts = [request.start for request in cluster.requests(Kind.KV_SCAN)][first:]
+    return sum(later < earlier for earlier, later in pairwise(starts)) <= 1
+
+
+def test_a_drop_calls_hooks_only_in_its_own_thread(table: Any, db: AnyClient, cluster: FakeCluster, nodes: Any) -> None:
+    threads = set()
+
+    class Threads(nokv.Hooks):
+        def start(self, operation: str) -> None:
+            threads.add(threading.get_ident())
+
+    hooked = AnyClient(db.kind, nodes.url, hooks=[Threads()])
+    cluster.received.clear()
+    try:
+        assert hooked.wait(table.on(hooked.client).drop())
+    finally:
+        hooked.end()
+
+    assert len(threads) == 1
+    assert is_serial(cluster)
+
+
+@pytest.mark.parametrize("scans", [1, 5], ids=["at first", "in a part"])
+def test_a_drop_has_no_parts_after_a_rate_limit(table: Any, db: AnyClient, cluster: FakeCluster, scans: int) -> None:
+    cluster.received.clear()
+    waits = [throttling("rate", 1)]
+    cluster.rule(lambda _received: waits.pop() if waits and cluster.count(Kind.KV_SCAN) >= scans else None)
+
+    assert db.wait(table.drop())
+
+    assert is_serial(cluster, first=0 if scans == 1 else 12)
     assert db.scan() == []
 
 

@@ -159,8 +159,12 @@ def print_drop(db: nokv.Client, name: str, index: str | None, *, yes: bool, as_j
     if index is not None and index not in definition.indexes:
         raise CommandError(f"{dropped} does not exist: nokv table show {name} shows the indexes", EXIT_DEGRADED)
     ask_to_continue(f"Drop the {dropped}{' with all its records' if index is None else ''}?", yes=yes)
-    with counting(f"{dropped}: keys deleted") as add, Steps(db, is_resumable=True) as steps:
-        drop(steps, layout, index, add)
+    try:
+        with counting(f"{dropped}: keys deleted") as add, Steps(db, is_resumable=True) as steps:
+            drop(steps, layout, index, add)
+    except KeyboardInterrupt:
+        click.echo(f"the {dropped} may be partly deleted: run the command again to finish the drop", err=True)
+        raise
     if as_json:
         emit_json("nokv.table.drop.v1", {"table": name, "index": index})
     else:

@@ -9,6 +9,7 @@ Such a worker looks idle to the schedulers that compare CPU time, so they would 
   *trial* sheds half of the leaders. The trial ends if a worker of another node is delayed at a similar share, as in a
   cluster whose containers have equal quotas.
 - A limit ends after a pause, once the worker is no longer delayed. The pause doubles with each limit.
+- A new leader of group 0 inherits the starved workers, because they have no leaders and so would look idle again.
 
 Workers of versions before 0.9 report no waits. They get no limit, and are no reason for a limit.
 """
@@ -81,6 +82,11 @@ class Starvation:
         self._limits: Final[dict[Worker, _Limit]] = {}
         self._pauses: dict[Worker, tuple[int, int]] = {}
         """The length and the end of each worker's last pause."""
+
+    def inherit(self, worker: Worker, share: float, now_ms: int) -> None:
+        """Begin a pause for a worker that an earlier leader has found starved."""
+        self._remembered[worker] = _Delay(now_ms, now_ms, share)
+        self._limit(worker, 0, now_ms).is_starved = True
 
     @property
     def is_active(self) -> bool:

@@ -348,8 +348,9 @@ class NodeStatus(Struct, array_like=True, frozen=True):
     each other node judges itself."""
     control_scrub: ScrubStatus | None = None
     """The check of the manifest's files. None if the node runs a version that does not check them."""
-    starved: tuple[tuple[StoreId, WorkerId], ...] = ()
-    """The cluster's workers that lack CPU time (nokv.control.starvation). Only the leader of group 0 knows them."""
+    starved: tuple[tuple[StoreId, WorkerId, float], ...] = ()
+    """The cluster's workers that lack CPU time, and the cores that they get (nokv.control.starvation). Only the leader
+    of group 0 knows them."""
     joining: tuple[StoreId, ...] = ()
     """The stores that have just been registered, and whose processes are starting for the first time."""
 

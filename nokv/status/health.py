@@ -329,7 +329,7 @@ def assess_health(
 def _labelled_rows(stores: Sequence[StoreInfo], liveness: Liveness, layout: Layout | None) -> tuple[NodeRow, ...]:
     labels = {} if layout is None else layout.labels
     starved = sorted(
-        {one for reply in liveness.replies if isinstance(reply, StatusReply) for one in reply.node.starved}
+        {one[:2] for reply in liveness.replies if isinstance(reply, StatusReply) for one in reply.node.starved}
     )
     return tuple(
         structs.replace(

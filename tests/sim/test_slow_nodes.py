@@ -62,7 +62,7 @@ class Nodes:
 
     async def starved(self) -> list[int]:
         statuses = [node.status for node in (await self.db.cluster.status()).nodes if node.status is not None]
-        return [store_id for status in statuses for store_id, _worker_id in status.starved]
+        return [store_id for status in statuses for store_id, _worker_id, _share in status.starved]
 
     def backlog(self, store_id: int) -> int:
         """The entries that other nodes have applied, and this node has not."""
@@ -237,6 +237,25 @@ def test_a_starved_node_sheds_its_leaders_and_leads_again_after_its_limit_ends(k
         nodes.limit(3, HEALTHY)
         await nodes.until(lambda: nodes.leaders()[3] == 2, 70)
         assert await nodes.starved() == []
+
+    run(scenario)
+
+
+def test_a_new_leader_of_the_control_plane_gives_a_starved_node_no_leaders() -> None:
+    async def scenario(nodes: Nodes) -> None:
+        starve(nodes, "get")
+        await nodes.until(lambda: not nodes.leaders()[3], 30)
+        await asyncio.sleep(8)
+        statuses = [node.status for node in (await nodes.db.cluster.status()).nodes]
+        (control_leader,) = [store_id for store_id, status in enumerate(statuses, 1) if status.starved]
+        assert control_leader != 3
+
+        nodes.world.cluster.nodes[control_leader].kill()
+        await asyncio.sleep(6)
+
+        assert await nodes.starved() == [3]
+        assert "TransferLeader(store_id=3" not in str(await nodes.db.cluster.operations())
+        await nodes.until(lambda: not nodes.leaders()[3], 10)
 
     run(scenario)
 

@@ -27,6 +27,7 @@ from nokv.control.cluster_view import (
     ClusterView,
     RegionView,
     StoreView,
+    Worker,
     capacity_of,
     kept_bytes_of,
 )
@@ -43,7 +44,7 @@ from nokv.control.schedulers.replica_count import underreplicated_regions
 from nokv.control.schedulers.stalled_repairs import stalled_repairs
 from nokv.control.schedulers.zones import STEADY_MS, takes_preferred_leaders, waits_for_zones
 from nokv.control.split_trials import SplitTrials
-from nokv.control.starvation import Starvation, is_delayed
+from nokv.control.starvation import PAUSE_MS_MIN, Starvation, is_delayed
 from nokv.control.state import ControlState
 from nokv.control.steps import (
     AddLearner,
@@ -110,6 +111,8 @@ HEALTHY_INTERVAL_MS: Final = 60_000
 LEARNER_LIST_MS_MAX: Final = 60_000
 """Store heartbeats list the learners that schedulers have added (nokv.control.added_learners). A new leader of group 0
 uses these lists only from heartbeats that are at most this old."""
+SUCCESSION_MS: Final = 5_000
+"""A former leader of group 0 lists the starved workers for this long, so that its successor finds them."""
 INTERVAL_MS_PER_REGION: Final = 1
 """The interval between scheduler passes is at least this value times the number of regions. A pass takes some tens of
 microseconds per region."""
@@ -164,6 +167,8 @@ class SchedulerDriver:
         which this leader first saw the epoch's `conf_ver`."""
         self._history = LoadHistory()
         self._starvation = Starvation()
+        self._led_ms = 0
+        """The last time at which this store led group 0."""
         self._last_move_ms: dict[StoreId, int] = {}
         self._copy_timeout_ms: dict[StoreId, int] = {}
         self._bulk_loads: Final = BulkLoads()
@@ -191,9 +196,9 @@ class SchedulerDriver:
         return all(on == configured_on(name, settings) for name, on in self._enabled.items())
 
     @property
-    def starved(self) -> tuple[tuple[StoreId, WorkerId], ...]:
+    def starved(self) -> tuple[tuple[StoreId, WorkerId, float], ...]:
         """See NodeStatus.starved."""
-        return () if self._queue is None else tuple((one.store, one.id) for one in self._starvation.starved)
+        return tuple((worker.store, worker.id, share) for worker, share in self._starvation.starved.items())
 
     def in_leader_zone(self, wanted: StoreId | None, now_ms: int) -> StoreId | None:
         """The store that should lead group 0 instead of this store, if any. `wanted` is a store that would be closer to
@@ -227,8 +232,11 @@ class SchedulerDriver:
             self._pass = None
             self.missing = ()
             self._copy_timeout_ms.clear()
+            if self._starvation.is_active and now_ms - self._led_ms > SUCCESSION_MS:
+                self._starvation = Starvation()
             self._judge_own_repair(now_ms)
             return
+        self._led_ms = now_ms
         if self._queue is None or self._term != self._replica.term:
             self._begin(now_ms)
         queue = self._queue
@@ -418,6 +426,9 @@ class SchedulerDriver:
             seen = self._heartbeats.store(info.id)
             if seen is not None and now_ms - seen.seen_ms <= LEARNER_LIST_MS_MAX:
                 self.learners.add(seen.heartbeat.added_learners, now_ms)
+            if seen is not None and now_ms - seen.seen_ms <= PAUSE_MS_MIN:
+                for store_id, worker_id, share in seen.heartbeat.node.starved:
+                    self._starvation.inherit(Worker(store_id, worker_id), share, now_ms)
 
     def _apply_settings(self, queue: OperationQueue, now_ms: int) -> None:
         """Use new settings. If an administrator has switched a scheduler on or off, that choice stays until the

@@ -262,7 +262,7 @@ def test_readiness_waits_for_the_missed_writes_of_a_start_but_not_for_a_later_ba
 
 
 def test_a_starved_worker_is_named_and_leaves_the_cluster_healthy_and_ready() -> None:
-    nodes = (msgspec.structs.replace(node_status(1), starved=((3, 0),)), node_status(2), node_status(3))
+    nodes = (msgspec.structs.replace(node_status(1), starved=((3, 0, 0.1),)), node_status(2), node_status(3))
     answers = {one.client_addr: StatusReply(node) for one, node in zip(STORES, nodes, strict=True)}
 
     found = assess_health(STORES, answers, ROUTES)

@@ -14,6 +14,7 @@ import pytest
 import nokv
 from nokv.cli.doctor.facts import ReplicaFacts
 from nokv.testing.lost_writes.writers import key_of
+from ops.bench import bulk
 from ops.bench.calls import nokv_shop
 from ops.bench.calls.shop import Shop
 from ops.bench.comparison import command, compare_etcd, compare_postgres, compare_versions
@@ -455,3 +456,13 @@ def test_the_benchmark_of_the_schedulers_reports_each_period(capsys: pytest.Capt
     report = json.loads(capsys.readouterr().out)
     assert len(report["after_s"]) == len(report["per_s"]) == 2
     assert report["of_manual"] > 0
+
+
+@pytest.mark.soak
+@pytest.mark.processes
+def test_the_benchmark_of_bulk_work_measures_each_call(capsys: pytest.CaptureFixture[str]) -> None:
+    bulk.main(["--records", "3000", "--rounds", "1", "--without-postgres"])
+
+    costs = json.loads(capsys.readouterr().out)["cpu_us"]["nokv"]
+    assert list(costs) == list(bulk.CALLS)
+    assert min(costs.values()) > 0

@@ -254,7 +254,8 @@ def test_a_new_leader_of_the_control_plane_gives_a_starved_node_no_leaders() -> 
         await asyncio.sleep(6)
 
         assert await nodes.starved() == [3]
-        assert "TransferLeader(store_id=3" not in str(await nodes.db.cluster.operations())
+        operations = (await nodes.db.cluster.operations()).operations
+        assert not [one for one in operations if "transfer the leader to store 3" in one.plan]
         await nodes.until(lambda: not nodes.leaders()[3], 10)
 
     run(scenario)

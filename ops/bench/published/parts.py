@@ -30,6 +30,7 @@ PARTS: Final = {
     "replicated": "ops.bench.scaling.replicated --json --rounds 3 --load owned 3:1:3 3:4:12 6:1:6",
     "busy-regions": "ops.bench.scaling.replicated --json --rounds 3 --share 0.35 --load put --load owned 3:1:1 3:1:48",
     "changing-nodes": "ops.bench.scaling.changing_nodes",
+    "bulk": "ops.bench.bulk",
     "batch-jobs": "ops.bench.neighbours --json --rounds 3",
     "table-changes": "ops.bench.table_changes --json --rounds 3 --records 20000",
     "overload": "ops.bench.overload --json update --factors 10",
@@ -44,11 +45,11 @@ PARTS: Final = {
     "watches": "ops.cluster_tests watch-cost --parts puts --rounds 3 --seconds 3",
 }
 """The arguments of `python -m` for each part, in the order of the run."""
-UNRECORDED: Final[dict[str, set[str]]] = {"0.8": {"changing-nodes"}}
+UNRECORDED: Final[dict[str, set[str]]] = {"0.8": {"changing-nodes", "bulk"}}
 """By release, the parts that were added after its run. Their blocks keep their text until the next release's run."""
 WITH_ROOT: Final = {"workers", "schedulers", "replicated", "busy-regions", "changing-nodes"}
 """The parts that limit workers by control groups."""
-WITH_POSTGRES: Final = {"application-1", "application-3", "compiled-postgres"}
+WITH_POSTGRES: Final = {"application-1", "application-3", "compiled-postgres", "bulk"}
 WITH_ETCD: Final = {"etcd-1", "etcd-8", "compiled-etcd"}
 WITH_COMPILED: Final = {"compiled-postgres", "compiled-etcd"}
 """The parts that need these systems, or compiled modules."""

@@ -262,6 +262,20 @@ def batch_jobs(report: Report) -> str:
     return table(("job", "processes", "keys/s alone", "rate kept", "median get", "median put", "p99 of both"), rows)
 
 
+def bulk(report: Report) -> str:
+    """The CPU time of bulk work in both systems."""
+    titles = {
+        "load": "`put_many`, or `COPY`",
+        "count": "count",
+        "delete_range": "delete a range of plain keys",
+        "build_index": "build a unique index",
+        "drop": "drop the table",
+    }
+    costs = report["cpu_us"]
+    rows = [(title, number(costs["nokv"][call]), number(costs["postgres"][call], 2)) for call, title in titles.items()]
+    return f"{table(('CPU µs for each record', 'NoKV', 'PostgreSQL'), rows)}\n\nCompared with {report['about']}."
+
+
 def table_changes(report: Report) -> str:
     """The CPU time of the steps of a migration."""
     titles = {
@@ -308,6 +322,7 @@ BLOCKS: Final[dict[str, Block]] = {
     "zone-loss": of_part("zone-loss", zone_loss),
     "redis": of_part("redis", redis),
     "batch-jobs": of_part("batch-jobs", batch_jobs),
+    "bulk": of_part("bulk", bulk),
     "table-changes": of_part("table-changes", table_changes),
     "overload": of_part("overload", overload),
 }

@@ -96,6 +96,9 @@ def test_each_page_of_a_count_has_a_whole_timeout(filled: AnyClient, cluster: Fa
         def start(self, operation: str) -> None:
             self.pages += operation == "scan"
 
+    assert len(filled.scan()) == len(KEYS)  # resolves the last locks
+    cluster.received.clear()
+
     @cluster.rule
     def one_page_for_each_call(received: ReceivedRequest) -> object:
         if received.kind != Kind.KV_SCAN or received.store_id != cluster.leaders[received.region_id]:

@@ -10,6 +10,7 @@ The leader assigns commit_ts and ts_limit and checks requests before it proposes
 from typing import Final, assert_never
 
 from nokv.mvcc.atomic import atomic
+from nokv.mvcc.count import count
 from nokv.mvcc.delete_range import delete_range
 from nokv.mvcc.gc import gc
 from nokv.mvcc.limits import APPLY_LIMITS, LIMITS, ApplyLimits, Limits
@@ -171,19 +172,22 @@ def evaluate_read(
         case BatchGetRequest():
             return batch_get(reader, request.keys, request.ts, bytes_max=limits.batch_get_bytes_max)
         case ScanRequest():
+            start = max(request.start, region_start)
+            end = min(request.end or region_end, region_end or request.end)
+            limit = min(request.limit, limits.scan_pairs_max)
+            if request.count_only and not (request.reverse or request.expiring_only):
+                return count(reader, start, end, request.ts, limit, limits.scan_visited_max, request.records, index)
             return scan(
                 reader,
-                max(request.start, region_start),
-                min(request.end or region_end, region_end or request.end),
+                start,
+                end,
                 request.ts,
-                min(request.limit, limits.scan_pairs_max),
+                limit,
                 bytes_max=limits.scan_bytes_max,
                 visited_max=limits.scan_visited_max,
                 reverse=request.reverse,
-                keys_only=request.keys_only or request.count_only,
+                keys_only=request.keys_only,
                 expiring_only=request.expiring_only,
-                count_only=request.count_only,
-                records=request.records if request.count_only else b"",
                 index=index,
                 search=search,
             )

@@ -22,10 +22,13 @@ from nokv.proto.errors import KeyIsLocked, LimitExceeded
 from nokv.proto.ids import LATEST, Ts
 from nokv.proto.kv import BatchGetReply, GetReply
 from nokv.storage.engine import ColumnFamily, Reader
-from nokv.storage.keys import decode_ts, encode_key, encode_ts
+from nokv.storage.keys import ABOVE_ALL_KEYS, TS_BYTES, decode_key, decode_ts, encode_key, encode_ts
 
 _LOCK: Final = ColumnFamily.LOCK
 _WRITE: Final = ColumnFamily.WRITE
+KEYS_PER_GAP: Final = 128
+"""After a key without a value, `batch_get` may look how far the *gap* without any records reaches, once for this many
+keys. The new keys of a large insert are often adjacent, and then need no search (`python -m ops.bench.bulk`)."""
 
 
 def get(reader: Reader, key: bytes, ts: Ts) -> GetReply | KeyIsLocked:
@@ -60,10 +63,20 @@ def batch_get(
     expires: list[int] = []
     passed: list[Ts] = []
     size = 0
+    gap_start = gap_end = b""
+    gaps_left = len(keys) // KEYS_PER_GAP
     for key in keys:
+        if gap_start <= key < gap_end:
+            values.append(None)
+            expires.append(0)
+            passed.append(NO_TS)
+            continue
         answer = get(reader, key, ts)
         if not isinstance(answer, GetReply):
             return answer
+        if gaps_left and answer.value is None:
+            gaps_left -= 1
+            gap_start, gap_end = _gap_from(reader, key)
         values.append(answer.value)
         expires.append(answer.expire_ms)
         passed.append(answer.passed_ts)
@@ -73,6 +86,15 @@ def batch_get(
     return BatchGetReply(
         tuple(values), tuple(expires) if ts != LATEST or any(expires) else (), tuple(passed) if any(passed) else ()
     )
+
+
+def _gap_from(reader: Reader, key: bytes) -> tuple[bytes, bytes]:
+    """The range from `key` up to the next key with a commit or a lock. It is empty if `key` has one."""
+    encoded = encode_key(key)
+    commit = reader.seek(_WRITE, encoded)
+    lock = reader.seek(_LOCK, encoded)
+    ends = [decode_key(near) for near in (commit and commit[0][:-TS_BYTES], lock and lock[0]) if near]
+    return key, min(ends, default=ABOVE_ALL_KEYS)
 
 
 def blocks(lock: LockRecord, key: bytes, ts: Ts) -> bool:

@@ -23,14 +23,13 @@ from nokv.mvcc.scan_index.range_index import RangeIndex
 from nokv.mvcc.watch.search import Search
 from nokv.proto.errors import KeyIsLocked
 from nokv.proto.ids import LATEST, Ts
-from nokv.proto.kv import CountReply, ScanReply
-from nokv.proto.table_keys import local_index_of
+from nokv.proto.kv import ScanReply
 from nokv.storage.engine import ColumnFamily, Reader
 from nokv.storage.keys import TS_BYTES, after_versions, decode_key, decode_ts, encode_bounds, encode_ts, successor
 
 _LOCK: Final = ColumnFamily.LOCK
 _WRITE: Final = ColumnFamily.WRITE
-_STEPS_MAX: Final = 8
+STEPS_MAX: Final = 8
 """Number of versions of one key that are read one by one before a seek skips the remaining ones. A seek costs about as
 much as a few steps, and most keys have fewer versions."""
 
@@ -50,8 +49,6 @@ def scan(
     reverse: bool = False,
     keys_only: bool = False,
     expiring_only: bool = False,
-    count_only: bool = False,
-    records: bytes = b"",
     index: RangeIndex | None = None,
     dead_since: Ts = NO_TS,
     search: Search | None = None,
@@ -61,9 +58,7 @@ def scan(
     The page ends after the pair or record that reaches `bytes_max` or `visited_max`. If `more` is set, `resume` is the
     `start` of the next page, or its `end` with `reverse`. `index` is the range index of the engine that `reader` reads.
     With `expiring_only`, `search` skips the ranges without expiries. Both affect only where pages end. A scan at LATEST
-    also returns expired values, so it skips only the keys that have had no value from `dead_since` on. With
-    `count_only`, the reply has the number of the pairs instead, and `bytes_max` has no effect. Entries of local
-    indexes behind the prefix `records` are left out.
+    also returns expired values, so it skips only the keys that have had no value from `dead_since` on.
     """
     assert limit >= 0
     assert bytes_max > 0
@@ -82,19 +77,15 @@ def scan(
     locks = Locks(reader, low, high, ts, reverse)
     pairs: list[tuple[bytes, bytes | None]] = []
     expiries: list[tuple[int, int]] = []
-    count = size = visited = 0
-    slashes = records.count(b"/")
+    size = visited = 0
 
     def page(encoded: bytes) -> ScanReply:
         """A page that ends before the key `encoded`."""
         key = decode_key(encoded)
-        resume = successor(key) if reverse else key
-        if count_only:
-            return CountReply((), True, resume, count=count)
-        return ScanReply(tuple(pairs), True, resume, tuple(expiries))
+        return ScanReply(tuple(pairs), True, successor(key) if reverse else key, tuple(expiries))
 
     for encoded, commit, cost in versions:
-        if count >= limit or size >= bytes_max or visited + skips.explored >= visited_max:
+        if len(pairs) >= limit or size >= bytes_max or visited + skips.explored >= visited_max:
             return page(locks.nearer(encoded))
         while locks.encoded and locks.reached(encoded):
             if visited >= visited_max:
@@ -105,12 +96,6 @@ def scan(
             visited += 1
         visited += cost
         if commit is None:
-            continue
-        # The name of an index ends with a slash, so most keys need no decoding.
-        if records and encoded.count(b"/") > slashes and local_index_of(decode_key(encoded), records):
-            continue
-        if count_only and not expiring_only and is_permanent_put(commit[1]):
-            count += 1
             continue
         value = permanent_short_value(commit[1])  # This fast path avoids decoding the record (benchmark `scan`).
         if value is None or expiring_only:
@@ -125,20 +110,17 @@ def scan(
             value = None if keys_only else read_value(reader, encoded, version[1])
         elif keys_only:
             value = None
-        count += 1
-        if count_only:
-            continue
         key = decode_key(encoded)
         pairs.append((key, value))
         size += len(key) + len(value or b"")
     while locks.encoded:
-        if count >= limit or size >= bytes_max or visited >= visited_max:
+        if len(pairs) >= limit or size >= bytes_max or visited >= visited_max:
             return page(locks.encoded)
         blocked = locks.step()
         if blocked is not None:
             return blocked
         visited += 1
-    return CountReply((), count=count) if count_only else ScanReply(tuple(pairs), expiries=tuple(expiries))
+    return ScanReply(tuple(pairs), expiries=tuple(expiries))
 
 
 class Locks:
@@ -246,7 +228,7 @@ def versions_up(reader: Reader, low: bytes, high: bytes, skips: Skips) -> Iterat
                     skips.dead = 0
                 elif low := skips.beyond(encoded, raw):
                     break
-            elif cost > _STEPS_MAX:
+            elif cost > STEPS_MAX:
                 if not decided:
                     yield current, seek_commit(reader, current, skips.ts), cost + 1
                 low = after_versions(current)

@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 import pytest
 
-from nokv.mvcc import delete_range, one_phase, runs
+from nokv.mvcc import delete_range, one_phase, reader, runs
 from nokv.mvcc.evaluate import evaluate, evaluate_read
 from nokv.mvcc.garbage import NEVER, due_of
 from nokv.mvcc.limits import ApplyLimits, Limits
@@ -19,7 +19,7 @@ from nokv.mvcc.two_phase import commit, prewrite, resolve
 from nokv.mvcc.watch.recent_changes import RecentChanges
 from nokv.proto import kv
 from nokv.proto.errors import KeyIsLocked
-from nokv.proto.ids import Ts, ts_of
+from nokv.proto.ids import LATEST, Ts, ts_of
 from nokv.proto.kv import Mutation, MutationOp
 from nokv.proto.region import FIRST_EPOCH
 from nokv.storage.engine import ColumnFamily, Engine
@@ -185,6 +185,11 @@ def compare(seed: int, engine: Engine) -> None:
         assert fast.read(ts, count_only=True, limits=Limits(scan_visited_max=7)) == (
             len(keys) if isinstance(keys, list) else keys
         )
+        for at in (ts, LATEST):
+            batch = kv.BatchGetRequest(FIRST_EPOCH, tuple(sorted(some_keys(Random(now)), reverse=now % 5 == 0)), at)
+            with patch.object(reader, "KEYS_PER_GAP", 2):
+                values = evaluate_read(fast.engine, batch)
+            assert values == evaluate_read(general.engine, batch)
     fast.assert_knows_garbage()
 
 

@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import datetime
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -306,8 +307,11 @@ def import_file(
 
     The import ends at the first row that cannot be written, and tells how to continue after it has written all rows
     before it. If the cluster stops answering in between, the import waits for it up to 2 minutes.
+
+    An import bypasses the indexes of tables, and warns if they may be wrong. Correct records with `nokv table put`.
     """
     from nokv.cli import transfer
+    from nokv.cli.imported_tables import ImportedTables
 
     if key_column.lower() == value_column.lower():
         warn(f"keys and values are both read from the column {key_column}")
@@ -317,7 +321,13 @@ def import_file(
             db.now()  # fail at once if no cluster answers; after this check the import waits out outages
             total = transfer.count_rows(opened, source)
             entries = transfer.read_entries(opened, source, lambda text: click.echo(f"note: {text}", err=True))
-            count = transfer.import_pairs(db, entries, ttl=ttl, skip=skip, total=total)
+            tables = ImportedTables(db)
+            try:
+                count = transfer.import_pairs(db, tables.watching(entries), ttl=ttl, skip=skip, total=total)
+            except BaseException:
+                tables.warn(is_complete=False)
+                raise
+            tables.warn(is_complete=True)
     except transfer.ImportStopped as stopped:
         if as_json:
             emit_json(
@@ -337,7 +347,7 @@ def _told(schema: str, count: int, file: Path | None, *, as_json: bool) -> None:
 
 @data.group()
 def table() -> None:
-    """List, show, read, check and drop the tables that programs have created."""
+    """List, show, read, correct, check and drop the tables that programs have created."""
 
 
 @table.command("list")
@@ -371,19 +381,23 @@ def get_record(name: str, key: tuple[str, ...], url: str | None, timeout: float 
     from nokv.cli import table_reports
 
     with _client(url, timeout) as db, db.snapshot() as snapshot:
-        table_reports.print_records(snapshot, name, None, key, None, as_json=as_json)
+        table_reports.print_records(snapshot, name, None, key, None, as_json=as_json, is_whole_key=True)
 
 
 @table.command("find")
 @click.argument("name")
 @click.argument("index", required=False)
 @click.argument("value", nargs=-1)
+@click.option(
+    "--key", multiple=True, metavar="VALUE", help="A value for the next field of the primary key, instead of INDEX."
+)
 @click.option("--limit", type=click.IntRange(1, sys.maxsize), help="Largest number of records.")
 @_reaching
 def find_records(
     name: str,
     index: str | None,
     value: tuple[str, ...],
+    key: tuple[str, ...],
     limit: int | None,
     url: str | None,
     timeout: float | None,
@@ -392,8 +406,45 @@ def find_records(
     """Print the records with these values in the first fields of INDEX, or all; exit code 3 if there are none."""
     from nokv.cli import table_reports
 
+    if key and index is not None:
+        raise click.UsageError(f"--key cannot be combined with the index {index!r:.80}: repeat --key for each field")
     with _client(url, timeout) as db, db.snapshot() as snapshot:
-        table_reports.print_records(snapshot, name, index, value, limit, as_json=as_json)
+        table_reports.print_records(snapshot, name, index, key or value, limit, as_json=as_json)
+
+
+_app_option = click.option(
+    "--app", required=True, metavar="MODULE:NAME", help="The Table or AsyncTable of a program, as in shop.store:users."
+)
+
+
+@table.command("put")
+@click.argument("file", required=False, type=LocalPath(dir_okay=False, path_type=Path))
+@_app_option
+@_reaching
+def put_records(file: Path | None, app: str, url: str | None, timeout: float | None, as_json: bool) -> None:
+    """Write the records of FILE or the standard input through the table of a program.
+
+    The input is what `nokv table get --json` or `find --json` prints. Each record is one transaction, and keeps its
+    expiry. The command ends with exit code 3 at the first record that is refused.
+    """
+    from nokv.cli import table_writes, transfer
+
+    program = table_writes.load_table(app)
+    with transfer.opened_source(file) as opened, _client(url, timeout) as db:
+        table_writes.put_records(program, db, partial(_async_client, url, timeout), opened, as_json=as_json)
+
+
+@table.command("delete")
+@click.argument("key", nargs=-1, required=True)
+@_app_option
+@_reaching
+def delete_record(key: tuple[str, ...], app: str, url: str | None, timeout: float | None, as_json: bool) -> None:
+    """Remove a record through the table of a program, one KEY for each field; exit code 3 if there is none."""
+    from nokv.cli import table_writes
+
+    program = table_writes.load_table(app)
+    with _client(url, timeout) as db:
+        table_writes.delete_record(program, db, partial(_async_client, url, timeout), key, as_json=as_json)
 
 
 @table.command("check")
@@ -602,6 +653,10 @@ def _client(url: str | None, timeout: float | None) -> "Iterator[Client]":
             yield db
     except nokv.NokvError as error:
         raise client_failure(error) from error
+
+
+def _async_client(url: str | None, timeout: float | None) -> "nokv.AsyncClient":
+    return nokv.AsyncClient(url, timeout=timeout, client_name="nokv-cli")
 
 
 def main() -> None:

@@ -40,7 +40,6 @@ from nokv.tables._sync.walks import Walk, count_in
 from nokv.tables.comparison import DIFFERENCES_MAX
 from nokv.tables.definition import (
     DECODE_ERRORS,
-    FORMATS,
     TABLES,
     BuildPosition,
     CodecName,
@@ -51,10 +50,11 @@ from nokv.tables.definition import (
 )
 from nokv.tables.errors import subject
 from nokv.tables.placement import Place
-from nokv.tables.records.versions import Versions
+from nokv.tables.records.printed import printed
 
 CHUNK: Final = 256
 """Maximum number of records that one request reads."""
+RECORD_SCHEMA: Final = "nokv.table.record.v1"
 _decode_json: Final = msgspec.json.Decoder(float_hook=Decimal).decode
 
 
@@ -210,10 +210,17 @@ def _harmless(text: str) -> str:
 
 
 def print_records(
-    snapshot: nokv.Snapshot, name: str, index: str | None, texts: Sequence[str], limit: int | None, *, as_json: bool
+    snapshot: nokv.Snapshot,
+    name: str,
+    index: str | None,
+    texts: Sequence[str],
+    limit: int | None,
+    *,
+    as_json: bool,
+    is_whole_key: bool = False,
 ) -> None:
-    """Print the records whose first fields in `index` have the values `texts`. Without an index, `texts` is the primary
-    key. Raises CommandError if no record matches."""
+    """Print the records whose first fields in `index`, or else in the primary key, have the values `texts`. Raises
+    CommandError if no record matches."""
     layout = Layout(name)
     definition = stored_definition(snapshot, layout)
     order = _ready_order(name, definition, index)
@@ -223,7 +230,7 @@ def print_records(
     ranges = (KeyRange(prefix, prefix_end(prefix)) for prefix in prefixes)
     pairs = chain.from_iterable(Walk(snapshot, place, keys, keys_only=index is None) for keys in ranges)
     found = (key if index is None else layout.records + value[1:] for key, value in pairs)
-    record_keys = islice(prefixes if index is None and texts else found, limit)
+    record_keys = islice(prefixes if is_whole_key else found, limit)
 
     count = 0
     while not unread() and (chunk := list(islice(record_keys, CHUNK))):
@@ -236,6 +243,13 @@ def print_records(
         has_other_fields = texts and not order.has_function and len(order.fields) != len(texts)
         hint = f": the fields are {list(order.fields)}" if has_other_fields else ""
         raise CommandError(f"not found{hint}", EXIT_DEGRADED)
+
+
+def stored_keys(snapshot: nokv.Snapshot, name: str, texts: Sequence[str]) -> list[bytes]:
+    """The keys of the records that a primary key in `texts` can stand for. Raises CommandError."""
+    layout = Layout(name)
+    order = _ready_order(name, stored_definition(snapshot, layout), None)
+    return _stored_prefixes(snapshot, layout.record_place, order, texts)
 
 
 def _ready_order(name: str, definition: Definition, index: str | None) -> IndexDefinition:
@@ -277,12 +291,8 @@ def _columns(text: str) -> Iterator[bytes]:
 
 
 def _print_record(raw: bytes, codec: CodecName, *, as_json: bool) -> None:
-    version, body = Versions({}, codec).of(raw)
-    try:
-        text = msgspec.json.encode(FORMATS[codec].decode(body))
-    except (*DECODE_ERRORS, KeyError, TypeError):  # the record has a custom codec, or is damaged
-        text = msgspec.json.encode(key_text.encode(body))
+    version, text = printed(raw, codec)
     if as_json:
-        emit_json("nokv.table.record.v1", {"version": version, "record": msgspec.Raw(text)})
+        emit_json(RECORD_SCHEMA, {"version": version, "record": msgspec.Raw(text)})
     else:
         write_line((text,), as_hex=False)

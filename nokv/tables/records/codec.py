@@ -104,7 +104,7 @@ class RecordCodec(Generic[K, R]):
         self._layout = layout
         self._codec = codec
         self._codec_name = name_of(codec)
-        self._record_type = getattr(codec, "kind", Any)
+        self.record_type = getattr(codec, "kind", Any)
         self._key = key
         self._versions = versions
         self._key_fields = Fields(key.fields)
@@ -117,7 +117,7 @@ class RecordCodec(Generic[K, R]):
     @cached_property
     def description(self) -> Description:
         """The fields and classes of the record type."""
-        return Description(self._record_type)
+        return Description(self.record_type)
 
     @cached_property
     def stored_type(self) -> StoredType:
@@ -266,7 +266,7 @@ class RecordCodec(Generic[K, R]):
         except (CodecError, TypeError):  # a newer program may have written a value that this type does not have
             fields = stored.items() if isinstance(stored, dict) else ()
             typed = None
-            known = {name: one for name, one in fields if name in new or not lacks(self._record_type, str(name))}
+            known = {name: one for name, one in fields if name in new or not lacks(self.record_type, str(name))}
         plain = self._codec.decode(body)
         removed = history.removed_by(self.stored_type)
 

@@ -1,0 +1,126 @@
+"""Shows stored records as JSON for people, and reads such JSON back after a person has edited it.
+
+JSON cannot express everything that MessagePack stores, such as bytes, times, or keys that are not texts. So an edited
+record takes such values from the stored record, and is refused if their types are not known.
+"""
+
+from datetime import datetime
+from fnmatch import fnmatchcase
+from typing import Any, NamedTuple
+
+import msgspec
+
+from nokv.client.errors import CodecError
+from nokv.proto import key_text
+from nokv.tables.definition import DECODE_ERRORS, FORMATS, CodecName
+from nokv.tables.records.codec import RecordCodec
+from nokv.tables.records.unknown_fields import canonical, unknown_values
+from nokv.tables.records.versions import Versions, header_of
+
+
+class Printed(NamedTuple):
+    """A record as JSON text, and its version."""
+
+    version: int
+    text: bytes
+
+
+def printed(raw: bytes, codec: CodecName) -> Printed:
+    """A stored record without defaults and migrations. Bytes that are not a document become one text."""
+    version, body = Versions({}, codec).of(raw)
+    try:
+        return Printed(version, msgspec.json.encode(FORMATS[codec].decode(body)))
+    except (*DECODE_ERRORS, KeyError, TypeError):  # the record has a custom codec, or is damaged
+        return Printed(version, msgspec.json.encode(key_text.encode(body)))
+
+
+def is_unedited(given: Printed, raw: bytes, codec: CodecName) -> bool:
+    """Whether a record has the same version and values as a stored record."""
+    stored = printed(raw, codec)
+    return given.version == stored.version and _are_equal(*map(msgspec.json.decode, (given.text, stored.text)))
+
+
+def stored_form(given: Printed, codec: CodecName, old: bytes | None = None) -> bytes:
+    """The inverse of `printed`. `old` is the stored record that was edited. Raises CodecError."""
+    try:
+        document = msgspec.json.decode(given.text)
+        if codec == "json":
+            body = given.text
+        elif codec == "msgpack":
+            body = msgspec.msgpack.encode(document if old is None else _with_types_of(old, given.version, document))
+        elif isinstance(document, str):
+            return key_text.decode(document)
+        else:
+            raise CodecError("the table has a codec of the program, so the record must be a text with its bytes")
+    except CodecError:
+        raise
+    except (*DECODE_ERRORS, OverflowError) as error:
+        raise CodecError(str(error)) from error
+    return body if given.version == 1 else header_of(given.version) + body
+
+
+def ignored_fields(records: RecordCodec[Any, Any], raw: bytes | None) -> set[tuple[str, str]]:
+    """The paths and the values of the fields of a record that the record type lacks."""
+    try:
+        unknown = [] if raw is None else list(unknown_values(records.document(raw), records.known_fields(raw)))
+    except (*DECODE_ERRORS, KeyError, TypeError):
+        return set()
+    declared = records.description.fields  # a type may also leave out the fields that have their defaults
+    return {(path, canonical(value)) for path, value in unknown if not any(fnmatchcase(path, one) for one in declared)}
+
+
+def _with_types_of(old: bytes, version: int, document: object) -> object:
+    old_version, body = Versions({}, "msgpack").of(old)
+    try:
+        stored = msgspec.msgpack.decode(body)
+    except DECODE_ERRORS:
+        return document
+    if old_version != version and not _is_exact(stored):
+        raise CodecError(f"the stored record has version {old_version}, and values that JSON lacks: get it again")
+    return _restored(stored, document, "$") if old_version == version else document
+
+
+def _restored(stored: object, given: object, path: str) -> object:
+    """The given value, with the types that the stored value at the same place has."""
+    if _is_exact(stored):
+        return given
+    if _are_equal(_as_json(stored, path), given):
+        return stored
+    if isinstance(stored, dict) and isinstance(given, dict):
+        keys = dict(zip(_as_json(dict.fromkeys(stored), path), stored, strict=False))
+        has_texts = all(isinstance(key, str) for key in stored)
+        if len(keys) == len(stored) and (has_texts or given.keys() <= keys.keys()):
+            return {
+                keys.get(name, name): _restored(stored.get(keys.get(name, name)), value, f"{path}.{name}")
+                for name, value in given.items()
+            }
+    elif isinstance(stored, list) and isinstance(given, list):
+        if len(stored) == len(given):
+            return [_restored(*pair, f"{path}[{at}]") for at, pair in enumerate(zip(stored, given, strict=True))]
+    elif isinstance(stored, bytes | datetime) and isinstance(given, str):
+        try:
+            return msgspec.convert(given, type(stored))
+        except DECODE_ERRORS as error:
+            raise CodecError(f"{error} - at `{path}`") from error
+    else:
+        return given
+    raise CodecError(f"JSON does not show the types of the added or moved values - at `{path}`")
+
+
+def _as_json(value: object, path: str) -> Any:
+    try:
+        return msgspec.json.decode(msgspec.json.encode(value))
+    except TypeError as error:
+        raise CodecError(f"JSON cannot express the stored value - at `{path}`") from error
+
+
+def _is_exact(value: object) -> bool:
+    try:
+        return _are_equal(_as_json(value, ""), value)
+    except CodecError:
+        return False
+
+
+def _are_equal(first: object, second: object) -> bool:
+    """Unlike `==`, this distinguishes 1, 1.0 and True."""
+    return canonical(first) == canonical(second)

@@ -4,13 +4,15 @@ A limit in one place has a name, a unit and a reason, and `check` can refuse lim
 node starts.
 
 - No value means "unlimited". Names end in their unit.
+- The field of a setting declares its range and whether it can change, with `Traits`.
 - Each process of a node reads the effective configuration as JSON and checks it.
 - nokv.node.settings merges the sources of settings. nokv.runtime.topology describes the cluster.
 """
 
 import math
 import re
-from typing import Final
+from collections.abc import Iterator
+from typing import Annotated, Final, NamedTuple, get_args, get_type_hints
 
 import msgspec
 from msgspec import Struct, field
@@ -83,12 +85,28 @@ class ConfigError(ValueError):
         self.reason = reason
 
 
+class Traits(NamedTuple):
+    """The properties of a setting, apart from its type, its default and its docstring."""
+
+    useful: tuple[str, str] | None = None
+    """The lowest and the highest value that cause no warning (nokv.settings.useful_ranges). By default, these lie a
+    factor of 50 from the setting's default."""
+    is_amount: bool = True
+    """False for a number that has no useful range, such as an id."""
+    may_be_zero: bool = False
+    is_changeable: bool = False
+    """Whether a running node accepts a new value. The processes must then build no long-lived objects from it. All
+    settings of `schedule` are changeable."""
+    cluster_ms_min: tuple[int, str] | None = None
+    """The lowest value that can be set for the cluster, and the reason. Less would make requests fail on all nodes."""
+
+
 class NodeSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Identity, processes and directories of this node."""
 
-    store_id: int = 1
+    store_id: Annotated[int, Traits(is_amount=False)] = 1
     """Id of this node in the cluster, above 0. The data directory stores it and refuses to start under another one."""
-    workers: int = 0
+    workers: Annotated[int, Traits(may_be_zero=True)] = 0
     """Number of worker processes. 0: one for each usable core; the affinity mask and the quotas of the cgroups are
     taken into account."""
     data_dir: str = "nokv-data"
@@ -102,12 +120,12 @@ class NodeSection(Struct, frozen=True, forbid_unknown_fields=True):
     pin: str = "auto"
     """CPUs of the workers. auto: one for each worker if the affinity mask sets as many CPUs apart for this node; none;
     or a list such as 0-3,6."""
-    drain_timeout_s: float = 25.0
+    drain_timeout_s: Annotated[float, Traits(useful=("1s", "1h"))] = 25.0
     """Longest duration of an orderly stop, from SIGTERM to SIGKILL. Kubernetes grants 30 s by default."""
     join: str = ""
     """Nodes of a running cluster to join: host:port,host:port or a client URL. Keep it for all later starts: without
     it, a start that does not find its data (for example because a disk is not mounted) founds a new, empty cluster."""
-    routers: int = 0
+    routers: Annotated[int, Traits(may_be_zero=True)] = 0
     """Number of router processes, which share the ports for clients and nodes. 0: one for each worker, but only
     one if there are two workers."""
     found_without: str = ""
@@ -116,10 +134,10 @@ class NodeSection(Struct, frozen=True, forbid_unknown_fields=True):
     hold_data_format: bool = False
     """Keep the data format of an upgraded cluster until `nokv-node ctl data-format --raise`, so that nodes can go back
     to the old version. Calls that need a higher format fail meanwhile. false: the first such call raises the format."""
-    memory_bytes: int = 0
+    memory_bytes: Annotated[int, Traits(useful=("128M", "16T"), may_be_zero=True)] = 0
     """Memory that all processes of the node may use together. It determines the default of `node.buffer_bytes`. 0: the
     limit of the node's cgroup at its start, if there is one."""
-    buffer_bytes: int = 64 * MIB
+    buffer_bytes: Annotated[int, Traits(useful=("4M", "16G"))] = 64 * MIB
     """Memory of each worker for large writes in progress, and of each router for unread replies. Beyond it, large calls
     wait. With little memory the default is lower, down to 16 MiB, and so are those of caches and checkpoints."""
 
@@ -213,17 +231,17 @@ class RedisSection(Struct, frozen=True, forbid_unknown_fields=True):
 class RaftSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Raft, and the logs and snapshots of regions. A tick is the unit of Raft's timeouts."""
 
-    tick_ms: int = 100
+    tick_ms: Annotated[int, Traits(useful=("10ms", "2s"))] = 100
     """Length of a tick. A node whose ticks are several times as long as those of the others loses its leaderships."""
     election_ticks: int = 10
     """Ticks without a message from the leader after which a follower starts an election; randomised up to twice this
     number. Leader leases depend on this timeout. Nodes may have different timeouts if each is 1 s or longer. Shorter
     ones must be equal on all nodes, and be changed while all nodes are stopped."""
-    heartbeat_ticks: int = 2
+    heartbeat_ticks: Annotated[int, Traits(useful=("1", "50"))] = 2
     """Ticks between two heartbeats of a leader. With 10 election ticks, four heartbeats in a row may be lost."""
-    hibernate_ticks: int = 30
+    hibernate_ticks: Annotated[int, Traits(may_be_zero=True)] = 30
     """0: regions without requests send heartbeats all the time. Otherwise they send none, that is, they hibernate."""
-    lease_drift_ms: int = 100
+    lease_drift_ms: Annotated[int, Traits(may_be_zero=True)] = 100
     """Safety margin of leader leases for clock drift and scheduling delays. A lease lasts for the election timeout
     minus one tick, at most 900 ms, minus this margin."""
     leases: bool = True
@@ -244,7 +262,7 @@ class RaftSection(Struct, frozen=True, forbid_unknown_fields=True):
     proposal_eager_bytes: int = 64 * KIB
     """While an entry is under way, new writes of its region are collected until they have this size. Large entries cost
     less for each write."""
-    lazy_appends: int = 8
+    lazy_appends: Annotated[int, Traits(may_be_zero=True)] = 8
     """Messages that a leader may hold back, for one tick at most, from a follower that is not needed for the quorum, so
     that several are sent as one. 0: none."""
     uncommitted_bytes: int = 64 * MIB
@@ -253,19 +271,19 @@ class RaftSection(Struct, frozen=True, forbid_unknown_fields=True):
     log_retain_entries: int = 4096
     """Applied entries that the log of a busy region keeps, so that a follower that is slightly behind needs no
     snapshot. Logs are cut in steps of this size, so they have up to twice as many."""
-    log_retain_bytes: int = 32 * MIB
+    log_retain_bytes: Annotated[int, Traits(useful=("64K", "16G"))] = 32 * MIB
     """Maximum bytes of the applied entries that the log of a busy region keeps. It matters if entries are large."""
-    log_lag_entries_max: int = 100_000
+    log_lag_entries_max: Annotated[int, Traits(useful=("1000", "1e9"))] = 100_000
     """Entries that the log of a region keeps for a follower that is behind or down. Then the log is cut, and the
     follower gets a snapshot. Eight times as many are kept while a follower gets a snapshot and catches up."""
-    log_lag_bytes_max: int = 128 * MIB
+    log_lag_bytes_max: Annotated[int, Traits(useful=("1M", "256G"))] = 128 * MIB
     """Bytes that the log of a region keeps for a follower that is behind or down. This is enough for the restart of a
     node, and bounds the log if a node is gone for good. Eight times as much is kept while a follower gets a snapshot
     and catches up."""
     snapshot_piece_bytes: int = 128 * KIB
     """Size of the chunks in which a replica is copied. Reading or writing a chunk takes about 1 ms, in which the
     worker's other requests wait."""
-    snapshot_bytes_per_s: int = 1024 * MIB
+    snapshot_bytes_per_s: Annotated[int, Traits(useful=("256K", "64G"), is_changeable=True)] = 1024 * MIB
     """Highest rate at which a worker sends snapshots, all together, and at which it applies received ones. Snapshots
     slow down by themselves while a node serves requests. Set a lower rate to leave room on a slow network."""
     peer_message_bytes_max: int = 8 * MIB
@@ -284,26 +302,26 @@ class StorageSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Unsaved changes of a worker's database that start a checkpoint, by an upper estimate of about 5 KiB for a small
     put. A lower value causes more syncs, each of which delays writes by about 10 ms; a higher one causes longer delays
     and a longer recovery."""
-    checkpoint_ms: int = 5000
+    checkpoint_ms: Annotated[int, Traits(useful=("100ms", "1h"), is_changeable=True)] = 5000
     """Longest time between checkpoints while there are unsaved changes. It bounds the time for recovery after a
     crash."""
     collect_bytes: int = 4 * MIB
     """Log records that are copied in one step to reclaim an old log segment."""
-    map_bytes_initial: int = 256 * MIB
+    map_bytes_initial: Annotated[int, Traits(useful=("128M", "16T"))] = 256 * MIB
     """Initial size of each LMDB map. It takes address space, not disk space."""
-    map_bytes_step: int = 256 * MIB
+    map_bytes_step: Annotated[int, Traits(useful=("128M", "1T"))] = 256 * MIB
     """Smallest growth of an LMDB map that is nearly full."""
     preallocate_bytes: int = 16 * MIB
     """Step in which a data file grows, so that a full disk is noticed before a checkpoint needs the space."""
     readers_max: int = 64
     """Reader slots of an LMDB database. Each snapshot that is being sent takes one."""
-    free_bytes_min: int = 256 * MIB
+    free_bytes_min: Annotated[int, Traits(useful=("1M", "1T"), is_changeable=True)] = 256 * MIB
     """Free disk space below which writes are refused as `disk_full`. Logs and checkpoints use what is left; a
     checkpoint may need new pages however many are free inside the data file."""
-    free_bytes_resume: int = 384 * MIB
+    free_bytes_resume: Annotated[int, Traits(useful=("1M", "2T"), is_changeable=True)] = 384 * MIB
     """Free disk space at which writes are accepted again. It is above `storage.free_bytes_min`, so that the state does
     not alternate."""
-    entry_cache_bytes: int = 32 * MIB
+    entry_cache_bytes: Annotated[int, Traits(useful=("256K", "16G"))] = 32 * MIB
     """Recent log entries that a worker keeps decoded in memory."""
 
 
@@ -313,7 +331,7 @@ class LimitsSection(Struct, frozen=True, forbid_unknown_fields=True):
     key_bytes_max: int = KEY_BYTES_MAX
     """Longest key that can be written. At most 400, which the record format has room for. Longer keys that exist can be
     read and deleted."""
-    value_bytes_max: int = MIB
+    value_bytes_max: Annotated[int, Traits(useful=("1K", "31M"))] = MIB
     """Largest value, up to 31 MiB. A large value delays a worker's other requests noticeably."""
     txn_bytes_max: int = 16 * MIB
     """Keys and values of one request that writes. Another value also becomes the default of
@@ -342,17 +360,23 @@ class LimitsSection(Struct, frozen=True, forbid_unknown_fields=True):
     apply_turn_bytes: int = 64 * KIB
     """Committed data of one region that a worker applies without a break, at least one entry: about 25 ms of small
     writes. For that long a replica that catches up may delay the worker's other regions and its heartbeats."""
-    key_writes_per_s_max: int = 0
+    key_writes_per_s_max: Annotated[int, Traits(may_be_zero=True)] = 0
     """Writes of one key within a second; further ones are refused as busy, so that one busy key does not slow down all
     others of its region. 0: no limit."""
     guard_old_versions: bool = False
     """Refuse the large writes of a key whose old versions are about to fill the disk for all other keys."""
-    command_timeout_ms: int = 3000
+    command_timeout_ms: Annotated[int, Traits(cluster_ms_min=(100, "a write waits for the disks of a majority"))] = 3000
     """Longest time that a write waits for its result, if the request has no shorter timeout. Each 100 KiB of a large
     write add a second, so that it can reach other nodes over a slow link."""
-    read_timeout_ms: int = 3000
+    read_timeout_ms: Annotated[
+        int,
+        Traits(cluster_ms_min=(100, "a read may wait for a round trip between nodes")),
+    ] = 3000
     """Longest time that a read waits until it can be answered."""
-    lock_ttl_ms_max: int = 3_600_000
+    lock_ttl_ms_max: Annotated[
+        int,
+        Traits(useful=("10s", "7d"), cluster_ms_min=(5000, "the first lock of a transaction already lives for 3 s")),
+    ] = 3_600_000
     """Longest duration of a transaction that writes, counted from its begin."""
     ts_ahead_ms_max: int = 60_000
     """Writes with a timestamp that is further ahead of all known clocks are refused: such a timestamp would
@@ -377,7 +401,7 @@ class RouterSection(Struct, frozen=True, forbid_unknown_fields=True):
     heartbeat_timeout_ms: int = 8000
     """A connection to another store is closed when what it has sent is not acknowledged for this long. However slowly a
     large message travels, it does not count as silence."""
-    linger_ms: int = 500
+    linger_ms: Annotated[int, Traits(may_be_zero=True)] = 500
     """Time that a socket has to send what is left when it is closed."""
     backlog: int = 1024
     """TCP connections that wait to be accepted."""
@@ -428,7 +452,7 @@ class RouterSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Time after which a client is told to try again when a queue is full."""
     stats_ms: int = 1000
     """Time between two reports of the router to the manifest process."""
-    auth_log_ms: int = 60_000
+    auth_log_ms: Annotated[int, Traits(useful=("1s", "1d"))] = 60_000
     """A refused address is logged at most once in this time."""
     keepalive_idle_s: int = 30
     """Idle time before the router sends the first TCP keepalive probe."""
@@ -436,9 +460,9 @@ class RouterSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Time after which a lost connection to another node is first made again. It doubles with each attempt."""
     reconnect_ms_max: int = 1000
     """Longest such time."""
-    io_threads: int = 0
+    io_threads: Annotated[int, Traits(may_be_zero=True)] = 0
     """Threads of each router that read, write and encrypt its connections. 0: 1 if the node has one router, else 2."""
-    timestamp_interval_ms: int = 0
+    timestamp_interval_ms: Annotated[int, Traits(may_be_zero=True)] = 0
     """Time between two combined requests for timestamps; 1: they never wait. 0: automatic, which is 1 unless many
     clients queue at a worker."""
 
@@ -471,28 +495,28 @@ class ManifestSection(Struct, frozen=True, forbid_unknown_fields=True):
 class GcSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Removal of old versions that nobody reads any more."""
 
-    lifetime_ms: int = 600_000
+    lifetime_ms: Annotated[int, Traits(useful=("10s", "90d"), is_changeable=True)] = 600_000
     """Time for which old versions are kept. Snapshots and transactions that are older than this must be held by their
     client, which the Python client does by itself."""
-    interval_ms: int = 30_000
+    interval_ms: Annotated[int, Traits(useful=("1s", "1d"), may_be_zero=True, is_changeable=True)] = 30_000
     """Time between two attempts to move the point below which old versions are removed. 0: old versions are kept."""
-    turn_ms: int = 100
+    turn_ms: Annotated[int, Traits(is_changeable=True)] = 100
     """Time in which a worker collects `keys_per_turn` keys, in four steps."""
-    keys_per_turn: int = 256
+    keys_per_turn: Annotated[int, Traits(is_changeable=True)] = 256
     """Keys with garbage that a worker collects in one turn, and old versions in one step. A worker collects more while
     the node is idle, and as much as it takes to keep up with writes."""
-    locks_per_turn: int = 1024
+    locks_per_turn: Annotated[int, Traits(is_changeable=True)] = 1024
     """Locks that one step looks at to find those of clients that have died."""
-    hold_ttl_ms_max: int = 3_600_000
+    hold_ttl_ms_max: Annotated[int, Traits(useful=("10s", "90d"))] = 3_600_000
     """Longest time for which a client may keep old versions without renewing its request. It bounds what a lost client
     costs."""
     by_clients: bool = False
     """Obey clients that ask for the removal of old versions at any timestamp. For tests: open snapshots may lose what
     they read, and clients may read in the future."""
-    compact_free_share: float = 0.5
+    compact_free_share: Annotated[float, Traits(may_be_zero=True, is_changeable=True)] = 0.5
     """Share of a worker's data file that must be free before the worker compacts the file by itself, from 0.2 to 0.99.
     0: only `nokv-node compact` compacts files."""
-    compact_bytes_min: int = 32 * MIB
+    compact_bytes_min: Annotated[int, Traits(useful=("1M", "1T"), is_changeable=True)] = 32 * MIB
     """Least disk space that an automatic compaction must return."""
 
 
@@ -501,16 +525,16 @@ class ScheduleSection(Struct, frozen=True, forbid_unknown_fields=True):
     regions, and spreads load and data. The node that leads the control plane decides, so set them for the whole
     cluster (`nokv-node config set --cluster`), or equally on all nodes."""
 
-    interval_ms: int = 1000
+    interval_ms: Annotated[int, Traits(useful=("100ms", "1h"))] = 1000
     """Time between two checks of the cluster."""
-    queue_max: int = 64
+    queue_max: Annotated[int, Traits(may_be_zero=True)] = 64
     """Operations that may wait; further ones are dropped and counted. 0: none waits, all begin at once."""
     burst: int = 4
     """Operations that begin in one check. A low number leaves time to stop them."""
-    cooldown_ms: int = 5000
+    cooldown_ms: Annotated[int, Traits(useful=("500ms", "1h"))] = 5000
     """Least time between two operations of one kind on one region. Loads are measured for this long after a change, and
     a worker must be overloaded for twice as long before it is relieved."""
-    max_leaders: int = 0
+    max_leaders: Annotated[int, Traits(may_be_zero=True)] = 0
     """Regions that a node may lead; it hands further ones over. 0: no limit."""
     spread_leaders: bool = True
     """Let all nodes lead equally many regions, as far as that overloads no worker. `schedule.balance_leaders` takes the
@@ -522,7 +546,7 @@ class ScheduleSection(Struct, frozen=True, forbid_unknown_fields=True):
     balance_workers: bool = True
     """Let all workers be equally busy, and the workers of a node store equally many bytes. Load goes to other nodes as
     leaderships if `schedule.spread_leaders` is on, and as replicas if `schedule.balance_replicas` is on."""
-    worker_busy_min: float = 0.2
+    worker_busy_min: Annotated[float, Traits(useful=("0.01", "2"))] = 0.2
     """CPUs that a worker must use before its regions are split or moved, and that all nodes together must use before
     `schedule.balance_leaders` looks at load."""
     repair: bool = True
@@ -533,46 +557,46 @@ class ScheduleSection(Struct, frozen=True, forbid_unknown_fields=True):
     repair_full_disk: bool = True
     """Followers keep a reserve on a full disk. If necessary, their node gives up replicas that an intact majority has,
     and gets them again when they fit. Needs `schedule.repair`."""
-    store_gone_s: float = 1800.0
+    store_gone_s: Annotated[float, Traits(useful=("1min", "7d"))] = 1800.0
     """Silence after which a node counts as gone. It should be longer than any restart, or data is copied for
     nothing."""
-    replicas: int = 3
+    replicas: Annotated[int, Traits(may_be_zero=True)] = 3
     """Voting replicas that each region should have. Regions with fewer get more once there are nodes for them, six
     times `schedule.cooldown_ms` after their replicas changed; none are removed. A topology file that asks for another
     number sets it. 0: regions stay as they are."""
     split_by_size: bool = True
     """Split regions with more than `schedule.split_bytes` or `schedule.split_keys` in the middle."""
-    split_bytes: int = 256 * MIB
+    split_bytes: Annotated[int, Traits(useful=("1M", "64G"))] = 256 * MIB
     """Keys and values of a region that `schedule.split_by_size` allows. A region of this size is copied to another node
     in seconds."""
-    split_keys: int = 4_000_000
+    split_keys: Annotated[int, Traits(useful=("10000", "1e9"))] = 4_000_000
     """Keys of a region that `schedule.split_by_size` allows, however small they are."""
-    structure_bytes: int = 1024 * MIB
+    structure_bytes: Annotated[int, Traits(useful=("1M", "64G"))] = 1024 * MIB
     """Keys and values, without old versions, that a partition, a queue or a whole table may have before
     `schedule.split_by_size` cuts it. `schedule.split_keys` grows by the same factor. If `schedule.split_bytes` or
     `schedule.split_keys` is set, the default is `schedule.split_bytes`."""
     split_by_load: bool = True
     """Split a region of an overloaded worker if another worker has room. Each part gets half of the requests."""
-    split_requests_per_s: float = 0.0
+    split_requests_per_s: Annotated[float, Traits(may_be_zero=True)] = 0.0
     """Above 0, `schedule.split_by_load` splits the regions with more requests than this, however busy workers are."""
     merge_small: bool = True
     """Merge neighbouring regions that are small and have little load, if a scheduler has made their border."""
     merge_fixed: bool = False
     """Let `schedule.merge_small` also remove the borders of operators, topology files and earlier versions."""
-    merge_bytes: int = 128 * MIB
+    merge_bytes: Annotated[int, Traits(useful=("64K", "32G"))] = 128 * MIB
     """Keys and values that two regions merged by `schedule.merge_small` may have together. It is at most half of
     `schedule.split_bytes`, so that merges and splits do not undo each other."""
-    merge_requests_per_s: float = 1000.0
+    merge_requests_per_s: Annotated[float, Traits(useful=("1", "1e6"))] = 1000.0
     """Requests that two regions merged by `schedule.merge_small` may have together; above it an interruption would be
     noticed."""
-    merge_after_s: float = 60.0
+    merge_after_s: Annotated[float, Traits(useful=("5s", "7d"))] = 60.0
     """Time before a merge in which the range and the replicas of both regions have not changed, and their load was
     low."""
     spread_replicas: bool = True
     """Move replicas of a region that share a zone, rack or host if other nodes allow a wider spread."""
     leader_zone: str = ""
     """The zone whose nodes should lead all regions and the control plane while they are healthy. "": none."""
-    scrub_interval_s: float = 604_800.0
+    scrub_interval_s: Annotated[float, Traits(useful=("10min", "365d"), may_be_zero=True)] = 604_800.0
     """Time after which each worker checks its files again, and has its replicas compared. 0: only `nokv-node scrub`
     begins a scrub, also after a crash."""
 
@@ -594,11 +618,11 @@ class ChaosSection(Struct, frozen=True, forbid_unknown_fields=True):
 class LogSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Log lines on stderr."""
 
-    level: str = "info"
+    level: Annotated[str, Traits(is_changeable=True)] = "info"
     """debug, info, warning or error."""
     format: str = "auto"
     """text, json, or auto: text on a terminal, JSON lines otherwise."""
-    slow_ms: int = 1000
+    slow_ms: Annotated[int, Traits(useful=("10ms", "10min"), is_changeable=True)] = 1000
     """Requests that take a node this long or longer are logged with their kind, result and trace."""
     sample_delays: bool = False
     """Log only samples of `slow_request` and `tick_late`, and count the others in a summary."""
@@ -621,6 +645,17 @@ class NodeConfig(Struct, frozen=True, forbid_unknown_fields=True):
     log: LogSection = field(default_factory=LogSection)
     labels: LabelsSection = field(default_factory=LabelsSection)
     redis: RedisSection = field(default_factory=RedisSection)
+
+
+def _declared_traits() -> Iterator[tuple[str, Traits]]:
+    for section, kind in get_type_hints(NodeConfig).items():
+        for name, annotation in get_type_hints(kind, include_extras=True).items():
+            traits = next((one for one in get_args(annotation) if isinstance(one, Traits)), Traits())
+            yield f"{section}.{name}", traits._replace(is_changeable=True) if kind is ScheduleSection else traits
+
+
+TRAITS: Final = dict(_declared_traits())
+"""The traits of each setting, by its dotted path."""
 
 
 # ---- derived values --------------------------------------------------------------------------------------------------
@@ -807,29 +842,6 @@ _EVERYWHERE: Final = frozenset({"0.0.0.0", "[::]"})
 """Can be bound, but not connected to."""
 
 
-_ZERO_ALLOWED: Final = frozenset(
-    {
-        "node.workers",
-        "node.routers",
-        "node.memory_bytes",
-        "router.io_threads",
-        "router.timestamp_interval_ms",
-        "raft.hibernate_ticks",
-        "raft.lazy_appends",
-        "raft.lease_drift_ms",
-        "router.linger_ms",
-        "limits.key_writes_per_s_max",
-        "gc.interval_ms",
-        "gc.compact_free_share",
-        "schedule.max_leaders",
-        "schedule.queue_max",
-        "schedule.replicas",
-        "schedule.scrub_interval_s",
-        "schedule.split_requests_per_s",
-    }
-)
-
-
 def check(config: NodeConfig) -> None:
     """Check that all settings are valid and fit together.
 
@@ -861,7 +873,7 @@ def _check_positive(config: NodeConfig) -> None:
             if isinstance(value, bool) or not isinstance(value, int | float):
                 continue
             path = f"{section_name}.{name}"
-            low = 0 if path in _ZERO_ALLOWED else 1e-9
+            low = 0 if TRAITS[path].may_be_zero else 1e-9
             if math.isnan(value):
                 raise ConfigError(path, f"{value} is not a number")
             if value < low:

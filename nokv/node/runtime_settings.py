@@ -13,30 +13,11 @@ from typing import Final
 
 import msgspec
 
-from nokv.config import ConfigError, ScheduleSection
+from nokv.config import TRAITS, ConfigError
 from nokv.settings.cluster import is_cluster_wide
 
 FILE_NAME: Final = "run-time.json"
-CHANGEABLE: Final = frozenset(
-    {
-        "gc.compact_bytes_min",
-        "gc.compact_free_share",
-        "gc.interval_ms",
-        "gc.keys_per_turn",
-        "gc.lifetime_ms",
-        "gc.locks_per_turn",
-        "gc.turn_ms",
-        "log.level",
-        "log.slow_ms",
-        "raft.snapshot_bytes_per_s",
-        "storage.checkpoint_ms",
-        "storage.free_bytes_min",
-        "storage.free_bytes_resume",
-        *(f"schedule.{name}" for name in ScheduleSection.__struct_fields__),
-    }
-)
-"""Settings that can be changed. The processes build no long-lived objects from these settings, so a new value applies
-at once."""
+CHANGEABLE: Final = frozenset(path for path, traits in TRAITS.items() if traits.is_changeable)
 
 _decoder: Final = msgspec.json.Decoder(dict[str, str])
 

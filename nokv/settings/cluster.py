@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
-from nokv.config import ConfigError, NodeConfig, check
+from nokv.config import TRAITS, ConfigError, NodeConfig, check
 from nokv.proto.replication.cluster_records import ClusterRecords
 from nokv.settings.dependent_defaults import RULES, following, refuse_large_values, with_rules
 from nokv.settings.values import (
@@ -46,13 +46,6 @@ _FOLLOW_LIMITS: Final = frozenset(
 """Sizes of queues and messages that grow with the section `limits`, because they must exceed the largest value or log
 entry. A process may learn a new size late. That is harmless, because each queue or message accepts a single item that
 exceeds its size."""
-_LEAST_MS: Final = {
-    "limits.lock_ttl_ms_max": (5000, "the first lock of a transaction already lives for 3 s"),
-    "limits.command_timeout_ms": (100, "a write waits for the disks of a majority"),
-    "limits.read_timeout_ms": (100, "a read may wait for a round trip between nodes"),
-}
-"""For each of these settings, the lowest value that the cluster accepts, and the reason for the error message. A lower
-value would make requests fail on all nodes."""
 
 
 class Effective(Struct, frozen=True):
@@ -135,8 +128,8 @@ def _refuse_other(path: str) -> None:
 
 
 def _refuse_short(path: str, value: object) -> None:
-    if path in _LEAST_MS and isinstance(value, int):
-        least_ms, reason = _LEAST_MS[path]
+    if isinstance(value, int) and (least := TRAITS[path].cluster_ms_min):
+        least_ms, reason = least
         if value < least_ms:
             raise ConfigError(path, f"{value} ms is too low: set at least {least_ms} ms, because {reason}")
 

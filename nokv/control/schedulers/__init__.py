@@ -1,7 +1,7 @@
 """Schedulers: pure functions that look at the cluster and return the operations that they want.
 
 Each scheduler follows one simple rule. A scheduler depends only on a `ClusterView`, so tests can run it on any cluster.
-A scheduler is called as `plans = yield from scheduler(view, settings)`, and must keep to these rules:
+A scheduler is called as `yield from scheduler.plan(view, settings)`, and must keep to these rules:
 
 - The view shows pending operations as done, so a scheduler does not plan them again.
 - A scheduler plans nothing for a region that is busy, has no known leader, or was not reported lately (common.py).
@@ -23,7 +23,7 @@ of each worker. `splits` and `merges` change regions. `bulk_loads` splits and pl
 
 from collections.abc import Callable, Iterable, Mapping
 from math import inf
-from typing import Any, Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -43,53 +43,97 @@ from nokv.control.schedulers.zones import prefer_zone, spread_replicas
 from nokv.control.work import Work
 from nokv.proto.placement.scheduling import RegionLoad
 
-Scheduler = Callable[[ClusterView, ScheduleSection], Work[list[OperationPlan]]]
 
-SCHEDULERS: Final[dict[str, Scheduler]] = {
-    "repair": repair,
-    "split-by-size": split_by_size,
-    "add-replicas": add_replicas,
-    "spread-replicas": spread_replicas,
-    "limit-leaders": limit_leaders,
-    "prefer-zone": prefer_zone,
-    "split-by-load": split_by_load,
-    "balance-workers": balance_workers,
-    "merge-small": merge_small,
-    "balance-replicas": balance_replicas,
-    "balance-leaders": balance_leaders,
-    "spread-leaders": spread_leaders,
+class Scheduler(NamedTuple):
+    """The declaration of a scheduler."""
+
+    plan: Callable[[ClusterView, ScheduleSection], Work[list[OperationPlan]]]
+    description: str
+    """The text for `nokv-node ctl schedulers`."""
+    is_on: Callable[[ScheduleSection], bool]
+    """Whether the settings switch it on."""
+    switched: Callable[[ScheduleSection, bool], ScheduleSection] = lambda settings, _on: settings
+    """The settings that the schedulers see after an administrator has switched this one on or off."""
+
+
+SCHEDULERS: Final = {
+    "repair": Scheduler(
+        repair,
+        "replaces replicas on stores that are silent for schedule.store_gone_s or leaving",
+        is_on=lambda settings: settings.repair,
+        switched=lambda settings, on: replace(settings, repair=on),
+    ),
+    "split-by-size": Scheduler(
+        split_by_size,
+        "splits regions of more than schedule.split_bytes",
+        is_on=lambda settings: settings.split_by_size,
+        switched=lambda settings, on: replace(settings, split_by_size=on),
+    ),
+    "add-replicas": Scheduler(
+        add_replicas,
+        "adds replicas until regions have schedule.replicas of them",
+        is_on=lambda settings: settings.replicas > 0,
+    ),
+    "spread-replicas": Scheduler(
+        spread_replicas,
+        "moves replicas of a region out of a shared zone, rack or host",
+        is_on=lambda settings: settings.spread_replicas,
+        switched=lambda settings, on: replace(settings, spread_replicas=on),
+    ),
+    "limit-leaders": Scheduler(
+        limit_leaders,
+        "keeps stores from leading more than schedule.max_leaders regions",
+        is_on=lambda settings: settings.max_leaders > 0,
+    ),
+    "prefer-zone": Scheduler(
+        prefer_zone,
+        "moves leaders to the stores in schedule.leader_zone",
+        is_on=lambda settings: bool(settings.leader_zone),
+        switched=lambda settings, on: settings if on else replace(settings, leader_zone=""),
+    ),
+    "split-by-load": Scheduler(
+        split_by_load,
+        "splits regions of busy workers if another worker has room",
+        is_on=lambda settings: settings.split_by_load,
+        switched=lambda settings, on: replace(settings, split_by_load=on),
+    ),
+    "balance-workers": Scheduler(
+        balance_workers,
+        "relieves busy workers, and spreads the data of a node over its workers",
+        is_on=lambda settings: settings.balance_workers,
+        switched=lambda settings, on: replace(settings, balance_workers=on),
+    ),
+    "merge-small": Scheduler(
+        merge_small,
+        "merges neighbours with little load and less than schedule.merge_bytes",
+        is_on=lambda settings: settings.merge_small,
+        switched=lambda settings, on: replace(settings, merge_small=on),
+    ),
+    "balance-replicas": Scheduler(
+        balance_replicas,
+        "makes stores hold equal amounts of data, or equal shares of unequal disks",
+        is_on=lambda settings: settings.balance_replicas,
+        switched=lambda settings, on: replace(settings, balance_replicas=on),
+    ),
+    "balance-leaders": Scheduler(
+        balance_leaders,
+        "makes stores lead equally many regions, or equally busy ones in a busy cluster",
+        is_on=lambda settings: settings.balance_leaders,
+        switched=lambda settings, on: replace(settings, balance_leaders=on),
+    ),
+    "spread-leaders": Scheduler(
+        spread_leaders,
+        "makes stores lead equally many regions, unless balance-leaders is on",
+        is_on=lambda settings: settings.spread_leaders,
+        switched=lambda settings, on: replace(settings, spread_leaders=on),
+    ),
 }
 """The schedulers in the order in which they are called. Each one sees the plans of the earlier ones as done."""
 
 
-DESCRIPTIONS: Final[dict[str, str]] = {
-    "repair": "replaces replicas on stores that are silent for schedule.store_gone_s or leaving",
-    "add-replicas": "adds replicas until regions have schedule.replicas of them",
-    "spread-replicas": "moves replicas of a region out of a shared zone, rack or host",
-    "prefer-zone": "moves leaders to the stores in schedule.leader_zone",
-    "balance-replicas": "makes stores hold equal amounts of data, or equal shares of unequal disks",
-    "balance-workers": "relieves busy workers, and spreads the data of a node over its workers",
-    "merge-small": "merges neighbours with little load and less than schedule.merge_bytes",
-    "limit-leaders": "keeps stores from leading more than schedule.max_leaders regions",
-    "spread-leaders": "makes stores lead equally many regions, unless balance-leaders is on",
-    "balance-leaders": "makes stores lead equally many regions, or equally busy ones in a busy cluster",
-    "split-by-size": "splits regions of more than schedule.split_bytes",
-    "split-by-load": "splits regions of busy workers if another worker has room",
-}
-"""Descriptions for `nokv-node ctl schedulers`."""
-assert set(DESCRIPTIONS) == set(SCHEDULERS)
-
-
-def configured_on(name: str, settings: ScheduleSection) -> bool:
-    """Whether the settings of the node switch a scheduler on."""
-    if name == "limit-leaders":
-        return settings.max_leaders > 0
-    if name == "add-replicas":
-        return settings.replicas > 0
-    if name == "prefer-zone":
-        return bool(settings.leader_zone)
-    value: bool = getattr(settings, name.replace("-", "_"))
-    return value
+def configured_switches(settings: ScheduleSection) -> dict[str, bool]:
+    """For each scheduler, whether the settings of the node switch it on."""
+    return {name: scheduler.is_on(settings) for name, scheduler in SCHEDULERS.items()}
 
 
 def needs_attention(loads: Iterable[RegionLoad], settings: ScheduleSection) -> bool:
@@ -104,8 +148,6 @@ def needs_attention(loads: Iterable[RegionLoad], settings: ScheduleSection) -> b
 
 def with_switches(settings: ScheduleSection, enabled: Mapping[str, bool]) -> ScheduleSection:
     """The settings with the switches that an administrator has set, so that each scheduler knows which others run."""
-    fields = {name.replace("-", "_"): on for name, on in enabled.items()}
-    switched: dict[str, Any] = {name: on for name, on in fields.items() if hasattr(settings, name)}
-    if not enabled.get("prefer-zone", True):
-        switched["leader_zone"] = ""
-    return replace(settings, **switched)
+    for name, on in enabled.items():
+        settings = SCHEDULERS[name].switched(settings, on)
+    return settings

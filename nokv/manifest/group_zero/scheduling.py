@@ -35,7 +35,7 @@ from nokv.control.disk_shares import Overflows, with_byte_weights
 from nokv.control.heartbeats import Heartbeats
 from nokv.control.load_history import LoadHistory
 from nokv.control.operations import Operation, OperationPlan, OperationQueue
-from nokv.control.schedulers import DESCRIPTIONS, SCHEDULERS, configured_on, needs_attention, with_switches
+from nokv.control.schedulers import SCHEDULERS, configured_switches, needs_attention, with_switches
 from nokv.control.schedulers.common import has_replica, stores_to_vacate
 from nokv.control.schedulers.merges import unneeded_borders
 from nokv.control.schedulers.missing_replicas import explain_missing_replicas
@@ -193,7 +193,7 @@ class SchedulerDriver:
         chooses_leaders = settings.spread_leaders or settings.balance_leaders or settings.leader_zone
         if self._queue is None or self._queue.pending() or self._trials.is_busy or not chooses_leaders:
             return False
-        return all(on == configured_on(name, settings) for name, on in self._enabled.items())
+        return all(on == SCHEDULERS[name].is_on(settings) for name, on in self._enabled.items())
 
     @property
     def starved(self) -> tuple[tuple[StoreId, WorkerId, float], ...]:
@@ -259,7 +259,7 @@ class SchedulerDriver:
             stores = {info.id: self._store_view(info, now_ms) for info in self._state.stores()}
             listed = filter(None, map(self._state.directory.get, wanted))
             view = ClusterView(stores, {one.id: self._region_view(one, stores, now_ms) for one in listed})
-            enabled = {name: configured_on(name, self.settings) for name in SCHEDULERS}
+            enabled = configured_switches(self.settings)
             stalled = finish(stalled_repairs(view, self.settings, enabled))
             self.stalled = tuple(store_id for store_id in stalled if store_id == self._store_id)
 
@@ -299,7 +299,7 @@ class SchedulerDriver:
         expected = yield from queue.expected_view(view)
         for name, scheduler in SCHEDULERS.items():
             yield
-            plans = (yield from scheduler(expected, settings)) if self._enabled[name] else ()
+            plans = (yield from scheduler.plan(expected, settings)) if self._enabled[name] else ()
             for plan in plans:
                 yield from self._trials.record(plan, view, settings, now_ms)
             if accepted := sum(self._offer(queue, plan, now_ms) for plan in plans):
@@ -413,7 +413,7 @@ class SchedulerDriver:
         self._since_ms = now_ms
         self._next_check_ms = now_ms
         self._next_handover_ms = now_ms + STEADY_MS
-        self._enabled = {name: configured_on(name, settings) for name in SCHEDULERS}
+        self._enabled = configured_switches(settings)
         self._plan_counts = dict.fromkeys(SCHEDULERS, 0)
         self._epochs.clear()
         self._trials.running.clear()
@@ -439,9 +439,9 @@ class SchedulerDriver:
         self._next_check_ms = now_ms
         self._pass = None
         queue.set_limits(queue_max=settings.queue_max, burst=settings.burst, cooldown_ms=settings.cooldown_ms)
-        for name in SCHEDULERS:
-            on = configured_on(name, settings)
-            if on != configured_on(name, before):
+        for name, scheduler in SCHEDULERS.items():
+            on = scheduler.is_on(settings)
+            if on != scheduler.is_on(before):
                 self._switch(queue, name, now_ms, on=on)
 
     def _switch(self, queue: OperationQueue, name: str, now_ms: int, *, on: bool) -> None:
@@ -713,9 +713,9 @@ class SchedulerDriver:
                 SchedulerStatus(
                     name,
                     self._enabled[name],
-                    configured_on(name, settings),
+                    SCHEDULERS[name].is_on(settings),
                     self._plan_counts[name],
-                    DESCRIPTIONS[name],
+                    SCHEDULERS[name].description,
                 )
                 for name in sorted(SCHEDULERS)
             )

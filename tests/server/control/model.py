@@ -270,7 +270,7 @@ class Model:
             pending = [operation.plan for operation in queue.pending()]
             view = finish(self._history.annotate(self._measured(), pending, settings, self.now_ms))
             for name in names:
-                for wanted in finish(SCHEDULERS[name](finish(queue.expected_view(view)), settings)):
+                for wanted in finish(SCHEDULERS[name].plan(finish(queue.expected_view(view)), settings)):
                     assert queue.offer(wanted, self.now_ms) is not None or queue.queue_status(self.now_ms).dropped
                     last = tick
             for _operation, request in queue.tick(view, self.now_ms):

@@ -9,7 +9,7 @@ from nokv.config import MIB, ScheduleSection
 from nokv.control.cluster_view import StoreView
 from nokv.control.load_history import LoadHistory
 from nokv.control.operations import Operation, OperationPlan
-from nokv.control.schedulers import SCHEDULERS, configured_on
+from nokv.control.schedulers import SCHEDULERS
 from nokv.control.schedulers.splits import split_by_load
 from nokv.control.steps import MoveToWorker, Replace, Step, TransferLeader, request_for, step_fault
 from nokv.control.work import finish
@@ -18,13 +18,13 @@ from nokv.proto.placement.scheduling import OperationKind, RegionLoad
 from nokv.proto.region import PeerRole
 from tests.server.control.model import CORE, Model
 
-DEFAULTS = [name for name in SCHEDULERS if configured_on(name, ScheduleSection())]
+DEFAULTS = [name for name in SCHEDULERS if SCHEDULERS[name].is_on(ScheduleSection())]
 
 
 def run(model: Model, seconds: int, *, rest: int = 0, **settings: object) -> list[Operation]:
     """Run the default schedulers. They must plan nothing in the last `rest` seconds."""
     section = ScheduleSection(**settings)  # type: ignore[arg-type]
-    ended, last = model.run([name for name in DEFAULTS if configured_on(name, section)], section, ticks=seconds)
+    ended, last = model.run([name for name in DEFAULTS if SCHEDULERS[name].is_on(section)], section, ticks=seconds)
     assert last <= seconds - rest, f"still at work after {last} s: {ended[-1].plan}"
     return ended
 
@@ -196,7 +196,7 @@ def test_a_pause_between_two_writes_moves_no_follower_to_a_busy_node() -> None:
     paused = replace(busy, stores={id_: without_writes(store) for id_, store in busy.stores.items()})
 
     plans = [
-        finish(SCHEDULERS["balance-replicas"](finish(history.annotate(view, set(), settings, now_ms)), settings))
+        finish(SCHEDULERS["balance-replicas"].plan(finish(history.annotate(view, set(), settings, now_ms)), settings))
         for now_ms, view in ((0, busy), (10_000, paused), (300_000, paused))
     ]
 
@@ -271,7 +271,7 @@ def test_a_large_region_with_a_permanent_learner_is_split() -> None:
     model.regions[region.id], model.bytes_total = replace(region, peers=peers), 2000.0 * MIB
     view = model.view()
     view = view.with_changed_region(replace(view.regions[region.id], epoch_age_ms=0))
-    assert len(finish(SCHEDULERS["split-by-size"](view, ScheduleSection()))) == 1
+    assert len(finish(SCHEDULERS["split-by-size"].plan(view, ScheduleSection()))) == 1
 
 
 def test_data_is_spread_over_idle_workers() -> None:

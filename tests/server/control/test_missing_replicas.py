@@ -38,8 +38,8 @@ def explain(view: ClusterView, *pending: Operation, on: bool = True) -> tuple[Mi
 
 
 def test_replicas_are_added_and_replaced_before_the_size_is_known() -> None:
-    assert finish(SCHEDULERS["add-replicas"](cluster(3, 1), SETTINGS))
-    assert finish(SCHEDULERS["repair"](without_a_follower(cluster(4, 3)), SETTINGS))
+    assert finish(SCHEDULERS["add-replicas"].plan(cluster(3, 1), SETTINGS))
+    assert finish(SCHEDULERS["repair"].plan(without_a_follower(cluster(4, 3)), SETTINGS))
 
 
 @pytest.mark.parametrize(("stores", "replicas"), [(1, 1), (2, 1), (3, 3), (5, 3)])
@@ -84,7 +84,7 @@ def test_the_rule_that_holds_a_region_back_is_named(view: ClusterView, on: bool,
 
 def test_a_pending_operation_says_what_it_waits_for() -> None:
     view = cluster(3, 1)
-    (plan,) = finish(SCHEDULERS["add-replicas"](view, SETTINGS))
+    (plan,) = finish(SCHEDULERS["add-replicas"].plan(view, SETTINGS))
     (missing,) = explain(view, Operation(1, plan, 0))
     assert "add a replica on store" in missing.reason and missing.reason.endswith("a free slot")
 

@@ -9,7 +9,7 @@ import pytest
 from nokv.config import MIB, ScheduleSection
 from nokv.control.cluster_view import ClusterView
 from nokv.control.operations import Operation, OperationPlan, OperationQueue
-from nokv.control.schedulers import SCHEDULERS, configured_on
+from nokv.control.schedulers import SCHEDULERS, configured_switches, with_switches
 from nokv.control.schedulers.common import (
     COPIES_MAX,
     COPY_TIMEOUT_PAUSE_MS,
@@ -25,6 +25,7 @@ from nokv.proto.placement.repairs import RepairNeeds
 from nokv.proto.placement.scheduling import OperationKind, OperationState
 from nokv.proto.region import Peer, PeerRole
 from nokv.proto.vitals import FRESH_MS
+from nokv.testing.cluster import FIXED_LAYOUT
 from tests.server.control.model import Model
 
 SEEDS = range(5)
@@ -130,7 +131,7 @@ def test_regions_without_a_recent_report_are_not_changed(scheduler: object) -> N
     model.leaders = dict.fromkeys(model.regions, StoreId(1))
     settings = ScheduleSection(max_leaders=1)
     view = model.view()
-    assert finish(SCHEDULERS["limit-leaders"](view, settings))
+    assert finish(SCHEDULERS["limit-leaders"].plan(view, settings))
     stale = ClusterView(
         view.stores, {k: msgspec.structs.replace(v, age_ms=FRESH_MS + 1) for k, v in view.regions.items()}
     )
@@ -356,7 +357,7 @@ def test_pending_copies_count_as_used_space() -> None:
     lost = next(store for store in model.stores if store != spare)
     lose(model, lost)
     view = model.view()
-    planned = finish(SCHEDULERS["repair"](view, ScheduleSection()))
+    planned = finish(SCHEDULERS["repair"].plan(view, ScheduleSection()))
     taken = [one for one in planned if AddLearner(spare) in one.steps]
     assert len(taken) <= 3, "twice 512 MiB each, and 1 GiB stays free"
     after = view
@@ -375,11 +376,11 @@ def test_operations_of_other_schedulers_do_not_delay_repair() -> None:
             step = TransferLeader(model.leaders[region.id])
             queue.offer(OperationPlan(OperationKind.TRANSFER_LEADER, region.id, (step,), "balance-leaders", ""), 0)
     assert len(queue.pending()) > COPIES_MAX
-    for planned in finish(SCHEDULERS["repair"](finish(queue.expected_view(model.view())), ScheduleSection())):
+    for planned in finish(SCHEDULERS["repair"].plan(finish(queue.expected_view(model.view())), ScheduleSection())):
         queue.offer(planned, 0)
     copied = [one for one in queue.pending() if one.plan.kind is OperationKind.REPLACE_PEER]
     assert len(copied) == COPIES_MAX
-    assert finish(SCHEDULERS["repair"](finish(queue.expected_view(model.view())), ScheduleSection())) == []
+    assert finish(SCHEDULERS["repair"].plan(finish(queue.expected_view(model.view())), ScheduleSection())) == []
 
 
 def test_a_learner_on_an_unknown_or_full_store_is_removed_before_a_repair() -> None:
@@ -391,7 +392,7 @@ def test_a_learner_on_an_unknown_or_full_store_is_removed_before_a_repair() -> N
     for store_id in (StoreId(99), spare):
         peers = (*region.peers, Peer(PeerId(9), store_id, PeerRole.LEARNER))
         model.regions[RegionId(1)] = msgspec.structs.replace(region, peers=peers)
-        (plan,) = finish(SCHEDULERS["repair"](model.view(), ScheduleSection()))
+        (plan,) = finish(SCHEDULERS["repair"].plan(model.view(), ScheduleSection()))
         assert plan.steps == (RemovePeer(store_id),)
 
 
@@ -434,7 +435,7 @@ def test_an_interrupted_replacement_is_completed_after_ten_seconds() -> None:
 
     def planned(epoch_age_ms: int) -> list[Step]:
         regions = {id_: msgspec.structs.replace(one, epoch_age_ms=epoch_age_ms) for id_, one in view.regions.items()}
-        plan = finish(SCHEDULERS["repair"](ClusterView(view.stores, regions), ScheduleSection()))
+        plan = finish(SCHEDULERS["repair"].plan(ClusterView(view.stores, regions), ScheduleSection()))
         return [step for one in plan for step in one.steps]
 
     assert planned(ABANDONED_MS - 1) == []
@@ -455,7 +456,7 @@ def test_a_learner_that_was_never_created_is_removed_and_a_slow_one_stays() -> N
         stores[late] = msgspec.structs.replace(stores[late], copy_timeout_age_ms=copy_timeout_age_ms)
         stores[late] = stores[late] if made else msgspec.structs.replace(stores[late], loads={})
         stores[other] = msgspec.structs.replace(stores[other], disk_full=full)
-        (plan,) = finish(SCHEDULERS["repair"](ClusterView(stores, model.view().regions), ScheduleSection()))
+        (plan,) = finish(SCHEDULERS["repair"].plan(ClusterView(stores, model.view().regions), ScheduleSection()))
         return plan.steps
 
     assert planned(COPY_TIMEOUT_PAUSE_MS - 1, made=False) == (RemovePeer(late),)
@@ -562,7 +563,7 @@ def test_existing_learners_are_promoted_first_once_a_region_has_not_changed() ->
 
     def planned(**changed: object) -> list[Step]:
         regions = {id_: msgspec.structs.replace(one, **changed) for id_, one in view.regions.items()}
-        plan = finish(SCHEDULERS["add-replicas"](ClusterView(view.stores, regions), settings))
+        plan = finish(SCHEDULERS["add-replicas"].plan(ClusterView(view.stores, regions), settings))
         return [step for one in plan for step in one.steps]
 
     other = next(store for store in model.stores if store != spare and region.peer_on(store) is None)
@@ -642,7 +643,7 @@ def test_regions_with_requests_or_recent_changes_are_not_merged() -> None:
     model.spots = []
     view = model.view()
     young = {id_: msgspec.structs.replace(one, epoch_age_ms=1000) for id_, one in view.regions.items()}
-    assert finish(SCHEDULERS["merge-small"](ClusterView(view.stores, young), ScheduleSection())) == []
+    assert finish(SCHEDULERS["merge-small"].plan(ClusterView(view.stores, young), ScheduleSection())) == []
 
 
 def test_regions_with_a_replica_on_a_silent_store_are_not_merged() -> None:
@@ -653,12 +654,12 @@ def test_regions_with_a_replica_on_a_silent_store_are_not_merged() -> None:
         model.regions[region.id] = msgspec.structs.replace(region, peers=model.regions[RegionId(1)].peers)
         model.leaders[region.id] = model.leaders[RegionId(1)]
         model.workers.update({(region.id, store): WorkerId(0) for store in model.stores})
-    assert finish(SCHEDULERS["merge-small"](model.view(), ScheduleSection()))
+    assert finish(SCHEDULERS["merge-small"].plan(model.view(), ScheduleSection()))
     silent = next(
         peer.store_id for peer in model.regions[RegionId(1)].peers if peer.store_id != model.leaders[RegionId(1)]
     )
     model.stores[silent] = msgspec.structs.replace(model.stores[silent], age_ms=FRESH_MS + 1)
-    assert finish(SCHEDULERS["merge-small"](model.view(), ScheduleSection())) == []
+    assert finish(SCHEDULERS["merge-small"].plan(model.view(), ScheduleSection())) == []
 
 
 # ---- all together ---------------------------------------------------------------------------------------------------
@@ -675,7 +676,24 @@ def test_all_schedulers_together_come_to_rest(seed: int) -> None:
 
 
 def test_by_default_regions_are_repaired_split_merged_and_spread() -> None:
-    off = [name for name in SCHEDULERS if not configured_on(name, ScheduleSection())]
+    off = [name for name in SCHEDULERS if not SCHEDULERS[name].is_on(ScheduleSection())]
     assert off == ["limit-leaders", "prefer-zone", "balance-leaders"]
-    assert not configured_on("add-replicas", ScheduleSection(replicas=0))
-    assert configured_on("limit-leaders", ScheduleSection(max_leaders=3))
+    assert not SCHEDULERS["add-replicas"].is_on(ScheduleSection(replicas=0))
+    assert SCHEDULERS["limit-leaders"].is_on(ScheduleSection(max_leaders=3))
+
+
+def test_a_fixed_layout_switches_off_each_scheduler_that_changes_healthy_regions() -> None:
+    fixed = ScheduleSection(**{path.removeprefix("schedule."): on for path, on in FIXED_LAYOUT.items()})
+
+    running = {name for name, scheduler in SCHEDULERS.items() if scheduler.is_on(fixed)}
+
+    kept = {"repair", "add-replicas", "spread-replicas", "spread-leaders"}
+    assert running == kept, "add the setting of a new scheduler to FIXED_LAYOUT in nokv/testing/cluster.py"
+
+
+@pytest.mark.parametrize("name", SCHEDULERS)
+def test_a_switch_changes_no_other_scheduler(name: str) -> None:
+    before = configured_switches(ScheduleSection())
+    for on in (True, False):
+        after = configured_switches(with_switches(ScheduleSection(), {name: on}))
+        assert after | {name: on} == before | {name: on}

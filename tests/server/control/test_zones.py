@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from nokv.config import MIB, ScheduleSection
 from nokv.control.cluster_view import StoreView
 from nokv.control.operations import Operation
-from nokv.control.schedulers import SCHEDULERS, configured_on
+from nokv.control.schedulers import SCHEDULERS
 from nokv.control.schedulers.bulk_loads import prepare_loads
 from nokv.control.schedulers.common import HEARD_MS
 from nokv.control.schedulers.zones import STEADY_MS
@@ -62,7 +62,7 @@ class Zones(Model):
     def settle(self, *, ticks: int = 70, **settings: object) -> list[Operation]:
         """Run the schedulers that the settings switch on. Fails unless they come to rest."""
         section = ScheduleSection(**{"merge_small": False, **settings})  # type: ignore[arg-type]
-        ended, last = self.run([name for name in SCHEDULERS if configured_on(name, section)], section, ticks=ticks)
+        ended, last = self.run([name for name in SCHEDULERS if SCHEDULERS[name].is_on(section)], section, ticks=ticks)
         assert last <= ticks - QUIET_TICKS, f"still at work in tick {last}: {ended[-1].plan}"
         return ended
 
@@ -228,7 +228,7 @@ def test_leaders_are_spread_while_the_preferred_zone_is_down_and_return_when_it_
 def test_a_store_that_is_not_healthy_gets_no_preferred_leaders(why: dict[str, object]) -> None:
     model = Zones(1, "a b c")
     model.change(2, **why)
-    assert finish(SCHEDULERS["prefer-zone"](model.view(), ScheduleSection(leader_zone="b"))) == []
+    assert finish(SCHEDULERS["prefer-zone"].plan(model.view(), ScheduleSection(leader_zone="b"))) == []
 
 
 def test_a_zone_that_does_not_exist_has_no_effect() -> None:

@@ -116,7 +116,7 @@ def test_an_announced_region_is_not_merged_until_the_load_stops_renewing_it(merg
 
     def is_merged(now_ms: int) -> bool:
         loads.begin_pass(now_ms, interval_ms_min=0)
-        return bool(finish(SCHEDULERS["merge-small"](finish(loads.annotate(model.view(), settings)), settings)))
+        return bool(finish(SCHEDULERS["merge-small"].plan(finish(loads.annotate(model.view(), settings)), settings)))
 
     for now_ms in (0, LOAD_HOLD_MS // 2):
         loads.announce(PrepareLoadRequest((key_at(0.5),)), settings, now_ms)
@@ -134,8 +134,8 @@ def test_no_data_is_moved_to_a_worker_that_a_restore_is_going_to_fill() -> None:
         if region.load is not None and region.load.worker_id == 0:
             filled = msgspec.structs.replace(region.load, size_bytes=192 * MIB)
             view = view.with_changed_region(msgspec.structs.replace(region, load=filled))
-    assert finish(SCHEDULERS["balance-workers"](view, SETTINGS))
-    assert finish(SCHEDULERS["balance-workers"](finish(loads.annotate(view, SETTINGS)), SETTINGS)) == []
+    assert finish(SCHEDULERS["balance-workers"].plan(view, SETTINGS))
+    assert finish(SCHEDULERS["balance-workers"].plan(finish(loads.annotate(view, SETTINGS)), SETTINGS)) == []
 
 
 def test_too_many_or_too_long_keys_are_refused() -> None:

@@ -171,7 +171,7 @@ class ListenSection(Struct, frozen=True, forbid_unknown_fields=True):
     data."""
     http: str = "auto"
     """Address of the status page, the HTTP API and the metrics, all read-only. auto: on loopback, 2 above the port of
-    `listen.client`; off: none. The page shows region borders and busy keys, so an address outside loopback needs
+    `listen.client`; off: none. The page shows region boundaries and busy keys, so an address outside loopback needs
     `listen.http_token_file` or `listen.insecure_bind`."""
     http_hosts: str = ""
     """Further host names, separated by commas, that requests to the status page may have in their Host header. "": only
@@ -580,9 +580,9 @@ class ScheduleSection(Struct, frozen=True, forbid_unknown_fields=True):
     split_requests_per_s: Annotated[float, Traits(may_be_zero=True)] = 0.0
     """Above 0, `schedule.split_by_load` splits the regions with more requests than this, however busy workers are."""
     merge_small: bool = True
-    """Merge neighbouring regions that are small and have little load, if a scheduler has made their border."""
+    """Merge neighbouring regions that are small and have little load, if a scheduler has made their boundary."""
     merge_fixed: bool = False
-    """Let `schedule.merge_small` also remove the borders of operators, topology files and earlier versions."""
+    """Let `schedule.merge_small` also remove the boundaries of operators, topology files and earlier versions."""
     merge_bytes: Annotated[int, Traits(useful=("64K", "32G"))] = 128 * MIB
     """Keys and values that two regions merged by `schedule.merge_small` may have together. It is at most half of
     `schedule.split_bytes`, so that merges and splits do not undo each other."""

@@ -1,9 +1,9 @@
-"""Removes keys that a user may not read from replies: borders of regions, primaries of locks, and keys in statistics
+"""Removes keys that a user may not read from replies: boundaries of regions, primaries of locks, and keys in statistics
 and texts.
 
 Clients of all versions work with the results, because the replies keep their types and stay true for the user's keys.
 
-- A border that the user may not read is shown as the end of the nearest readable range below it. The user's keys stay
+- A boundary that the user may not read is shown as the end of the nearest readable range below it. The user's keys stay
   in their regions, and the regions still cover all keys, so a request for a foreign key reaches a node and is refused
   there.
 - Only the last region is shown without an end. If another region were shown without an end, a client with this cached
@@ -36,29 +36,30 @@ S = TypeVar("S", bound=Struct)
 
 
 def shown_region(region: Region, readable: KeySet) -> Region | None:
-    """The region with borders that reveal no unreadable key. Returns None if these borders leave an empty range."""
-    return _with_borders(region, _shown_border(region.start, readable), _shown_border(region.end, readable))
+    """The region with boundaries that reveal no unreadable key. Returns None if these boundaries leave an empty
+    range."""
+    return _with_boundaries(region, _shown_boundary(region.start, readable), _shown_boundary(region.end, readable))
 
 
 def shown_routes(routes: Sequence[RegionRoute], rights: Rights) -> Iterator[RegionRoute]:
-    """All routes of the directory as a user may see them. With the right to monitor, a hidden border becomes a numbered
-    placeholder, so that the regions of others are listed too."""
+    """All routes of the directory as a user may see them. With the right to monitor, a hidden boundary becomes a
+    numbered placeholder, so that the regions of others are listed too."""
     readable = rights.read
     for at, route in enumerate(routes):
-        start = _shown_border(route.region.start, readable, at if rights.monitor else None)
-        end = _shown_border(route.region.end, readable, at + 1 if rights.monitor else None)
-        if (region := _with_borders(route.region, start, end)) is not None:
+        start = _shown_boundary(route.region.start, readable, at if rights.monitor else None)
+        end = _shown_boundary(route.region.end, readable, at + 1 if rights.monitor else None)
+        if (region := _with_boundaries(route.region, start, end)) is not None:
             yield RegionRoute(region, route.leader_store)
 
 
-def _with_borders(region: Region, start: bytes, end: bytes) -> Region | None:
+def _with_boundaries(region: Region, start: bytes, end: bytes) -> Region | None:
     return None if region.end and end <= start else replace(region, start=start, end=end)
 
 
-def _shown_border(border: bytes, readable: KeySet, number: int | None = None) -> bytes:
-    if not border or readable.has(border):
-        return border
-    low, high = readable.gap_around(border)
+def _shown_boundary(boundary: bytes, readable: KeySet, number: int | None = None) -> bytes:
+    if not boundary or readable.has(boundary):
+        return boundary
+    low, high = readable.gap_around(boundary)
     if number is not None:
         for stem in (low, low + b"\0"):
             # ")" follows "(", so `stem + b")"` sorts above every placeholder with this stem.

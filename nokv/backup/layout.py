@@ -1,7 +1,7 @@
 """Asks the cluster to create and place the regions of a restore before anything is written.
 
 A region of the cluster that would get more data than the cluster wants in one region is divided into equal parts, as
-few as possible. If a partition, a queue or a table fits into one region, no new border is placed inside it. The
+few as possible. If a partition, a queue or a table fits into one region, no new boundary is placed inside it. The
 preparation is only an optimisation: after an error, the restore uses the existing regions.
 """
 
@@ -20,7 +20,7 @@ from nokv.proto.placement.scheduling import LOAD_HOLD_MS, LOAD_STARTS_MAX, Prepa
 from nokv.region.structures import StructureKind, structures_cut_by
 
 SAMPLES_PER_REGION: Final = 64
-"""Number of keys that are sampled as candidates for a border, for each region's worth of data."""
+"""Number of keys that are sampled as candidates for a boundary, for each region's worth of data."""
 UNDIVIDED_SHARE: Final = 1.25
 """A region is divided only if it gets more than this multiple of the wanted size. Up to this multiple, the cluster
 would not split the region either."""
@@ -41,8 +41,8 @@ async def prepared_regions(db: "nokv.AsyncClient", pairs: Iterable[Pair]) -> Asy
     with suppress(nokv.NokvError):
         sizes = await db.cluster.prepare_load()
         if sizes.region_bytes:
-            borders = [route.region.start for route in await db.cluster.regions()]
-            starts = await asyncio.to_thread(region_starts, pairs, borders, sizes)
+            boundaries = [route.region.start for route in await db.cluster.regions()]
+            starts = await asyncio.to_thread(region_starts, pairs, boundaries, sizes)
         if starts:
             await db.cluster.prepare_load(*starts, patience=PATIENCE_S)
     renewal = asyncio.create_task(_renew(db, starts))
@@ -60,26 +60,26 @@ async def _renew(db: "nokv.AsyncClient", starts: Sequence[bytes]) -> None:
             await db.cluster.prepare_load(*starts)
 
 
-def region_starts(pairs: Iterable[Pair], borders: Sequence[bytes], sizes: PrepareLoadReply) -> list[bytes]:
-    """The start keys of the regions that `pairs` will fill. `borders` has the start keys of the existing regions, in
+def region_starts(pairs: Iterable[Pair], boundaries: Sequence[bytes], sizes: PrepareLoadReply) -> list[bytes]:
+    """The start keys of the regions that `pairs` will fill. `boundaries` has the start keys of the existing regions, in
     key order."""
     starts: list[bytes] = []
-    samples = _samples(pairs, borders, sizes)
-    for after, inside in groupby(samples, key=lambda sample: bisect_right(borders, sample[0])):
-        starts += _between_structures(_divide(borders[after - 1], list(inside)), sizes.structure_regions)
+    samples = _samples(pairs, boundaries, sizes)
+    for after, inside in groupby(samples, key=lambda sample: bisect_right(boundaries, sample[0])):
+        starts += _between_structures(_divide(boundaries[after - 1], list(inside)), sizes.structure_regions)
     return starts[:: ceil(len(starts) / LOAD_STARTS_MAX) or 1]
 
 
 def _between_structures(starts: Sequence[bytes], structure_regions: int) -> list[bytes]:
-    """Move new borders so that they do not cut a structure (a partition, queue or table). A border moves to the start
-    of the largest structure that contains it and can stay in one region. `starts` has the start of an existing region,
-    followed by its new borders."""
+    """Move new boundaries so that they do not cut a structure (a partition, queue or table). A boundary moves to the
+    start of the largest structure that contains it and can stay in one region. `starts` has the start of an existing
+    region, followed by its new boundaries."""
     cuts = Counter(one for key in starts[1:] for one in structures_cut_by(key) if one.start >= starts[0])
     whole = {one for one, count in cuts.items() if count < structure_regions + (one.kind is StructureKind.PARTITION)}
     return sorted({next((one.start for one in structures_cut_by(key) if one in whole), key) for key in starts})
 
 
-def _samples(pairs: Iterable[Pair], borders: Sequence[bytes], sizes: PrepareLoadReply) -> Iterator[Sample]:
+def _samples(pairs: Iterable[Pair], boundaries: Sequence[bytes], sizes: PrepareLoadReply) -> Iterator[Sample]:
     """Samples of the pairs. The pairs of one sample are in one region."""
     keys_max = sizes.region_keys // SAMPLES_PER_REGION
     bytes_max = sizes.region_bytes // SAMPLES_PER_REGION
@@ -93,9 +93,9 @@ def _samples(pairs: Iterable[Pair], borders: Sequence[bytes], sizes: PrepareLoad
             yield first, sizes.share_of(keys, key_bytes, value_bytes)
             keys = key_bytes = value_bytes = 0
         if not keys:
-            after = bisect_right(borders, key)
+            after = bisect_right(boundaries, key)
             first = key
-            end = borders[after] if after < len(borders) else b""
+            end = boundaries[after] if after < len(boundaries) else b""
         keys += 1
         key_bytes += len(key)
         value_bytes += len(value)

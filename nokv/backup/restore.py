@@ -2,10 +2,10 @@
 once. Keys that the backup lacks are deleted last, so that they remain if the cluster refuses the writes.
 
 The cluster first creates and places the regions for the data (layout.py). The batches are taken from several key ranges
-in turn, so that several regions are written at once. Batches are cut at the region borders that exist when the writes
-begin. If a later split spreads a batch over two regions, the batch is written as a transaction. A few keys are also
-written before all batches (restore_order.py). The records that tell Redis gateways to delete unused elements (*sweeps*)
-are written last, because a sweep that began earlier would miss the elements that are restored later.
+in turn, so that several regions are written at once. Batches are cut at the region boundaries that exist when the
+writes begin. If a later split spreads a batch over two regions, the batch is written as a transaction. A few keys are
+also written before all batches (restore_order.py). The records that tell Redis gateways to delete unused elements
+(*sweeps*) are written last, because a sweep that began earlier would miss the elements that are restored later.
 
 Keys that expire together in the backup, such as a record of a table and its index entries, must also expire together
 after the restore. Below data format 5, `put_until` stores the exact expiry time only in a region that nobody else uses.
@@ -134,17 +134,17 @@ async def carry_out(
     report("restore", 0, 0)
 
     async with prepared_regions(db, live.between()):
-        borders = [route.region.start for route in await db.cluster.regions()]
-        writer = _BatchWriter(db, plan, borders, shift_ms, jobs, report)
+        boundaries = [route.region.start for route in await db.cluster.regions()]
+        writer = _BatchWriter(db, plan, boundaries, shift_ms, jobs, report)
         limits = db.limits  # read once, because both calls of `_data_batches` must give the same batches
-        for heads in await asyncio.to_thread(early_heads, _data_batches(live, borders, limits, jobs)):
-            await writer.write(batches(iter(heads), borders, limits), counts=False)
+        for heads in await asyncio.to_thread(early_heads, _data_batches(live, boundaries, limits, jobs)):
+            await writer.write(batches(iter(heads), boundaries, limits), counts=False)
         live.expired = 0  # the passes above have counted the expired pairs, and the next pass counts them again
-        await writer.write(_data_batches(live, borders, limits, jobs))
+        await writer.write(_data_batches(live, boundaries, limits, jobs))
     expired = live.expired + writer.expired
     with nokv.low_priority():
         deleted = await _delete_lacking(db, live, set(plan.stale)) if plan.expected.deleted else 0
-    await writer.write(batches(live.between(SWEEPS, prefix_end(SWEEPS)), borders, limits))
+    await writer.write(batches(live.between(SWEEPS, prefix_end(SWEEPS)), boundaries, limits))
     await change_policy(db, plan.setup.after)
     return structs.replace(
         plan.expected,
@@ -164,7 +164,7 @@ class _BatchWriter:
         self,
         db: "nokv.AsyncClient",
         plan: RestorePlan,
-        borders: Sequence[bytes],
+        boundaries: Sequence[bytes],
         shift_ms: int,
         jobs: int,
         report: Progress,
@@ -172,7 +172,7 @@ class _BatchWriter:
         self._db: Final = db
         self._merged: Final = plan.merged
         self._compares: Final = plan.unchanged > 0
-        self._borders: Final = borders
+        self._boundaries: Final = boundaries
         self._shift_ms: Final = shift_ms
         self._jobs: Final = jobs
         self._report: Final = report
@@ -206,7 +206,7 @@ class _BatchWriter:
         """Like `_write_batch`, but a batch whose expiry times could become inexact keeps other batches of its region
         from beginning until it is written."""
         db = self._db
-        lock = self._region_locks[bisect_right(self._borders, batch[0][0])]
+        lock = self._region_locks[bisect_right(self._boundaries, batch[0][0])]
         may_be_late = db.limits.data_format < EXPIRY_FORMAT and any(expire_ms for _key, _value, expire_ms in batch)
         if may_be_late:
             async with lock:
@@ -295,19 +295,19 @@ async def _delete_lacking(db: "nokv.AsyncClient", live: LivePairs, only: set[byt
 # ---- batches --------------------------------------------------------------------------------------------------------
 
 
-def _data_batches(live: LivePairs, borders: Sequence[bytes], limits: Limits, jobs: int) -> Iterator[list[Pair]]:
+def _data_batches(live: LivePairs, boundaries: Sequence[bytes], limits: Limits, jobs: int) -> Iterator[list[Pair]]:
     """All pairs except sweeps, from `jobs` regions in turn."""
-    inside = [border for border in borders if any(wanted.has(border) for wanted in live.ranges)]
+    inside = [boundary for boundary in boundaries if any(wanted.has(boundary) for wanted in live.ranges)]
     starts = sorted({live.ranges[0].start if live.ranges else b"", *inside})
     return in_turn(
-        batches((pair for pair in live.between(start, end) if not pair[0].startswith(SWEEPS)), borders, limits)
+        batches((pair for pair in live.between(start, end) if not pair[0].startswith(SWEEPS)), boundaries, limits)
         for start, end in lanes(starts, jobs)
     )
 
 
-def lanes(borders: Sequence[bytes], count: int) -> list[tuple[bytes, bytes]]:
+def lanes(boundaries: Sequence[bytes], count: int) -> list[tuple[bytes, bytes]]:
     """Divide the key space into at most `count` ranges (start, end) with about equally many regions."""
-    starts = sorted({b"", *(borders[at * len(borders) // count] for at in range(count))})
+    starts = sorted({b"", *(boundaries[at * len(boundaries) // count] for at in range(count))})
     return list(zip(starts, [*starts[1:], b""], strict=True))
 
 
@@ -321,10 +321,10 @@ def in_turn(sources: Iterable[Iterator[list[Pair]]]) -> Iterator[list[Pair]]:
             yield batch
 
 
-def batches(pairs: Iterator[Pair], borders: Sequence[bytes], limits: Limits) -> Iterator[list[Pair]]:
-    """Divide pairs in key order into batches. A batch ends at a region border or at a size limit. The commit of a batch
-    also deletes the fence keys of its Redis collections (see restore_order.py), and these deletions count towards the
-    limits."""
+def batches(pairs: Iterator[Pair], boundaries: Sequence[bytes], limits: Limits) -> Iterator[list[Pair]]:
+    """Divide pairs in key order into batches. A batch ends at a region boundary or at a size limit. The commit of a
+    batch also deletes the fence keys of its Redis collections (see restore_order.py), and these deletions count towards
+    the limits."""
     batch: list[Pair] = []
     batch_keys = 0
     batch_bytes = 0
@@ -332,7 +332,7 @@ def batches(pairs: Iterator[Pair], borders: Sequence[bytes], limits: Limits) -> 
     keys_max = min(BATCH_KEYS, limits.txn_keys_max)
     bytes_max = min(BATCH_BYTES, limits.txn_bytes_max)
     for pair in pairs:
-        home = bisect_right(borders, pair[0])
+        home = bisect_right(boundaries, pair[0])
         fence = fence_of(pair[0])
         keys = 2 if fence else 1
         size = len(pair[0]) + len(pair[1]) + len(fence)

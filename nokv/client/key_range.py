@@ -71,27 +71,27 @@ class Cursor:
             ProtocolError: the page is incomplete and has no position to continue at. The scan would never end.
         """
         if reply.more:
-            border = reply.resume
-            if not border and reply.pairs:
-                border = reply.pairs[-1][0] if self.reverse else successor(reply.pairs[-1][0])
-            if not self._is_onward(requested, border):
+            boundary = reply.resume
+            if not boundary and reply.pairs:
+                boundary = reply.pairs[-1][0] if self.reverse else successor(reply.pairs[-1][0])
+            if not self._is_onward(requested, boundary):
                 raise ProtocolError("an incomplete page of a scan has no position to continue at")
         else:
-            border = requested.start if self.reverse else requested.end
+            boundary = requested.start if self.reverse else requested.end
         if self.reverse:
-            self.end = border
-            # A border of b"" always ends a reverse scan, because no key lies below it. The scan must not continue with
-            # `end` set to b"", which would mean "no bound".
-            self.done = border <= self.start
+            self.end = boundary
+            # A boundary of b"" always ends a reverse scan, because no key lies below it. The scan must not continue
+            # with `end` set to b"", which would mean "no bound".
+            self.done = boundary <= self.start
         else:
-            self.start = border
-            self.done = not border or (bool(self.end) and border >= self.end)
+            self.start = boundary
+            self.done = not boundary or (bool(self.end) and boundary >= self.end)
 
-    def _is_onward(self, requested: KeyRange, border: bytes) -> bool:
-        """Whether `border` lies inside the requested part, so that continuing there makes progress."""
+    def _is_onward(self, requested: KeyRange, boundary: bytes) -> bool:
+        """Whether `boundary` lies inside the requested part, so that continuing there makes progress."""
         if self.reverse:
-            return requested.start <= border and bool(border) and (not requested.end or border < requested.end)
-        return requested.start < border and (not requested.end or border <= requested.end)
+            return requested.start <= boundary and bool(boundary) and (not requested.end or boundary < requested.end)
+        return requested.start < boundary and (not requested.end or boundary <= requested.end)
 
 
 def range_with(ranges: Sequence[tuple[bytes, bytes]], key: bytes) -> tuple[bytes, bytes] | None:

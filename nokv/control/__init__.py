@@ -129,7 +129,7 @@ Jumps of the clocks are counted, and `status` and `doctor` name a node whose clo
 
 TS_STEP: timestamps for one-phase commits
 -----------------------------------------
-A one-phase commit needs only one timestamp S from the oracle: its start timestamp, or for a prefetched write (below) a
+A one-phase commit needs only one timestamp S from the oracle: its start timestamp, or for a stamped write (below) a
 timestamp that the region's leader has requested. The leader derives the commit timestamp from S. The commit timestamp
 must be above S, different from all start timestamps, and below every timestamp that is issued later, so that
 transactions that begin after the reply see the value.
@@ -140,12 +140,12 @@ the region knows to be issued (`ts_limit` in nokv.proto.replication.command). A 
 timestamp, so it first requests one from the oracle (PEER_TSO). That timestamp is above all reads that earlier leaders
 have answered.
 
-Prefetched writes: one message for a write that has read nothing
+Stamped writes: one message for a write that has read nothing
 ----------------------------------------------------------------
 The start timestamp of such a write has two tasks. First, it identifies the write, so it must be unique and above the
 safe point. Second, it puts the commit above all acknowledged commits, so it must be issued after the call began.
 
-A *prefetched* write uses a separate timestamp for each task. Its start timestamp S comes from a block that the client
+A *stamped* write uses a separate timestamp for each task. Its start timestamp S comes from a block that the client
 has fetched in advance (nokv.client.batching.write_ids). The region's leader requests a timestamp T after the write has
 arrived, and chooses the commit timestamp as for a write that began at T (nokv.workers.timestamps.write_timestamps). The
 log entry looks like that of any other one-phase commit.

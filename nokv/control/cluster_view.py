@@ -144,7 +144,7 @@ class RegionView(Struct, frozen=True, gc=False):
 
     @property
     def automatic_start(self) -> bool:
-        """Whether a scheduler may remove the border at which the region begins."""
+        """Whether a scheduler may remove the boundary at which the region begins."""
         return self.description.automatic_start
 
     @property
@@ -197,9 +197,9 @@ class ClusterView(Struct, frozen=True, dict=True):
     is_at_rest: bool = True
     """Whether `unmeasured` has been empty for a while (load_history.REST_COOLDOWNS)."""
     unsplittable: frozenset[Structure] = frozenset()
-    harmful_borders: frozenset[bytes] = frozenset()
-    """`unsplittable` has the structures (such as tables) that must not be split by load. `harmful_borders` has the keys
-    of splits that have not helped and should be undone (split_trials.py)."""
+    harmful_boundaries: frozenset[bytes] = frozenset()
+    """`unsplittable` has the structures (such as tables) that must not be split by load. `harmful_boundaries` has the
+    keys of splits that have not helped and should be undone (split_trials.py)."""
     on_trial: frozenset[Structure] = frozenset()
     """The structures whose splits by load are still being measured, and are undone if they have not helped."""
     leader_limits: Mapping[Worker, int] = {}
@@ -265,7 +265,7 @@ class ClusterView(Struct, frozen=True, dict=True):
         """Whether a split at a key would cut a structure that is `unsplittable`."""
         return any(structure.is_cut_by(key) for structure in self.unsplittable)
 
-    def has_border(self, key: bytes) -> bool:
+    def has_boundary(self, key: bytes) -> bool:
         """Whether a region begins at a key."""
         return any(region.description.start == key for region in self.between(key, key + b"\0"))
 

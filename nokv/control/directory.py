@@ -74,7 +74,7 @@ class Directory:
         """A number that rises when the description of a region changes, but not with leader hints."""
         self._outdated: list[_Outdated] = []
         """The ranges in which `_table` has a gap, each with the outdated routes that clients get instead. The ranges
-        are disjoint and in key order. No region of the table crosses the border of such a range."""
+        are disjoint and in key order. No region of the table crosses the boundary of such a range."""
         self._first: tuple[int, int, tuple[RegionRoute, ...]] = (-1, 0, ())
         for region in regions:
             replaced = self.put(region)

@@ -1,5 +1,5 @@
 """Moves the leadership of group 0 to a store whose region leaders send nearly all requests for timestamps. Each
-prefetched write (see `nokv.control`) waits for such a request, which is cheaper and faster within a node than between
+stamped write (see `nokv.control`) waits for such a request, which is cheaper and faster within a node than between
 two nodes.
 
 - The leadership stays where it is if the requests are few, or come from several stores.

@@ -1,18 +1,18 @@
 """Checks whether a split by load has helped, and has it undone if not.
 
-Calls across a border need more requests, and the same writes need more entries in more regions. So several workers may
-serve fewer calls than one worker did. The first split is the most expensive, and may pay off only after further splits.
-So all splits of a structure, or of the plain keys of one region, are judged together, as one *trial*, when its regions
-have stopped changing. A join, a copy or a starved worker begins the measurement again.
+Calls across a boundary need more requests, and the same writes need more entries in more regions. So several workers
+may serve fewer calls than one worker did. The first split is the most expensive, and may pay off only after further
+splits. So all splits of a structure, or of the plain keys of one region, are judged together, as one *trial*, when its
+regions have stopped changing. A join, a copy or a starved worker begins the measurement again.
 
 - The splits stay if the regions serve more calls than before, or if a call needs hardly more CPU time.
-- Borders between partitions also stay if hardly any call crosses them. Such a border adds almost no cost, so a drop in
-  throughput must come from a change of the workload.
-- Borders between plain keys also stay if the input of their leaders does not wait. Then the clients ask for no more.
+- Boundaries between partitions also stay if hardly any call crosses them. Such a boundary adds almost no cost, so a
+  drop in throughput must come from a change of the workload.
+- Boundaries between plain keys also stay if the input of their leaders does not wait. Then the clients ask for no more.
   And they stay if the parts have moved to different stores. A merge would copy them back, and use fewer nodes.
-- Otherwise `merge-small` removes their borders, and the structure is not split by load for a pause that grows with each
-  failure. The pause ends early if the cluster has more workers, or the structure more load, than in all failed trials,
-  or if the calls are of other kinds.
+- Otherwise `merge-small` removes their boundaries, and the structure is not split by load for a pause that grows with
+  each failure. The pause ends early if the cluster has more workers, or the structure more load, than in all failed
+  trials, or if the calls are of other kinds.
 """
 
 from itertools import zip_longest
@@ -70,7 +70,7 @@ class _Trial(Struct):
     began_ms: int
     changed_ms: int
     layout: int = 0
-    borders: set[bytes] = set()
+    boundaries: set[bytes] = set()
     after: list[_Usage] = []
 
     def has_helped(self, structure: Structure) -> bool:
@@ -115,7 +115,7 @@ class SplitTrials:
     @property
     def is_busy(self) -> bool:
         """Whether splits wait to be judged or undone."""
-        return bool(self.running) or any(failure.trial.borders for failure in self._failures.values())
+        return bool(self.running) or any(failure.trial.boundaries for failure in self._failures.values())
 
     def record(self, plan: OperationPlan, view: ClusterView, settings: ScheduleSection, now_ms: int) -> Work[None]:
         """Begin or extend a trial if the plan splits a region to relieve a worker."""
@@ -128,7 +128,7 @@ class SplitTrials:
             start, end = regions[0].description.start, regions[-1].description.end
             before, _layout = yield from _measure(view, start, end)
             self.running[structure] = _Trial(start, end, before, _workers(view), now_ms, now_ms)
-        self.running[structure].borders.update(step.keys)
+        self.running[structure].boundaries.update(step.keys)
         self.running[structure].layout = 0
 
     def _structure_cut_by(self, key: bytes, region: Region) -> Structure:
@@ -160,18 +160,18 @@ class SplitTrials:
                     self._failures[structure] = _Failure(trial, min(last.number + 1, FAILURES_MAX), now_ms, *highest)
         for structure, (trial, number, at_ms, workers_max, cost_us) in list(self._failures.items()):
             pauses = (now_ms - at_ms) / (PAUSE_COOLDOWNS * cooldown_ms)
-            trial.borders = set(filter(view.has_border, trial.borders if pauses < 1 else ()))
-            harmful |= trial.borders
+            trial.boundaries = set(filter(view.has_boundary, trial.boundaries if pauses < 1 else ()))
+            harmful |= trial.boundaries
             if pauses >= 4**FAILURES_MAX:
                 del self._failures[structure]
             elif pauses < 4 ** (number - 1) and structure not in self.running:
                 usage, _layout = yield from _measure(view, trial.start, trial.end)
                 has_grown = _workers(view) > workers_max or usage[0] > COST_MAX * cost_us
-                if trial.borders or not (has_grown or trial.had_other_calls(usage)):
+                if trial.boundaries or not (has_grown or trial.had_other_calls(usage)):
                     unsplittable.add(structure)
-        on_trial = frozenset([*self.running, *(one for one, last in self._failures.items() if last.trial.borders)])
+        on_trial = frozenset([*self.running, *(one for one, last in self._failures.items() if last.trial.boundaries)])
         return replace(
-            view, unsplittable=frozenset(unsplittable), harmful_borders=frozenset(harmful), on_trial=on_trial
+            view, unsplittable=frozenset(unsplittable), harmful_boundaries=frozenset(harmful), on_trial=on_trial
         )
 
 

@@ -32,8 +32,8 @@ class TransferLeader(Struct, frozen=True):
 
 
 class SplitAt(Struct, frozen=True):
-    """A region begins at each of `keys`, which are inside the region when the operation is planned. The new borders are
-    automatic, which means that a scheduler may remove them again."""
+    """A region begins at each of `keys`, which are inside the region when the operation is planned. The new boundaries
+    are automatic, which means that a scheduler may remove them again."""
 
     keys: tuple[bytes, ...]
 
@@ -67,10 +67,10 @@ class RemovePeer(Struct, frozen=True):
 
 
 class MergeInto(Struct, frozen=True):
-    """The region is merged into its neighbour `target`, as long as the border between them is automatic or
+    """The region is merged into its neighbour `target`, as long as the boundary between them is automatic or
     `even_if_fixed` is set.
 
-    An administrator may make the border fixed while the request is in flight. That change raises an epoch, so the
+    An administrator may make the boundary fixed while the request is in flight. That change raises an epoch, so the
     request, which carries the earlier epochs, has no effect.
     """
 
@@ -105,7 +105,7 @@ def is_done(step: Step, region_id: RegionId, view: ClusterView) -> bool:
         case TransferLeader():
             return region is not None and region.leader == step.to_store
         case SplitAt():
-            return all(view.has_border(key) for key in step.keys)
+            return all(view.has_boundary(key) for key in step.keys)
         case AddLearner():
             return region is not None and step.store in region.stores
         case Replace():
@@ -161,7 +161,7 @@ def _transfer_fault(step: TransferLeader, region: RegionView, view: ClusterView)
 
 def _split_fault(step: SplitAt, region: RegionView, view: ClusterView) -> str:
     for key in step.keys:
-        if not region.description.covers(key) and not view.has_border(key):
+        if not region.description.covers(key) and not view.has_boundary(key):
             return f"{printable(key)} is not inside the region any more"
     return ""
 

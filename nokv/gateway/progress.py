@@ -18,7 +18,7 @@ load to a slow cluster."""
 KEYS_PER_COMMAND: Final = 8
 
 
-class Progress:
+class ClusterProgress:
     """Probes the oracle and the regions of waiting commands, with one probe at a time."""
 
     def __init__(self, db: nokv.AsyncClient) -> None:

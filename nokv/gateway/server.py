@@ -38,7 +38,7 @@ from nokv.gateway.fairness.pools import EVERYBODY
 from nokv.gateway.fairness.share import COUNTED_BYTES_MIN, Buffer, Resources, Share
 from nokv.gateway.listener import Listener
 from nokv.gateway.metrics import GatewayMetrics
-from nokv.gateway.progress import Progress
+from nokv.gateway.progress import ClusterProgress
 from nokv.gateway.request_timer import QUEUE_REQUEST_S, REQUEST_S, RequestTimer
 from nokv.gateway.resp import (
     LINE_BYTES_MAX,
@@ -129,7 +129,7 @@ class Server:
         holds_pipelines: bool = False,
     ) -> None:
         self.stalls: Final = Stalls(partial(time.clock_gettime, time.CLOCK_BOOTTIME))
-        self.progress: Final = Progress(commands.services.db) if fails_fast else None
+        self.progress: Final = ClusterProgress(commands.services.db) if fails_fast else None
         self.finishes_abandoned: Final = finishes_abandoned
         self._holds_pipelines: Final = holds_pipelines and not fails_fast
         self._host: Final = host
@@ -517,7 +517,7 @@ class Connection(asyncio.Protocol):
         failed_keys = self._session.pipeline.failed_keys
         keys = list(failed_keys)
         # A shared probe would also wait for the regions of other connections.
-        if await Progress(self._session.commands.services.db).probe(keys):
+        if await ClusterProgress(self._session.commands.services.db).probe(keys):
             failed_keys.difference_update(keys)
             self._wake()
 

@@ -998,10 +998,10 @@ ORACLE_IS_SILENT: Final = "the region's leader gets no timestamp from the oracle
 NO_LEASE: Final = "the region's leader has no lease that shows the expected value"
 """The reason in ServerIsBusy for a KV_LEASED_WRITE whose client should check the keys of other regions itself."""
 OVERTAKEN: Final = "a later request of the same connection writes one of the keys"
-"""The reason in ServerIsBusy for a prefetched write that was still waiting when a later transaction or delete_range of
+"""The reason in ServerIsBusy for a stamped write that was still waiting when a later transaction or delete_range of
 the same connection wrote one of its keys. The earlier write must not commit after the later one."""
 UNISSUED_START_TS: Final = InvalidArgument("start_ts", "the oracle of this cluster has not issued the timestamp")
-"""The refusal of a prefetched write whose start_ts is from the history of another cluster."""
+"""The refusal of a stamped write whose start_ts is from the history of another cluster."""
 
 REQUEST_DECODERS: Final[dict[int, msgspec.msgpack.Decoder[KvRequest]]] = {
     kind: msgspec.msgpack.Decoder(body) for kind, body in REQUEST_OF.items()

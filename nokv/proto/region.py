@@ -3,7 +3,7 @@
 - `start` is inclusive and `end` exclusive. An `end` of b"" means "no upper bound".
 - The epoch's `version` rises with every change of the range, and its `conf_ver` rises with every change of the
   members.
-- The border at which a region begins is *fixed* or *automatic*. Schedulers remove only automatic borders.
+- The boundary at which a region begins is *fixed* or *automatic*. Schedulers remove only automatic boundaries.
 - nokv.region.lifecycle has the state transitions. Raft decides which replica leads (see control.RegionStatus).
 """
 
@@ -93,9 +93,9 @@ class Region(Struct, array_like=True, frozen=True, gc=False):
     peers: tuple[Peer, ...]
     state: RegionState = RegionState.RUNNING
     automatic_start: bool = False
-    """Whether a scheduler has made the border at `start` and may remove it again. Otherwise the border is fixed.
+    """Whether a scheduler has made the boundary at `start` and may remove it again. Otherwise the boundary is fixed.
 
-    Older versions of NoKV drop this field, which makes the border fixed. So replicas with the same epoch can disagree
+    Older versions of NoKV drop this field, which makes the boundary fixed. So replicas with the same epoch can disagree
     about the field. Applying a log entry may change the field, but must not otherwise depend on it.
     """
 

@@ -1,6 +1,6 @@
 """Chooses the replica from which each key is recovered. Survivors may have seen different numbers of splits and merges,
-so their regions can overlap. The key space is therefore cut at the borders of all replicas, and a replica is chosen for
-each resulting range.
+so their regions can overlap. The key space is therefore cut at the boundaries of all replicas, and a replica is chosen
+for each resulting range.
 
 1. The replica with the highest region version belongs to the region that owned the keys most recently. Each change of a
    range raises the version, and a region accepts no writes to keys that it has given up.

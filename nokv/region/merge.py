@@ -7,8 +7,8 @@ Each region costs a Raft group on all of its stores, so small neighbours are mer
 - PrepareMerge freezes the source: its data is final until the target takes it or the merge is rolled back.
 - The target keeps its id, replicas and log. The new version of the target is higher than both versions before, so
   the merged region is known to be newer than either region.
-- The border between the two regions disappears, even if it is a fixed border (one that schedulers may not remove). The
-  outer borders stay as they are.
+- The boundary between the two regions disappears, even if it is a fixed boundary (one that schedulers may not remove).
+  The outer boundaries stay as they are.
 - PrepareMerge names one epoch of the target, and the merge is valid only for that epoch. If the target has changed
   after the source was frozen, the merge has no effect, and the source can serve again.
 - Each step raises the version, so the epoch of a frozen region identifies one merge. Log entries of other merges do not

@@ -56,8 +56,8 @@ def split_ranges(regions: int) -> tuple[tuple[bytes, bytes], ...]:
     Raises:
         ValueError: `regions` is not between 1 and REGIONS_MAX.
     """
-    borders = (b"", *split_keys(regions), b"")
-    return tuple(pairwise(borders))
+    boundaries = (b"", *split_keys(regions), b"")
+    return tuple(pairwise(boundaries))
 
 
 def _quantile(wanted: Fraction, slack: Fraction) -> bytes:

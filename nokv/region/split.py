@@ -52,20 +52,20 @@ def ids_needed(region: Region, cuts: int) -> int:
 
 
 def with_fixed_start(region: Region) -> Region:
-    """The region with a fixed border at its start. The caller raises the version."""
+    """The region with a fixed boundary at its start. The caller raises the version."""
     return msgspec.structs.replace(region, automatic_start=False)
 
 
 def split(region: Region, keys: Sequence[bytes], first_id: int, *, automatic: bool = False) -> tuple[Region, ...]:
-    """The parts in key order. If `automatic` is True, schedulers may remove the new borders again.
+    """The parts in key order. If `automatic` is True, schedulers may remove the new boundaries again.
 
     REQUIRES: `split_fault` returned "".
     """
     epoch = RegionEpoch(region.epoch.version + len(keys), region.epoch.conf_ver)
-    borders = [*keys, region.end]
-    parts = [msgspec.structs.replace(region, end=borders[0], epoch=epoch)]
+    boundaries = [*keys, region.end]
+    parts = [msgspec.structs.replace(region, end=boundaries[0], epoch=epoch)]
     next_id = first_id
-    for start, end in pairwise(borders):
+    for start, end in pairwise(boundaries):
         peers = tuple(
             Peer(PeerId(next_id + place), peer.store_id, peer.role) for place, peer in enumerate(region.peers, 1)
         )

@@ -11,7 +11,7 @@ nokv.recipes.leases.lock_layout, nokv.gateway.data.layout).
 - If neither end divides the region usefully, the structure has most of the region's bytes or requests, and the split
   key is not moved.
 - These rules only choose among valid split keys. If they mistake ordinary keys for a structure, only the position of a
-  border changes, and never the result of a request.
+  boundary changes, and never the result of a request.
 """
 
 import re

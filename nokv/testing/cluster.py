@@ -44,7 +44,7 @@ FIXED_LAYOUT: Final = {
     f"schedule.{name}": False
     for name in ("split_by_size", "split_by_load", "merge_small", "balance_replicas", "balance_workers")
 }
-"""Settings with which regions keep their borders, nodes and workers."""
+"""Settings with which regions keep their boundaries, nodes and workers."""
 LOOK_TIMEOUT_MS: Final = 500
 ROUTES_TIMEOUT_S: Final = 10.0
 """How long `routes` waits for any node to answer. After its manifest process has died, a node answers again within one

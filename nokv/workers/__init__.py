@@ -24,7 +24,7 @@ The loop handles all messages that have arrived in one pass:
 
     1. receive   Admission checks the requests of clients and gives them to their replicas. Raft messages go to the Raft
                  node of their replica.
-    2. propose   Each replica batches its queued writes into a few log entries (replica/proposals.py). Prefetched writes
+    2. propose   Each replica batches its queued writes into a few log entries (replica/proposals.py). Stamped writes
                  first wait for a timestamp of the oracle (timestamps/).
     3. collect   Each Raft node returns its new records and messages.
     4. flush     The records of all replicas are written to the log at once. A helper thread syncs the log.

@@ -148,8 +148,8 @@ class Admission:
 
         waited_ms = now_ms - arrived_ms
         frame.deadline_ms -= waited_ms
-        is_prefetched = frame.kind in STAMPED_KINDS
-        if is_prefetched and frame.kind in PLAIN_KINDS:
+        is_stamped = frame.kind in STAMPED_KINDS
+        if is_stamped and frame.kind in PLAIN_KINDS:
             frame = frame.with_kind(PLAIN_KINDS[frame.kind])  # replicas of older versions can apply only the plain kind
         if type(footprint.request) is ScanRequest and frame.has_low_priority:
             footprint.request = CheckedScan(*astuple(footprint.request))
@@ -161,7 +161,7 @@ class Admission:
             return
         assert replica is not None
 
-        is_unconfirmed = not is_prefetched and footprint.read_ts > self._host.issued.limit_ts
+        is_unconfirmed = not is_stamped and footprint.read_ts > self._host.issued.limit_ts
         if is_unconfirmed and self._timestamps.defer_until_confirmed(address, frame, footprint, replica, now_ms):
             return  # the request is admitted again after the confirmation
 
@@ -171,7 +171,7 @@ class Admission:
         else:
             may_be_large = frame.end - frame.start > LARGE_BYTES and replica.leads
             large_pairs = _large_pairs(footprint.request) if may_be_large else ()
-            write = IncomingWrite(address, frame, footprint, replica, is_prefetched, large_pairs, now_ms)
+            write = IncomingWrite(address, frame, footprint, replica, is_stamped, large_pairs, now_ms)
             refusal = self._write_refusal(write) or self._admit_write(write, arrived_us)
         if refusal is not None:
             self.refuse(address, frame, refusal)
@@ -334,7 +334,7 @@ class Admission:
 
         if write.large_pairs:
             self._space.count_old_versions(write)
-        if pending.prefetched:
+        if pending.stamped:
             self._timestamps.request_timestamps(replica)
 
         calls = write.footprint.calls
@@ -354,7 +354,7 @@ class Admission:
         send_ms = (frame.end - frame.start) // SLOW_LINK_BYTES_PER_S * 1000
         timeout_ms = min(frame.deadline_ms, self._host.config.limits.command_timeout_ms + send_ms)
         awaits_timestamp = (
-            write.is_prefetched
+            write.is_stamped
             or self._contention.must_queue_behind_own_write(write)
             or self._timestamps.needs_new_timestamp(write)
         )
@@ -384,7 +384,7 @@ class Admission:
             assign_ts=type(request) in NEEDS_COMMIT_TS,
             observes=footprint.observes,
             refreshes=footprint.refreshes,
-            prefetched=awaits_timestamp,
+            stamped=awaits_timestamp,
             keys=footprint.keys if awaits_timestamp and not reads_snapshot else (),
             complete=choose_items,
             work_bytes=footprint.work * KEY_WORK_BYTES if footprint.work > 1 else 0,

@@ -25,7 +25,7 @@ from nokv.proto.vitals import HUNG_CHECKPOINT_US
 from nokv.storage.engine import Engine
 from nokv.storage.raft_log import RaftLog
 from nokv.workers.base.change_tracker import Change, ChangeTracker
-from nokv.workers.base.checkpoint import TRANSACTION_BYTES_MAX, Checkpoint, Phase, Progress
+from nokv.workers.base.checkpoint import TRANSACTION_BYTES_MAX, Checkpoint, CheckpointEvent, Phase
 from nokv.workers.base.disk_reserve import DiskReserve
 from nokv.workers.base.effects import NO_EFFECTS, Effects, Pending
 from nokv.workers.base.input_wait import InputWait
@@ -513,13 +513,13 @@ class ReplicaHost:
 
     def begin_checkpoint(self) -> None:
         """Store the applied indexes together with the data, and block the engine."""
-        self.checkpoint.advance(Progress.BEGUN)
+        self.checkpoint.advance(CheckpointEvent.BEGUN)
         self.pacer.checkpoint_begun()
         self._in_checkpoint = [(one, one.applied) for one in self.replicas.values() if one.write_apply_state()]
 
     def checkpoint_written(self) -> None:
         """Use the engine again, because only the sync of the checkpoint is left."""
-        self.checkpoint.advance(Progress.WRITTEN)
+        self.checkpoint.advance(CheckpointEvent.WRITTEN)
         for replica, applied in self._in_checkpoint:
             replica.checkpoint_written = applied
         self.snapshot_sender.checkpoint_written()
@@ -531,7 +531,7 @@ class ReplicaHost:
         `committed` is False if the disk is full. The transaction is then still open.
         """
         complete = committed and self.checkpoint.phase is not Phase.SYNCING
-        self.checkpoint.advance(Progress.DURABLE if committed else Progress.DISK_FULL)
+        self.checkpoint.advance(CheckpointEvent.DURABLE if committed else CheckpointEvent.DISK_FULL)
         self.pacer.checkpoint_ended()
         done = self._in_checkpoint if committed else []
         self._in_checkpoint = []

@@ -71,8 +71,8 @@ class Shop:
         """Create the table with some orders, and spread its regions and their leaders over all workers."""
         await self._orders.create()
         await self._orders.put_many(Order(name, at, 1999) for name in CUSTOMERS for at in range(FIRST_ORDERS))
-        borders = [b"_table/orders/r/" + encode_prefix(name) for name in list(CUSTOMERS)[1:]]
-        regions = await self._db.cluster.split(*borders, b"queue:")
+        boundaries = [b"_table/orders/r/" + encode_prefix(name) for name in list(CUSTOMERS)[1:]]
+        regions = await self._db.cluster.split(*boundaries, b"queue:")
         for at, region in enumerate(regions):
             for node in range(1, NODES + 1):
                 await self._db.cluster.move_worker(region.id, node, at % WORKERS)

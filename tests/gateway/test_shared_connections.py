@@ -11,7 +11,7 @@ from nokv.gateway.batching.transactions import Transactions
 from nokv.gateway.clients.arrivals import TOGETHER_S
 from nokv.gateway.clients.stalls import Stalls
 from nokv.gateway.fairness.share import Share
-from nokv.gateway.progress import Progress
+from nokv.gateway.progress import ClusterProgress
 from nokv.gateway.request_timer import QUEUE_REQUEST_S, REQUEST_S
 from nokv.gateway.resp import encode
 from nokv.gateway.server import Connection, Server
@@ -49,7 +49,7 @@ def exchange(monkeypatch):
 
         monkeypatch.setattr(Transactions, "execute", execute)
         monkeypatch.setattr(Stalls, "is_stalled", property(lambda _self: only_key is None and now() < returns_s))
-        monkeypatch.setattr(Progress, "probe", lambda _self, keys: asyncio.sleep(delay_s(keys), result=True))
+        monkeypatch.setattr(ClusterProgress, "probe", lambda _self, keys: asyncio.sleep(delay_s(keys), result=True))
         gateway = MemoryGateway()
         connection = Connection(Server("", 0, gateway.commands, gateway.metrics), Share(gateway.resources), None)
         transport = Mock(get_extra_info=lambda _name: None, is_closing=lambda: False)

@@ -283,7 +283,7 @@ def test_eight_regions_have_limits_for_the_rate_of_one_worker_and_the_cpu_time_o
 
 def test_the_data_are_cut_into_regions_of_equal_size(nokv_memory: nokv.Client) -> None:
     nokv_memory.put_many({b"a": bytes(19), b"b": bytes(9), b"c": bytes(9), b"d": bytes(19)})
-    assert nokv_shop.equal_borders(nokv_memory, 3) == [b"b", b"d"]
+    assert nokv_shop.equal_boundaries(nokv_memory, 3) == [b"b", b"d"]
 
 
 def test_low_rates_of_blocking_calls_and_failed_calls_are_missed_limits(capsys: pytest.CaptureFixture[str]) -> None:

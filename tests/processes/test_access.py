@@ -42,7 +42,7 @@ from tests.server.access.samples import CLIENT_KINDS, FOR_APPLICATIONS, bodies_o
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120), pytest.mark.xdist_group("access")]
 
-BORDERS = (b"a/m", b"b/secret-1", b"b/secret-2", b"c/secret")
+BOUNDARIES = (b"a/m", b"b/secret-1", b"b/secret-2", b"c/secret")
 """The second region has keys of both applications."""
 
 
@@ -56,12 +56,12 @@ def cluster() -> Iterator[LocalCluster]:
 @pytest.fixture(scope="module")
 def users(cluster: LocalCluster) -> Iterator[Users]:
     with Users(cluster) as made:
-        made.admin.cluster.split(*BORDERS)
+        made.admin.cluster.split(*BOUNDARIES)
         made.add("a", write=[b"a/", b"_table/a."])
         made.add("b", write=[b"b/"])
         made.add("reader", read=[b"a/"])
         made.add("monitor", monitor=True)
-        wait_until(lambda: len(cluster.routes()) == len(BORDERS) + 1, "the directory to list all regions")
+        wait_until(lambda: len(cluster.routes()) == len(BOUNDARIES) + 1, "the directory to list all regions")
         yield made
 
 
@@ -255,7 +255,7 @@ def test_routes_and_statistics_reveal_no_foreign_key(users: Users) -> None:
             seen = b"".join(client.ask(kind, GROUP_ZERO, encode_body(body)).body for kind, body in requests.items())
         assert (b"secret" in seen) == (name == "admin")
     with nokv.Client(users.url("monitor")) as db:
-        assert len(db.cluster.regions()) == len(BORDERS) + 1
+        assert len(db.cluster.regions()) == len(BOUNDARIES) + 1
     assert entry.run(node_cli.node, "nokv-node", ["regions", "--url", users.url("monitor")]) == 0
     for command in ("status", "stores", "doctor", "compact"):
         assert entry.run(node_cli.node, "nokv-node", [command, "--url", users.url("a")]) == EXIT_DENIED

@@ -11,10 +11,10 @@ from nokv.testing import AsyncMemoryClient, MemoryClient
 from tests.client.fakes.full_store import FULL_QUOTA, FullStore
 
 
-@pytest.mark.parametrize("border", [b"z", b"q:d"], ids=["one region", "two regions"])
-def test_a_worker_empties_a_queue_that_accepts_no_jobs(border):
+@pytest.mark.parametrize("boundary", [b"z", b"q:d"], ids=["one region", "two regions"])
+def test_a_worker_empties_a_queue_that_accepts_no_jobs(boundary):
     store = FullStore(regions=1)
-    store.split(border)
+    store.split(boundary)
     with MemoryClient(store) as db:
         queue = Queue(db, b"q:", nokv.Raw(), backoff=0)
         queue.put_many([b"1", b"2"])

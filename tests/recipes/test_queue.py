@@ -133,9 +133,9 @@ async def test_a_claim_needs_the_same_requests_after_many_finished_jobs() -> Non
 
 @pytest.mark.slow
 @pytest.mark.parametrize("job_bytes", [10, 100_000])
-@pytest.mark.parametrize("border", [b"claim:0", b"dead-job:", b"intake:8", b"job:"])
-def test_workers_of_a_cut_queue_take_the_jobs_in_order_without_a_transaction(border: bytes, job_bytes: int) -> None:
-    store, jobs = CountingStore([b"queue:" + border]), [f"{number:02}".ljust(job_bytes) for number in range(30)]
+@pytest.mark.parametrize("boundary", [b"claim:0", b"dead-job:", b"intake:8", b"job:"])
+def test_workers_of_a_cut_queue_take_the_jobs_in_order_without_a_transaction(boundary: bytes, job_bytes: int) -> None:
+    store, jobs = CountingStore([b"queue:" + boundary]), [f"{number:02}".ljust(job_bytes) for number in range(30)]
     with MemoryClient(store) as db:
         workers = [queue_in(db) for _ in range(3)]
         workers[0].put_many(jobs)

@@ -108,8 +108,8 @@ class Run:
 
     async def connect(self):
         self.db = await self.stack.enter_async_context(AsyncMemoryClient(clock=self.clock))
-        if border := self.random.choice([b"", b"", b"q:d", b"q:intake:m", b"q:intake:p", b"q:job:"]):
-            self.db.store.split(border)
+        if boundary := self.random.choice([b"", b"", b"q:d", b"q:intake:m", b"q:intake:p", b"q:job:"]):
+            self.db.store.split(boundary)
         self.queue = self.new_queue()
         self.queues = [self.queue]
         if self.old:

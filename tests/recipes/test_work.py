@@ -306,11 +306,11 @@ async def test_cancelling_the_worker_frees_its_jobs_and_tickets_at_once():
         assert not [task for task in asyncio.all_tasks() if task.get_name().startswith("nokv-work")]
 
 
-@pytest.mark.parametrize("border", [b"z", b"q0:d"], ids=["one region", "two regions"])
+@pytest.mark.parametrize("boundary", [b"z", b"q0:d"], ids=["one region", "two regions"])
 @virtual
-async def test_a_busy_worker_claims_nothing_and_takes_the_urgent_job_next(border):
+async def test_a_busy_worker_claims_nothing_and_takes_the_urgent_job_next(boundary):
     store = MemoryStore(regions=1)
-    store.split(border)
+    store.split(boundary)
     async with AsyncMemoryClient(store) as db:
         urgent, other = queues_of(db, 2)
         await other.put_many([2, 1])

@@ -145,8 +145,8 @@ class _Spread:
     async def prepare(self, site: Site) -> None:
         await self._workload.prepare(site)
         if isinstance(self._workload, Records):
-            borders = sorted(site.random.sample(self._workload.borders, 3))
-            await split_at(site, [b"_table/%s/%s" % (NAME.encode(), border) for border in borders])
+            boundaries = sorted(site.random.sample(self._workload.boundaries, 3))
+            await split_at(site, [b"_table/%s/%s" % (NAME.encode(), boundary) for boundary in boundaries])
         for at, route in enumerate(await site.db.cluster.regions()):
             for store, workers in enumerate(self._options.workers, 1):
                 if workers > 1:

@@ -18,8 +18,8 @@ def db(clock: ManualClock, request: pytest.FixtureRequest) -> Iterator[MemoryCli
     """With four regions, the definition, the two indexes and the records are apart."""
     with MemoryClient(regions=1, clock=clock) as db:
         if request.param == "four regions":
-            for border in (b"i/", b"i/p", b"r/"):
-                db.store.split(b"_table/users/" + border)
+            for boundary in (b"i/", b"i/p", b"r/"):
+                db.store.split(b"_table/users/" + boundary)
         yield db
 
 

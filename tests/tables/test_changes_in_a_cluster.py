@@ -37,8 +37,8 @@ def sell(product: Product) -> None:
 def test_an_update_changes_each_record_once_and_loses_no_other_write(count: int) -> None:
     settings = {"gc.lifetime_ms": 10_000, "gc.interval_ms": 1000}
     with LocalCluster(3, regions=1, curve=True, settings=settings) as cluster, Users(cluster) as users:
-        borders = [PREFIX + b"r/" + values.encode((count * part // 6,)) for part in range(6)]
-        users.admin.cluster.split(PREFIX + b"i/", *borders)
+        boundaries = [PREFIX + b"r/" + values.encode((count * part // 6,)) for part in range(6)]
+        users.admin.cluster.split(PREFIX + b"i/", *boundaries)
         with nokv.Client(users.add("shop", read=[PREFIX], write=[PREFIX]), timeout=30) as db:
             indexes = {"price": nokv.Index("price")}
             products = nokv.Table[int, Product](db, "products", nokv.Json(Product), key="id", indexes=indexes)

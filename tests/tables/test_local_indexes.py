@@ -174,8 +174,8 @@ def test_the_plan_reports_that_older_libraries_refuse_the_first_local_index(db: 
 
 def test_of_two_shops_that_take_one_global_value_the_loser_leaves_no_key(db: MemoryClient) -> None:
     orders = filled(db, "", 0, state=STATE, payment=PAYMENT)
-    for border in (RECORDS, RECORDS + b"\x21b"):
-        db.store.split(border)
+    for boundary in (RECORDS, RECORDS + b"\x21b"):
+        db.store.split(boundary)
 
     with pytest.raises(nokv.ConflictError), db.begin() as tx:
         orders.on(tx).insert(Order("b", 1, payment="p"))

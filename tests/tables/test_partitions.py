@@ -43,9 +43,9 @@ def test_pages_over_all_shops_survive_splits_and_merges(index: str | None, rever
             pages = [await found.page(4)]
             while pages[-1].next_token:
                 sim.cluster.split(keys.pop())
-                sim.cluster.split(border := keys.pop())
+                sim.cluster.split(boundary := keys.pop())
                 pages.append(await found.page(4, after=pages[-1].next_token))
-                sim.cluster.merge(border)
+                sim.cluster.merge(boundary)
             return [record for page in pages for record in page.records]
 
     expected = [order(shop, number) for shop in range(6) for number in range(7)]
@@ -54,7 +54,7 @@ def test_pages_over_all_shops_survive_splits_and_merges(index: str | None, rever
 
 def test_calls_for_one_shop_use_one_region_while_the_table_spreads_over_eight_and_returns() -> None:
     sim = Simulation(FakeCluster(store_count=8))
-    cluster, borders = sim.cluster, [RECORDS + values.encode([shop]) for shop in range(1, 8)]
+    cluster, boundaries = sim.cluster, [RECORDS + values.encode([shop]) for shop in range(1, 8)]
 
     async def regions_of(call: Awaitable[object]) -> list[int]:
         """The region of each read and write of a call."""
@@ -80,12 +80,12 @@ def test_calls_for_one_shop_use_one_region_while_the_table_spreads_over_eight_an
         async with sim.client() as db:
             await check(table := await filled(db, 8, 40), 100)
             definition = await db.get(b"_table/t/")
-            for store, border in enumerate(borders, 2):
-                cluster.split(border)
-                cluster.set_leader(cluster.region_of(border).id, store)
+            for store, boundary in enumerate(boundaries, 2):
+                cluster.split(boundary)
+                cluster.set_leader(cluster.region_of(boundary).id, store)
             await check(table, 200)
-            for border in borders:
-                cluster.merge(border)
+            for boundary in boundaries:
+                cluster.merge(boundary)
             await check(table, 300)
             assert len(cluster.regions) == 1 and await db.get(b"_table/t/") == definition
 

@@ -48,9 +48,9 @@ def fill_keys(spec: LoadSpec, procs: int, launch: Launch = LAUNCH) -> float:
     Raises:
         CommandError: a client process died.
     """
-    borders = [spec.keys * at // procs for at in range(procs + 1)]
+    boundaries = [spec.keys * at // procs for at in range(procs + 1)]
     replace = msgspec.structs.replace
-    specs = [replace(spec, fill_from=borders[at], fill_to=borders[at + 1]) for at in range(procs)]
+    specs = [replace(spec, fill_from=boundaries[at], fill_to=boundaries[at + 1]) for at in range(procs)]
     results = run_clients([part for part in specs if part.fill_to > part.fill_from], FILL_TIMEOUT_S, launch)
     return max(result.fill_s for result in results)
 

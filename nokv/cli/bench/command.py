@@ -182,26 +182,26 @@ def two_regions(url: str, keys: int) -> Iterator[None]:
         NokvError: the split or the merge has failed.
     """
     sample = sorted(map(key_of, range(min(keys, KEYS_CHECKED))))
-    border = sample[len(sample) // 2]
+    boundary = sample[len(sample) // 2]
     with nokv.Client(url, timeout=CHANGE_TIMEOUT_S) as db:
         if keys < 2 or not any(route.region.covers_all(sample) for route in db.cluster.regions()):
             yield
             return
-        db.cluster.split(border)
+        db.cluster.split(boundary)
         try:
-            wait_until_listed(db, border)
+            wait_until_listed(db, boundary)
             yield
         finally:
             for left, right in pairwise(route.region for route in db.cluster.regions()):
-                if right.start == border:
+                if right.start == boundary:
                     db.cluster.merge(right.id, left.id)
 
 
-def wait_until_listed(db: nokv.Client, border: bytes) -> None:
+def wait_until_listed(db: nokv.Client, boundary: bytes) -> None:
     """Wait until the directory, from which the client processes learn the regions, lists a region that starts at
-    `border`."""
+    `boundary`."""
     deadline = time.monotonic() + CHANGE_TIMEOUT_S
-    while all(route.region.start != border for route in db.cluster.regions()) and time.monotonic() < deadline:
+    while all(route.region.start != boundary for route in db.cluster.regions()) and time.monotonic() < deadline:
         time.sleep(0.05)
 
 

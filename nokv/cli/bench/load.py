@@ -107,7 +107,7 @@ class Load:
             Records(spec.workload, spec.keys, spec.process, spec.processes) if spec.workload in MIXES else None
         )
 
-        self._borders: list[bytes] = []
+        self._boundaries: list[bytes] = []
         self._batches = 0
         self._result = LoadResult()
 
@@ -125,7 +125,7 @@ class Load:
         """
         await self._db.get(key_of(0))
         if self._spec.workload == "txn":
-            self._borders = [route.region.start for route in await self._db.cluster.regions()]
+            self._boundaries = [route.region.start for route in await self._db.cluster.regions()]
             if len({self._region_of(key_of(number)) for number in range(min(self._spec.keys, KEYS_CHECKED))}) < 2:
                 raise ValueError("the keys of the workload txn are in a single region: raise --keys")
 
@@ -300,7 +300,7 @@ class Load:
         return {key_of((begin + at) % spec.keys) for at in range(spec.batch)}
 
     def _region_of(self, key: bytes) -> int:
-        return bisect_right(self._borders, key)
+        return bisect_right(self._boundaries, key)
 
 
 async def main_async(spec: LoadSpec, out: BinaryIO) -> LoadResult:

@@ -53,8 +53,8 @@ class RegionRow(Struct, frozen=True):
     """`size_bytes` and `keys` are None if no leader has reported the size."""
 
     @property
-    def border(self) -> str:
-        """The kind of the border at which the region begins, as text."""
+    def boundary(self) -> str:
+        """The kind of the boundary at which the region begins, as text."""
         return "-" if self.start == "-inf" else "automatic" if self.automatic_start else "fixed"
 
     @property
@@ -91,8 +91,8 @@ def regions(ctx: click.Context, url: str, topology: str, data_dir: Path | None, 
 def list_all(ctx: click.Context) -> None:
     """List all regions in key order.
 
-    BORDER describes the border at START: a fixed border stays until you merge the regions, and the cluster removes an
-    automatic border when it is no longer needed. MIB and KEYS include old versions and deleted keys until garbage
+    BORDER describes the boundary at START: a fixed boundary stays until you merge the regions, and the cluster removes
+    an automatic boundary when it is no longer needed. MIB and KEYS include old versions and deleted keys until garbage
     collection removes them, and are a few seconds old.
     """
     load, as_json = ctx.obj
@@ -111,7 +111,7 @@ def list_all(ctx: click.Context) -> None:
             row.end,
             row.epoch,
             row.leader or "-",
-            row.border,
+            row.boundary,
             *row.size,
             " ".join(row.peers),
         )
@@ -151,10 +151,10 @@ def show(ctx: click.Context, region_id: int) -> None:
 @click.option("--hex", "as_hex", is_flag=True, help="Keys are hexadecimal.")
 @click.pass_context
 def split(ctx: click.Context, region_id: int | None, keys: tuple[str, ...], as_hex: bool) -> None:
-    """Set fixed borders at keys. No data is copied, and the regions are served all the time.
+    """Set fixed boundaries at keys. No data is copied, and the regions are served all the time.
 
-    An automatic border at one of the keys becomes fixed. With REGION_ID, a key is refused unless it lies between the
-    fixed borders around this region.
+    An automatic boundary at one of the keys becomes fixed. With REGION_ID, a key is refused unless it lies between the
+    fixed boundaries around this region.
     """
     place, as_json = _running_cluster(ctx, "regions cannot be split")
     cuts = [key_from_argument(key, as_hex=as_hex) for key in keys]
@@ -189,10 +189,10 @@ def _running_cluster(ctx: click.Context, refusal: str) -> tuple[Mapping[str, Any
 
 
 def need_keys_inside(listed: Sequence[Region], region_id: int, keys: Iterable[bytes]) -> None:
-    """Check that the keys lie in the region, or are separated from it only by borders of automatic splits. `listed`
+    """Check that the keys lie in the region, or are separated from it only by boundaries of automatic splits. `listed`
     must contain all regions of the cluster.
 
-    Automatic borders do not count, because a scheduler may have split the region since the operator has listed it.
+    Automatic boundaries do not count, because a scheduler may have split the region since the operator has listed it.
 
     Raises:
         CommandError: there is no such region (exit code 3), or a key is outside (exit code 2).
@@ -202,7 +202,7 @@ def need_keys_inside(listed: Sequence[Region], region_id: int, keys: Iterable[by
         raise CommandError(f"there is no region {region_id}: see nokv-node regions", EXIT_DEGRADED)
     fixed = [other.start for other in listed if not other.automatic_start]
     for key in keys:
-        if any(key <= border <= region.start or region.start < border <= key for border in fixed):
+        if any(key <= boundary <= region.start or region.start < boundary <= key for boundary in fixed):
             text = f"{printable(key)} does not lie inside {region.describe()}: see nokv-node regions"
             raise CommandError(text, EXIT_USAGE)
 
@@ -220,7 +220,7 @@ def may_still_finish(error: "NokvError") -> bool:
 def merge(ctx: click.Context, source: int, target: int, wait: float) -> None:
     """Merge region SOURCE into its neighbour TARGET. SOURCE is not served for some milliseconds.
 
-    This removes the border between the two regions, also if it is fixed.
+    This removes the boundary between the two regions, also if it is fixed.
     """
     place, as_json = _running_cluster(ctx, "regions cannot be merged")
     try:

@@ -6,7 +6,7 @@ empty region costs almost nothing. The loader and `nokv import` call `before_wri
 - Keys that do not ascend cause no split here. The total size of the load is unknown, so an early split might be
   unnecessary. The cluster splits these regions when they are full.
 - A new region begins at the start of a table, a partition or a queue, unless this structure is too large for one region
-  (`RegionFill.border_before`).
+  (`RegionFill.boundary_before`).
 - The preparation is only an optimisation. Its errors are logged, and the stream waits only briefly.
 """
 
@@ -63,11 +63,11 @@ class SplitAhead:
         self._fill.add(first_key, share)
 
     async def _begin_region(self, key: bytes, next_share: float) -> None:
-        """Have a region begin at or before `key`, unless the load has passed another border meanwhile."""
+        """Have a region begin at or before `key`, unless the load has passed another boundary meanwhile."""
         with deadline(REQUEST_S):
             starts = [route.region.start for route in await self._cluster.regions()]
         self._fill.forget_before(last := max((start for start in starts if start <= key), default=b""))
-        if border := self._fill.border_before(key, last, next_share, self._sizes.structure_regions):
-            self._fill.forget_before(border)
+        if boundary := self._fill.boundary_before(key, last, next_share, self._sizes.structure_regions):
+            self._fill.forget_before(boundary)
             with deadline(WAIT_S + REQUEST_S):
-                self._sizes = await self._cluster.prepare_load(border, patience=WAIT_S)
+                self._sizes = await self._cluster.prepare_load(boundary, patience=WAIT_S)

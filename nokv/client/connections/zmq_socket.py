@@ -86,7 +86,7 @@ class CurveKey(NamedTuple):
     secret: bytes
 
 
-class Progress(NamedTuple):
+class MonitorReport(NamedTuple):
     """What a monitor has reported."""
 
     found: bool = False
@@ -284,18 +284,18 @@ def _close_here(pid: int, dealer: "zmq.Socket[bytes]", monitor: "zmq.Socket[byte
         leave_to_parent(dealer, monitor)
 
 
-def read_progress(monitor: "zmq.Socket[bytes]") -> Progress:
+def read_progress(monitor: "zmq.Socket[bytes]") -> MonitorReport:
     """All that the monitor reports now, up to the end of the connection. Does not wait."""
     found = False
     while has_message(monitor):
         head, address = monitor.recv_multipart(zmq.NOBLOCK)
         event = zmq.Event(int.from_bytes(head[:2], "little"))
         if event not in _FOUND:
-            return Progress(found, _ENDS.get(event, "connection ended"), event in _REFUSED_KEY)
+            return MonitorReport(found, _ENDS.get(event, "connection ended"), event in _REFUSED_KEY)
         found = True
         if event is zmq.Event.CONNECTED and _ON_MACOS:
             _limit_retransmissions(int.from_bytes(head[2:6], "little"), int(address.rpartition(b":")[2]))
-    return Progress(found)
+    return MonitorReport(found)
 
 
 def _limit_retransmissions(descriptor: int, port: int) -> None:

@@ -14,7 +14,7 @@ class _Batch(NamedTuple):
 
 
 class RegionFill:
-    """The ascending batches of a load since the last known border."""
+    """The ascending batches of a load since the last known boundary."""
 
     def __init__(self) -> None:
         self._last_key = b""
@@ -38,7 +38,7 @@ class RegionFill:
         """Whether the next batch does not fit into the region."""
         return bool(self._batches) and self._share + next_share > 1
 
-    def border_before(self, key: bytes, last_border: bytes, next_share: float, structure_regions: int) -> bytes:
+    def boundary_before(self, key: bytes, last_boundary: bytes, next_share: float, structure_regions: int) -> bytes:
         """The key at which a new region should begin for the next batch, whose first key is `key`.
 
         Returns b"" if the region is not full. A region that one structure fills (a table, partition or queue) may grow
@@ -49,13 +49,13 @@ class RegionFill:
         for structure in structures_cut_by(key):
             if structure.start > self._batches[0].first_key:
                 return structure.start
-            is_kept = structure.kind is StructureKind.PARTITION or structure.start >= last_border
+            is_kept = structure.kind is StructureKind.PARTITION or structure.start >= last_boundary
             if is_kept and self._share + next_share <= structure_regions:
                 return b""
         return key
 
-    def forget_before(self, border: bytes | None) -> None:
-        """Forget the batches that begin before `border`, or all batches if `border` is None."""
-        while self._batches and (border is None or self._batches[0].first_key < border):
+    def forget_before(self, boundary: bytes | None) -> None:
+        """Forget the batches that begin before `boundary`, or all batches if `boundary` is None."""
+        while self._batches and (boundary is None or self._batches[0].first_key < boundary):
             self._batches.popleft()
         self._share = sum(batch.share for batch in self._batches)

@@ -187,7 +187,7 @@ def may_change_worker(region: RegionView, store: StoreView) -> bool:
 
 def is_upgrading(view: ClusterView, settings: ScheduleSection) -> bool:
     """Whether stores run different versions. Splits for overloaded workers and for bulk loads wait meanwhile: older
-    versions drop `Region.automatic_start`, so the new borders would become fixed and would not be merged again."""
+    versions drop `Region.automatic_start`, so the new boundaries would become fixed and would not be merged again."""
     return any(store.other_version and not is_gone(store, settings) for store in view.stores.values())
 
 

@@ -1,16 +1,16 @@
-"""Merges neighbouring regions whose border is no longer justified by their size or their load.
+"""Merges neighbouring regions whose boundary is no longer justified by their size or their load.
 
 Every region costs heartbeats, memory and an entry in each table, even if it is empty. Two neighbours are merged if
 
-- the border between them is automatic (a scheduler has made it), or `merge_fixed` is on;
+- the boundary between them is automatic (a scheduler has made it), or `merge_fixed` is on;
 - they were measured and have not changed for `merge_after_s`;
 - together they are far below the limits at which a region is split again, and have been so for some time;
 - no bulk load has announced one of them;
 - all of their stores have sent a heartbeat lately: each store is asked before the merge begins.
 
-A border whose split has not helped (nokv.control.split_trials) is removed at once and under any load, unless the result
-would be split by size. A border inside a queue is removed in the same way, as soon as both parts together fit into half
-of the size limit.
+A boundary whose split has not helped (nokv.control.split_trials) is removed at once and under any load, unless the
+result would be split by size. A boundary inside a queue is removed in the same way, as soon as both parts together fit
+into half of the size limit.
 
 The smaller region is merged into the larger region. Before that, its replicas move to the stores and workers of the
 larger region, because a merge happens inside one process. If the smaller region is spread better over failure domains,
@@ -55,7 +55,7 @@ MERGE_WAIT_MS_MAX: Final = 120_000
 
 def merge_small(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationPlan]]:
     """Merge adjacent regions whose combined size and load are low."""
-    pairs = yield from unneeded_borders(view, settings)
+    pairs = yield from unneeded_boundaries(view, settings)
     if not pairs:
         return []
     copies_left = COPIES_MAX // 2 - pending_copies(view)
@@ -88,7 +88,7 @@ def merge_small(view: ClusterView, settings: ScheduleSection) -> Work[list[Opera
     return plans
 
 
-def unneeded_borders(view: ClusterView, settings: ScheduleSection) -> Work[list[tuple[RegionView, RegionView]]]:
+def unneeded_boundaries(view: ClusterView, settings: ScheduleSection) -> Work[list[tuple[RegionView, RegionView]]]:
     """The neighbours that are merged as soon as they have not changed for long enough."""
     return select(pairwise(view.regions.values()), lambda pair: _is_unneeded(*pair, view, settings))
 
@@ -100,7 +100,7 @@ def merging_soon(view: ClusterView, settings: ScheduleSection) -> Work[set[Regio
         return set()
     waiting = set[RegionId]()
     waited_ms = min(settings.merge_after_s * 2000, MERGE_WAIT_MS_MAX)
-    for left, right in (yield from unneeded_borders(view, settings)):
+    for left, right in (yield from unneeded_boundaries(view, settings)):
         yield
         if min(left.epoch_age_ms, right.epoch_age_ms) < waited_ms:
             waiting |= {left.id, right.id}
@@ -115,7 +115,7 @@ def _is_unneeded(left: RegionView, right: RegionView, view: ClusterView, setting
     if min(left.size_bytes, right.size_bytes) < 0:
         return False
     if _harm(right, view, settings):
-        parts = 1 if right.description.start in view.harmful_borders else 2
+        parts = 1 if right.description.start in view.harmful_boundaries else 2
         limits = size_limits(settings, of_structure=structure_cut_by(right.description.start) is not None)
         sizes = zip(left.live, right.live, limits, strict=True)
         return all(lower + upper <= limit // parts for lower, upper, limit in sizes)
@@ -133,7 +133,7 @@ def _is_unneeded(left: RegionView, right: RegionView, view: ClusterView, setting
 def _harm(right: RegionView, view: ClusterView, settings: ScheduleSection) -> str:
     """The reason for merging `right` with its left neighbour even if both are busy, or "" if there is no such
     reason."""
-    if right.description.start in view.harmful_borders:
+    if right.description.start in view.harmful_boundaries:
         return "has not helped"
     is_free = right.automatic_start and not settings.split_requests_per_s
     structure = structure_cut_by(right.description.start) if is_free else None

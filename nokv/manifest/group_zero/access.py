@@ -243,7 +243,7 @@ class AccessDriver:
     # ---- replies ----------------------------------------------------------------------------------------------------
 
     def routes(self, address: bytes, start: bytes, limit: int) -> tuple[tuple[RegionRoute, ...], bool]:
-        """Like `Directory.routes`, but hides the region borders that are keys which the client may not read."""
+        """Like `Directory.routes`, but hides the region boundaries that are keys which the client may not read."""
         directory = self._state.directory
         rights = self.caller(address).rights
         if rights.read.is_everything:

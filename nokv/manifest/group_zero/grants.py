@@ -8,7 +8,7 @@ That manifest *relays* the request: it replaces the requester's address with its
 arrives. Questions about transactions (PEER_TXN_STATUS) are relayed in the same way.
 
 - Region leaders are served like clients: a timestamp is issued as a read under group 0's lease, and ids are allocated
-  by a log entry. A prefetched write (see `nokv.control`) waits until its region leader has a timestamp. To keep this
+  by a log entry. A stamped write (see `nokv.control`) waits until its region leader has a timestamp. To keep this
   wait short, a leader of group 0 that has its lease replies without queuing the read (`./run bench --compare etcd`,
   puts of blocking clients).
 - A request is relayed only once, so it cannot loop. Relayed frames have the request id RELAYED.

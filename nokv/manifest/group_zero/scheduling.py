@@ -37,7 +37,7 @@ from nokv.control.load_history import LoadHistory
 from nokv.control.operations import Operation, OperationPlan, OperationQueue
 from nokv.control.schedulers import SCHEDULERS, configured_switches, needs_attention, with_switches
 from nokv.control.schedulers.common import has_replica, stores_to_vacate
-from nokv.control.schedulers.merges import unneeded_borders
+from nokv.control.schedulers.merges import unneeded_boundaries
 from nokv.control.schedulers.missing_replicas import explain_missing_replicas
 from nokv.control.schedulers.repair import impaired_regions, urgent_repairs
 from nokv.control.schedulers.replica_count import underreplicated_regions
@@ -358,7 +358,7 @@ class SchedulerDriver:
             or (yield from impaired_regions(view, vacated))
             or (yield from underreplicated_regions(view, settings))
             or (yield from waits_for_zones(view, settings))
-            or (settings.merge_small and (yield from unneeded_borders(view, settings)))
+            or (settings.merge_small and (yield from unneeded_boundaries(view, settings)))
         ):
             return min(WAITING_INTERVAL_MS, int(settings.merge_after_s * 1000))
         return HEALTHY_INTERVAL_MS

@@ -39,7 +39,8 @@ the other regions of the worker wait meanwhile."""
 class SplitRequest(Struct, array_like=True, frozen=True):
     """Split the region at `keys`, in ascending order. A key at which the region already begins creates no region.
 
-    Unless the request is `automatic`, the borders at all `keys` become *fixed*: no scheduler removes them by a merge.
+    Unless the request is `automatic`, the boundaries at all `keys` become *fixed*: no scheduler removes them by a
+    merge.
     """
 
     epoch: RegionEpoch
@@ -47,7 +48,7 @@ class SplitRequest(Struct, array_like=True, frozen=True):
     automatic: bool = False
     """Whether a scheduler sends the request.
 
-    If so, schedulers may later remove the new borders by merges, and an existing border stays as it is.
+    If so, schedulers may later remove the new boundaries by merges, and an existing boundary stays as it is.
     """
     automatic_start: bool = False
     """`Region.automatic_start` as the caller knows it. The leader's replica may have lost the value, because older
@@ -63,8 +64,8 @@ class SplitReply(Struct, array_like=True, frozen=True):
 class Split(Struct, array_like=True, frozen=True, tag=1):
     """Split the region at `keys`. The new regions and their replicas get the ids from `first_id` on.
 
-    `automatic` says that the new borders are automatic. `fix_start` says that the border at which the region begins
-    becomes fixed.
+    `automatic` says that the new boundaries are automatic. `fix_start` says that the boundary at which the region
+    begins becomes fixed.
     """
 
     keys: tuple[bytes, ...]
@@ -158,8 +159,8 @@ class CancelMerge(Struct, array_like=True, frozen=True, tag=5):
     """An entry in the target's log: raise the version of the target, so that a CommitMerge of `source` that was
     prepared for the old version has no effect.
 
-    With `fix_start`, the entry also makes the border at which the region begins fixed, and `source` is 0. The higher
-    version stops every merge that was planned while the border was automatic.
+    With `fix_start`, the entry also makes the boundary at which the region begins fixed, and `source` is 0. The higher
+    version stops every merge that was planned while the boundary was automatic.
     """
 
     source: RegionId

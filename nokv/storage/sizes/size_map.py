@@ -132,14 +132,14 @@ class SizeMap:
         buckets = self._buckets
         items = self._buckets.items
         (low, high) = encode_bounds(start, end)
-        (border, _) = encode_bounds(key, b"")
+        (boundary, _) = encode_bounds(key, b"")
         total = self._bytes_between(low, high)
-        needs_cut = items[buckets.index(border)].size_bytes > 2 * MIDDLE_ERROR_MAX * total
-        if needs_cut and not self._cut_at(border, budget):
+        needs_cut = items[buckets.index(boundary)].size_bytes > 2 * MIDDLE_ERROR_MAX * total
+        if needs_cut and not self._cut_at(boundary, budget):
             return None
-        above = self._bytes_between(border, high)
-        around = items[buckets.index(border)]
-        below = self._bytes_between(low, border) - (around.size_bytes if around.start != border else 0)
+        above = self._bytes_between(boundary, high)
+        around = items[buckets.index(boundary)]
+        below = self._bytes_between(low, boundary) - (around.size_bytes if around.start != boundary else 0)
         return min(below, above) / max(total, 1)
 
     def parts(self, start: bytes, end: bytes, part_bytes: int) -> list[tuple[Bucket, bytes]]:

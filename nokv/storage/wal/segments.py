@@ -13,11 +13,11 @@ is synced before the first record is written.
 
 After a crash, the file usually has only the first part of the data that was not synced. The file either ends there, or
 continues with zeros because the file system had already recorded its new length. These zeros begin at the end of the
-last synced write or at the border of a sector. So a bad record at the end counts as torn if
+last synced write or at the boundary of a sector. So a bad record at the end counts as torn if
 
 - fewer bytes follow than a head has, or
 - its head is valid and the file ends before the record does, or
-- only zeros follow, either from its first byte or from a sector border within it.
+- only zeros follow, either from its first byte or from a sector boundary within it.
 
 A flipped bit cannot make a complete record look like this: the head's checksum protects the length, the record ends
 with a checksum that is not zero, and a head of zeros has a wrong checksum.
@@ -203,11 +203,11 @@ def is_torn(data: bytes, start: int) -> bool:
     zeros_from = start + len(data[start:].rstrip(b"\0"))
     if zeros_from == start:
         return True
-    border = -(-zeros_from // SECTOR_BYTES) * SECTOR_BYTES
-    # `border` is the first sector boundary from which only zeros follow. The bytes before it were written, so the bad
-    # record is torn only if it extends beyond `border`.
+    boundary = -(-zeros_from // SECTOR_BYTES) * SECTOR_BYTES
+    # `boundary` is the first sector boundary from which only zeros follow. The bytes before it were written, so the bad
+    # record is torn only if it extends beyond `boundary`.
     reaches = start + HEAD_BYTES if head is None else end
-    return border < size and border < reaches
+    return boundary < size and boundary < reaches
 
 
 def has_hole(data: bytes, start: int) -> bool:
@@ -215,11 +215,11 @@ def has_hole(data: bytes, start: int) -> bool:
     its start or from the record's first byte (where the last synced write ended). REQUIRES: the file does not end
     within the record."""
     head = decode_head(data, start)
-    border = start + SECTOR_BYTES - start % SECTOR_BYTES
-    if head is None and not any(data[start:border]):
+    boundary = start + SECTOR_BYTES - start % SECTOR_BYTES
+    if head is None and not any(data[start:boundary]):
         return True
     end = start + (HEAD_BYTES if head is None else head.record_bytes)
-    return any(not any(data[at : at + SECTOR_BYTES]) for at in range(border, end, SECTOR_BYTES))
+    return any(not any(data[at : at + SECTOR_BYTES]) for at in range(boundary, end, SECTOR_BYTES))
 
 
 def synced_behind(data: bytes, start: int) -> int:

@@ -36,11 +36,11 @@ class Leader:
         self._engine = engine
         self._new_ts = new_ts
 
-    def serve(self, request: KvRequest, *, prefetched: bool = False, is_leased: bool = False) -> KvReply | ErrorDetail:
+    def serve(self, request: KvRequest, *, stamped: bool = False, is_leased: bool = False) -> KvReply | ErrorDetail:
         """Answer one request.
 
         Args:
-            prefetched: whether to take a new timestamp from the oracle before the request is evaluated, as the requests
+            stamped: whether to take a new timestamp from the oracle before the request is evaluated, as the requests
                 in kv.STAMPED_KINDS need.
             is_leased: whether this is a leased write, whose conditions may name keys of any region.
         """
@@ -53,8 +53,8 @@ class Leader:
         if isinstance(request, LookupRequest) and request.ts in (0, LATEST):
             request = replace(request, ts=self._new_ts())
             footprint.read_ts = request.ts
-        ts = self._new_ts() if prefetched else footprint.read_ts
-        if prefetched and ts <= footprint.read_ts:
+        ts = self._new_ts() if stamped else footprint.read_ts
+        if stamped and ts <= footprint.read_ts:
             return UNISSUED_START_TS
         self.read_ts_max = max(self.read_ts_max, ts)
         region = self.region

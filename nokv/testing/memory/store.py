@@ -85,8 +85,8 @@ class MemoryStore:
         """
         if splits and regions != 1:
             raise ValueError(f"both regions={regions} and splits were given: omit regions or splits")
-        borders = (b"", *(splits or split_keys(regions)), b"")
-        if any(left >= right for left, right in pairwise(borders[:-1])):
+        boundaries = (b"", *(splits or split_keys(regions)), b"")
+        if any(left >= right for left, right in pairwise(boundaries[:-1])):
             raise ValueError(f"splits={splits!r:.80} has an empty, repeated or unsorted key: give ascending keys")
         self._clock = clock
         self.expiry_clock = ExpiryClock(clock, jump_s=0.0, is_manual=clock is not time.time)
@@ -102,7 +102,7 @@ class MemoryStore:
         self._oracle.lead(Ts(TS_STEP))  # a clock may begin at 0, which is not a timestamp
         self._origin = max(Ts(TS_STEP), ts_of(round(clock() * 1000)))
         self._leaders: dict[RegionId, Leader] = {}
-        for at, (start, end) in enumerate(pairwise(borders), start=1):
+        for at, (start, end) in enumerate(pairwise(boundaries), start=1):
             self._leaders[RegionId(at)] = Leader(_region(at, start, end, FIRST_EPOCH), self._engine, self._new_ts)
 
     # ---- what tests do ----------------------------------------------------------------------------------------------
@@ -211,7 +211,7 @@ class MemoryStore:
             return EpochNotMatch(RegionId(frame.region_id))
         request = decoder.decode(frame.body)
         is_leased = frame.kind == Kind.KV_LEASED_WRITE
-        reply = leader.serve(request, prefetched=frame.kind in kv.STAMPED_KINDS, is_leased=is_leased)
+        reply = leader.serve(request, stamped=frame.kind in kv.STAMPED_KINDS, is_leased=is_leased)
         if is_leased:  # imitate a lease: a later write in any region must commit above this write
             for one in self._leaders.values():
                 one.read_ts_max = max(one.read_ts_max, self._new_ts())

@@ -49,7 +49,7 @@ class Phase(IntEnum):
     RETRYING = 4
 
 
-class Progress(IntEnum):
+class CheckpointEvent(IntEnum):
     """What the loop reports about a checkpoint."""
 
     BEGUN = 0
@@ -59,15 +59,15 @@ class Progress(IntEnum):
 
 
 _AFTER_WRITING: Final = {
-    Progress.WRITTEN: Phase.SYNCING,
-    Progress.DURABLE: Phase.IDLE,
-    Progress.DISK_FULL: Phase.POSTPONED,
+    CheckpointEvent.WRITTEN: Phase.SYNCING,
+    CheckpointEvent.DURABLE: Phase.IDLE,
+    CheckpointEvent.DISK_FULL: Phase.POSTPONED,
 }
 TRANSITIONS: Final = {
-    Phase.IDLE: {Progress.BEGUN: Phase.WRITING},
+    Phase.IDLE: {CheckpointEvent.BEGUN: Phase.WRITING},
     Phase.WRITING: _AFTER_WRITING,
-    Phase.SYNCING: {Progress.DURABLE: Phase.IDLE},
-    Phase.POSTPONED: {Progress.BEGUN: Phase.RETRYING},
+    Phase.SYNCING: {CheckpointEvent.DURABLE: Phase.IDLE},
+    Phase.POSTPONED: {CheckpointEvent.BEGUN: Phase.RETRYING},
     Phase.RETRYING: _AFTER_WRITING,
 }
 
@@ -98,14 +98,14 @@ class Checkpoint:
         self.lacks_space = False
         """Whether the last checkpoint has failed because the disk is full."""
 
-    def advance(self, progress: Progress) -> None:
+    def advance(self, event: CheckpointEvent) -> None:
         """Enter the phase that follows."""
         before = self.phase
         assert progress in TRANSITIONS[before], f"a checkpoint in phase {before.name} cannot become {progress.name}"
-        self.phase = TRANSITIONS[before][progress]
+        self.phase = TRANSITIONS[before][event]
         self.is_running = self.phase in _RUNS
         self.lacks_space = self.phase in _LACKS_SPACE
-        begins_transaction = before in _WRITES and progress is not Progress.DISK_FULL
+        begins_transaction = before in _WRITES and event is not CheckpointEvent.DISK_FULL
         self.set_full(full=self.transaction_full and not begins_transaction)
 
     def set_full(self, *, full: bool) -> None:

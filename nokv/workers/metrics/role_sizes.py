@@ -1,7 +1,7 @@
 """Measures the bytes that each replica has under the prefixes of the roles with a limit of bytes.
 
 A *part* is a range of keys that one role may write in one region. A region can have many parts, and measuring each of
-their borders may cost a short scan. So the parts of a changed region are measured in turn, within the budget of
+their boundaries may cost a short scan. So the parts of a changed region are measured in turn, within the budget of
 SizeWatch. Followers measure too, so that a new leader knows the sizes.
 
 Old versions do not count if they remain only because of the snapshots of other users (SafePoints.of_roles). A scan

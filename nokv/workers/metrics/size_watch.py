@@ -201,7 +201,7 @@ class SizeWatch(Job):
 
     def size_of(self, replica: Replica) -> RangeSize:
         """The current size of a replica. The size is unknown only if the region's range has changed, and the keys
-        around its new border are not scanned yet."""
+        around its new boundary are not scanned yet."""
         region = replica.region
         budget = Budget(0) if self._checkpoint.blocks_engine else self._report_budget
         size = self._measure(replica, budget)

@@ -1,7 +1,7 @@
 """Decides how a request gets along with the other users of its keys: the throttle of hot keys, reservations
 (waiting/wait_queues.py), leases on values (transactions/value_leases.py), and earlier writes of its own connection.
 
-A write never overtakes a blind prefetched write of the same connection and key. (A write is *blind* if it does not
+A write never overtakes a blind stamped write of the same connection and key. (A write is *blind* if it does not
 depend on the stored values.) The caller of the earlier write may have given up, and may be cleaning up with the later
 write. If the later write is blind too, it also waits for a new timestamp, which keeps the order. A prewrite or
 delete_range is bound to its start_ts, so the earlier write is refused instead.
@@ -64,7 +64,7 @@ class ContentionPolicy:
         queues = self._wait_queues
         if not queues.regions:
             return None
-        return queues.admit(write.address, write.frame, write.footprint, write.now_ms, prefetched=write.is_prefetched)
+        return queues.admit(write.address, write.frame, write.footprint, write.now_ms, stamped=write.is_stamped)
 
     def is_awaited(self, write: IncomingWrite) -> bool:
         """Whether other calls may wait for a write: it ends a transaction, or its call has queued for its keys."""
@@ -87,7 +87,7 @@ class ContentionPolicy:
         """Give a write to its replica, and refuse the earlier writes of its connection that it overtakes. Returns the
         replica's refusal, or None."""
         replica = write.replica
-        can_overtake = write.footprint.observes and not write.is_prefetched
+        can_overtake = write.footprint.observes and not write.is_stamped
         overtaken = _waiting_writes_of_same_keys(write) if can_overtake else []
         if self._held_leases.waiting:
             self._held_leases.refuse_overtaken(write.address, write.footprint)
@@ -101,8 +101,8 @@ class ContentionPolicy:
 
 
 def _waiting_writes_of_same_keys(later: IncomingWrite) -> list[PendingWrite]:
-    """The prefetched writes of the same connection that have a key which a later write also writes."""
-    waiting = later.replica.proposals.prefetched_of(later.address)
+    """The stamped writes of the same connection that have a key which a later write also writes."""
+    waiting = later.replica.proposals.stamped_of(later.address)
     return _overwritten_by(later.footprint, waiting) if waiting else []
 
 

@@ -16,7 +16,7 @@ class IncomingWrite(Struct, frozen=True, gc=False):
     frame: Frame
     footprint: Footprint
     replica: Replica
-    is_prefetched: bool
+    is_stamped: bool
     """Whether the client has fetched the start_ts in advance, so that the write waits for a new timestamp."""
     large_pairs: Sequence[tuple[bytes, bytes]]
     """The keys with large values, and these values (gc/old_versions.py). Empty on a follower."""

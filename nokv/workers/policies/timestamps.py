@@ -4,7 +4,7 @@ or a commit in the future, all writes of the region would commit in the future, 
 - The leader gets a timestamp from the oracle for the kinds in kv.STAMPED_KINDS (*stamped* requests), and for lookups
   that arrive without a timestamp. A small lookup needs no timestamp while no write is in progress. After such a lookup,
   the next commit waits for a new timestamp, even if its client has already taken a timestamp.
-- A write is *prefetched* if its client has fetched the start_ts in advance. The write waits at the leader for a new
+- The client of a stamped write may have fetched the start_ts in advance. The write waits at the leader for a new
   timestamp (timestamps/write_timestamps.py).
 - With access rights, the estimate of the oracle's time also limits commit timestamps and the lives of locks.
 """
@@ -103,7 +103,7 @@ class TimestampPolicy:
             return refusal
         if self._users.policy.enabled and replica.leads and (refusal := self._lock_life_refusal(write)):
             return refusal
-        if write.is_prefetched and self._write_timestamps.is_silent:
+        if write.is_stamped and self._write_timestamps.is_silent:
             return self.silent_oracle_refusal(replica, now_ms)
         return None
 

@@ -4,8 +4,8 @@ Only group 0 can allocate the ids of the new regions, so a request waits at the 
 has at most one pending split. Each request gets one reply: the outcome of its log entry, or a refusal if the leader or
 the epoch has changed or the deadline has passed.
 
-An operator's split at an existing automatic border makes this border fixed. If the request has no other key, it needs
-no ids, and its entry is a `CancelMerge`, which raises the version on replicas of all program versions.
+An operator's split at an existing automatic boundary makes this boundary fixed. If the request has no other key, it
+needs no ids, and its entry is a `CancelMerge`, which raises the version on replicas of all program versions.
 
 Every replica applies the entry. After that, its worker starts the replicas of the new regions
 (`RegionChanges.follow_ranges`).
@@ -46,14 +46,14 @@ RETRY_TICKS: Final = 3
 
 
 class _PendingSplit:
-    """A split that waits for ids. `keys` are the new borders."""
+    """A split that waits for ids. `keys` are the new boundaries."""
 
     def __init__(self, waiter: Waiter, request: SplitRequest, replica: Replica, attempt: Attempt) -> None:
         self.attempt: Final = attempt
         self.region_id: Final = replica.region_id
         self.waiter: Final = waiter
         self.request: Final = request
-        self.keys: Final = new_borders(request, replica.region)
+        self.keys: Final = new_boundaries(request, replica.region)
         self.term: Final = replica.term
         self.ticks = 0
 
@@ -79,7 +79,7 @@ class Splits(Job):
         self._pending: dict[RegionId, _PendingSplit] = {}
         self._proposed: list[_PendingSplit] = []  # kept only to log their outcomes
         self._grants: list[tuple[Replica, PeerIdsGrant]] = []
-        self._without_ids: list[tuple[Replica, _PendingSplit]] = []  # requests that only make a border fixed
+        self._without_ids: list[tuple[Replica, _PendingSplit]] = []  # requests that only make a boundary fixed
         # The first id of the last grant that each region has used. A grant of group 0 may arrive twice, and its ids
         # must not be used again.
         self._last_used: dict[RegionId, int] = {}
@@ -101,7 +101,7 @@ class Splits(Job):
             refuse(address, frame, refusal, effects)
             return
         assert replica is not None
-        if not new_borders(request, replica.region) and not fixes_start(request, replica.region):
+        if not new_boundaries(request, replica.region) and not fixes_start(request, replica.region):
             effects.reply_untracked(address, reply_frame(SplitReply((replica.region,)), frame.request_id, region_id))
             return
         effects.pending[address, frame.request_id] = PendingRequest(frame.kind, now_us, frame.trace)
@@ -126,7 +126,7 @@ class Splits(Job):
             return errors.EpochNotMatch(region_id)
         if request.epoch != replica.region.epoch:
             return errors.EpochNotMatch(replica.region_id, (replica.region,))
-        keys = new_borders(request, replica.region)
+        keys = new_boundaries(request, replica.region)
         fault = "" if request.keys and not keys else split_fault(replica.region, keys, key_bytes_max=KEY_BYTES_MAX)
         if fault:
             return errors.InvalidArgument("keys", fault)
@@ -169,8 +169,8 @@ class Splits(Job):
             self._use_grant(replica, grant, effects)
         without_ids = self._without_ids
         self._without_ids = []
-        # These requests create no region: they only turn the region's automatic start into a fixed border. Their entry
-        # is a CancelMerge, because it raises the region's version even on replicas that run an older program.
+        # These requests create no region: they only turn the region's automatic start into a fixed boundary. Their
+        # entry is a CancelMerge, because it raises the region's version even on replicas that run an older program.
         for replica, pending in without_ids:
             self._propose(replica, pending, CancelMerge(RegionId(0), fix_start=True), effects)
 
@@ -256,13 +256,13 @@ class Splits(Job):
         effects.reply(waiter.address, waiter.request_id, reply_frame(detail, waiter.request_id, pending.region_id))
 
 
-def new_borders(request: SplitRequest, region: Region) -> tuple[bytes, ...]:
+def new_boundaries(request: SplitRequest, region: Region) -> tuple[bytes, ...]:
     """The requested split keys, except the region's start key. A client requests that key if it repeats a split whose
     reply was lost."""
     return tuple(key for key in request.keys if key != region.start or not key)
 
 
 def fixes_start(request: SplitRequest, region: Region) -> bool:
-    """Whether an operator requests the automatic border at which the region begins."""
+    """Whether an operator requests the automatic boundary at which the region begins."""
     is_automatic = region.automatic_start or request.automatic_start
     return is_automatic and not request.automatic and region.start in request.keys

@@ -8,11 +8,11 @@ and the leader chooses commit timestamps from these values.
   every timestamp that the oracle will issue from now on (`ts_limit`).
 - A write that refreshes the reads of a serializable transaction counts as a read in the newest known step, which ends
   at `ts_limit`. So no later write commits in an earlier step.
-- A prefetched write commits in the step of the new timestamp that the leader gets for it. The writes of an entry are
+- A stamped write commits in the step of the new timestamp that the leader gets for it. The writes of an entry are
   sorted by these timestamps, so their order already protects the reads and conditions of such a write. Only for the
   following entries does the write count as a read.
 - A new leader proposes nothing before it has a timestamp floor (timestamp_floor.py).
-- A prefetched write is gathered only when it has a new timestamp (nokv.workers.timestamps.write_timestamps). It counts
+- A stamped write is gathered only when it has a new timestamp (nokv.workers.timestamps.write_timestamps). It counts
   towards the limits while it waits.
 - Each write gets one reply: its result, a refusal, or OutcomeUnknown if the leadership is lost or the deadline
   passes.
@@ -131,10 +131,10 @@ class Proposals:
         self._gathered_bytes = 0
         self._gathered_since_us = 0
         self._deferred: list[PendingWrite] = []
-        self._unasked: list[PendingWrite] = []  # prefetched writes for the next request to the oracle
-        self._asked: list[PendingWrite] = []  # prefetched writes of the request in flight
-        self._stamped: list[PendingWrite] = []  # the prefetched writes among the gathered ones
-        self._prefetched_bytes = 0
+        self._unasked: list[PendingWrite] = []  # stamped writes for the next request to the oracle
+        self._asked: list[PendingWrite] = []  # stamped writes of the request in flight
+        self._stamped: list[PendingWrite] = []  # the stamped writes among the gathered ones
+        self._stamped_bytes = 0
         self._max_read_ts = Ts(0)  # highest timestamp of an answered snapshot read
         self.max_known_ts = Ts(0)
         """Highest timestamp that the oracle is known to have issued."""
@@ -150,7 +150,7 @@ class Proposals:
     @property
     def waiting_bytes(self) -> int:
         """The cost of the writes that are not proposed yet."""
-        return self._gathered_bytes + self._prefetched_bytes
+        return self._gathered_bytes + self._stamped_bytes
 
     # ---- writes that arrive ------------------------------------------------------------------------------------------
 
@@ -168,14 +168,14 @@ class Proposals:
         frame_bytes = len(write.frame)
         if len(self) >= self._limits.proposals_max and not write.is_awaited and self._has_ordinary_write():
             return errors.ServerIsBusy("proposals_max")
-        if self._gathered_bytes + self._prefetched_bytes >= self._gathered_bytes_max:
+        if self._gathered_bytes + self._stamped_bytes >= self._gathered_bytes_max:
             return errors.ServerIsBusy("uncommitted_bytes")
         if frame_bytes > self._limits.entry_bytes_max:
             return errors.EntryTooLarge(self._region_id, self._limits.entry_bytes_max, frame_bytes)
         write.cost_bytes = frame_bytes + write.work_bytes
-        if write.prefetched:
+        if write.stamped:
             self._unasked.append(write)
-            self._prefetched_bytes += write.cost_bytes
+            self._stamped_bytes += write.cost_bytes
         else:
             self._gather(write)
         return None
@@ -199,7 +199,7 @@ class Proposals:
         return bool(deferred)
 
     def _gather(self, write: PendingWrite) -> None:
-        if write.observes and not write.prefetched:
+        if write.observes and not write.stamped:
             self.note_read(write.start_ts)
         elif write.start_ts > self.max_known_ts:
             self.max_known_ts = write.start_ts
@@ -234,7 +234,7 @@ class Proposals:
         self._max_read_ts = max(self._max_read_ts, parent._max_read_ts)
         self.untimed_reads += parent.must_stamp
 
-    # ---- prefetched writes -------------------------------------------------------------------------------------------
+    # ---- stamped writes -------------------------------------------------------------------------------------------
 
     @property
     def must_stamp(self) -> bool:
@@ -249,7 +249,7 @@ class Proposals:
         return any(write.complete is not None for write in self._stamped)
 
     def ask_for_timestamps(self) -> int:
-        """Assign the waiting prefetched writes to the oracle request that is sent now.
+        """Assign the waiting stamped writes to the oracle request that is sent now.
 
         Returns the number of these writes.
         """
@@ -269,7 +269,7 @@ class Proposals:
         unissued: list[PendingWrite] = []
         for write in asked:
             ts = Ts(next(timestamps))
-            self._prefetched_bytes -= write.cost_bytes
+            self._stamped_bytes -= write.cost_bytes
             if self._untimed_passed < self._untimed_asked:
                 self._untimed_passed = self._untimed_asked
                 self.note_read(ts)
@@ -283,18 +283,18 @@ class Proposals:
                 unissued.append(write)
         return unissued
 
-    def prefetched_of(self, address: bytes) -> list[PendingWrite]:
-        """The prefetched writes of a connection that are not proposed yet."""
+    def stamped_of(self, address: bytes) -> list[PendingWrite]:
+        """The stamped writes of a connection that are not proposed yet."""
         if not (self._stamped or self._asked or self._unasked):
             return []
         return [write for write in self._stamped + self._asked + self._unasked if write.address == address]
 
-    def take_prefetched(self) -> list[PendingWrite]:
+    def take_stamped(self) -> list[PendingWrite]:
         """Remove and return the writes that wait for a timestamp."""
         writes = self._asked + self._unasked
         self._asked = []
         self._unasked = []
-        self._prefetched_bytes = 0
+        self._stamped_bytes = 0
         return writes
 
     # ---- entries -----------------------------------------------------------------------------------------------------
@@ -313,7 +313,7 @@ class Proposals:
                 self.gather_deferred()
             batch = self._next_batch()
             if self._stamped:
-                self._stamped = [write for write in self.gathered if write.prefetched] if self.gathered else []
+                self._stamped = [write for write in self.gathered if write.stamped] if self.gathered else []
             # The writes of one pass are concurrent, so any order is correct. Sorted by start_ts, each write can commit
             # in the gap after its own start_ts (proto.ids.TS_STEP), and writes of the same key seldom need a later gap.
             batch.sort(key=_start_ts)
@@ -337,7 +337,7 @@ class Proposals:
             if not self._append(sequence, command.encode_commands(origin, commands), batch):
                 refused += batch
             for write in batch:
-                if write.observes and write.prefetched:
+                if write.observes and write.stamped:
                     self.note_read(write.start_ts)
                 write.frame = b""  # the entry contains the frame; the write object is kept until its result arrives
         return refused
@@ -412,7 +412,7 @@ class Proposals:
         self._gathered_bytes = 0
         self._stamped = []
         self._deferred = []
-        return gathered + self.take_prefetched()
+        return gathered + self.take_stamped()
 
     def expire(self, now_ms: int) -> list[PendingWrite]:
         """Remove and return the waiting writes whose deadline has passed."""
@@ -428,7 +428,7 @@ class Proposals:
         for queue in (self.gathered, self._stamped, self._asked, self._unasked):
             queue[:] = [write for write in queue if id(write) not in removed]
         self._gathered_bytes = sum(write.cost_bytes for write in self.gathered)
-        self._prefetched_bytes = sum(write.cost_bytes for write in self._asked + self._unasked)
+        self._stamped_bytes = sum(write.cost_bytes for write in self._asked + self._unasked)
 
 
 _start_ts: Final = attrgetter("start_ts")

@@ -660,10 +660,10 @@ class Replica:
         if unissued := self.proposals.receive_timestamps(timestamps):
             self._answer_all(unissued, UNISSUED_START_TS, effects)
 
-    def refuse_prefetched(self, detail: errors.ErrorDetail, effects: Effects) -> None:
+    def refuse_stamped(self, detail: errors.ErrorDetail, effects: Effects) -> None:
         """Refuse the lookups and writes that wait for a timestamp."""
         self._answer_all(self.reads.take_unstamped(), detail, effects)
-        self._answer_all(self.proposals.take_prefetched(), detail, effects)
+        self._answer_all(self.proposals.take_stamped(), detail, effects)
 
     def refuse_reads(self, reads: Sequence[PendingRead], detail: errors.ErrorDetail, effects: Effects) -> None:
         """Refuse reads that have left the queue."""

@@ -22,7 +22,7 @@ class PendingWrite(Waiter, gc=False):
     start_ts: Ts = Ts(0)
     """Start timestamp of the transaction, or 0 if the request has none.
 
-    For a prefetched write, the leader replaces this value with a new timestamp. The frame keeps the original timestamp.
+    For a stamped write, the leader replaces this value with a new timestamp. The frame keeps the original timestamp.
     """
     assign_ts: bool = False
     """Whether the leader chooses the commit timestamp."""
@@ -33,15 +33,15 @@ class PendingWrite(Waiter, gc=False):
 
     These reads must then stay valid up to every timestamp at which the write may commit.
     """
-    prefetched: bool = False
+    stamped: bool = False
     """Whether the write waits for a new timestamp (nokv.workers.policies.timestamps)."""
     keys: tuple[bytes, ...] = ()
-    """The keys of a blind prefetched write.
+    """The keys of a blind stamped write.
 
     A later write of the same connection to one of these keys must not overtake this write.
     """
     complete: Callable[[Ts, dict[bytes, bytes]], bytes] | None = None
-    """Builds the final frame of a prefetched write that depends on the data, just before the write is proposed.
+    """Builds the final frame of a stamped write that depends on the data, just before the write is proposed.
 
     For example, a claim must name the items that are free. The arguments are the timestamp at which to read, and a dict
     that maps each sequence to the last name that earlier claims of the same entry have taken.

@@ -1,7 +1,7 @@
-"""Requests timestamps from the oracle for prefetched writes, which commit above them, and for lookups, which read at
+"""Requests timestamps from the oracle for stamped writes, which commit above them, and for lookups, which read at
 them.
 
-The client of a prefetched write has fetched its start_ts in advance. A commit just above this start_ts could precede a
+The client of a stamped write has fetched its start_ts in advance. A commit just above this start_ts could precede a
 write that another region has already acknowledged, or a snapshot that a client has already taken.
 
 - Each write gets its own timestamp from a request that was first sent after the write had arrived. From then on the
@@ -45,7 +45,7 @@ SILENCE_MS: Final = 500
 """Longest wait for the oracle: half of a client's first attempt, so that the refusal arrives before the client gives
 the attempt up."""
 FORGET_MS: Final = 3000
-"""Time without a refused write after which a silent oracle is no longer asked. Clients try a prefetched write again
+"""Time without a refused write after which a silent oracle is no longer asked. Clients try a stamped write again
 after 2 s, so they are refused at once for as long as an outage lasts."""
 HOLD_MS: Final = 20
 """Longest time for which a slow region delays the writes of other regions. It is about the time that an entry takes on
@@ -148,7 +148,7 @@ class WriteTimestamps:
                 self.is_silent = True
                 self._refused_ms = now_ms
             for replica in (self._asked | self.waiting).values():
-                replica.refuse_prefetched(SILENT, effects)
+                replica.refuse_stamped(SILENT, effects)
             self._asked = {}
             self.waiting = {}
             if now_ms - self._refused_ms >= FORGET_MS:

@@ -369,7 +369,7 @@ class GrantedLeases:
     def _propose(self, replica: Replica, key: bytes, grant: _Grant, duration_ms: int) -> None:
         timestamps = self._host.write_timestamps
         now_ms = grant.proposed_ms
-        write = PendingWrite(b"", 0, now_ms + LEASE_MS_MAX, b"", prefetched=True, is_awaited=True)
+        write = PendingWrite(b"", 0, now_ms + LEASE_MS_MAX, b"", stamped=True, is_awaited=True)
         write.complete = partial(self._lock, replica, write, key, duration_ms)
         write.on_success = partial(self._locked, key, grant, write)
         if timestamps.is_silent or replica.offer_write(write) is not None:

@@ -8,7 +8,7 @@ timestamp of the call, so all regions serve the calls in the same order, and no 
   count if the request or the commit decision that removes it has arrived. An older reservation goes ahead of a granted
   reservation (wound-wait).
 - A write that began after the oldest reservation of one of its keys is refused, so that its caller queues too. The
-  start_ts of a prefetched write does not say when the write began, so the priority with which its call has queued is
+  start_ts of a stamped write does not say when the write began, so the priority with which its call has queued is
   used instead.
 - Clients of older versions and transactions with a single attempt do not queue, but repeat the refused write. The
   repeated write is admitted, and so are further writes of a connection that never queues. Otherwise a queue that never
@@ -513,7 +513,7 @@ class WaitQueues:
         return None
 
     def admit(
-        self, address: bytes, frame: Frame, footprint: Footprint, now_ms: int, *, prefetched: bool
+        self, address: bytes, frame: Frame, footprint: Footprint, now_ms: int, *, stamped: bool
     ) -> errors.ServerIsBusy | None:
         """Record a write that is about to be proposed, or return its refusal because of a reserved key."""
         queues = self.regions.get(RegionId(frame.region_id))
@@ -523,9 +523,7 @@ class WaitQueues:
         if isinstance(write, CommitRequest | BatchRollbackRequest | ResolveLockRequest):
             queues.note_unlock(address, frame, write.start_ts, footprint.keys)
         elif isinstance(write, OnePhaseRequest | PrewriteRequest | AtomicRequest):
-            began_ts = (
-                queues.priority_of(address, frame) if prefetched and not footprint.has_snapshot else write.start_ts
-            )
+            began_ts = queues.priority_of(address, frame) if stamped and not footprint.has_snapshot else write.start_ts
             key = queues.blocked_key(address, frame, footprint.keys, began_ts, now_ms)
             return errors.ServerIsBusy(RESERVED, 0, key) if key else None
         return None

@@ -156,13 +156,13 @@ def fill(db: Client, layout: Layout) -> None:
         calls.users.put_many(users[begin : begin + FILL_RECORDS])
     db.put_many({STOCK_KEY % item: b"%d" % STOCK for item in range(ITEMS)})
     if layout.regions > 1:
-        db.cluster.split(*equal_borders(db, layout.regions))
+        db.cluster.split(*equal_boundaries(db, layout.regions))
         for at, route in enumerate(db.cluster.regions()):
             for store in db.cluster.stores():
                 db.cluster.move_worker(route.region.id, store.info.id, at % layout.workers)
 
 
-def equal_borders(db: Client, regions: int) -> list[bytes]:
+def equal_boundaries(db: Client, regions: int) -> list[bytes]:
     """The keys that cut the data into regions of equal size, as splits do when a table grows."""
     pairs = list(db.scan())
     ends = list(accumulate(len(key) + len(value) for key, value in pairs))

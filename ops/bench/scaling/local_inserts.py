@@ -3,7 +3,7 @@
     python -m ops.bench.scaling.local_inserts [--rounds 5] [--inserts 400]
 
 It counts the requests of inserts on three nodes with eight regions. Then it compares the CPU time of one worker that
-has eight regions with that of one worker that has one, in turns. The borders lie between shops, where the scheduler
+has eight regions with that of one worker that has one, in turns. The boundaries lie between shops, where the scheduler
 puts them. The exit code is 1 if a limit is missed.
 """
 

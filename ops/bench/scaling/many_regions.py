@@ -61,10 +61,10 @@ class Result(Struct):
     """From the start of the processes until every region has answered a get."""
 
 
-async def load(url: str, keys: int, value: bytes, borders: list[bytes]) -> None:
+async def load(url: str, keys: int, value: bytes, boundaries: list[bytes]) -> None:
     """Write all keys in key order, in batches that belong to one region each."""
     ordered = sorted(map(key_of, range(keys)))
-    cuts = [0, *(bisect_left(ordered, border) for border in borders), keys]
+    cuts = [0, *(bisect_left(ordered, boundary) for boundary in boundaries), keys]
     batches = (
         ordered[at : min(at + BATCH_KEYS, end)]
         for begin, end in itertools.pairwise(cuts)
@@ -79,9 +79,9 @@ async def load(url: str, keys: int, value: bytes, borders: list[bytes]) -> None:
         await asyncio.gather(*(write() for _ in range(LOADERS)))
 
 
-async def read_every_region(url: str, borders: list[bytes]) -> None:
+async def read_every_region(url: str, boundaries: list[bytes]) -> None:
     """Read a key of each region."""
-    starts = iter([b"\0", *borders])
+    starts = iter([b"\0", *boundaries])
     async with nokv.AsyncClient(url, timeout=CALL_TIMEOUT_S, connect_timeout=CALL_TIMEOUT_S) as db:
 
         async def read() -> None:
@@ -102,7 +102,7 @@ def run_one(options: argparse.Namespace, regions: int, folder: Path) -> Result:
     settings = dict(setting.split("=", 1) for setting in options.settings)
     loaded = folder / f"loaded-{options.keys}-{options.value}"
     cluster = LocalCluster(options.nodes, options.workers, regions=regions, data_dir=folder, settings=settings)
-    borders = [region.start for region in cluster.topology.regions if region.start]
+    boundaries = [region.start for region in cluster.topology.regions if region.start]
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         try:
             began = time.monotonic()
@@ -112,7 +112,7 @@ def run_one(options: argparse.Namespace, regions: int, folder: Path) -> Result:
             tell(f"{regions} regions: ready after {result.ready_s:.1f} s")
             if not loaded.exists():
                 began = time.monotonic()
-                runner.run(load(cluster.url, options.keys, bytes(options.value), borders))
+                runner.run(load(cluster.url, options.keys, bytes(options.value), boundaries))
                 result.load_s = time.monotonic() - began
                 loaded.touch()
                 tell(f"{options.keys:,} keys loaded in {result.load_s:.1f} s")
@@ -125,7 +125,7 @@ def run_one(options: argparse.Namespace, regions: int, folder: Path) -> Result:
                         node.kill()
                     began = time.monotonic()
                     cluster.start()
-                    runner.run(read_every_region(cluster.url, borders))
+                    runner.run(read_every_region(cluster.url, boundaries))
                     one.restart_s = time.monotonic() - began
                     tell(f"killed, started again: every region read after {one.restart_s:.1f} s")
                     cluster.wait_ready(READY_TIMEOUT_S)

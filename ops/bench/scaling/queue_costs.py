@@ -5,8 +5,8 @@
     python -m ops.bench.scaling.queue_costs scrape
 
 `steady` saturates one queue without a backlog on a node with default settings, and prints a line for each minute. The
-rate of the last minutes must keep 0.9 of that of the first ones. `cuts` empties a backlog that has a border at each of
-several places, where a job may cost three times as much as in one region. `scrape` collects the metrics of a queue
+rate of the last minutes must keep 0.9 of that of the first ones. `cuts` empties a backlog that has a boundary at each
+of several places, where a job may cost three times as much as in one region. `scrape` collects the metrics of a queue
 with 20,000 jobs and of a queue with a million jobs in turns, where the second may cost twice as much. The exit code is
 1 if a limit is missed.
 """
@@ -32,8 +32,8 @@ from ops.bench.comparison.cpu_time import cpu_seconds
 from ops.cluster_tests.program import SETTINGS, settings_of
 
 PREFIX: Final = b"jobs:"
-BORDERS: Final = (b"", b"job:", b"intake:8", b"held:", b"dead-job:", b"claim:0")
-"""The borders of `cuts`, after the prefix. b"": none. A border among the jobs acts like "job:" behind the head."""
+BOUNDARIES: Final = (b"", b"job:", b"intake:8", b"held:", b"dead-job:", b"claim:0")
+"""The boundaries of `cuts`, after the prefix. b"": none. A boundary among the jobs acts like "job:" behind the head."""
 KEPT_RATE_MIN: Final = 0.9
 CUT_COST_MAX: Final = 3.0
 SCRAPED_JOBS: Final = (20_000, 1_000_000)
@@ -137,21 +137,23 @@ def steady(job: str, options: argparse.Namespace) -> bool:
 
 
 def cuts(job: str, options: argparse.Namespace) -> bool:
-    """Run `cuts`. Returns whether all borders are cheap enough."""
+    """Run `cuts`. Returns whether all boundaries are cheap enough."""
     costs = []
-    for border in options.borders or BORDERS:
+    for boundary in options.borders or BOUNDARIES:
         with LocalCluster(1, options.workers, regions=1, settings=settings_of(options.set)) as cluster:
             with nokv.Client(cluster.url, timeout=30) as db:
                 db.cluster.raise_data_format()
                 for _ in range(options.backlog // 100):
                     Queue(db, PREFIX, nokv.Utf8()).put_many([job] * 100)
-                if border:
-                    db.cluster.split(PREFIX + border)
+                if boundary:
+                    db.cluster.split(PREFIX + boundary)
                     db.cluster.move_worker(db.cluster.regions()[1].region.id, 1, options.workers - 1)
             with consumers(cluster, "", is_blocking=options.blocking) as measure:
                 period = measure(options.seconds)
         costs.append(period.clients_us + period.node_us)
-        print(f"border {border.decode() or 'none'}: {period}, {costs[-1] / costs[0]:.2f} times the cost", flush=True)
+        print(
+            f"boundary {boundary.decode() or 'none'}: {period}, {costs[-1] / costs[0]:.2f} times the cost", flush=True
+        )
     return max(costs) <= CUT_COST_MAX * costs[0]
 
 

@@ -187,14 +187,14 @@ async def prepare(url: str, load: str, regions: int) -> None:
             return
         queues = [queue_prefix(QUEUES * part // regions) for part in range(regions)]
         if load == "jobs":
-            borders = queues[1:]
+            boundaries = queues[1:]
         elif load == "separate":
-            borders = [b"_table/t%d/" % (TABLES * part // regions) for part in range(1, regions)]
+            boundaries = [b"_table/t%d/" % (TABLES * part // regions) for part in range(1, regions)]
         else:
-            borders = equal_parts({key: len(key) + len(value) async for key, value in db.scan()}, regions)
+            boundaries = equal_parts({key: len(key) + len(value) async for key, value in db.scan()}, regions)
         if load == "owned-job":
-            borders += queues
-        await db.cluster.split(*borders)
+            boundaries += queues
+        await db.cluster.split(*boundaries)
         for number, route in enumerate(await db.cluster.regions()):
             await db.cluster.move_worker(route.region.id, 1, number % regions)
 

@@ -2,7 +2,7 @@
 
 Meanwhile regions are split, routers and a manifest process are killed, and a node joins. Then a right is withdrawn,
 once while all nodes run and once while a node is down. The run passes if the bank's total never changes, none of its
-calls fails, no call of the intruder succeeds, it sees no border of the bank, and the withdrawal applies within 3 s.
+calls fails, no call of the intruder succeeds, it sees no boundary of the bank, and the withdrawal applies within 3 s.
 """
 
 import signal
@@ -96,7 +96,7 @@ def run_intruder(url: str, accounts: list[bytes], stop: threading.Event, report:
                 db.put(OTHER + b"%d" % random.randrange(10), b"v")
                 report.own_writes += 1
                 if any(route.region.start.startswith(BANK) for route in db.cluster.regions()):
-                    report.faults.append("the intruder sees a border of the bank")
+                    report.faults.append("the intruder sees a boundary of the bank")
                 with suppress(nokv.PermissionDeniedError):
                     attempts[name](random.choice(accounts))
                     report.faults.append(f"the intruder's {name} has succeeded")

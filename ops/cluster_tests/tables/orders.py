@@ -37,8 +37,8 @@ STOCK: Final = {"pen": 10_000_000, "ink": 10_000_000, "lamp": 300}
 """The lamps run out."""
 ROOMS: Final = ("studio", "hall")
 FIRST_DAY: Final = datetime(2030, 1, 7, tzinfo=UTC)
-BORDERS: Final = (b"_table/shop.customers/", b"_table/shop.orders/", b"_table/shop.orders/r/", b"shop.stock:")
-"""With these borders, an order reads and writes in four regions."""
+BOUNDARIES: Final = (b"_table/shop.customers/", b"_table/shop.orders/", b"_table/shop.orders/r/", b"shop.stock:")
+"""With these boundaries, an order reads and writes in four regions."""
 
 
 class Options(Struct, frozen=True):
@@ -180,8 +180,8 @@ def run(options: Options, *, log: Log) -> Report:
     """Run on a new cluster. Raises ClusterError."""
     pool, seconds = ThreadPoolExecutor(2 * options.processes), options.seconds
     with LocalCluster(fixed_layout=False) as cluster, nokv.Client(cluster.url, timeout=WAIT_S) as db, pool:
-        for border in BORDERS[::-1][: options.regions - 1]:
-            db.cluster.split(border)
+        for boundary in BOUNDARIES[::-1][: options.regions - 1]:
+            db.cluster.split(boundary)
         shop = Shop(db)
         shop.create()
         shop.stock.put_many(STOCK)
@@ -231,5 +231,10 @@ PROGRAM: Final = Program(
     Options,
     run,
     __doc__,
-    {"regions": {"choices": range(1, len(BORDERS) + 2), "help": "split the tables and the stock into regions first"}},
+    {
+        "regions": {
+            "choices": range(1, len(BOUNDARIES) + 2),
+            "help": "split the tables and the stock into regions first",
+        }
+    },
 )

@@ -54,9 +54,9 @@ def test_the_estimated_size_of_a_pair_is_close_to_that_of_its_records(key_bytes:
     assert stored_bytes(1, key_bytes, value_bytes) == pytest.approx(actual, rel=0.15)
 
 
-def test_existing_borders_are_used() -> None:
-    borders = [b"", key(100), key(1000), key(2800), b"z"]
-    assert region_starts(pairs(2900), borders, BY_KEYS) == [key(100), key(1000), key(1900)]
+def test_existing_boundaries_are_used() -> None:
+    boundaries = [b"", key(100), key(1000), key(2800), b"z"]
+    assert region_starts(pairs(2900), boundaries, BY_KEYS) == [key(100), key(1000), key(1900)]
 
 
 @pytest.mark.parametrize(
@@ -68,7 +68,7 @@ def test_existing_borders_are_used() -> None:
         pytest.param(1, 9000, 8, 9, id="a partition that does not fit"),
     ],
 )
-def test_borders_lie_inside_a_partition_only_if_it_is_too_large(
+def test_boundaries_lie_inside_a_partition_only_if_it_is_too_large(
     shops: int, orders: int, inner_starts: int, regions: int
 ) -> None:
     keys = [b"_table/t/r/" + encode((shop, number)) for shop in range(shops) for number in range(orders)]

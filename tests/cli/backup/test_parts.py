@@ -79,12 +79,12 @@ def test_keys_out_of_order_and_data_after_the_end_are_damage() -> None:
 
 
 def make(
-    path: Path, changes: list[Change], *, ts: int, parent: Parent | None = None, border: bytes = b"m"
+    path: Path, changes: list[Change], *, ts: int, parent: Parent | None = None, boundary: bytes = b"m"
 ) -> Directory:
     """A complete backup of two parts."""
     path.mkdir(parents=True)
     folder = Directory(path)
-    bounds = ((b"", border), (border, b""))
+    bounds = ((b"", boundary), (boundary, b""))
     parts = [Part(f"part-{at}.nkb", low.hex(), high.hex()) for at, (low, high) in enumerate(bounds)]
     index = BackupIndex(FORMAT, 7, ts, "2026-01-01T00:00:00Z", "0", tuple(parts), parent)
     for part, (low, high) in zip(parts, bounds, strict=True):
@@ -181,7 +181,7 @@ async def test_a_backup_has_each_key_once_after_a_transaction_has_locked_them(tm
 def test_an_increment_can_be_read_only_with_its_own_parent(tmp_path: Path) -> None:
     make(tmp_path / "full", [(b"a", b"1", 0), (b"b", b"2", 0), (b"z", b"3", 8)], ts=5)
     parent = Parent("../full", 5)
-    one = make(tmp_path / "one", [(b"b", None, 0), (b"c", b"4", 0)], ts=6, parent=parent, border=b"c")
+    one = make(tmp_path / "one", [(b"b", None, 0), (b"c", b"4", 0)], ts=6, parent=parent, boundary=b"c")
     indexes = chain(one)
     assert list(state_in(indexes, b"", b"")) == [(b"a", b"1", 0), (b"c", b"4", 0), (b"z", b"3", 8)]
     assert list(state_in(indexes, b"b", b"z")) == [(b"c", b"4", 0)]
@@ -232,8 +232,8 @@ def test_each_batch_belongs_to_one_region_and_respects_the_limits() -> None:
     found = list(batches(iter(pairs), [b"", b"0700", b"1300"], Limits()))
     assert [pair for batch in found for pair in batch] == pairs
     assert all(len(batch) <= BATCH_KEYS for batch in found)
-    for border in (b"0700", b"1300"):
-        assert not any(batch[0][0] < border <= batch[-1][0] for batch in found)
+    for boundary in (b"0700", b"1300"):
+        assert not any(batch[0][0] < boundary <= batch[-1][0] for batch in found)
     big = list(batches(iter([(b"a", bytes(400 << 10), 0), (b"b", bytes(400 << 10), 0)]), [b""], Limits()))
     assert [len(batch) for batch in big] == [1, 1]
 

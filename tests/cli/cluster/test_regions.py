@@ -37,7 +37,7 @@ def test_a_replica_is_added_only_on_a_store_that_exists_and_stays() -> None:
         assert refused.value.ending == 2
 
 
-BORDERS = (
+BOUNDARIES = (
     region(1, b"", b"c"),
     region(2, b"c", b"h"),
     msgspec.structs.replace(region(3, b"h", b"m"), automatic_start=True),
@@ -46,23 +46,23 @@ BORDERS = (
 )
 
 
-def test_the_list_shows_which_borders_are_fixed() -> None:
-    rows = [row_of(one, 0, (), state="running") for one in BORDERS]
-    assert [row.border for row in rows] == ["-", "fixed", "automatic", "automatic", "fixed"]
+def test_the_list_shows_which_boundaries_are_fixed() -> None:
+    rows = [row_of(one, 0, (), state="running") for one in BOUNDARIES]
+    assert [row.boundary for row in rows] == ["-", "fixed", "automatic", "automatic", "fixed"]
 
 
 def test_the_list_shows_the_size_that_the_leader_reports() -> None:
-    route = RegionRoute(BORDERS[0], StoreId(1))
+    route = RegionRoute(BOUNDARIES[0], StoreId(1))
     load = RegionLoad(route.region.id, WorkerId(0), leads=True, size_bytes=3 << 19, keys=7)
     assert [online_row(route, (), one).size for one in (load, None)] == [("1.5", "7"), ("-", "-")]
 
 
 @pytest.mark.parametrize("region_id", [2, 3, 4])
-def test_the_keys_of_a_split_lie_between_the_fixed_borders_around_the_named_region(region_id: int) -> None:
-    need_keys_inside(BORDERS, region_id, [b"d", b"h", b"i", b"m", b"s"])
+def test_the_keys_of_a_split_lie_between_the_fixed_boundaries_around_the_named_region(region_id: int) -> None:
+    need_keys_inside(BOUNDARIES, region_id, [b"d", b"h", b"i", b"m", b"s"])
     for key in (b"", b"b", b"c", b"t", b"z"):
         with pytest.raises(CommandError, match="does not lie inside"):
-            need_keys_inside(BORDERS, region_id, [key])
+            need_keys_inside(BOUNDARIES, region_id, [key])
 
 
 @pytest.mark.parametrize("key", [b"user:m", b"\xff\x00", b"hex:6d", "käse".encode(), b"b64:AA==", b"\xff" * 100])

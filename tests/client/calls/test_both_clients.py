@@ -51,7 +51,7 @@ def test_several_keys_in_different_regions_can_be_written_and_read(db: AnyClient
 
 
 def test_scans_return_pairs_in_order_in_both_directions(db: AnyClient, cluster: FakeCluster) -> None:
-    """Over region borders, with limits and pages of any size."""
+    """Over region boundaries, with limits and pages of any size."""
     keys = sorted(
         {b"a", b"ab", b"ab\0", b"ab\0\0", b"ab\x01", b"gz", b"h", b"h\0", b"oo", b"p", b"zz", b"\xff", b"\xff\xff"}
     )

@@ -1,4 +1,4 @@
-"""`lookup` returns what a dict returns, wherever the borders of the regions lie."""
+"""`lookup` returns what a dict returns, wherever the boundaries of the regions lie."""
 
 import pytest
 from hypothesis import given, settings

@@ -89,7 +89,7 @@ def test_a_region_begins_at_a_partition_once_the_table_is_too_large(
     assert announced == [b"_table/t/r/" + encode(columns) for columns in expected]
 
 
-def test_only_the_batches_after_the_last_border_count() -> None:
+def test_only_the_batches_after_the_last_boundary_count() -> None:
     sim, announced = cluster_that_answers(SIZES, cuts=(key(60),))
     follow(sim, ascending(20))
     assert announced == [key(160)]

@@ -8,7 +8,7 @@ from nokv import KV, CasResult
 from tests.client.conformance.backends import REGIONS, Backend
 
 KEYS = [b"\0", b"0", b"00", b"1\0", b"1\xff", b":", b"A", b"Z", b"e", b"f", b"f\0", b"g", b"zz", b"\xff\xff"]
-"""Keys on both sides of each border between two regions, and exactly on the borders."""
+"""Keys on both sides of each boundary between two regions, and exactly on the boundaries."""
 
 
 @pytest.fixture

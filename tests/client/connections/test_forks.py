@@ -216,7 +216,7 @@ def test_a_closed_client_stays_closed_in_the_child(nodes: FakeNodes) -> None:
 def test_parent_and_child_never_use_the_same_prefetched_timestamp(nodes: FakeNodes) -> None:
     with nokv.Client(nodes.url) as db:
         assert [db.add(b"k") for _ in range(3)] == [1, 2, 3]
-        assert nodes.cluster.received[-1].prefetched
+        assert nodes.cluster.received[-1].stamped
 
         assert in_child(lambda: [db.add(b"k"), db.add(b"k")]) == "[4, 5]"
 

@@ -74,8 +74,8 @@ class ReceivedRequest:
     body: bytes
     deadline_ms: int
     trace: int = 0
-    prefetched: bool = False
-    """Whether it is a prefetched write. `kind` is the plain kind."""
+    stamped: bool = False
+    """Whether it is a stamped write. `kind` is the plain kind."""
     has_low_priority: bool = False
     is_leased: bool = False
     """Whether its conditions may lie in other regions."""
@@ -108,11 +108,11 @@ class FakeCluster:
             for i in range(1, self.store_count + 1)
         }
         self.left: set[StoreId] = set()
-        borders = (b"", *self.cuts, b"")
+        boundaries = (b"", *self.cuts, b"")
         self.next_id = 1
         self.regions: dict[RegionId, Region] = {}
         self.leaders: dict[RegionId, StoreId] = {RegionId(0): StoreId(1)}
-        for at, (start, end) in enumerate(pairwise(borders)):
+        for at, (start, end) in enumerate(pairwise(boundaries)):
             self.add_region(start, end, RegionEpoch(1, 1), StoreId(at % self.store_count + 1))
         self.last_ts = self.first_ts
         self.safe_point = Ts(0)
@@ -319,7 +319,7 @@ class FakeCluster:
                 leased = evaluate_read(self.engine, kv.GetRequest(region.epoch, request.stable, request.ts))
                 reply.values.update({request.stable: leased.value} if isinstance(leased, kv.GetReply) else {})
             return reply
-        self.max_read = max(self.max_read, self.next_ts() if received.prefetched else footprint_of(request).read_ts)
+        self.max_read = max(self.max_read, self.next_ts() if received.stamped else footprint_of(request).read_ts)
         commit_ts = Ts(max(getattr(request, "start_ts", 0), self.max_read) + 1)
         if isinstance(request, kv.SequenceRequest) and request.claim is not None:
             request = replace(request, names=free_names(self.engine, request, b"", commit_ts, region.end))

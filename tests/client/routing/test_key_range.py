@@ -15,7 +15,7 @@ from nokv.proto.region import FIRST_EPOCH, Region
 
 # Few distinct bytes, so that neighbours, prefixes and equal bounds are common.
 key = st.text(alphabet="\x00\x01a\xfe\xff", min_size=1, max_size=4).map(lambda text: text.encode("latin-1"))
-border = st.one_of(st.just(b""), key)
+boundary = st.one_of(st.just(b""), key)
 
 
 @given(key, key)
@@ -24,7 +24,7 @@ def test_no_key_lies_between_a_key_and_its_successor(low: bytes, other: bytes) -
     assert not low < other < successor(low)
 
 
-@given(border, key)
+@given(boundary, key)
 def test_the_end_of_a_prefix_separates_its_keys_from_all_higher_ones(prefix: bytes, other: bytes) -> None:
     end = prefix_end(prefix)
     inside = prefix <= other and (not end or other < end)
@@ -32,11 +32,13 @@ def test_the_end_of_a_prefix_separates_its_keys_from_all_higher_ones(prefix: byt
 
 
 def regions_of(cuts: set[bytes]) -> list[Region]:
-    borders = [b"", *sorted(cuts), b""]
-    return [Region(RegionId(at + 1), start, end, FIRST_EPOCH, ()) for at, (start, end) in enumerate(pairwise(borders))]
+    boundaries = [b"", *sorted(cuts), b""]
+    return [
+        Region(RegionId(at + 1), start, end, FIRST_EPOCH, ()) for at, (start, end) in enumerate(pairwise(boundaries))
+    ]
 
 
-@given(st.sets(key, max_size=30), st.sets(key, max_size=4), border, border, st.booleans(), st.data())
+@given(st.sets(key, max_size=30), st.sets(key, max_size=4), boundary, boundary, st.booleans(), st.data())
 def test_a_cursor_visits_every_key_once_in_order(
     keys: set[bytes], cuts: set[bytes], start: bytes, end: bytes, reverse: bool, data: st.DataObject
 ) -> None:

@@ -32,7 +32,7 @@ def clock() -> ManualClock:
 
 @pytest.fixture
 def db(clock: ManualClock) -> Iterator[MemoryClient]:
-    """The region border lies in the middle of the space."""
+    """The region boundary lies in the middle of the space."""
     with MemoryClient(splits=[b"user:", b"user:c"], clock=clock) as db:
         db.put(b"user9", b"before")
         db.put(b"user;", b"behind")

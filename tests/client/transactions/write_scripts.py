@@ -429,7 +429,7 @@ class Play:
             name = request.kind.name.removeprefix("KV_").lower()
             if request.kind in SCRIPTED_KINDS:
                 number = numbers.setdefault(request.decoded().start_ts, len(numbers) + 1)
-                name += f"{'*' * request.prefetched}{number}"
+                name += f"{'*' * request.stamped}{number}"
             if request.kind not in (Kind.HELLO, Kind.ROUTES):
                 names.append(name)
         runs = [(name, len(list(run))) for name, run in groupby(names)]

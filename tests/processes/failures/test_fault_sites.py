@@ -97,7 +97,7 @@ def test_receiving_a_snapshot_survives_a_crash_at_each_fault_site(site: str, clu
 
 @pytest.mark.parametrize("site", MERGE_SITES)
 def test_a_merge_survives_a_crash_at_each_fault_site(site: str, single: LocalCluster) -> None:
-    """One region has the keys of both, and accepts writes on both sides of the old border."""
+    """One region has the keys of both, and accepts writes on both sides of the old boundary."""
     node, cut = single.nodes[0], site.encode()
     with nokv.Client(single.url, timeout=20) as db:
         retry(lambda: db.cluster.split(cut))

@@ -27,7 +27,7 @@ KILL_EVERY = 3
 
 
 async def split_and_kill(node: LocalNode, url: str) -> set[bytes]:
-    """Split in a loop, and kill the manifest during every third split. Returns the acknowledged borders."""
+    """Split in a loop, and kill the manifest during every third split. Returns the acknowledged boundaries."""
     acknowledged: set[bytes] = set()
     async with nokv.AsyncClient(url, timeout=30) as db:
         for number in range(SPLITS):
@@ -42,7 +42,7 @@ async def split_and_kill(node: LocalNode, url: str) -> set[bytes]:
     return acknowledged
 
 
-def borders(url: str) -> list[str]:
+def boundaries(url: str) -> list[str]:
     """The start keys of the regions, as `nokv-node regions` prints them."""
     command = [sys.executable, "-m", "nokv.cli.node", "regions", "--url", url, "--json", "--timeout", "20"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
@@ -61,7 +61,7 @@ def test_acknowledged_splits_survive_a_killed_manifest() -> None:
             return {region.start for region in routes} == {b"", *acknowledged} and tiling_fault(routes) is None
 
         wait_until(whole, "the directory to have every acknowledged split")
-        assert set(borders(cluster.url)) == {"-inf", *map(printable, acknowledged)}
+        assert set(boundaries(cluster.url)) == {"-inf", *map(printable, acknowledged)}
         node.kill()
         cluster.start()
         cluster.wait_ready()

@@ -1,4 +1,4 @@
-"""Loaders, imports and restores create their regions in advance, and only automatic borders are merged again."""
+"""Loaders, imports and restores create their regions in advance, and only automatic boundaries are merged again."""
 
 import asyncio
 from pathlib import Path
@@ -35,8 +35,8 @@ def prepared(db: nokv.Client) -> set[OperationKind]:
     return {one.kind for one in db.cluster.operations(history=100).operations if one.why == WHY}
 
 
-def borders(db: nokv.Client) -> dict[bytes, bool]:
-    """Border -> whether it is automatic."""
+def boundaries(db: nokv.Client) -> dict[bytes, bool]:
+    """Boundary -> whether it is automatic."""
     return {route.region.start: route.region.automatic_start for route in db.cluster.regions()[1:]}
 
 
@@ -56,7 +56,7 @@ def test_an_import_and_a_restore_write_into_prepared_regions(tmp_path: Path) -> 
         asyncio.run(copy(source.url, target.url, tmp_path))
         for cluster in (source, target):
             with nokv.Client(cluster.url, timeout=30) as db:
-                assert list(borders(db).values()) == [True, True]
+                assert list(boundaries(db).values()) == [True, True]
                 assert prepared(db) == {OperationKind.SPLIT, OperationKind.MOVE_WORKER}
                 assert list(db.scan()) == PAIRS
 
@@ -65,16 +65,16 @@ def test_a_load_splits_nothing_if_the_scheduler_is_off() -> None:
     settings = {**SETTINGS, "schedule.split_by_size": False}
     with LocalCluster(nodes=1, workers=2, regions=1, settings=settings) as cluster, nokv.Client(cluster.url) as db:
         db.loader(PAIRS).run()
-        assert borders(db) == {}
+        assert boundaries(db) == {}
 
 
-def test_the_scheduler_merges_only_automatic_borders() -> None:
+def test_the_scheduler_merges_only_automatic_boundaries() -> None:
     with LocalCluster(nodes=3, workers=2, regions=1, settings=SETTINGS) as cluster, nokv.Client(cluster.url) as db:
         with pytest.raises(TypeError, match="the key is a str"):
             db.cluster.prepare_load("b")
         assert not db.cluster.prepare_load(b"b", b"c", b"d", patience=30).pending
         db.cluster.split(b"c", b"e")
-        wait_until(lambda: borders(db) == {b"b": True, b"c": False, b"d": True, b"e": False}, "the borders", 30)
+        wait_until(lambda: boundaries(db) == {b"b": True, b"c": False, b"d": True, b"e": False}, "the boundaries", 30)
         db.cluster.switch_scheduler("split-by-size", on=False)  # ends the hold
         db.cluster.switch_scheduler("merge-small", on=True)
-        wait_until(lambda: borders(db) == {b"c": False, b"e": False}, "automatic borders to be removed", 120)
+        wait_until(lambda: boundaries(db) == {b"c": False, b"e": False}, "automatic boundaries to be removed", 120)

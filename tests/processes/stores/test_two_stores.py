@@ -93,7 +93,7 @@ async def test_the_asynchronous_client_works_across_two_regions(cluster: LocalCl
         assert await db.get(b"zoo") is None
 
 
-def test_scans_cross_region_borders_in_both_directions(cluster: LocalCluster) -> None:
+def test_scans_cross_region_boundaries_in_both_directions(cluster: LocalCluster) -> None:
     with nokv.Client(cluster.url, timeout=20.0) as db:
         keys = sorted([b"l%03d" % at for at in range(60)] + [b"m%03d" % at for at in range(60)] + [b"m", b"m\x00"])
         for key in keys:

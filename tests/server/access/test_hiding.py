@@ -1,4 +1,5 @@
-"""Sets of keys agree with their prefixes, and routes without the borders of others still lead to the right regions."""
+"""Sets of keys agree with their prefixes, and routes without the boundaries of others still lead to the right
+regions."""
 
 from itertools import pairwise, product
 from random import Random
@@ -36,13 +37,13 @@ def test_a_set_has_exactly_the_keys_with_one_of_its_prefixes() -> None:
 
 
 @pytest.mark.parametrize("monitor", [False, True])
-def test_shown_routes_cover_all_keys_lead_to_the_same_regions_and_depend_on_no_foreign_border(monitor: bool) -> None:
+def test_shown_routes_cover_all_keys_lead_to_the_same_regions_and_depend_on_no_foreign_boundary(monitor: bool) -> None:
     random = Random(2)
     for _ in range(100):
         rights = Rights([Role("r", prefixes_of(random), monitor=monitor)])
-        borders = [b"", *sorted(key + b"secret" * (not rights.read.has(key)) for key in random.sample(KEYS, 9)), b""]
+        boundaries = [b"", *sorted(key + b"secret" * (not rights.read.has(key)) for key in random.sample(KEYS, 9)), b""]
         routes = [
-            RegionRoute(Region(RegionId(at), *span, FIRST_EPOCH, ())) for at, span in enumerate(pairwise(borders))
+            RegionRoute(Region(RegionId(at), *span, FIRST_EPOCH, ())) for at, span in enumerate(pairwise(boundaries))
         ]
 
         shown = list(shown_routes(routes, rights))
@@ -59,8 +60,8 @@ def test_shown_routes_cover_all_keys_lead_to_the_same_regions_and_depend_on_no_f
 
 
 def test_monitoring_lists_all_regions_with_placeholders() -> None:
-    borders = pairwise([b"", b"a/ada", b"b/bob", b""])
-    routes = [RegionRoute(Region(RegionId(at), *span, FIRST_EPOCH, ())) for at, span in enumerate(borders)]
+    boundaries = pairwise([b"", b"a/ada", b"b/bob", b""])
+    routes = [RegionRoute(Region(RegionId(at), *span, FIRST_EPOCH, ())) for at, span in enumerate(boundaries)]
     shown = shown_routes(routes, Rights([Role("r", monitor=True)]))
     assert [route.region.start for route in shown] == [b"", b"(hidden 0000001)", b"(hidden 0000002)"]
 

@@ -68,13 +68,13 @@ class Model:
         self._errors: dict[tuple[StoreId, WorkerId], float] = {}
         self._history = LoadHistory()
         self._seen: tuple[object, ClusterView] | None = None
-        borders = [b"", *(key_at(number / regions) for number in range(1, regions)), b""]
+        boundaries = [b"", *(key_at(number / regions) for number in range(1, regions)), b""]
         for number in range(regions):
             members = self.rng.sample(sorted(self.stores), replicas)
             id_ = RegionId(number + 1)
             peers = tuple(Peer(PeerId(id_ * 100 + store), store) for store in members)
             self.regions[id_] = Region(
-                id_, borders[number], borders[number + 1], RegionEpoch(1, 1), peers, automatic_start=number > 0
+                id_, boundaries[number], boundaries[number + 1], RegionEpoch(1, 1), peers, automatic_start=number > 0
             )
             self.leaders[id_] = self.rng.choice(members)
             for store in members:

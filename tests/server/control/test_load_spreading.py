@@ -119,7 +119,7 @@ def test_a_short_peak_changes_nothing() -> None:
 
 
 def test_nothing_is_split_by_load_during_an_upgrade() -> None:
-    """An older version would make the border fixed."""
+    """An older version would make the boundary fixed."""
     model = Model(1, stores=3, regions=1, replicas=3, workers=2)
     model.stores[StoreId(3)] = replace(model.stores[StoreId(3)], other_version=True)
     model.spots = [(0.0, 1.0, CORE)]
@@ -203,7 +203,7 @@ def test_a_pause_between_two_writes_moves_no_follower_to_a_busy_node() -> None:
     assert [bool(planned) for planned in plans] == [False, False, True]
 
 
-def test_fixed_borders_stay_unless_the_operator_allows_their_removal() -> None:
+def test_fixed_boundaries_stay_unless_the_operator_allows_their_removal() -> None:
     model = Model(1, stores=3, regions=4, replicas=3)
     model.regions = {id_: replace(region, automatic_start=id_ == 3) for id_, region in model.regions.items()}
     run(model, 30)

@@ -58,7 +58,7 @@ def test_a_region_has_at_most_one_pending_operation_of_a_kind() -> None:
 
 
 @pytest.mark.parametrize(("source", "target"), [(1, 2), (2, 1)])
-def test_a_merge_is_cancelled_when_its_border_becomes_fixed(source: int, target: int) -> None:
+def test_a_merge_is_cancelled_when_its_boundary_becomes_fixed(source: int, target: int) -> None:
     operations, cluster = queue(), model()
     plan = OperationPlan(OperationKind.MERGE, RegionId(source), (MergeInto(RegionId(target)),), "test", "")
     operation = operations.offer(plan, 0)

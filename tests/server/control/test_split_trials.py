@@ -33,7 +33,7 @@ class Node:
         self.history, self.trials, self.now_ms = LoadHistory(), SplitTrials(), 0
 
     def _view(self, parts: int, cores: float, served: tuple[float, ...]) -> ClusterView:
-        borders, regions, loads = (b"", self.key, b"") if parts == 2 else (b"", b""), {}, {}
+        boundaries, regions, loads = (b"", self.key, b"") if parts == 2 else (b"", b""), {}, {}
         for at in range(parts):
             id_ = RegionId(at + 1)
             loads[id_] = RegionLoad(
@@ -48,7 +48,7 @@ class Node:
                 multi_partition_percent=self.multi_partition_percent,
             )
             description = replace(
-                region(id_, borders[at], borders[at + 1], stores=self.stores[at]), automatic_start=at > 0
+                region(id_, boundaries[at], boundaries[at + 1], stores=self.stores[at]), automatic_start=at > 0
             )
             regions[id_] = RegionView(description, STORE, epoch_age_ms=0, load=loads[id_])
         cpu = {WorkerId(at): WorkerStats(input_wait_ms=self.wait_ms) for at in range(parts)}
@@ -99,11 +99,11 @@ def test_a_split_is_undone_unless_it_has_helped(cores: float, served: tuple[floa
 
 
 def two_saturated_workers(second_per_s: int) -> ClusterView:
-    borders, regions, loads = (b"", KEY, b""), {}, {}
+    boundaries, regions, loads = (b"", KEY, b""), {}, {}
     for at, (key, per_s) in enumerate([(b"_table/t/r/2", 1000), (b"_table/t/r/7", second_per_s)]):
         id_ = RegionId(at + 1)
         loads[id_] = RegionLoad(id_, WorkerId(at), 1e6, writes_per_s=per_s, leads=True, size_bytes=MIB, load_key=key)
-        description = region(id_, borders[at], borders[at + 1], stores=(1,))
+        description = region(id_, boundaries[at], boundaries[at + 1], stores=(1,))
         regions[id_] = RegionView(description, STORE, load=loads[id_], peak_us_per_s=1e6)
     busy = frozenset(Worker(STORE, WorkerId(at)) for at in range(2))
     return ClusterView({STORE: StoreView(STORE, 0, 8, loads=loads)}, regions, overloaded=busy)
@@ -138,7 +138,7 @@ def test_equally_busy_workers_are_overloaded_while_one_worker_is_idle(workers: i
     assert len(WorkerLoads(view, ScheduleSection()).overloaded()) == overloaded
 
 
-def test_a_border_that_no_call_crosses_stays_when_the_load_gets_more_expensive() -> None:
+def test_a_boundary_that_no_call_crosses_stays_when_the_load_gets_more_expensive() -> None:
     node = Node()
     assert node.plans(1) == SPLIT
     node.multi_partition_percent = 0

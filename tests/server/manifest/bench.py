@@ -105,9 +105,11 @@ class OtherNode:
 def regions_of(nodes: int, count: int) -> tuple[Region, ...]:
     """Regions on random nodes, but not on the leader of the control plane."""
     rng = Random(0)
-    borders = [b"", *(b"user:%019d" % at for at in range(1, count)), b""]
+    boundaries = [b"", *(b"user:%019d" % at for at in range(1, count)), b""]
     return tuple(
-        region(at + 1, borders[at], borders[at + 1], stores=tuple(sorted(rng.sample(range(2, nodes + 1), REPLICAS))))
+        region(
+            at + 1, boundaries[at], boundaries[at + 1], stores=tuple(sorted(rng.sample(range(2, nodes + 1), REPLICAS)))
+        )
         for at in range(count)
     )
 

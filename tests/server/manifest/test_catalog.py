@@ -128,7 +128,7 @@ def test_two_descriptions_of_one_epoch_are_a_bug() -> None:
         catalog().update(region(1, b"", b"g"))
 
 
-def test_descriptions_of_one_epoch_may_differ_in_the_kind_of_the_border() -> None:
+def test_descriptions_of_one_epoch_may_differ_in_the_kind_of_the_boundary() -> None:
     """An earlier version drops the field from the records that it writes."""
     made = catalog()
     automatic = msgspec.structs.replace(made.regions()[1], automatic_start=True)

@@ -399,7 +399,7 @@ def test_a_configuration_that_chooses_the_rules_of_its_schedulers_has_the_presen
     assert merge([file_layer(text, "f")])[0] == NodeConfig()
 
 
-def test_resuming_merges_on_a_running_node_keeps_fixed_borders() -> None:
+def test_resuming_merges_on_a_running_node_keeps_fixed_boundaries() -> None:
     assert with_changes(NodeConfig(), {"schedule.merge_small": "true"}) == NodeConfig()
 
 

@@ -37,7 +37,7 @@ term_lists = st.lists(st.integers(1, 4), min_size=1, max_size=12).map(sorted)
 @pytest.mark.slow
 @given(term_lists, st.data())
 def test_reads_do_not_depend_on_which_entries_are_stored(terms: list[int], data: st.DataObject) -> None:
-    """Reads return the same entries, and limits cut at the same entry, wherever the border between storage and memory
+    """Reads return the same entries, and limits cut at the same entry, wherever the boundary between storage and memory
     is."""
     log = split(terms, data.draw(st.integers(0, len(terms))))
     whole = entries(terms)

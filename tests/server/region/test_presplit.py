@@ -43,10 +43,10 @@ def test_every_region_gets_an_equal_share_of_the_mixture(count: int) -> None:
 @pytest.mark.parametrize("count", [2, 4, 8, 16, 64])
 def test_no_region_gets_more_than_three_shares_of_a_kind(count: int, kind: int) -> None:
     rng = random.Random(7)
-    borders, load = split_keys(count), [0] * count
+    boundaries, load = split_keys(count), [0] * count
     keys = 20_000
     for _ in range(keys):
-        load[bisect_right(borders, bytes(rng.choices(KINDS[kind], k=6)))] += 1
+        load[bisect_right(boundaries, bytes(rng.choices(KINDS[kind], k=6)))] += 1
     assert max(load) <= 3.1 * (1 + 2 * SLACK) * keys / count + 30
 
 

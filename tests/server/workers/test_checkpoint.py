@@ -2,10 +2,10 @@
 
 import pytest
 
-from nokv.workers.base.checkpoint import Checkpoint, Phase, Progress
+from nokv.workers.base.checkpoint import Checkpoint, CheckpointEvent, Phase
 
 
-def after(*steps: Progress) -> Checkpoint:
+def after(*steps: CheckpointEvent) -> Checkpoint:
     checkpoint = Checkpoint()
     for progress in steps:
         checkpoint.advance(progress)
@@ -13,10 +13,10 @@ def after(*steps: Progress) -> Checkpoint:
 
 
 def test_the_engine_is_usable_during_the_sync_until_the_next_transaction_is_full() -> None:
-    checkpoint = after(Progress.BEGUN)
+    checkpoint = after(CheckpointEvent.BEGUN)
     assert checkpoint.blocks_engine
 
-    checkpoint.advance(Progress.WRITTEN)
+    checkpoint.advance(CheckpointEvent.WRITTEN)
     assert checkpoint.is_running and not checkpoint.blocks_engine
 
     checkpoint.set_full(full=True)
@@ -24,19 +24,19 @@ def test_the_engine_is_usable_during_the_sync_until_the_next_transaction_is_full
 
 
 def test_space_is_lacking_until_a_repeated_checkpoint_is_written() -> None:
-    checkpoint = after(Progress.BEGUN)
+    checkpoint = after(CheckpointEvent.BEGUN)
     checkpoint.set_full(full=True)
 
-    checkpoint.advance(Progress.DISK_FULL)
+    checkpoint.advance(CheckpointEvent.DISK_FULL)
     assert checkpoint.is_stuck and not checkpoint.blocks_engine
-    checkpoint.advance(Progress.BEGUN)
+    checkpoint.advance(CheckpointEvent.BEGUN)
     assert checkpoint.is_stuck and checkpoint.blocks_engine
-    checkpoint.advance(Progress.DURABLE)
+    checkpoint.advance(CheckpointEvent.DURABLE)
 
     assert checkpoint.phase is Phase.IDLE and not checkpoint.transaction_full
 
 
-@pytest.mark.parametrize("progress", [Progress.BEGUN, Progress.DISK_FULL])
-def test_a_written_checkpoint_can_only_become_durable(progress: Progress) -> None:
+@pytest.mark.parametrize("progress", [CheckpointEvent.BEGUN, CheckpointEvent.DISK_FULL])
+def test_a_written_checkpoint_can_only_become_durable(progress: CheckpointEvent) -> None:
     with pytest.raises(AssertionError, match="SYNCING"):
-        after(Progress.BEGUN, Progress.WRITTEN, progress)
+        after(CheckpointEvent.BEGUN, CheckpointEvent.WRITTEN, progress)

@@ -1,4 +1,4 @@
-"""A leader commits a prefetched write above a timestamp that it has requested after the write arrived."""
+"""A leader commits a stamped write above a timestamp that it has requested after the write arrived."""
 
 import msgspec
 import pytest
@@ -255,7 +255,7 @@ def test_a_write_whose_timestamp_arrives_after_its_deadline_is_not_committed() -
 
 
 def waiting_add(scene: Scene, gathered: bool) -> Token:
-    """A prefetched write of b"k" that is not proposed. `gathered`: it has its timestamp, and waits for an entry."""
+    """A stamped write of b"k" that is not proposed. `gathered`: it has its timestamp, and waits for an entry."""
     write = scene.add()
     if gathered:
         scene.cluster.sync_delay_ms = 10
@@ -275,7 +275,7 @@ def plain_write(name: str, key: bytes, ts: Ts) -> tuple[Kind, kv.KvRequest]:
 
 
 @pytest.mark.parametrize("gathered", [False, True])
-def test_a_plain_put_follows_the_prefetched_write_of_its_connection_and_key(gathered: bool) -> None:
+def test_a_plain_put_follows_the_stamped_write_of_its_connection_and_key(gathered: bool) -> None:
     scene = Scene()
     ts = scene.cluster.timestamp()
     earlier = waiting_add(scene, gathered)
@@ -290,7 +290,7 @@ def test_a_plain_put_follows_the_prefetched_write_of_its_connection_and_key(gath
 
 @pytest.mark.parametrize("gathered", [False, True])
 @pytest.mark.parametrize("name", ["transaction", "prewrite", "delete_range"])
-def test_a_write_at_a_fixed_timestamp_refuses_the_prefetched_write_of_its_connection(name: str, gathered: bool) -> None:
+def test_a_write_at_a_fixed_timestamp_refuses_the_stamped_write_of_its_connection(name: str, gathered: bool) -> None:
     scene = Scene()
     ts = scene.cluster.timestamp()
     earlier = waiting_add(scene, gathered)
@@ -303,7 +303,7 @@ def test_a_write_at_a_fixed_timestamp_refuses_the_prefetched_write_of_its_connec
 
 
 @pytest.mark.parametrize("name", ["put", "transaction", "delete_range"])
-def test_writes_of_other_keys_and_reads_pass_a_prefetched_write(name: str) -> None:
+def test_writes_of_other_keys_and_reads_pass_a_stamped_write(name: str) -> None:
     scene = Scene()
     earlier = scene.add()
 

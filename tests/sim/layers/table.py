@@ -37,12 +37,12 @@ VALUES: Final = {
     "team": ("t1", "t2"),
 }
 """The values of each field. No value is a prefix of another one."""
-BORDERS: Final = (b"i/", b"i/email/\x21e5", b"i/team/", b"r/", b"r/\x21c")
+BOUNDARIES: Final = (b"i/", b"i/email/\x21e5", b"i/team/", b"r/", b"r/\x21c")
 """Places after the prefix of the table: after the definition, inside and between indexes, and inside the records."""
 SHOPS: Final = ("ab", "cd", "e")
 """Each shop is named after the ids of its records."""
-SHOP_BORDERS: Final = (
-    *BORDERS[:2],
+SHOP_BOUNDARIES: Final = (
+    *BOUNDARIES[:2],
     b"r/",
     b"r/\x21ab\0\1\0team/",
     b"r/\x21ab\0\1\1",
@@ -145,9 +145,9 @@ class Records:
         self._design = _Design()
 
     @property
-    def borders(self) -> Sequence[bytes]:
+    def boundaries(self) -> Sequence[bytes]:
         """The places at which the table may be split."""
-        return SHOP_BORDERS if self._design.has_shops else BORDERS
+        return SHOP_BOUNDARIES if self._design.has_shops else BOUNDARIES
 
     async def prepare(self, site: Site) -> None:
         """Create the table, and perhaps split it."""
@@ -156,8 +156,8 @@ class Records:
             self._design = _Design(True, site.random.choice((("city", "team"), ("city", "team"), ("city",), ("team",))))
         await until_done(site, self._design.table(site, knows_team=False, is_first=True).create)
         if site.random.random() < 0.5:
-            chosen = site.random.sample(self.borders, site.random.randint(1, 2))
-            await split_at(site, sorted(b"_table/%s/%s" % (NAME.encode(), border) for border in chosen))
+            chosen = site.random.sample(self.boundaries, site.random.randint(1, 2))
+            await split_at(site, sorted(b"_table/%s/%s" % (NAME.encode(), boundary) for boundary in chosen))
 
     async def work(self, site: Site, operations: int) -> None:
         """Write and look up records, and take turns with the other clients in changing the index."""

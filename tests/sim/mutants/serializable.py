@@ -32,8 +32,8 @@ REPEATED: Final = "duplicate element|internal|G1a"
 
 
 @mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=1, seconds=4)
-def phantom_at_a_region_border() -> Patches:
-    """The refresh of a range ends at the border of its first region."""
+def phantom_at_a_region_boundary() -> Patches:
+    """The refresh of a range ends at the boundary of its first region."""
     confirm = RefreshProgress.confirm
 
     def patched(self: RefreshProgress, asked: Sequence[Span], reply: RefreshReply) -> None:

@@ -79,18 +79,18 @@ def watch_with_a_gap_after_a_split() -> Patches:
     async def first_region_only(
         self: RangeReader, part: KeyRange, window: Window, recorders: Mapping[RegionId, int]
     ) -> None:
-        lookup, borders = self._cache.lookup, list[bytes]()
+        lookup, boundaries = self._cache.lookup, list[bytes]()
 
         def noting(key: bytes) -> object:
             route = lookup(key)
             if route is not None:
-                borders.append(route.region.end)
+                boundaries.append(route.region.end)
             return route
 
         before = window.add
 
         def add(found: Iterable[KeyChange]) -> None:
-            before(change for change in found if not borders[0] or change.key < borders[0])
+            before(change for change in found if not boundaries[0] or change.key < boundaries[0])
 
         with patch.object(self._cache, "lookup", noting), patch.object(window, "add", add):
             await read(self, part, window, recorders)

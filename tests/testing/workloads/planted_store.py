@@ -120,13 +120,13 @@ class PlantedStore:
         keys = sorted((key for key in self.versions if start <= key and (end is None or key < end)), reverse=reverse)
         pairs = [KV(key, value) for key in keys if (value := self.read(key, at)) is not None]
         for number, pair in enumerate(pairs):
-            border = number % page == page - 1
-            if border:
+            boundary = number % page == page - 1
+            if boundary:
                 await self.lag()
-            if border and self.strikes("page lost"):
+            if boundary and self.strikes("page lost"):
                 continue
             yield pair
-            if border and self.strikes("page repeated"):
+            if boundary and self.strikes("page repeated"):
                 yield pair
 
     async def now(self) -> int:

@@ -26,7 +26,7 @@ def play(kind: type[SerialLists | SerialRanges], isolation: Isolation) -> tuple[
     """Run a workload on virtual time. Returns the names of the anomalies, and the history as a file has it."""
     loop, history = VirtualLoop(), History()
     workload = kind(4, isolation) if kind is SerialRanges else kind(2, isolation)
-    splits = sorted([b"A", b"a", *SerialRanges(4).borders()])
+    splits = sorted([b"A", b"a", *SerialRanges(4).boundaries()])
 
     async def all_of_it() -> None:
         async with AsyncMemoryClient(splits=splits, clock=lambda: 1e9 + loop.time(), random=Random(0)) as db:

@@ -121,9 +121,9 @@ class RegionChanges:
     async def split(self, *keys: bytes) -> tuple[Region, ...]:
         """Split regions so that one begins at each of `keys`. Returns the resulting regions in key order.
 
-        The borders are fixed: they stay until `merge` removes them. If a region begins at a key already, it is returned
-        too, and its border becomes fixed. After an error, some splits may have been made; calling it again makes the
-        others.
+        The boundaries are fixed: they stay until `merge` removes them. If a region begins at a key already, it is
+        returned too, and its boundary becomes fixed. After an error, some splits may have been made; calling it again
+        makes the others.
 
         Raises:
             LimitError: a key is too long.

@@ -119,8 +119,8 @@ class RangeReader:
 
         # Volatile
         self._lanes: list[list[KeyRange]] = [[subject.keys]]
-        """The range, divided at the borders of the regions as the cache knew them last. A lane is a list of parts that
-        are read one after the other. The lanes are read in parallel."""
+        """The range, divided at the boundaries of the regions as the cache knew them last. A lane is a list of parts
+        that are read one after the other. The lanes are read in parallel."""
         self._asked: set[_WaitKey] = set()
         """The leaders that the last `wait_for_change` has asked."""
         self.has_new_leader = False
@@ -143,7 +143,7 @@ class RangeReader:
         return self._sender.context("watch", self._sender.config.timeout)
 
     async def _divide(self) -> list[_Part]:
-        """Divide the range at the borders of its regions, and distribute the parts over lanes."""
+        """Divide the range at the boundaries of its regions, and distribute the parts over lanes."""
         ctx = self.context()
         start, end = self._wanted.start, self._wanted.end
         parts: list[_Part] = []

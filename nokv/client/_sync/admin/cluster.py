@@ -87,7 +87,7 @@ class Cluster(RegionChanges):
     def regions(self) -> tuple[RegionRoute, ...]:
         """All regions in key order, with the leaders that the first answering node knows.
 
-        `route.region.automatic_start` says whether the cluster may remove the border at which the region begins.
+        `route.region.automatic_start` says whether the cluster may remove the boundary at which the region begins.
         The list includes this client's last `split` or `merge`, unless the node needs more than 3 s to learn of it.
 
         Raises:
@@ -274,10 +274,10 @@ class Cluster(RegionChanges):
     def prepare_load(self, *starts: bytes, patience: float = 0.0) -> PrepareLoadReply:
         """Announce that regions beginning at `starts` will soon be filled. Loaders, imports and restores do this.
 
-        The schedulers create the regions with automatic borders, move them to the workers and nodes with the least data
-        while they are empty, and do not merge them for a minute. The reply says how much to write into each region, and
-        how many regions are still `pending`. If `region_bytes` is 0, the cluster does not split regions by size, or its
-        version lacks this request. In both cases, the call has no effect.
+        The schedulers create the regions with automatic boundaries, move them to the workers and nodes with the least
+        data while they are empty, and do not merge them for a minute. The reply says how much to write into each
+        region, and how many regions are still `pending`. If `region_bytes` is 0, the cluster does not split regions by
+        size, or its version lacks this request. In both cases, the call has no effect.
 
         Args:
             patience: wait until all regions are ready, or none has become ready for this many seconds.

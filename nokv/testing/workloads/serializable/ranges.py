@@ -1,5 +1,5 @@
 """A workload of serializable transactions that scan ranges, insert keys and delete keys, while values expire and
-`delete_range` removes old keys. Scans run in both directions, over region borders, and often stop early.
+`delete_range` removes old keys. Scans run in both directions, over region boundaries, and often stop early.
 
 The keys have a common prefix, so that no other workload has keys between them, and `prepare` splits their range into
 regions. The range is divided into numbered slots. The name of a key is its slot, followed by the time at which its
@@ -55,14 +55,14 @@ class SerialRanges:
         self._found: deque[str] = deque(maxlen=RECENT)
         """Keys that a scan has found. Only these are deleted, as the checker requires."""
 
-    def borders(self) -> list[bytes]:
+    def boundaries(self) -> list[bytes]:
         """The keys at which `prepare` lets regions begin."""
         return [_key(_slot(at)) for at in range(SLOTS_PER_REGION, self._slots, SLOTS_PER_REGION)]
 
     async def prepare(self, site: Site) -> None:
-        """Split the range of the keys. A store in memory must have the `borders` already."""
+        """Split the range of the keys. A store in memory must have the `boundaries` already."""
         await running.use_once(site)
-        await running.split_at(site, self.borders())
+        await running.split_at(site, self.boundaries())
         await outdated.prepare_padding(site, NEAR)
 
     async def work(self, site: Site, operations: int) -> None:
@@ -158,7 +158,7 @@ class StrictRanges(SerialRanges):
     async def prepare(self, site: Site) -> None:
         """Split the range of the keys. Skip `prepare_padding`, which would take most of the time of a short run."""
         await running.use_once(site)
-        await running.split_at(site, self.borders())
+        await running.split_at(site, self.boundaries())
 
     async def _operate(self, site: Site, actor: Actor) -> None:
         site, dice = running.strict(site, actor), site.random.random()

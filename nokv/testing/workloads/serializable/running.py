@@ -55,13 +55,13 @@ async def use_once(site: Site) -> None:
         await until_done(site, use)
 
 
-async def split_at(site: Site, borders: Sequence[bytes]) -> None:
-    """Let regions begin at these keys. A store in memory must have the borders already."""
+async def split_at(site: Site, boundaries: Sequence[bytes]) -> None:
+    """Let regions begin at these keys. A store in memory must have the boundaries already."""
 
     async def split() -> None:
         starts = {route.region.start for route in await site.db.cluster.regions()}
-        if not starts.issuperset(borders):
-            await site.db.cluster.split(*borders)
+        if not starts.issuperset(boundaries):
+            await site.db.cluster.split(*boundaries)
 
     await until_done(site, split)
 

@@ -177,8 +177,8 @@ def test_a_large_range_is_halved_with_short_scans(lmdb_store: Store) -> None:
     sizes = SizeMap(lmdb_store.engine)
     fill(lmdb_store, "sequential", 4 * BUCKET_RECORDS_MAX)
     sizes.cut_large(Budget(PLENTY))
-    border, budget = (10_000).to_bytes(8), Budget(BUCKET_RECORDS_MAX)
-    left, right = sizes.measure(b"", border, budget), sizes.measure(border, b"", budget)
+    boundary, budget = (10_000).to_bytes(8), Budget(BUCKET_RECORDS_MAX)
+    left, right = sizes.measure(b"", boundary, budget), sizes.measure(boundary, b"", budget)
     assert not budget.spent and not sizes.has_large
     assert (left.keys, right.keys) == (10_000, 4 * BUCKET_RECORDS_MAX - 10_000)
     assert int.from_bytes(left.middle_key) == pytest.approx(5000, abs=500)
@@ -282,7 +282,7 @@ def test_a_growing_range_keeps_few_buckets(store: Store) -> None:
     assert len(buckets_of(store.engine).items) <= 20
 
 
-def test_without_a_budget_a_new_border_makes_the_size_unknown(store: Store) -> None:
+def test_without_a_budget_a_new_boundary_makes_the_size_unknown(store: Store) -> None:
     buckets_of(store.engine)
     fill(store, "long values", 10)
     assert store.measure(b"5", cost=0) == RangeSize()

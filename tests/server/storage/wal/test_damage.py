@@ -105,7 +105,7 @@ def one_segment() -> tuple[bytes, list[int], list[States]]:
 @pytest.mark.parametrize("step", [pytest.param(1, marks=pytest.mark.soak), 11])
 def test_a_tail_torn_at_any_byte_is_cut_off(one_segment: tuple[bytes, list[int], list[States]], step: int) -> None:
     """`./run soak` tries every byte. Each commit tries some of the bytes, and another test tries every
-    record border."""
+    record boundary."""
     data, ends, states = one_segment
     for cut in range(0, len(data), step):
         disk = disk_with({segment_name(1): data[:cut]})
@@ -119,13 +119,13 @@ def test_a_tail_torn_at_any_byte_is_cut_off(one_segment: tuple[bytes, list[int],
             assert states_of(wal) == states[whole]
 
 
-def test_a_log_cut_at_a_record_border_continues(one_segment: tuple[bytes, list[int], list[States]]) -> None:
+def test_a_log_cut_at_a_record_boundary_continues(one_segment: tuple[bytes, list[int], list[States]]) -> None:
     data, ends, states = one_segment
-    for whole, border in enumerate(ends):
-        for cut in (border - 1, border, border + 1):
+    for whole, boundary in enumerate(ends):
+        for cut in (boundary - 1, boundary, boundary + 1):
             disk = disk_with({segment_name(1): data[:cut]})
             wal = small_wal(disk)
-            expected = whole - (cut < border) if whole else 0
+            expected = whole - (cut < boundary) if whole else 0
             assert states_of(wal) == states[expected]
             log = RaftLog(wal, GROUPS[0])
             log.append([entry(log.last_index() + 1, 77, b"new")])
@@ -136,9 +136,9 @@ def test_a_log_cut_at_a_record_border_continues(one_segment: tuple[bytes, list[i
 
 def test_a_torn_tail_followed_by_zeros_is_cut_off(one_segment: tuple[bytes, list[int], list[States]]) -> None:
     data, ends, states = one_segment
-    for whole, border in enumerate(ends):
+    for whole, boundary in enumerate(ends):
         for zeros in (1, 7, 24, 25, 29, 600, 5000):
-            wal = small_wal(disk_with({segment_name(1): data[:border] + bytes(zeros)}))
+            wal = small_wal(disk_with({segment_name(1): data[:boundary] + bytes(zeros)}))
             assert states_of(wal) == states[whole]
     for sector in range(SECTOR_BYTES, len(data), SECTOR_BYTES):
         torn = data[:sector] + bytes(len(data) - sector)
@@ -174,7 +174,7 @@ def test_a_hole_is_torn_unless_it_was_synced() -> None:
     for start, end in pairwise(starts):
         hole = bytes(end - start)
         opened = small_wal(disk_with({name: written[:start] + hole + written[end:]}))
-        assert opened.position == sum(border <= start for border in ends)
+        assert opened.position == sum(boundary <= start for boundary in ends)
         for files in (later, silent):
             assert_refused({name: files[:start] + hole + files[end:]}, 1)
 
@@ -226,8 +226,8 @@ def test_a_cut_in_an_earlier_segment_is_refused() -> None:
     files, ends, _ = written_log(seed=4, records=150, size_max=2000)
     first = segment_name(1)
     assert len(files) >= 2
-    borders = [offset for segment, offset in ends if segment == 1]
-    for cut in [*borders[:-1], borders[-1] - 1, borders[3] + 5, 0, 5, 31]:
+    boundaries = [offset for segment, offset in ends if segment == 1]
+    for cut in [*boundaries[:-1], boundaries[-1] - 1, boundaries[3] + 5, 0, 5, 31]:
         disk = disk_with({**files, first: files[first][:cut]})
         with pytest.raises(CorruptionError, match="replace the store"):
             small_wal(disk)

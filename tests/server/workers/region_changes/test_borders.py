@@ -1,4 +1,4 @@
-"""Fixed and automatic borders, with real worker cores on virtual time."""
+"""Fixed and automatic boundaries, with real worker cores on virtual time."""
 
 import msgspec
 import pytest
@@ -35,8 +35,8 @@ def cluster_of(*regions: Region) -> Cluster:
     return cluster
 
 
-def with_automatic_border() -> Cluster:
-    """Two regions with an automatic border at "m"."""
+def with_automatic_boundary() -> Cluster:
+    """Two regions with an automatic boundary at "m"."""
     return cluster_of(region(1, b"", b"m"), automatic(region(2, b"m", b"")))
 
 
@@ -46,8 +46,8 @@ def split_right(cluster: Cluster, *keys: bytes, **fields: bool) -> tuple[Region,
     return split_regions(cluster.answer(token))
 
 
-def borders(cluster: Cluster) -> dict[bytes, str]:
-    """The borders, once all stores agree about them."""
+def boundaries(cluster: Cluster) -> dict[bytes, str]:
+    """The boundaries, once all stores agree about them."""
     cluster.until(lambda: replicas_agree(cluster))
     regions = [replica.region for replica in replicas_on(cluster, 1)]
     return {one.start: "automatic" if one.automatic_start else "fixed" for one in regions if one.start}
@@ -61,78 +61,78 @@ def drop_the_field(cluster: Cluster, store_id: int, region_id: int) -> None:
     write_region(cluster.stores[StoreId(store_id)].engine, replica.region)
 
 
-def test_a_scheduler_creates_automatic_borders_and_an_operator_fixed_borders() -> None:
-    cluster = with_automatic_border()
+def test_a_scheduler_creates_automatic_boundaries_and_an_operator_fixed_boundaries() -> None:
+    cluster = with_automatic_boundary()
     split_right(cluster, b"x")
     split_right(cluster, b"m", b"p", b"s", automatic=True)
-    assert borders(cluster) == {b"m": "automatic", b"p": "automatic", b"s": "automatic", b"x": "fixed"}
+    assert boundaries(cluster) == {b"m": "automatic", b"p": "automatic", b"s": "automatic", b"x": "fixed"}
 
 
 @pytest.mark.parametrize("keys", [(b"m",), (b"m", b"x")])
-def test_a_split_at_an_automatic_border_makes_it_fixed(keys: tuple[bytes, ...]) -> None:
-    cluster = with_automatic_border()
+def test_a_split_at_an_automatic_boundary_makes_it_fixed(keys: tuple[bytes, ...]) -> None:
+    cluster = with_automatic_boundary()
     before = region_at_leader(cluster, RIGHT)
     parts = split_right(cluster, *keys)
     assert tuple(part.start for part in parts) == keys
     assert parts[0].epoch > before.epoch
-    assert borders(cluster) == dict.fromkeys(keys, "fixed")
+    assert boundaries(cluster) == dict.fromkeys(keys, "fixed")
     assert split_right(cluster, b"m") == parts[:1]
 
 
-def test_the_border_of_a_hibernating_region_becomes_fixed_within_a_few_round_trips() -> None:
-    cluster = with_automatic_border()
+def test_the_boundary_of_a_hibernating_region_becomes_fixed_within_a_few_round_trips() -> None:
+    cluster = with_automatic_boundary()
     cluster.until(lambda: all(replica.hibernating for replica in replicas_on(cluster, 1)), within_ms=60_000)
     began_ms = cluster.now_ms
     split_right(cluster, b"m")
     assert cluster.now_ms - began_ms < 25
-    assert borders(cluster) == {b"m": "fixed"}
+    assert boundaries(cluster) == {b"m": "fixed"}
 
 
-def test_a_scheduler_does_not_make_a_fixed_border_automatic() -> None:
+def test_a_scheduler_does_not_make_a_fixed_boundary_automatic() -> None:
     cluster = cluster_of(region(1, b"", b"m"), region(2, b"m", b""))
     split_right(cluster, b"m", b"x", automatic=True)
-    assert borders(cluster) == {b"m": "fixed", b"x": "automatic"}
+    assert boundaries(cluster) == {b"m": "fixed", b"x": "automatic"}
 
 
-def test_the_kinds_of_borders_survive_a_crash_of_all_stores() -> None:
-    cluster = with_automatic_border()
+def test_the_kinds_of_boundaries_survive_a_crash_of_all_stores() -> None:
+    cluster = with_automatic_boundary()
     split_right(cluster, b"x", automatic=True)
     split_right(cluster, b"m")
-    expected = borders(cluster)
+    expected = boundaries(cluster)
     for store_id in cluster.stores:
         cluster.crash(store_id, tear=False)
     for store_id in cluster.stores:
         cluster.restart(store_id)
     cluster.until(lambda: all(len(replicas_on(cluster, store_id)) == 3 for store_id in cluster.stores))
-    assert borders(cluster) == expected == {b"m": "fixed", b"x": "automatic"}
+    assert boundaries(cluster) == expected == {b"m": "fixed", b"x": "automatic"}
 
 
 @pytest.mark.parametrize(("source", "target"), [(2, 3), (3, 2)])
 @pytest.mark.parametrize("outer", ["fixed", "automatic"])
-def test_a_merge_keeps_the_kind_of_the_outer_border(source: int, target: int, outer: str) -> None:
+def test_a_merge_keeps_the_kind_of_the_outer_boundary(source: int, target: int, outer: str) -> None:
     middle, last = region(2, b"h", b"p"), region(3, b"p", b"")
     others = (automatic(middle), last) if outer == "automatic" else (middle, automatic(last))
     cluster = cluster_of(region(1, b"", b"h"), *others)
     merged_region(cluster.answer(request_merge(cluster, source, target)))
-    assert borders(cluster) == {b"h": outer}
+    assert boundaries(cluster) == {b"h": outer}
 
 
 @pytest.mark.parametrize(("source", "target"), [(LEFT, RIGHT), (RIGHT, LEFT)])
 @pytest.mark.parametrize("head_start_ms", range(0, 12, 2))
-def test_a_merge_does_not_remove_a_border_that_became_fixed_meanwhile(
+def test_a_merge_does_not_remove_a_boundary_that_became_fixed_meanwhile(
     source: int, target: int, head_start_ms: int
 ) -> None:
-    cluster = with_automatic_border()
+    cluster = with_automatic_boundary()
     right, leader = region_at_leader(cluster, RIGHT), cluster.leader(RIGHT)
     merge = request_merge(cluster, source, target)
     cluster.run(head_start_ms)
     is_fixed = not cluster.answer(request_split(cluster, leader, b"m", region=right)).refused
     assert cluster.answer(merge).refused == is_fixed
-    assert borders(cluster) == ({b"m": "fixed"} if is_fixed else {})
+    assert boundaries(cluster) == ({b"m": "fixed"} if is_fixed else {})
 
 
-def test_a_merge_that_was_planned_before_the_border_became_fixed_is_refused() -> None:
-    cluster = with_automatic_border()
+def test_a_merge_that_was_planned_before_the_boundary_became_fixed_is_refused() -> None:
+    cluster = with_automatic_boundary()
     planned = MergeRequest(region_at_leader(cluster, LEFT).epoch, RIGHT, region_at_leader(cluster, RIGHT).epoch)
     split_right(cluster, b"m")
     assert cluster.answer(cluster.send(cluster.leader(LEFT), Kind.MERGE_REGION, planned, region_id=LEFT)).refused
@@ -140,14 +140,14 @@ def test_a_merge_that_was_planned_before_the_border_became_fixed_is_refused() ->
 
 @pytest.mark.parametrize("store_id", [1, 2])
 def test_regions_are_merged_although_one_replica_has_lost_the_field(store_id: int) -> None:
-    cluster = with_automatic_border()
+    cluster = with_automatic_boundary()
     drop_the_field(cluster, store_id, RIGHT)
     merged_region(cluster.answer(request_merge(cluster, RIGHT, LEFT)))
-    assert borders(cluster) == {}
+    assert boundaries(cluster) == {}
 
 
-def test_a_border_becomes_fixed_on_all_replicas_although_the_leader_has_lost_the_field() -> None:
-    cluster = with_automatic_border()
+def test_a_boundary_becomes_fixed_on_all_replicas_although_the_leader_has_lost_the_field() -> None:
+    cluster = with_automatic_boundary()
     drop_the_field(cluster, cluster.leader(RIGHT), RIGHT)
     split_right(cluster, b"m", automatic_start=True)
-    assert borders(cluster) == {b"m": "fixed"}
+    assert boundaries(cluster) == {b"m": "fixed"}

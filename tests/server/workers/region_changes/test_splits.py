@@ -129,7 +129,7 @@ def test_invalid_split_requests_are_refused(keys: tuple[bytes, ...]) -> None:
     assert cluster.answer(unknown).detail == errors.EpochNotMatch(RegionId(77))
 
 
-def test_a_repeated_split_at_an_existing_border_succeeds() -> None:
+def test_a_repeated_split_at_an_existing_boundary_succeeds() -> None:
     """A client that has not received the reply repeats the request."""
     cluster = Cluster()
     leader = cluster.leader()

@@ -237,7 +237,7 @@ def test_invalid_reservations_are_refused(request_: ReserveRequest, refusal: typ
     assert isinstance(cluster.answer(send(cluster, Kind.KV_RESERVE, request_, 0)).detail, refusal)
 
 
-def test_a_prefetched_write_is_as_old_as_its_wait_and_not_as_its_start_timestamp() -> None:
+def test_a_stamped_write_is_as_old_as_its_wait_and_not_as_its_start_timestamp() -> None:
     cluster = Cluster()
     request = kv.OnePhaseRequest(FIRST_EPOCH, (kv.Mutation(kv.MutationOp.PUT, b"k", b"v"),), cluster.timestamp(), True)
     holder, own, younger = (cluster.timestamp() for _ in range(3))

@@ -47,7 +47,7 @@ def run_with_block(sim: Simulation, scenario: Scenario) -> None:
 
 def sent(sim: Simulation) -> list[str]:
     names = {Kind.TSO: "timestamp", Kind.KV_GET: "get", Kind.KV_ONE_PHASE: "plain", Kind.KV_ATOMIC: "plain"}
-    return ["prefetched" if got.prefetched else names[got.kind] for got in sim.cluster.received if got.kind in names]
+    return ["stamped" if got.stamped else names[got.kind] for got in sim.cluster.received if got.kind in names]
 
 
 def start_timestamps(sim: Simulation) -> list[int]:
@@ -66,7 +66,7 @@ def test_a_write_in_one_region_is_one_message(sim: Simulation, name: str) -> Non
         await WRITES[name](db)
 
     run_with_block(sim, scenario)
-    assert sent(sim) == ["prefetched"]
+    assert sent(sim) == ["stamped"]
 
 
 def test_the_write_after_the_end_of_a_block_fetches_the_next_one(sim: Simulation) -> None:
@@ -75,7 +75,7 @@ def test_the_write_after_the_end_of_a_block_fetches_the_next_one(sim: Simulation
             assert await db.add(b"k") == total
 
     run_with_block(sim, scenario)
-    assert sent(sim) == ["prefetched"] * BLOCK_SIZE + ["timestamp", "plain", "prefetched"]
+    assert sent(sim) == ["stamped"] * BLOCK_SIZE + ["timestamp", "plain", "stamped"]
 
 
 @pytest.mark.parametrize(("lifetime_ms", "idle_s"), [(600_000, AGE_S_MAX), (1000, 0.1)])
@@ -110,7 +110,7 @@ def test_a_refused_write_continues_with_a_new_timestamp(sim: Simulation, refusal
         assert await db.add(b"k") == 2
 
     run_with_block(sim, scenario)
-    assert sent(sim) == ["prefetched", "timestamp", "plain", "timestamp", "plain"]
+    assert sent(sim) == ["stamped", "timestamp", "plain", "timestamp", "plain"]
     assert len(set(start_timestamps(sim))) == 3
 
 
@@ -121,7 +121,7 @@ def test_an_overtaken_write_continues_as_a_plain_write_without_a_pause(sim: Simu
         assert await db.add(b"k") == 2
 
     run_with_block(sim, scenario)
-    assert sent(sim) == ["prefetched", "timestamp", "plain", "prefetched"]
+    assert sent(sim) == ["stamped", "timestamp", "plain", "stamped"]
 
 
 def test_an_older_node_is_asked_again_only_after_a_pause(sim: Simulation) -> None:
@@ -132,7 +132,7 @@ def test_an_older_node_is_asked_again_only_after_a_pause(sim: Simulation) -> Non
             await asyncio.sleep(pause_s)
 
     run_with_block(sim, scenario)
-    assert sent(sim) == ["prefetched", *["timestamp", "plain"] * 4, "prefetched"]
+    assert sent(sim) == ["stamped", *["timestamp", "plain"] * 4, "stamped"]
 
 
 @pytest.mark.parametrize("refusal", [OLD_NODE, SILENT])
@@ -144,7 +144,7 @@ def test_a_write_without_an_answer_keeps_its_identity_and_commits_above_a_new_ti
         before = sim.cluster.next_ts()
         sim.cluster.fail_next(Kind.KV_ATOMIC, fault, refusal)
         assert await db.add(b"k") == 1
-        assert sent(sim) == ["prefetched", "prefetched", "timestamp", "get", "plain"]
+        assert sent(sim) == ["stamped", "stamped", "timestamp", "get", "plain"]
         async with db.snapshot(before) as snapshot:
             assert await snapshot.get(b"k") is None
 

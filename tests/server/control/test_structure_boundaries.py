@@ -25,10 +25,10 @@ IDLE = RegionLoad(RegionId(0), WorkerId(0), leads=True, size_bytes=MIB)
 BUSY = replace(IDLE, cost_us_per_s=1e6, writes_per_s=5000, multi_key_percent=100)
 
 
-def view_of(*loads: RegionLoad, borders: tuple[bytes, ...] = (b"", b""), automatic: bool = True) -> ClusterView:
+def view_of(*loads: RegionLoad, boundaries: tuple[bytes, ...] = (b"", b""), automatic: bool = True) -> ClusterView:
     """A node with two workers, whose first worker has all regions."""
     regions, numbered = {}, {}
-    for number, (load, (start, end)) in enumerate(zip(loads, pairwise(borders), strict=True), start=1):
+    for number, (load, (start, end)) in enumerate(zip(loads, pairwise(boundaries), strict=True), start=1):
         id_ = RegionId(number)
         numbered[id_] = replace(load, region_id=id_)
         description = replace(region(id_, start, end, stores=(1,)), automatic_start=automatic)
@@ -69,7 +69,7 @@ def test_the_parts_of_a_table_are_not_split_by_size_while_they_may_be_joined_aga
 
 
 @pytest.mark.parametrize(("multi_partition_percent", "splits"), [(0, 1), (100, 0)])
-def test_a_border_between_partitions_adds_no_cost_to_local_calls(multi_partition_percent: int, splits: int) -> None:
+def test_a_boundary_between_partitions_adds_no_cost_to_local_calls(multi_partition_percent: int, splits: int) -> None:
     load = replace(BUSY, load_key=SHOP, multi_partition_percent=multi_partition_percent)
     assert len(finish(split_by_load(view_of(load), SETTINGS))) == splits
 
@@ -78,22 +78,22 @@ def test_a_border_between_partitions_adds_no_cost_to_local_calls(multi_partition
 @pytest.mark.parametrize(("start", "keys"), [(b"", (SHOP, SHOP + b"\x80")), (SHOP, (SHOP + b"\x80",))])
 def test_a_hot_partition_gets_its_own_region(load_key: bytes, start: bytes, keys: tuple[bytes, ...]) -> None:
     load = replace(BUSY, load_key=load_key, hot_partition=SHOP, multi_partition_percent=0)
-    (plan,) = finish(split_by_load(view_of(load, borders=(start, b"")), SETTINGS))
+    (plan,) = finish(split_by_load(view_of(load, boundaries=(start, b"")), SETTINGS))
     assert plan.steps == (SplitAt(keys),)
 
 
 def test_the_first_cut_inside_a_partition_needs_room_for_its_cost() -> None:
     load = replace(BUSY, load_key=ORDER, multi_partition_percent=0)
-    assert finish(split_by_load(view_of(load, borders=(SHOP, SHOP + b"\x80")), SETTINGS)) == []
+    assert finish(split_by_load(view_of(load, boundaries=(SHOP, SHOP + b"\x80")), SETTINGS)) == []
 
 
 @pytest.mark.parametrize(
-    ("border", "automatic", "live_mib", "merges"),
+    ("boundary", "automatic", "live_mib", "merges"),
     [(JOB, True, 250, 1), (JOB, True, 260, 0), (JOB, False, 1, 0), (b"q:claim:", True, 1, 0)],
 )
-def test_an_automatic_border_inside_a_queue_is_removed_under_load(
-    border: bytes, automatic: bool, live_mib: int, merges: int
+def test_an_automatic_boundary_inside_a_queue_is_removed_under_load(
+    boundary: bytes, automatic: bool, live_mib: int, merges: int
 ) -> None:
     load = replace(BUSY, size_bytes=5000 * MIB, live=(live_mib * MIB, 1000))
-    view = view_of(load, load, borders=(b"", border, b""), automatic=automatic)
+    view = view_of(load, load, boundaries=(b"", boundary, b""), automatic=automatic)
     assert len(finish(merge_small(view, SETTINGS))) == merges

@@ -9,6 +9,7 @@ import builtins
 from typing import TYPE_CHECKING, Final
 
 from nokv.runtime.lazy_names import load_name
+from nokv.version import __version__ as __version__
 
 if TYPE_CHECKING:
     from nokv.client._async.client import AsyncClient as AsyncClient
@@ -110,8 +111,6 @@ if TYPE_CHECKING:
     from nokv.tables.results import TableJob as TableJob
     from nokv.tables.results import TablePlan as TablePlan
     from nokv.tables.results import Unchanged as Unchanged
-
-__version__ = "0.9.0.dev0"
 
 _HOMES: Final = {
     "nokv.client._async.client": ("AsyncClient",),

@@ -20,8 +20,8 @@ pytestmark = pytest.mark.xdist_group("layers")  # all tests use the same syntax 
 ROOT = Path(__file__).parents[1]
 SOURCE = ROOT / "nokv"
 
-LEAVES = frozenset({"nokv"})
-"""`from nokv import __version__` imports nothing else."""
+LEAVES = frozenset({"version"})
+"""Every module may import these, because they import nothing."""
 
 STATUS = frozenset({"status.status_file", "status.buckets", "status.process_status", "status.registry"})
 """Every process of a node reports its state with these modules. They import nothing else."""
@@ -63,11 +63,13 @@ OUTSIDE = frozenset(
 )
 
 ALLOWED: dict[str, frozenset[str]] = {
+    "version": frozenset(),
     "proto": frozenset(),
     "events": frozenset(),
     "config": frozenset({"proto"}),
     "settings": frozenset({"proto", "config"}),
     "runtime.topology": frozenset({"proto", "region"}),
+    "runtime.key_files": frozenset({"proto"}),
     "runtime": frozenset({"config", "events"}),
     "raft": frozenset({"proto"}),
     "region": frozenset({"proto"}),
@@ -88,6 +90,7 @@ ALLOWED: dict[str, frozenset[str]] = {
             "settings.values",
             "runtime.backoff",
             "runtime.clocks",
+            "runtime.key_files",
             "runtime.socket_events",
             "runtime.ports",
             "runtime.process",
@@ -110,8 +113,8 @@ ALLOWED: dict[str, frozenset[str]] = {
             "runtime.hidden_threads",
             "runtime.io_threads",
             "runtime.ip_versions",
+            "runtime.key_files",
             "runtime.socket_events",
-            "router.curve",
         }
     ),
     "otel": frozenset({"client"}),
@@ -123,7 +126,7 @@ ALLOWED: dict[str, frozenset[str]] = {
         {"client", "proto", "access", "events", "router.refusals", "runtime.backoff", "runtime.ports", "status"}
     ),
     "cli.doctor": OUTSIDE | {"storage", "mvcc.records", "manifest.catalog", "manifest.identity"},
-    "cli.recover": OUTSIDE | {"recovery", "storage", "manifest.identity", "control.tso"},
+    "cli.recover": OUTSIDE | {"recovery", "storage", "manifest.identity", "control.leader.tso"},
     "backup": frozenset(
         {"access", "client", "proto", "region.structures", "runtime", "settings", "status", "tables.definition"}
     ),
@@ -134,7 +137,7 @@ ALLOWED: dict[str, frozenset[str]] = {
 its own, which counts instead.
 
 `manifest` runs its replica of group 0 with the classes and the loop of workers. `router.curve` and `router.link` import
-nothing of the router: all processes and clients need the format of key files, and both ends of a link. `node` locks the
+nothing of the router: all processes of a node need its keys, and both ends of a link. `node` locks the
 data directory. `cli.doctor` reads the data of a stopped node."""
 
 EXCEPTIONS: dict[str, frozenset[str]] = {
@@ -144,7 +147,7 @@ EXCEPTIONS: dict[str, frozenset[str]] = {
     "node.startup.rehoming": frozenset({"manifest.catalog", "manifest.moves.placement", "storage"}),
     "node.start": frozenset({"manifest.identity", "manifest.moves.placement", "storage.datadir", "storage.engine"}),
     "testing.memory.leader": frozenset({"mvcc", "storage.engine"}),
-    "testing.memory.store": frozenset({"control.tso", "region.presplit", "storage.memory_engine"}),
+    "testing.memory.store": frozenset({"control.leader.tso", "region.presplit", "storage.memory_engine"}),
 }
 """Modules that may import more than their package. `offline`, `rehoming` and `start` read the catalog of a stopped
 node, and a backup can read its data. The store in memory uses the rules of real nodes, so that tests with it mean
@@ -338,10 +341,10 @@ PURE = [
     "manifest.processes",
     "manifest.moves.placement",
     "manifest.moves.rehoming",
-    "control.heartbeats",
+    "control.stores.heartbeats",
     "manifest.group_zero.scheduling",
     "manifest.status",
-    "control.heartbeats",
+    "control.stores.heartbeats",
     "manifest.group_zero.oracle",
     "manifest.stores.lifecycle",
     "recovery.control_plane",
@@ -502,7 +505,7 @@ def test_packages_import_only_what_the_table_allows() -> None:
         package = name.partition(".")[0]
         if package:  # nokv itself exports lazily; its own test checks what that loads
             place = max((place for place in ALLOWED if within(name, place)), key=len)
-            may = ALLOWED[place] | EXCEPTIONS.get(name, frozenset()) | {package}
+            may = ALLOWED[place] | EXCEPTIONS.get(name, frozenset()) | LEAVES | {package}
             wrong += [
                 f"{MODULES[name]}:{line} imports nokv.{other}"
                 for other, line in imported_modules(name)
@@ -649,6 +652,10 @@ THREAD_MAINS = frozenset(
 """Modules with the main of a thread or task, which hands every error to its owner or logs that of a job's handler."""
 
 
+RUNS_PROGRAMS = frozenset({"cli.table_writes"})
+"""Modules that run a user's code, and report each of its errors."""
+
+
 def test_only_process_mains_catch_all_exceptions() -> None:
     """`except Exception` hides our own bugs; a process main may turn one into an exit code."""
     wrong = []
@@ -659,7 +666,11 @@ def test_only_process_mains_catch_all_exceptions() -> None:
             caught = node.type.id if isinstance(node.type, ast.Name) else ""
             raises_again = any(isinstance(inner, ast.Raise) and inner.exc is None for inner in ast.walk(node))
             everything = node.type is None or caught in ("Exception", "BaseException")
-            if everything and not raises_again and not (name.endswith("__main__") or name in THREAD_MAINS):
+            if (
+                everything
+                and not raises_again
+                and not (name.endswith("__main__") or name in THREAD_MAINS | RUNS_PROGRAMS)
+            ):
                 wrong.append(f"{MODULES[name]}:{node.lineno}")
     assert not wrong, "\n".join(wrong)
 

@@ -4,8 +4,8 @@ import sys
 
 import click
 
-from nokv import __version__
 from nokv.cli.common.entry import EXIT_CODES, LazyGroup, exit_code_of, run
+from nokv.version import __version__
 
 COMMANDS = {
     "start": ("nokv.cli.local.start:start", "Run a node in the foreground."),

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NamedTuple, Pro
 
 from nokv.client.base.forks import is_forked
 from nokv.proto import errors as wire
-from nokv.proto.access import QUOTA, is_denial, is_throttling
+from nokv.proto.access import is_denial, is_throttling
+from nokv.proto.fixed_texts import QUOTA
 from nokv.proto.formats import HOLD_SETTING, RAISE_COMMAND
 from nokv.proto.region import printable
 from nokv.proto.replication.region_changes import ChangeRefusalReason

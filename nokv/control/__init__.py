@@ -175,12 +175,10 @@ Design decisions
 
 Modules
 -------
-- The replicated state: `state` (the state machine), `directory`, `allocator` (ids), `store_lifecycle` (states of
-  stores), `safe_point` and `data_format`.
-- Decisions of the leader: `tso` (the oracle), `oracle_placement` (which store should lead group 0), and `voters` (which
-  stores vote in group 0).
-- Planning changes of regions: `schedulers` plan from a `cluster_view`. `load_history`, `disk_shares`, `starvation` and
-  `split_trials` add earlier observations to that view. `work` lets the planning pause.
-- Carrying out the plans: `operations`, `steps`, and `added_learners` (learners that an interrupted operation has left).
-- On every store: `heartbeats`, `change_detector` and `resync_backoff`.
+- `replicated`: the state machine and its parts.
+- `leader`: the oracle, and the other decisions of the leader about group 0 itself.
+- `schedulers` plan changes of regions from a `cluster_view`, to which `observations` add the past. `work` lets the
+  planning pause.
+- `execution`: the operations that carry out the plans.
+- `stores`: the heartbeats, which every store receives.
 """

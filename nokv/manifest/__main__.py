@@ -14,8 +14,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from nokv.config import NodeConfig, client_addr, http_addr, peer_addr
-from nokv.control.state import ControlSeedError
-from nokv.control.tso import Oracle
+from nokv.control.leader.tso import Oracle
+from nokv.control.replicated.state import ControlSeedError
 from nokv.events import disks, processes
 from nokv.events.writer import log_event
 from nokv.manifest import bootstrap

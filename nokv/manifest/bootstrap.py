@@ -18,7 +18,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from nokv.config import NodeConfig
-from nokv.control.state import ControlState
+from nokv.control.replicated.state import ControlState
 from nokv.manifest.catalog import Catalog
 from nokv.manifest.group_zero.state_machine import ControlMachine
 from nokv.manifest.identity import (

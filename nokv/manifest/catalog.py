@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from nokv.control.state import read_regions
+from nokv.control.replicated.state import read_regions
 from nokv.manifest.identity import StoreIdentity, read_identity
 from nokv.proto.control import AssignedRegion
 from nokv.proto.ids import RegionId, StoreId, WorkerId

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from nokv.control.state import ControlState
+from nokv.control.replicated.state import ControlState
 from nokv.manifest.client_handlers import ClientCall, Handlers, Proposal, RecordChange, Service
 from nokv.manifest.group_zero.access import AccessDriver
 from nokv.manifest.group_zero.data_format import FormatDriver

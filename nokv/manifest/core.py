@@ -14,8 +14,8 @@ from typing import Final
 import msgspec
 
 from nokv.config import NodeConfig
-from nokv.control.change_detector import ChangeDetector
-from nokv.control.heartbeats import HeartbeatDelta, Heartbeats, RoundTrips
+from nokv.control.stores.change_detector import ChangeDetector
+from nokv.control.stores.heartbeats import HeartbeatDelta, Heartbeats, RoundTrips
 from nokv.manifest.bootstrap import Started
 from nokv.manifest.client_handlers import ClientCall, Handler, Handlers
 from nokv.manifest.client_requests import ClientReplies, ClientRequests
@@ -579,7 +579,7 @@ class ManifestCore:
             self.stop(now_ms)
 
     def _better_oracle_store(self, now_ms: int) -> StoreId | None:
-        """A healthy store on which the oracle would be closer to the writes (nokv.control.oracle_placement)."""
+        """A healthy store on which the oracle would be closer to the writes (nokv.control.leader.oracle_placement)."""
         wanted = self._grants.placement.tick(self._replica.not_leader().leader_store, now_ms)
         wanted = self._scheduler.in_leader_zone(wanted, now_ms)
         if wanted is None or not self._scheduler.may_hand_over or wanted in self.heartbeats.degraded_disks():

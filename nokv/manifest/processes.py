@@ -15,14 +15,15 @@ from typing import Final
 from msgspec import Struct
 
 from nokv.config import advertised_limits
-from nokv.control.change_detector import ChangeDetector
-from nokv.control.directory import Directory
+from nokv.control.replicated.directory import Directory
+from nokv.control.stores.change_detector import ChangeDetector
 from nokv.manifest.catalog import Catalog, CatalogError
 from nokv.manifest.identity import StoreIdentity
 from nokv.manifest.reconciliation import merged_replicas, missing_replicas, place_replicas, removed_replicas
 from nokv.manifest.status import NodeStatusBoard
 from nokv.proto import control, errors
 from nokv.proto.access import Freshness, RoleUsage
+from nokv.proto.fixed_texts import CHAOS
 from nokv.proto.formats import FIRST_FORMAT
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import RegionId, StoreId, WorkerId
@@ -131,7 +132,7 @@ class Processes:
     ) -> control.ChaosReply | errors.ErrorDetail:
         """Cut the connections to other stores at a client's request, if `chaos.enabled` is set."""
         if not self._config.chaos.enabled:
-            return errors.InvalidArgument("chaos", "this node was not started with chaos.enabled")
+            return errors.InvalidArgument(CHAOS, "this node was not started with chaos.enabled")
         known = {store.id for store in self.stores}
         if unknown := set(request.blocked_stores) - known:
             reason = f"store {min(unknown)} is none of the stores {sorted(known)}"

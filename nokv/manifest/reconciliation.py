@@ -18,7 +18,7 @@ from collections.abc import Iterable, Sequence
 
 from msgspec import structs
 
-from nokv.control.directory import Directory
+from nokv.control.replicated.directory import Directory
 from nokv.manifest.catalog import Catalog, CatalogEntry
 from nokv.proto.control import AssignedRegion, RegionStatus
 from nokv.proto.ids import StoreId, WorkerId

@@ -32,8 +32,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from nokv.config import NodeConfig
-from nokv.control.heartbeats import Heartbeats
-from nokv.control.state import ControlState
+from nokv.control.replicated.state import ControlState
+from nokv.control.stores.heartbeats import Heartbeats
 from nokv.events import maintenance
 from nokv.events.journal import Journal
 from nokv.manifest.catalog import Catalog

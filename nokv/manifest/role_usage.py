@@ -10,8 +10,8 @@ from collections.abc import Iterable
 from operator import attrgetter
 from typing import Final
 
-from nokv.control.heartbeats import Heartbeats
-from nokv.control.state import ControlState
+from nokv.control.replicated.state import ControlState
+from nokv.control.stores.heartbeats import Heartbeats
 from nokv.manifest.group_zero.access import hold_prefix
 from nokv.manifest.heartbeat_parts import HeartbeatPart
 from nokv.proto.access import BUSY_SHARE, AccessPolicy, RoleUsage

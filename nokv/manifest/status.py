@@ -15,9 +15,8 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from nokv import __version__
 from nokv.config import NodeConfig, router_count
-from nokv.control.change_detector import ChangeDetector, reuse_if_equal
+from nokv.control.stores.change_detector import ChangeDetector, reuse_if_equal
 from nokv.manifest.identity import StoreIdentity
 from nokv.proto.control import RegionRoute, RegionStatus, RouterReport, StatusReply, WorkerHeartbeat
 from nokv.proto.formats import NodeFormats
@@ -36,6 +35,7 @@ from nokv.proto.stats import (
     WorkerStatus,
     total_router_stats,
 )
+from nokv.version import __version__
 
 DOWN_AFTER_MS: Final = 3_000
 """Time without a heartbeat after which a process is "down". By then two heartbeats were lost, and the third is late."""

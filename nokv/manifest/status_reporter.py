@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from nokv.control.heartbeats import Heartbeats, RoundTrips
+from nokv.control.stores.heartbeats import Heartbeats, RoundTrips
 from nokv.manifest.client_handlers import ClientCall, Handler, Handlers
 from nokv.manifest.group_zero.access import AccessDriver
 from nokv.manifest.group_zero.data_format import FormatDriver

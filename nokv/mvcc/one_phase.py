@@ -53,9 +53,9 @@ from nokv.proto.errors import (
     SnapshotTooOld,
     WriteConflict,
 )
+from nokv.proto.fixed_texts import REFRESH_LIMIT
 from nokv.proto.ids import LATEST, Ts, end_of_step
 from nokv.proto.kv import (
-    REFRESH_LIMIT,
     ConditionalWriteRequest,
     ExtendedOnePhaseRequest,
     Mutation,

@@ -34,9 +34,9 @@ from nokv.proto.control import (
 from nokv.proto.errors import REMEDY, DeadlineExceeded, ErrorDetail, Remedy, ServerIsBusy, decode_error
 from nokv.proto.frame import Kind
 from nokv.proto.ids import GROUP_ZERO, RegionId, Ts
-from nokv.router.curve import KeyPair, new_pair
 from nokv.runtime.io_threads import IO_THREADS, affinity_of
 from nokv.runtime.ip_versions import connect_again, has_wrong_version, set_version
+from nokv.runtime.key_files import KeyPair, new_pair
 from nokv.runtime.socket_events import has_message
 
 TIMEOUT_MS: Final = 1000

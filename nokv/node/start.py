@@ -43,10 +43,11 @@ from nokv.proto.control import StatusReply
 from nokv.proto.formats import is_being_raised
 from nokv.proto.ids import StoreId
 from nokv.proto.stats import AWAITS_FOUNDERS, SERVING
-from nokv.router.curve import KeyFileError, check_allow_files, node_keys
+from nokv.router.curve import check_allow_files, node_keys
 from nokv.runtime import process
 from nokv.runtime.console import Console
 from nokv.runtime.exit_codes import CHILD_OUTDATED, EXIT_CONFIG, EXIT_DATA_DIR, EXIT_FINE, EXIT_UNEXPECTED
+from nokv.runtime.key_files import KeyFileError
 from nokv.runtime.process import ProcessRefused
 from nokv.runtime.text_files import is_utf8
 from nokv.runtime.topology import TopologyError, absent_founders

@@ -4,6 +4,7 @@ log. This package imports msgspec, but no other package of the project.
 - `ids`               integer types with a meaning: Term, LogIndex, RegionId, Ts, ...
 - `frame`             the 32-byte header before every body, and the kinds of messages
 - `errors`            the typed errors of nodes, each with its remedy
+- `fixed_texts`       the texts in errors that clients compare, and that must never change
 - `kv`                requests and replies for keys and transactions
 - `waiting`           requests that wait at a leader: for changes, locks and reserved keys
 - `region`            a region's range, epoch, replicas and state

@@ -10,23 +10,12 @@ from typing import Final, TypeGuard
 from msgspec import Struct
 
 from nokv.proto.errors import ErrorDetail, InvalidArgument, ServerIsBusy
+from nokv.proto.fixed_texts import PERMISSION, QUOTA, THROTTLED, UNKNOWN_RIGHTS
 from nokv.proto.frame import Kind
 from nokv.proto.replication.cluster_records import RECORDS_FORMAT
 
-PERMISSION: Final = "permission denied"
-"""`InvalidArgument.field` has this value if the sender lacks the rights for a request.
-
-A denial is an InvalidArgument because clients of all versions know this error type, and do not repeat the request.
-"""
-RIGHTS_UNKNOWN: Final = ServerIsBusy("this node does not know the current access rights yet", 100)
+RIGHTS_UNKNOWN: Final = ServerIsBusy(UNKNOWN_RIGHTS, 100)
 """The refusal while the `Freshness` of a node is not CURRENT."""
-QUOTA: Final = "quota exceeded"
-"""`InvalidArgument.field` has this value if a write exceeds the storage quota of a role.
-
-The error is not LimitExceeded, because clients would then try again with smaller batches.
-"""
-THROTTLED: Final = "throttled: "
-"""`ServerIsBusy.reason` begins with this text if a request must wait because of a limit for its user."""
 LIMITS_FORMAT: Final = 4
 """Roles can have limits from this data format on.
 

@@ -462,7 +462,7 @@ class StoreHeartbeat(Struct, array_like=True, frozen=True):
     longer log before, the disk of the sender was reverted to an earlier state.
     """
     added_learners: tuple[tuple[RegionId, StoreId], ...] = ()
-    """The learners that the sender's schedulers have added (nokv.control.added_learners)."""
+    """The learners that the sender's schedulers have added (nokv.control.execution.added_learners)."""
     labels: Labels = NO_LABELS
 
     access_revision: int = 0

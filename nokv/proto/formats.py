@@ -11,7 +11,7 @@ entry skips it, so new entries are used only when no older node can ever apply t
     (kv.TxnHeartbeatRequest), and the placeholders of large Redis strings
 7   version 0.7.0 and later: the scrub and its messages, and claims that join or leave a line (kv.Line)
 
-nokv.control.data_format has the rules for raising the format.
+nokv.control.replicated.data_format has the rules for raising the format.
 """
 
 from collections.abc import Sequence

@@ -16,6 +16,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from nokv.proto.errors import AlreadyExists, InvalidArgument, KeyIsLocked, LimitExceeded, WriteConflict
+from nokv.proto.fixed_texts import START_TS
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import LATEST, RegionId, StoreId, Ts
 from nokv.proto.region import RegionEpoch, prefix_end
@@ -470,11 +471,6 @@ class ConditionalWriteRequest(ExtendedOnePhaseRequest, frozen=True):
 REFRESH_VISITED_MAX: Final = 2048
 """Maximum number of records that a one-phase commit may visit to check that its `reads` have not changed. Replicas of
 all versions must agree on this number."""
-REFRESH_LIMIT: Final = "refresh_visited_max"
-"""`LimitExceeded.what` has this value if a commit has too many reads to check in one log entry.
-
-The client can check the reads with RefreshRequests instead.
-"""
 
 
 class OnePhaseReply(Struct, array_like=True, frozen=True, gc=False):
@@ -993,14 +989,7 @@ COMMIT_KINDS: Final = (
     Kind.KV_SEQUENCE,
 )
 """The kinds of log commands that commit a whole transaction, or that decide a transaction without a primary lock."""
-ORACLE_IS_SILENT: Final = "the region's leader gets no timestamp from the oracle"
-"""The reason in ServerIsBusy for a request whose client should ask the oracle itself."""
-NO_LEASE: Final = "the region's leader has no lease that shows the expected value"
-"""The reason in ServerIsBusy for a KV_LEASED_WRITE whose client should check the keys of other regions itself."""
-OVERTAKEN: Final = "a later request of the same connection writes one of the keys"
-"""The reason in ServerIsBusy for a stamped write that was still waiting when a later transaction or delete_range of
-the same connection wrote one of its keys. The earlier write must not commit after the later one."""
-UNISSUED_START_TS: Final = InvalidArgument("start_ts", "the oracle of this cluster has not issued the timestamp")
+UNISSUED_START_TS: Final = InvalidArgument(START_TS, "the oracle of this cluster has not issued the timestamp")
 """The refusal of a stamped write whose start_ts is from the history of another cluster."""
 
 REQUEST_DECODERS: Final[dict[int, msgspec.msgpack.Decoder[KvRequest]]] = {

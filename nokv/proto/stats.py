@@ -286,11 +286,6 @@ class GcStats(Struct, array_like=True, frozen=True, gc=False):
 
 AWAITS_FOUNDERS: Final = "awaits-founders"
 """The kind of the problem that a new store reports while it waits for the other founders of its cluster."""
-RECOVER_REMEDY: Final = "stop the other nodes, and run nokv-node recover --data-dir DIR"
-"""The remedy if a majority of the nodes is lost for good.
-
-The lost nodes cannot simply be removed, because removing a node needs a majority.
-"""
 
 
 class Problem(Struct, array_like=True, frozen=True):
@@ -349,8 +344,8 @@ class NodeStatus(Struct, array_like=True, frozen=True):
     control_scrub: ScrubStatus | None = None
     """The check of the manifest's files. None if the node runs a version that does not check them."""
     starved: tuple[tuple[StoreId, WorkerId, float], ...] = ()
-    """The cluster's workers that lack CPU time, and the cores that they get (nokv.control.starvation). Only the leader
-    of group 0 knows them."""
+    """The cluster's workers that lack CPU time, and the cores that they get (nokv.control.observations.starvation).
+    Only the leader of group 0 knows them."""
     joining: tuple[StoreId, ...] = ()
     """The stores that have just been registered, and whose processes are starting for the first time."""
 

@@ -5,8 +5,8 @@
 - A store's id is never used again.
 - "Down" is not a StoreState. Other stores only observe that a store sends no heartbeats (`heard_ms`).
 
-nokv.control.store_lifecycle has the rules. nokv.node.startup.joining and nokv.manifest.stores.lifecycle use these
-messages.
+nokv.control.replicated.store_lifecycle has the rules. nokv.node.startup.joining and nokv.manifest.stores.lifecycle use
+these messages.
 """
 
 from enum import IntEnum
@@ -76,8 +76,8 @@ class StoreLocation(Struct, array_like=True, frozen=True):
 
 
 class StoreState(IntEnum):
-    """State of a store. The values of this enum are on disks, so they must not change. nokv.control.store_lifecycle
-    has the legal changes."""
+    """State of a store. The values of this enum are on disks, so they must not change.
+    nokv.control.replicated.store_lifecycle has the legal changes."""
 
     UP = 0
     """The store is a member and may get replicas."""

@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from nokv.proto.errors import LimitExceeded, OutOfBounds, TypeMismatch
+from nokv.proto.fixed_texts import APPEND_LIMIT
 from nokv.proto.kv import INTEGER_MAX, INTEGER_MIN, integer_of
 
 STEPS_MAX: Final = 256
@@ -100,7 +101,7 @@ def apply_steps(
 
 def _append(value: bytes | None, step: Append, bytes_max: int) -> bytes | LimitExceeded:
     size = len(value or b"") + len(step.suffix)
-    return LimitExceeded("append_bytes_max", bytes_max, size) if size > bytes_max else (value or b"") + step.suffix
+    return LimitExceeded(APPEND_LIMIT, bytes_max, size) if size > bytes_max else (value or b"") + step.suffix
 
 
 def _calculate(key: bytes, value: bytes | None, step: Add | Min | Max) -> bytes | TypeMismatch | OutOfBounds:

@@ -10,9 +10,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from nokv.control.safe_point import SafePoint
-from nokv.control.state import ControlState
-from nokv.control.tso import TSO_WINDOW_MS
+from nokv.control.leader.tso import TSO_WINDOW_MS
+from nokv.control.replicated.safe_point import SafePoint
+from nokv.control.replicated.state import ControlState
 from nokv.proto.frame import encode_body
 from nokv.proto.ids import GROUP_ZERO, PeerId, StoreId, Ts, physical_ms, ts_of
 from nokv.proto.region import Peer, PeerRole, Region, RegionEpoch

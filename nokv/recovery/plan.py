@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from nokv.control.state import ControlState
+from nokv.control.replicated.state import ControlState
 from nokv.proto.ids import LATEST, ClusterId, LogIndex, PeerId, RegionId, StoreId, Term, Ts, WorkerId, ts_of
 from nokv.proto.region import Peer, Region, RegionEpoch
 from nokv.proto.stores import StoreInfo, StoreState

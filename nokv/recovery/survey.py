@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from nokv.control.state import ControlState, decode_command
+from nokv.control.replicated.state import ControlState, decode_command
 from nokv.manifest.identity import StoreIdentity
 from nokv.manifest.moves.rehoming import Part
 from nokv.mvcc.records import decode_commit, decode_lock

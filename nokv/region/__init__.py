@@ -12,7 +12,7 @@ peer        A member of a region's Raft group, on one store. Its id is never use
 epoch       (version, conf_ver). `version` rises with every change of the range, `conf_ver` with every change of the
             replicas. Epochs are compared by `version` first. A request names the epoch that its sender knows, and the
             region refuses any other epoch with EpochNotMatch.
-boundary      The key at which a region begins. Schedulers may remove an automatic boundary. They remove a fixed boundary
+boundary    The key at which a region begins. Schedulers may remove an automatic boundary. They remove a fixed boundary
             only if `schedule.merge_fixed` is on.
 route       A region and the store that probably leads it. A wrong route costs a round trip and is never an error.
 directory   The list of all regions, which group 0 (the Raft group of the control plane) keeps. The `RouteTable` of a

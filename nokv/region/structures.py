@@ -47,7 +47,8 @@ class StructureKind(Enum):
     COLLECTION = auto()
     PARTITION = auto()
     PLAIN = auto()
-    """The other keys of a range, whose `end` may be empty. No key has this form; see nokv.control.split_trials."""
+    """The other keys of a range, whose `end` may be empty. No key has this form; see
+    nokv.control.observations.split_trials."""
 
 
 class Structure(NamedTuple):

@@ -11,19 +11,20 @@ import sys
 from random import SystemRandom
 from types import FrameType
 
-from nokv import __version__
 from nokv.config import ConfigError, NodeConfig, router_count
 from nokv.events.routing import LISTENING, NO_STATUS_FILE, START_FAILED
 from nokv.events.writer import log_event
 from nokv.proto.ids import Incarnation
 from nokv.router.auth import Gate
-from nokv.router.curve import KeyFileError, node_keys
+from nokv.router.curve import node_keys
 from nokv.router.dispatch import Dispatcher
 from nokv.router.loop import Loop
 from nokv.router.sockets import BindRefused, Sockets
 from nokv.runtime import exit_codes, process
+from nokv.runtime.key_files import KeyFileError
 from nokv.status.process_status import router_name
 from nokv.status.status_file import StatusFileError, StatusFileWriter
+from nokv.version import __version__
 
 log = logging.getLogger("nokv.router")
 

@@ -12,7 +12,8 @@ from typing import Final
 from nokv.events.routing import KEY_INVALID, KEYS_READ, KEYS_UNREADABLE
 from nokv.events.writer import log_event
 from nokv.router.auth import Allowed
-from nokv.router.curve import CLIENTS_ALLOW, PEERS_ALLOW, KeyFileError, allow_stamp, read_allow_list
+from nokv.router.curve import CLIENTS_ALLOW, PEERS_ALLOW, allow_stamp, read_allow_list
+from nokv.runtime.key_files import KeyFileError
 
 log = logging.getLogger("nokv.router")
 

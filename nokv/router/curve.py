@@ -1,4 +1,4 @@
-"""CURVE key files: a key pair for each node or client, and a list of allowed public keys for each plane.
+"""The CURVE keys of a node: its key pair, and a list of allowed public keys for each plane.
 
 A node's directory (mode 0700)::
 
@@ -6,81 +6,49 @@ A node's directory (mode 0700)::
     clients.allow   public keys that may use the client plane
     peers.allow     public keys of the other nodes, and of those that will join
 
-A key file has a line `public <key>` and a line `secret <key>`. An allow file has one key for each line, optionally
-followed by `until=YYYY-MM-DD` (valid through that day, UTC) and a note. Keys are in Z85. Lines that begin with "#"
-are comments: no key begins with "#", because five Z85 characters that begin with "#" would encode a number of more than
-32 bits.
+An allow file has one key for each line, optionally followed by `until=YYYY-MM-DD` (valid through that day, UTC) and a
+note. nokv.runtime.key_files describes keys, comments and `node.key`.
 
 - An invalid line in an allow file denies access to its own key, and does not affect other lines.
 - A note that looks like an expiry date makes its line invalid. Otherwise a misspelt date would allow a key for ever.
 - If a key is listed twice, the last line counts.
 - One key pair serves both planes and is the node's identity as a peer, so there is only one secret.
-- A key file that other users can read is refused, and so is an allow file that they can write. A key file may be
-  group-readable if it belongs to root or if nobody can write it, as in Kubernetes volumes with an fsGroup.
-- Existing files are never overwritten, and secrets never appear in a repr, a log line or an error text.
+- An allow file that other users can write is refused.
 """
 
 import difflib
 import os
 import re
-import stat
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
 from typing import Final
 
-import zmq
 from msgspec import Struct
 from zmq.utils import z85
 
-from nokv.proto.public_keys import decode_key, is_secret_or_mistyped
+from nokv.proto.public_keys import decode_key
 from nokv.router.auth import NEVER, Allowed
+from nokv.runtime.key_files import (
+    KeyFileError,
+    KeyPair,
+    make_key_file,
+    numbered_lines,
+    read_guarded,
+    read_key_file,
+    write_new,
+)
 
 NODE_KEY: Final = "node.key"
 CLIENTS_ALLOW: Final = "clients.allow"
 PEERS_ALLOW: Final = "peers.allow"
 
-KEY_FILE_BYTES_MAX: Final = 4096
 ALLOW_FILE_BYTES_MAX: Final = 1 << 20
 """About 20,000 keys with comments. A larger file is probably not an allow file."""
 
 
-class KeyFileError(ValueError):
-    """A key or allow file cannot be used. The message names the file and says how to fix it."""
-
-
-class KeyPair(Struct, frozen=True):
-    """A CURVE key pair, Z85 text (40 characters each)."""
-
-    public: bytes
-    secret: bytes
-
-    def __repr__(self) -> str:
-        """The public half only."""
-        return f"KeyPair(public={self.public!r})"
-
-
 # ---- creating keys --------------------------------------------------------------------------------------------------
-
-
-def new_pair() -> KeyPair:
-    """A new key pair from libzmq's random source. Its public key begins with a letter or digit and has no "&" or "%".
-
-    Other keys cause trouble: a leading "-" looks like an option on a command line, a leading "#" like a comment in a
-    list, and "&" and "%" have a meaning in URLs, in which clients name their node's key. About three of ten random key
-    pairs are suitable, so the loop ends quickly. The secret key never looks like a public key, so a command that
-    expects a public key can refuse a secret key.
-    """
-    while True:
-        public, secret = zmq.curve_keypair()
-        if (
-            public[:1].isalnum()
-            and b"&" not in public
-            and b"%" not in public
-            and is_secret_or_mistyped(secret.decode())
-        ):
-            return KeyPair(public, secret)
 
 
 def make_node_dir(directory: Path) -> KeyPair:
@@ -95,20 +63,7 @@ def make_node_dir(directory: Path) -> KeyPair:
     for name, who in ((CLIENTS_ALLOW, "may use the client plane"), (PEERS_ALLOW, "are the other nodes' (node.key)")):
         if not (directory / name).exists():
             header = f"# Public keys that {who}, one a line: KEY [until=YYYY-MM-DD] [note]\n"
-            _write_new(directory / name, header.encode())
-    return pair
-
-
-def make_key_file(path: Path) -> KeyPair:
-    """Write a fresh key pair to a new file of mode 0600.
-
-    Raises:
-        KeyFileError: the file exists.
-        OSError: it cannot be written.
-    """
-    pair = new_pair()
-    text = b"# NoKV CURVE key pair. Whoever reads the secret can be its owner: keep this file 0600.\n"
-    _write_new(path, text + b"public %b\nsecret %b\n" % (pair.public, pair.secret))
+            write_new(directory / name, header.encode())
     return pair
 
 
@@ -155,37 +110,6 @@ def node_keys(directory: str) -> KeyPair | None:
     return read_key_file(Path(directory) / NODE_KEY) if directory else None
 
 
-def read_key_file(path: Path) -> KeyPair:
-    """The key pair in a file.
-
-    Raises:
-        KeyFileError: the file is missing, damaged, or readable by others.
-    """
-    data, mode_fault = _read(path, KEY_FILE_BYTES_MAX, forbidden_mode=0o077)
-    if mode_fault:
-        raise KeyFileError(mode_fault)
-    try:
-        text = data.decode()
-    except UnicodeDecodeError:
-        raise KeyFileError(f"{path}: the file is not text") from None
-    fields: dict[str, str] = {}
-    for number, line in _numbered(text):
-        name, _, value = line.partition(" ")
-        if name not in ("public", "secret") or name in fields:
-            raise KeyFileError(f"{path}:{number}: expected one line 'public KEY' and one 'secret KEY'")
-        fields[name] = value.strip()
-        try:
-            decode_key(fields[name])
-        except ValueError as error:  # the error does not quote the text, which may be a secret
-            raise KeyFileError(f"{path}:{number}: {error}") from None
-    if len(fields) != 2:
-        raise KeyFileError(f"{path}: has no {'public' if 'secret' in fields else 'secret'} key")
-    pair = KeyPair(fields["public"].encode(), fields["secret"].encode())
-    if zmq.curve_public(pair.secret) != pair.public:
-        raise KeyFileError(f"{path}: the public key does not match the secret key")
-    return pair
-
-
 class AllowList(Struct, frozen=True):
     """The keys that an allow file allows, and a message with file and line for each fault."""
 
@@ -205,13 +129,13 @@ def read_allow_list(path: Path, before: Iterable[Allowed] = ()) -> AllowList:
     """
     if not path.exists():
         return AllowList()
-    data, mode_fault = _read(path, ALLOW_FILE_BYTES_MAX, forbidden_mode=0o022)
+    data, mode_fault = read_guarded(path, ALLOW_FILE_BYTES_MAX, forbidden_mode=0o022)
     if b"\0" in data:
         raise KeyFileError(f"{path}: the file is not UTF-8 text")
     entries: dict[bytes, Allowed] = {}
     faults = [mode_fault] if mode_fault else []
     any_key = False
-    for number, line in _numbered(data.decode(errors="replace")):
+    for number, line in numbered_lines(data.decode(errors="replace")):
         key, entry, fault = _parse_entry(line)
         any_key = any_key or key is not None
         if fault:
@@ -285,59 +209,6 @@ def allow_stamp(directory: str) -> tuple[tuple[int, int, int], ...]:
 
 
 # ---- helpers --------------------------------------------------------------------------------------------------------
-
-
-def _write_new(path: Path, data: bytes) -> None:
-    try:
-        fd = os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_NOFOLLOW, 0o600)
-    except FileExistsError:
-        raise KeyFileError(f"{path} already exists: remove the file first, or choose another path") from None
-    with open(fd, "wb") as file:
-        os.fchmod(fd, 0o600)  # whatever the umask is
-        file.write(data)
-        file.flush()
-        os.fsync(fd)
-
-
-def _read(path: Path, bytes_max: int, *, forbidden_mode: int) -> tuple[bytes, str]:
-    """Return the content of a file, and the reason why its permissions are refused ("" if they are fine). The
-    permissions are read from the open descriptor."""
-    try:
-        with path.open("rb") as file:
-            found = os.fstat(file.fileno())
-            data = file.read(bytes_max + 1)
-    except OSError as error:
-        raise KeyFileError(f"{path}: {error.strerror}") from error
-    if len(data) > bytes_max:
-        raise KeyFileError(f"{path}: longer than {bytes_max} bytes")
-    return data, _access_fault(path, found, forbidden_mode)
-
-
-def _access_fault(path: Path, found: os.stat_result, forbidden_mode: int) -> str:
-    """Why a file is refused because others can read or write it, or "".
-
-    A file that this user does not own may be group-readable, because this user can read it only through its group.
-    """
-    if os.name == "nt":
-        return ""  # Windows has a different permission model
-    mode = stat.S_IMODE(found.st_mode)
-    is_ours = found.st_uid == os.geteuid()
-    if not is_ours and found.st_uid != 0:
-        return f"{path}: belongs to user {found.st_uid}, not to user {os.geteuid()} or root: change the owner"
-    if not is_ours or not mode & 0o222:
-        forbidden_mode &= ~stat.S_IRGRP
-    if mode & forbidden_mode:
-        volume = "" if is_ours else " (in a volume of Kubernetes: defaultMode: 0400)"
-        return f"{path}: mode {mode:04o} gives other users access: chmod {mode & ~forbidden_mode:04o}{volume}"
-    return ""
-
-
-def _numbered(text: str) -> Iterator[tuple[int, str]]:
-    """Numbered lines without blank lines and comments. Some editors begin a file with a byte order mark."""
-    for number, line in enumerate(text.removeprefix("\ufeff").splitlines(), start=1):
-        line = line.strip()
-        if line and not line.startswith("#"):
-            yield number, line
 
 
 _EXPIRY_WORDS: Final = (

@@ -26,10 +26,10 @@ import zmq
 
 from nokv.config import ConfigError, NodeConfig, RouterSection, io_thread_count, link_path, parse_address, router_count
 from nokv.router.auth import CLIENT_DOMAIN, PEER_DOMAIN
-from nokv.router.curve import KeyPair
 from nokv.router.link import Links
 from nokv.router.queues import link_bytes
 from nokv.runtime import ports
+from nokv.runtime.key_files import KeyPair
 
 Context = zmq.Context[zmq.Socket[bytes]]
 Socket = zmq.Socket[bytes]

@@ -19,6 +19,7 @@ Network:
     socket_events    the state of a ZeroMQ socket, for loops that poll its descriptor
 Files:
     files            replaces files durably, and keeps their owner and mode
+    key_files        the file with a CURVE key pair
     text_files       reads texts that people edit
     topology         the file with the stores and regions of a new cluster
 """

@@ -27,11 +27,12 @@ from typing import Final
 from msgspec import Struct, structs
 
 from nokv.proto.control import RegionRoute, StatusReply, StoreInfo
+from nokv.proto.fixed_texts import RECOVER_REMEDY
 from nokv.proto.formats import is_being_raised
 from nokv.proto.ids import StoreId
 from nokv.proto.labels import NO_LABELS, Layout
 from nokv.proto.region import Region
-from nokv.proto.stats import AWAITS_FOUNDERS, RECOVER_REMEDY, NodeStatus, Problem, has_control_leader, repairing_stores
+from nokv.proto.stats import AWAITS_FOUNDERS, NodeStatus, Problem, has_control_leader, repairing_stores
 from nokv.status.answers import KEY_REFUSED, NOT_ASKED, Answers, Unasked, heard_stores, reply_of
 from nokv.status.data_format import FormatState, format_state
 from nokv.status.holds import blocking_holds, described

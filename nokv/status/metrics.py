@@ -23,7 +23,6 @@ from prometheus_client import generate_latest
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
-from nokv import __version__
 from nokv.proto.frame import Kind
 from nokv.proto.kv import COMMIT_KINDS
 from nokv.proto.stats import Histogram
@@ -40,6 +39,7 @@ from nokv.status.process_status import (
 )
 from nokv.status.registry import EXPORTS
 from nokv.status.survival import Survival
+from nokv.version import __version__
 
 Rows = Iterable[tuple[Any, ...]]
 """The series of a metric. Each row has the values of the labels, followed by a number or a Histogram."""

@@ -4,16 +4,8 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from nokv.router.curve import (
-    CLIENTS_ALLOW,
-    NODE_KEY,
-    PEERS_ALLOW,
-    KeyPair,
-    allow,
-    make_key_file,
-    make_node_dir,
-    read_key_file,
-)
+from nokv.router.curve import CLIENTS_ALLOW, NODE_KEY, PEERS_ALLOW, allow, make_node_dir
+from nokv.runtime.key_files import KeyPair, make_key_file, read_key_file
 
 CLIENT_KEY = "client.key"
 

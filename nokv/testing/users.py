@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Final
 
 import nokv
-from nokv.router.curve import KeyPair, make_key_file
+from nokv.runtime.key_files import KeyPair, make_key_file
 from nokv.testing.cluster import LocalCluster
 
 ADMIN: Final = "admin"

@@ -28,8 +28,8 @@ from nokv.proto.ids import ClusterId, LogIndex, PeerId, StoreId, Term, WorkerId
 from nokv.proto.placement.moves import MoveWorkerReply
 from nokv.proto.region import Peer, PeerRole, Region
 from nokv.proto.stats import NodeStatus, RouterStats, WorkerStats, WorkerStatus
-from nokv.router.curve import new_pair
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_UNREACHABLE
+from nokv.runtime.key_files import new_pair
 from nokv.runtime.topology import encode, presplit
 from nokv.status.answers import KEY_REFUSED, Unasked
 from nokv.status.health import CachedUnhealthyCount, HealthState, assess_health, count_unhealthy

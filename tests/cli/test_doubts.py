@@ -16,7 +16,7 @@ from nokv.cli.common.quantities import WAIT_S_MAX, Duration, timeout_type
 from nokv.cli.data import data
 from nokv.cli.node import node
 from nokv.proto.access import AccessPolicy, AccessReply, Role, User
-from nokv.router.curve import make_key_file
+from nokv.runtime.key_files import make_key_file
 
 Capture = pytest.CaptureFixture[str]
 NO_NODE = ["--url", "nokv://"]

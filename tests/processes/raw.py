@@ -11,7 +11,7 @@ from nokv.proto.control import TsoReply, TsoRequest
 from nokv.proto.errors import ErrorDetail, decode_error
 from nokv.proto.frame import Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, Ts
-from nokv.router.curve import KeyPair
+from nokv.runtime.key_files import KeyPair
 
 BUDGET_MS = 5000
 """Timeout of a request that is expected to be answered."""

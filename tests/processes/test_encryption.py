@@ -12,7 +12,8 @@ from nokv.node.admin import AdminError
 from nokv.proto.control import Hello, PeerHello
 from nokv.proto.frame import VERSION, Kind, encode, encode_body
 from nokv.proto.ids import StoreId
-from nokv.router.curve import CLIENTS_ALLOW, PEERS_ALLOW, KeyPair, new_pair
+from nokv.router.curve import CLIENTS_ALLOW, PEERS_ALLOW
+from nokv.runtime.key_files import KeyPair, new_pair
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.faults import children_of
 from nokv.testing.lost_writes.audit import compare_replicas

@@ -41,7 +41,8 @@ def run_with(root: Path, module: str, *arguments: object) -> str:
 
 def version_of(root: Path) -> str:
     """The version of a release, such as "0.7"."""
-    return re.findall(r'__version__ = "(\d+\.\d+)', (root / "nokv/__init__.py").read_text())[0]
+    paths = root / "nokv/version.py", root / "nokv/__init__.py"  # the second until 0.8
+    return re.findall(r'__version__ = "(\d+\.\d+)', next(filter(Path.exists, paths)).read_text())[0]
 
 
 def newest_format(root: Path) -> int:

@@ -26,8 +26,8 @@ from nokv.cli.common.questions import ask_to_continue, warn, yes_option
 from nokv.client.config import config_of
 from nokv.gateway.security.passwords import PASSWORD_BYTES_MAX, hash_password
 from nokv.proto.access import Role, RoleUsage, User
-from nokv.router.curve import read_key_file
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_USAGE
+from nokv.runtime.key_files import read_key_file
 
 if TYPE_CHECKING:
     from nokv.client._sync.admin.access import Access

@@ -24,6 +24,7 @@ from nokv.cli.common.reach import Reach, address_of
 from nokv.node.admin import AdminError, AdminRequest
 from nokv.proto.control import ChaosReply, ChaosRequest
 from nokv.proto.errors import InvalidArgument
+from nokv.proto.fixed_texts import CHAOS
 from nokv.proto.formats import FIRST_FORMAT
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import StoreId, Ts, physical_ms
@@ -262,7 +263,7 @@ def _set_blocked(
         try:
             blocked = reach.admin.request(request, ChaosReply, timeout_ms=timeout_ms).blocked_stores
         except AdminError as error:
-            if isinstance(error.detail, InvalidArgument) and error.detail.field == "chaos":
+            if isinstance(error.detail, InvalidArgument) and error.detail.field == CHAOS:
                 text = f"node {store_id} does not allow fault injection: start it with --chaos"
                 raise CommandError(text, EXIT_DEGRADED) from error
             raise CommandError(f"node {store_id}: {error.reason}", EXIT_UNREACHABLE) from error

@@ -15,8 +15,8 @@ from nokv.cli.common.entry import CommandError, cluster_client
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import duration, emit_json, table
 from nokv.cli.common.questions import warn
+from nokv.proto.fixed_texts import RECOVER_REMEDY
 from nokv.proto.labels import label_doubts, labels_text
-from nokv.proto.stats import RECOVER_REMEDY
 from nokv.proto.stores import StoreState, StoreView
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_UNREACHABLE
 

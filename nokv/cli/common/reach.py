@@ -24,8 +24,8 @@ from nokv.proto.access import RIGHTS_UNKNOWN, is_denial
 from nokv.proto.control import RegionRoute, RoutesReply, StatusPage, StatusReply, StoreInfo
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
-from nokv.router.curve import KeyFileError, read_key_file
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DENIED, EXIT_UNREACHABLE, EXIT_USAGE
+from nokv.runtime.key_files import KeyFileError, read_key_file
 from nokv.runtime.topology import with_listed_addresses
 from nokv.status.answers import KEY_REFUSED, Unasked, heard_stores
 from nokv.status.server.tokens import TokenFileError

@@ -19,7 +19,6 @@ import click
 import msgspec
 import psutil
 
-from nokv import __version__
 from nokv.cli.common.entry import CommandError, exit_on
 from nokv.cli.common.options import json_option, reach_options, stopped_node_option, timeout_option
 from nokv.cli.common.output import emit_json, key_from_argument, table
@@ -32,6 +31,7 @@ from nokv.node.local_nodes import LocalNodeProcess, find_local, silent_local
 from nokv.node.settings import load
 from nokv.proto.region import printable
 from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_DEGRADED, EXIT_FINE, EXIT_UNEXPECTED, EXIT_UNREACHABLE
+from nokv.version import __version__
 
 STACKS_WAIT_S = 2.0
 data_dir_option = stopped_node_option(exists=True, required=True)

@@ -11,17 +11,9 @@ from nokv.cli.common.output import emit_json
 from nokv.cli.common.paths import LocalPath
 from nokv.cli.common.questions import warn
 from nokv.proto.public_keys import NOT_PUBLIC, is_secret_or_mistyped
-from nokv.router.curve import (
-    CLIENTS_ALLOW,
-    NODE_KEY,
-    PEERS_ALLOW,
-    KeyFileError,
-    KeyPair,
-    allow,
-    make_key_file,
-    make_node_dir,
-)
+from nokv.router.curve import CLIENTS_ALLOW, NODE_KEY, PEERS_ALLOW, allow, make_node_dir
 from nokv.runtime.exit_codes import EXIT_CONFIG
+from nokv.runtime.key_files import KeyFileError, KeyPair, make_key_file
 
 
 @click.group("keygen")

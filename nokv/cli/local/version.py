@@ -5,10 +5,10 @@ from importlib.metadata import version as installed
 
 import click
 
-from nokv import __version__
 from nokv.cli.common.options import json_option
 from nokv.cli.common.output import emit_json
 from nokv.runtime.variant import variant
+from nokv.version import __version__
 
 LIBRARIES = ("lmdb", "pyzmq", "msgspec", "uvloop")
 

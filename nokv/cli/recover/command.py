@@ -14,7 +14,7 @@ from nokv.cli.common.options import json_option
 from nokv.cli.common.output import emit_json
 from nokv.cli.common.paths import LocalPath
 from nokv.cli.recover.text import describe
-from nokv.control.tso import PHYSICAL_MS_MAX
+from nokv.control.leader.tso import PHYSICAL_MS_MAX
 from nokv.manifest.identity import IdentityError
 from nokv.node.admin import Address, AdminClient, AdminError, ConnectionFault, StalledHandshakeError, status_request
 from nokv.proto.control import StatusReply
@@ -25,7 +25,7 @@ from nokv.recovery.procedure import REPORT_FILE, carry_out, prepare, survey_surv
 from nokv.recovery.report import SCHEMA, report_of
 from nokv.recovery.rewrite import Step
 from nokv.recovery.survey import Survey
-from nokv.router.curve import KeyFileError, node_keys
+from nokv.router.curve import node_keys
 from nokv.runtime.exit_codes import (
     EXIT_CONFIG,
     EXIT_DATA_DIR,
@@ -35,6 +35,7 @@ from nokv.runtime.exit_codes import (
     EXIT_UNEXPECTED,
     EXIT_USAGE,
 )
+from nokv.runtime.key_files import KeyFileError
 from nokv.storage.datadir import DataDirLockedError, DataDirRefusedError
 from nokv.storage.engine import CorruptionError, OtherVersionError, StorageError
 

@@ -74,7 +74,7 @@ class NetSettings:
             return None
         if not self.key_file:
             return CurveKey(*zmq.curve_keypair())
-        from nokv.router.curve import KeyFileError, read_key_file  # few clients have a key file
+        from nokv.runtime.key_files import KeyFileError, read_key_file  # few clients have a key file
 
         try:
             pair = read_key_file(Path(self.key_file))

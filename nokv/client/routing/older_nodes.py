@@ -19,8 +19,9 @@ from collections.abc import Callable
 from typing import Final
 
 from nokv.proto.errors import ErrorDetail, FormatTooLow, ServerIsBusy, UnknownKind
+from nokv.proto.fixed_texts import ORACLE_IS_SILENT
 from nokv.proto.frame import Kind
-from nokv.proto.kv import ORACLE_IS_SILENT, STAMPED_KINDS
+from nokv.proto.kv import STAMPED_KINDS
 
 OLD_NODE_S: Final = 60.0
 """How long the client does without a kind after UnknownKind."""

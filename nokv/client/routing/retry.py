@@ -43,9 +43,10 @@ from nokv.proto import errors
 from nokv.proto.access import is_throttling
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import REMEDY, ErrorDetail, InvalidArgument, Remedy, SnapshotTooOld, decode_error
+from nokv.proto.fixed_texts import APPEND_LIMIT, NO_LEASE, OVERTAKEN, REFRESH_LIMIT, START_TS
 from nokv.proto.frame import Kind, trace_text
 from nokv.proto.ids import StoreId
-from nokv.proto.kv import FORMAT_OF, NO_LEASE, OVERTAKEN, READ_KINDS, REFRESH_LIMIT, STAMPED_KINDS, KvReply
+from nokv.proto.kv import FORMAT_OF, READ_KINDS, STAMPED_KINDS, KvReply
 from nokv.proto.waiting.reservations import reserved_key
 
 BUSY_ANSWERS_MAX: Final = 3
@@ -182,7 +183,7 @@ def may_run_again(error: NokvError) -> bool:
 
 def is_stale(detail: ErrorDetail) -> bool:
     """Whether a write was refused for its start_ts: the oracle's clock has jumped, or the cluster was founded again."""
-    return isinstance(detail, SnapshotTooOld) or (isinstance(detail, InvalidArgument) and detail.field == "start_ts")
+    return isinstance(detail, SnapshotTooOld) or (isinstance(detail, InvalidArgument) and detail.field == START_TS)
 
 
 def is_temporary(result: object) -> TypeGuard[ErrorDetail]:
@@ -198,7 +199,7 @@ def needs_format(kind: int, result: object) -> bool:
 
 def is_failed_update(detail: ErrorDetail) -> bool:
     """Whether an update was refused because of the value of its key."""
-    is_too_long = isinstance(detail, errors.LimitExceeded) and detail.what == "append_bytes_max"
+    is_too_long = isinstance(detail, errors.LimitExceeded) and detail.what == APPEND_LIMIT
     return is_too_long or isinstance(detail, errors.OutOfBounds | errors.TypeMismatch)
 
 

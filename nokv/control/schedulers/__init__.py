@@ -29,7 +29,7 @@ from msgspec.structs import replace
 
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView
-from nokv.control.operations import OperationPlan
+from nokv.control.execution.operations import OperationPlan
 from nokv.control.schedulers.common import is_large
 from nokv.control.schedulers.leader_balance import balance_leaders, limit_leaders, spread_leaders
 from nokv.control.schedulers.merges import merge_small

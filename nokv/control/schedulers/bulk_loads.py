@@ -19,7 +19,8 @@ from typing import Final, NamedTuple
 
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView
-from nokv.control.operations import OperationPlan
+from nokv.control.execution.operations import OperationPlan
+from nokv.control.execution.steps import AddLearner, MoveToWorker, Replace, SplitAt, Step
 from nokv.control.schedulers.common import (
     BATCH,
     accepts_replicas,
@@ -30,7 +31,6 @@ from nokv.control.schedulers.common import (
     settled_regions,
     spread_of,
 )
-from nokv.control.steps import AddLearner, MoveToWorker, Replace, SplitAt, Step
 from nokv.control.work import Work
 from nokv.proto.ids import StoreId, WorkerId
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, OperationKind

@@ -4,7 +4,7 @@ from typing import Final
 
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ROOM_BYTES, ClusterView, RegionView, StoreView, copy_bytes
-from nokv.control.operations import TIMEOUT_MS
+from nokv.control.execution.operations import TIMEOUT_MS
 from nokv.control.work import Work, select
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, OperationKind, RegionLoad

@@ -19,7 +19,8 @@ from typing import Final
 
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView, Worker
-from nokv.control.operations import OperationPlan
+from nokv.control.execution.operations import OperationPlan
+from nokv.control.execution.steps import TransferLeader
 from nokv.control.schedulers.common import (
     BATCH,
     US_PER_S,
@@ -32,7 +33,6 @@ from nokv.control.schedulers.common import (
     spread_of,
 )
 from nokv.control.schedulers.worker_loads import WorkerLoads
-from nokv.control.steps import TransferLeader
 from nokv.control.work import Work, select
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import OperationKind

@@ -8,9 +8,9 @@ Every region costs heartbeats, memory and an entry in each table, even if it is 
 - no bulk load has announced one of them;
 - all of their stores have sent a heartbeat lately: each store is asked before the merge begins.
 
-A boundary whose split has not helped (nokv.control.split_trials) is removed at once and under any load, unless the
-result would be split by size. A boundary inside a queue is removed in the same way, as soon as both parts together fit
-into half of the size limit.
+A boundary whose split has not helped (nokv.control.observations.split_trials) is removed at once and under any load,
+unless the result would be split by size. A boundary inside a queue is removed in the same way, as soon as both parts
+together fit into half of the size limit.
 
 The smaller region is merged into the larger region. Before that, its replicas move to the stores and workers of the
 larger region, because a merge happens inside one process. If the smaller region is spread better over failure domains,
@@ -23,7 +23,8 @@ from typing import Final
 
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView
-from nokv.control.operations import OperationPlan
+from nokv.control.execution.operations import OperationPlan
+from nokv.control.execution.steps import AddLearner, MergeInto, MoveToWorker, Replace, Step
 from nokv.control.schedulers.common import (
     BATCH,
     COPIES_MAX,
@@ -37,7 +38,6 @@ from nokv.control.schedulers.common import (
     size_limits,
     spread_of,
 )
-from nokv.control.steps import AddLearner, MergeInto, MoveToWorker, Replace, Step
 from nokv.control.work import Work, select
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.placement.scheduling import OperationKind

@@ -12,7 +12,8 @@ from typing import Final, NamedTuple
 
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView, StoreView
-from nokv.control.operations import Operation
+from nokv.control.execution.operations import Operation
+from nokv.control.execution.steps import describe
 from nokv.control.schedulers.common import (
     COPIES_MAX,
     can_change,
@@ -25,7 +26,6 @@ from nokv.control.schedulers.common import (
 )
 from nokv.control.schedulers.repair import possible_stores
 from nokv.control.schedulers.replica_count import COOLDOWNS, has_just_changed, next_voters
-from nokv.control.steps import describe
 from nokv.control.work import Work
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.placement.scheduling import MissingReplicas

@@ -23,7 +23,8 @@ from typing import Final
 
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView, StoreView, after_copy, replica_weight
-from nokv.control.operations import OperationPlan, OperationQueue
+from nokv.control.execution.operations import OperationPlan, OperationQueue
+from nokv.control.execution.steps import AddLearner, GiveVotes, RemovePeer, Replace
 from nokv.control.schedulers.common import (
     BATCH,
     COPIES_MAX,
@@ -37,7 +38,6 @@ from nokv.control.schedulers.common import (
     stores_to_vacate,
     voters_possible,
 )
-from nokv.control.steps import AddLearner, GiveVotes, RemovePeer, Replace
 from nokv.control.work import Work, select
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import OperationKind

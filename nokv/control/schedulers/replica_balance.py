@@ -21,7 +21,8 @@ from nokv.control.cluster_view import (
     after_copy,
     replica_weight,
 )
-from nokv.control.operations import OperationPlan
+from nokv.control.execution.operations import OperationPlan
+from nokv.control.execution.steps import AddLearner, Replace
 from nokv.control.schedulers.common import (
     COPIES_MAX,
     accepts_replicas,
@@ -33,7 +34,6 @@ from nokv.control.schedulers.common import (
 )
 from nokv.control.schedulers.merges import merging_soon
 from nokv.control.schedulers.worker_loads import WorkerLoads
-from nokv.control.steps import AddLearner, Replace
 from nokv.control.work import Work, ranked, select
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.placement.scheduling import OperationKind

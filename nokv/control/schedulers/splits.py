@@ -10,8 +10,8 @@ overloaded, no whole replica can move instead, and another worker has room for a
   (nokv.workers.metrics.key_samples).
 - A split by size cuts through a structure only above `structure_bytes`, measured without old versions.
 - Calls that span two regions need more CPU time. So a split by load cuts through a structure only if other workers can
-  take this added load. nokv.control.split_trials checks the result. A hot partition first gets a region of its own. A
-  queue stays whole, because all its calls use its first or its last keys.
+  take this added load. nokv.control.observations.split_trials checks the result. A hot partition first gets a region of
+  its own. A queue stays whole, because all its calls use its first or its last keys.
 - Every replica pays for the smaller entries after a split. So a region is not split for one worker while an overloaded
   worker of another node waits to move its replica.
 - The new regions are measured before they are split again, so there are no unnecessary splits.
@@ -23,7 +23,8 @@ from typing import Final
 
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView, Worker
-from nokv.control.operations import OperationPlan
+from nokv.control.execution.operations import OperationPlan
+from nokv.control.execution.steps import SplitAt
 from nokv.control.schedulers.common import (
     BATCH,
     US_PER_S,
@@ -36,7 +37,6 @@ from nokv.control.schedulers.common import (
 )
 from nokv.control.schedulers.worker_balance import useful_shifts
 from nokv.control.schedulers.worker_loads import Shift, WorkerLoads
-from nokv.control.steps import SplitAt
 from nokv.control.work import Work, ranked, select
 from nokv.proto.ids import RegionId
 from nokv.proto.placement.scheduling import OperationKind

@@ -16,7 +16,8 @@ from typing import Final
 
 from nokv.config import MIB, ScheduleSection
 from nokv.control.cluster_view import ROOM_BYTES, ClusterView, StoreView, Worker
-from nokv.control.operations import OperationPlan
+from nokv.control.execution.operations import OperationPlan
+from nokv.control.execution.steps import MoveToWorker, TransferLeader
 from nokv.control.schedulers.common import (
     BATCH,
     COPIES_MAX,
@@ -27,7 +28,6 @@ from nokv.control.schedulers.common import (
     pending_copies,
 )
 from nokv.control.schedulers.worker_loads import Shift, WorkerLoads
-from nokv.control.steps import MoveToWorker, TransferLeader
 from nokv.control.work import Work, select
 from nokv.proto.ids import RegionId
 from nokv.proto.placement.scheduling import OperationKind

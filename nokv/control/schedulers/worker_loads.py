@@ -16,6 +16,8 @@ from typing import Final, NamedTuple
 
 from nokv.config import MIB, ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView, Worker
+from nokv.control.execution.steps import AddLearner, MoveToWorker, Replace, Step, TransferLeader
+from nokv.control.observations.starvation import has_waiting_input
 from nokv.control.schedulers.common import (
     US_PER_S,
     accepts_leader_of,
@@ -28,8 +30,6 @@ from nokv.control.schedulers.common import (
     may_split,
     spread_of,
 )
-from nokv.control.starvation import has_waiting_input
-from nokv.control.steps import AddLearner, MoveToWorker, Replace, Step, TransferLeader
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import OperationKind, RegionLoad
 

@@ -16,7 +16,8 @@ from typing import Final
 
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView, StoreView, after_copy, replica_weight
-from nokv.control.operations import OperationPlan
+from nokv.control.execution.operations import OperationPlan
+from nokv.control.execution.steps import AddLearner, Replace, TransferLeader
 from nokv.control.schedulers.common import (
     BATCH,
     COPIES_MAX,
@@ -31,7 +32,6 @@ from nokv.control.schedulers.common import (
     pending_copies,
     spread_of,
 )
-from nokv.control.steps import AddLearner, Replace, TransferLeader
 from nokv.control.work import Work
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import OperationKind

@@ -15,9 +15,9 @@ from msgspec.structs import replace
 from nokv.access.hiding import shown_report, shown_routes
 from nokv.access.policy import LAST_CHANGE_RECORD, PolicyError, change_text, last_change_of, policy_of, record_changes
 from nokv.access.rights import NO_RIGHTS, Caller, Callers, rights_of
-from nokv.control.heartbeats import Heartbeats
-from nokv.control.safe_point import HOLDERS_MAX
-from nokv.control.state import ControlState
+from nokv.control.replicated.safe_point import HOLDERS_MAX
+from nokv.control.replicated.state import ControlState
+from nokv.control.stores.heartbeats import Heartbeats
 from nokv.events import administration
 from nokv.events.journal import Journal
 from nokv.manifest.client_handlers import ClientCall, Handler, Handlers, RecordChange

@@ -13,7 +13,7 @@ import msgspec
 from nokv.access.rights import Caller
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView
-from nokv.control.operations import OperationPlan
+from nokv.control.execution.operations import OperationPlan
 from nokv.control.schedulers.bulk_loads import EMPTY_SHARE, filled_bytes, filled_keys, prepare_loads
 from nokv.control.schedulers.common import size_limits
 from nokv.control.work import Work

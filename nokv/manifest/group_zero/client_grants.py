@@ -8,7 +8,7 @@ queue.
 from collections.abc import Callable
 from typing import Final
 
-from nokv.control.tso import Oracle
+from nokv.control.leader.tso import Oracle
 from nokv.manifest.client_handlers import ClientCall, Handler, Handlers, Proposal
 from nokv.manifest.client_requests import ClientReplies
 from nokv.manifest.group_zero.grants import Grants

@@ -11,7 +11,7 @@ Grammar (integers big-endian)::
 from struct import Struct as Layout
 from typing import Final
 
-from nokv.control.state import ControlState
+from nokv.control.replicated.state import ControlState
 from nokv.proto.ids import Ts, physical_ms
 from nokv.storage import keys
 from nokv.storage.engine import ColumnFamily, Engine, Reader

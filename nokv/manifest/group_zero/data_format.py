@@ -4,15 +4,15 @@
   needs no state.
 - A node also learns the format of the cluster from heartbeats, so it need not wait for its replica of group 0.
 
-The rules are in `nokv.control.data_format`.
+The rules are in `nokv.control.replicated.data_format`.
 """
 
 from collections.abc import Callable
 from typing import Final
 
-from nokv.control.data_format import Obstacles, common_format, obstacles_to
-from nokv.control.heartbeats import Heartbeats
-from nokv.control.state import ControlState
+from nokv.control.replicated.data_format import Obstacles, common_format, obstacles_to
+from nokv.control.replicated.state import ControlState
+from nokv.control.stores.heartbeats import Heartbeats
 from nokv.events import administration
 from nokv.events.journal import Journal
 from nokv.manifest.client_handlers import ClientCall, Handler, Handlers

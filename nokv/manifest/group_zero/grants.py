@@ -23,7 +23,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from nokv.control.oracle_placement import OraclePlacement
+from nokv.control.leader.oracle_placement import OraclePlacement
 from nokv.proto import control
 from nokv.proto.frame import Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, Incarnation, RegionId, StoreId, Term

@@ -15,7 +15,7 @@ voters.
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from nokv.control.heartbeats import Heartbeats
+from nokv.control.stores.heartbeats import Heartbeats
 from nokv.manifest.group_zero.state_machine import ControlMachine
 from nokv.manifest.heartbeat_parts import HeartbeatPart
 from nokv.proto import control

@@ -8,15 +8,15 @@ regions of other stores.
 - Workers ask for the status of old transactions. The question goes to the leader of the region that has the
   transaction's primary key. If that leader is unknown, the question is dropped; the worker asks again.
 
-The rules are in `nokv.control.safe_point`, and `nokv.workers.gc` does the work in the regions.
+The rules are in `nokv.control.replicated.safe_point`, and `nokv.workers.gc` does the work in the regions.
 """
 
 from typing import Final
 
 from nokv.config import GcSection
-from nokv.control.safe_point import NAME_BYTES_MAX, SafePoint, SafePointSchedule, hold_refusal
-from nokv.control.state import ControlState
-from nokv.control.tso import Oracle
+from nokv.control.leader.tso import Oracle
+from nokv.control.replicated.safe_point import NAME_BYTES_MAX, SafePoint, SafePointSchedule, hold_refusal
+from nokv.control.replicated.state import ControlState
 from nokv.manifest.client_handlers import ClientCall, Handler, Handlers, Proposal
 from nokv.manifest.group_zero.access import own_hold
 from nokv.proto import control, errors

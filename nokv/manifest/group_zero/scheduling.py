@@ -1,7 +1,7 @@
 """Runs the schedulers while this replica leads group 0, and sends the requests of their operations.
 
 Once a second, the leader makes a `ClusterView` of the directory and the store heartbeats, passes it to each scheduler
-(`nokv.control.schedulers`), and adds their plans to the operation queue (`nokv.control.operations`).
+(`nokv.control.schedulers`), and adds their plans to the operation queue (`nokv.control.execution.operations`).
 
 - A pass pauses every SLICE_US, so that the process issues timestamps meanwhile. The pass works on the regions as they
   were at its beginning. A plan for a region that has changed since is harmless: the region's leader refuses a split,
@@ -16,11 +16,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from nokv import __version__
 from nokv.access.rights import Caller
 from nokv.config import NodeConfig, ScheduleSection
-from nokv.control.added_learners import AddedLearners
-from nokv.control.change_detector import ChangeDetector
 from nokv.control.cluster_view import (
     INFINITE_MS,
     NO_LOAD,
@@ -31,22 +28,9 @@ from nokv.control.cluster_view import (
     capacity_of,
     kept_bytes_of,
 )
-from nokv.control.disk_shares import Overflows, with_byte_weights
-from nokv.control.heartbeats import Heartbeats
-from nokv.control.load_history import LoadHistory
-from nokv.control.operations import Operation, OperationPlan, OperationQueue
-from nokv.control.schedulers import SCHEDULERS, configured_switches, needs_attention, with_switches
-from nokv.control.schedulers.common import has_replica, stores_to_vacate
-from nokv.control.schedulers.merges import unneeded_boundaries
-from nokv.control.schedulers.missing_replicas import explain_missing_replicas
-from nokv.control.schedulers.repair import impaired_regions, urgent_repairs
-from nokv.control.schedulers.replica_count import underreplicated_regions
-from nokv.control.schedulers.stalled_repairs import stalled_repairs
-from nokv.control.schedulers.zones import STEADY_MS, takes_preferred_leaders, waits_for_zones
-from nokv.control.split_trials import SplitTrials
-from nokv.control.starvation import PAUSE_MS_MIN, Starvation, is_delayed
-from nokv.control.state import ControlState
-from nokv.control.steps import (
+from nokv.control.execution.added_learners import AddedLearners
+from nokv.control.execution.operations import Operation, OperationPlan, OperationQueue
+from nokv.control.execution.steps import (
     AddLearner,
     MoveToWorker,
     SplitAt,
@@ -56,6 +40,21 @@ from nokv.control.steps import (
     describe,
     new_voters,
 )
+from nokv.control.observations.disk_shares import Overflows, with_byte_weights
+from nokv.control.observations.load_history import LoadHistory
+from nokv.control.observations.split_trials import SplitTrials
+from nokv.control.observations.starvation import PAUSE_MS_MIN, Starvation, is_delayed
+from nokv.control.replicated.state import ControlState
+from nokv.control.schedulers import SCHEDULERS, configured_switches, needs_attention, with_switches
+from nokv.control.schedulers.common import has_replica, stores_to_vacate
+from nokv.control.schedulers.merges import unneeded_boundaries
+from nokv.control.schedulers.missing_replicas import explain_missing_replicas
+from nokv.control.schedulers.repair import impaired_regions, urgent_repairs
+from nokv.control.schedulers.replica_count import underreplicated_regions
+from nokv.control.schedulers.stalled_repairs import stalled_repairs
+from nokv.control.schedulers.zones import STEADY_MS, takes_preferred_leaders, waits_for_zones
+from nokv.control.stores.change_detector import ChangeDetector
+from nokv.control.stores.heartbeats import Heartbeats
 from nokv.control.work import Work, finish, select
 from nokv.events.attempts import without_counts
 from nokv.events.cluster import WORKER_STARVED, WORKER_TRIED_AGAIN
@@ -94,6 +93,7 @@ from nokv.proto.replication.region_changes import ChangeRefusalReason
 from nokv.proto.stats import SERVING
 from nokv.proto.stores import StoreInfo, StoreState
 from nokv.proto.vitals import FRESH_MS
+from nokv.version import __version__
 from nokv.workers.base.effects import Effects
 from nokv.workers.region_changes.causes import is_redirect, is_usual_wait, refusal_cause, shortened
 from nokv.workers.region_changes.scheduler_steps import outcome_frame
@@ -109,8 +109,8 @@ peak of a region's load is still decaying."""
 HEALTHY_INTERVAL_MS: Final = 60_000
 """Time between scheduler passes in an idle cluster in which no region waits for anything."""
 LEARNER_LIST_MS_MAX: Final = 60_000
-"""Store heartbeats list the learners that schedulers have added (nokv.control.added_learners). A new leader of group 0
-uses these lists only from heartbeats that are at most this old."""
+"""Store heartbeats list the learners that schedulers have added (nokv.control.execution.added_learners). A new leader
+of group 0 uses these lists only from heartbeats that are at most this old."""
 SUCCESSION_MS: Final = 5_000
 """A former leader of group 0 lists the starved workers for this long, so that its successor finds them."""
 INTERVAL_MS_PER_REGION: Final = 1

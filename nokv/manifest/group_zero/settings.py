@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from nokv.config import ConfigError, NodeConfig
-from nokv.control.state import ControlState
+from nokv.control.replicated.state import ControlState
 from nokv.events import administration
 from nokv.events.journal import Journal
 from nokv.manifest.client_handlers import ClientCall, Handler, Handlers, RecordChange

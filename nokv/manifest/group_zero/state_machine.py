@@ -8,8 +8,8 @@ from typing import Final
 
 import msgspec
 
-from nokv.control.state import ControlReply, ControlState, Refusal, decode_command
-from nokv.control.tso import Oracle
+from nokv.control.leader.tso import Oracle
+from nokv.control.replicated.state import ControlReply, ControlState, Refusal, decode_command
 from nokv.proto.control import ExtendTsoWindow, TsoRequest
 from nokv.proto.errors import SnapshotTooOld, encode_error
 from nokv.proto.frame import Kind, encode_body

@@ -26,13 +26,14 @@ from typing import Final
 
 from msgspec import Struct
 
-from nokv.control.state import ControlState
+from nokv.control.replicated.state import ControlState
 from nokv.events import administration
 from nokv.events.journal import Journal
 from nokv.manifest.identity import LostDataError, StoreIdentity, write_founded
 from nokv.proto.control import PutStore, StoreHeartbeat
+from nokv.proto.fixed_texts import RECOVER_REMEDY
 from nokv.proto.ids import StoreId
-from nokv.proto.stats import AWAITS_FOUNDERS, RECOVER_REMEDY, Problem
+from nokv.proto.stats import AWAITS_FOUNDERS, Problem
 from nokv.proto.stores import FoundingReport, StoreInfo
 from nokv.proto.vitals import SILENT_MS
 from nokv.storage.engine import Engine

@@ -4,7 +4,7 @@
 - `HeartbeatReceiver` decides whether a received heartbeat comes from a valid process of a member of the cluster.
 - `HeartbeatRecorder` acts on each valid heartbeat, including the heartbeats of this store.
 
-The last heartbeat of each store is kept in `nokv.control.heartbeats`. Times are monotonic milliseconds.
+The last heartbeat of each store is kept in `nokv.control.stores.heartbeats`. Times are monotonic milliseconds.
 """
 
 from collections.abc import Callable, Iterable
@@ -14,9 +14,9 @@ import msgspec
 from msgspec.structs import replace
 
 from nokv.config import labels_of
-from nokv.control.change_detector import ChangeDetector
-from nokv.control.heartbeats import HeartbeatDelta, Heartbeats, RoundTrips
-from nokv.control.state import ControlState
+from nokv.control.replicated.state import ControlState
+from nokv.control.stores.change_detector import ChangeDetector
+from nokv.control.stores.heartbeats import HeartbeatDelta, Heartbeats, RoundTrips
 from nokv.manifest.group_zero.data_format import FormatDriver
 from nokv.manifest.group_zero.proposals import ControlProposals
 from nokv.manifest.group_zero.safe_point import SafePointDriver
@@ -99,7 +99,7 @@ class HeartbeatRecorder:
         self._processes.set_disks(degraded_disks, space, self._host.effects)
         self._processes.set_behind(self._heartbeats.behind(), self._host.effects)
         # Do not transfer the leadership of group 0 to a store that is leaving the cluster, because that store would
-        # give the leadership back at once (nokv.control.voters.successor).
+        # give the leadership back at once (nokv.control.leader.voters.successor).
         leaving = self._store_lifecycle.others_leaving()
         self._host.leader_eviction.set_degraded_stores((*degraded_disks, *leaving), self._store_id)
         state = self._state

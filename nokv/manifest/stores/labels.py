@@ -14,8 +14,8 @@ from typing import Final
 
 import msgspec
 
-from nokv.control.heartbeats import Heartbeats
-from nokv.control.state import ControlState
+from nokv.control.replicated.state import ControlState
+from nokv.control.stores.heartbeats import Heartbeats
 from nokv.events import administration
 from nokv.events.journal import Journal
 from nokv.proto.frame import encode_body

@@ -3,8 +3,8 @@
 Joining and leaving take many small steps, some of them minutes apart. Only the leader of group 0 performs these steps.
 A new leader continues from the replicated state and the store heartbeats, and repeats a step that was lost.
 
-The rules are in `nokv.control.store_lifecycle` and `nokv.control.voters`. The schedulers move the replicas, and
-`membership` ends the process of a store that has left.
+The rules are in `nokv.control.replicated.store_lifecycle` and `nokv.control.leader.voters`. The schedulers move the
+replicas, and `membership` ends the process of a store that has left.
 """
 
 from collections.abc import Callable, Container
@@ -12,10 +12,10 @@ from typing import Final
 
 from nokv.config import NodeConfig
 from nokv.control.cluster_view import kept_bytes_of
-from nokv.control.data_format import outdated_fault
-from nokv.control.heartbeats import NEVER_MS, Heartbeats
-from nokv.control.state import ControlState
-from nokv.control.store_lifecycle import (
+from nokv.control.leader.voters import GroupZeroMembers, cause_of, next_steps, spread_voters, successor, surplus_voters
+from nokv.control.replicated.data_format import outdated_fault
+from nokv.control.replicated.state import ControlState
+from nokv.control.replicated.store_lifecycle import (
     STORE_ID_MAX,
     STORES_MAX,
     DecommissionContext,
@@ -23,7 +23,7 @@ from nokv.control.store_lifecycle import (
     decommission_fault,
     ipv6_fault,
 )
-from nokv.control.voters import GroupZeroMembers, cause_of, next_steps, spread_voters, successor, surplus_voters
+from nokv.control.stores.heartbeats import NEVER_MS, Heartbeats
 from nokv.events.attempts import Attempt, Attempts
 from nokv.events.journal import Journal
 from nokv.events.regions import MEMBERS
@@ -32,11 +32,11 @@ from nokv.manifest.stores.labels import StoreLabels
 from nokv.manifest.stores.runs import Runs
 from nokv.proto import errors
 from nokv.proto.control import ControlCommand, PutStore, StoreHeartbeat
+from nokv.proto.fixed_texts import RECOVER_REMEDY
 from nokv.proto.frame import Kind
 from nokv.proto.ids import ClusterId, StoreId
 from nokv.proto.region import PeerRole, Region
 from nokv.proto.replication.region_changes import PeerChange
-from nokv.proto.stats import RECOVER_REMEDY
 from nokv.proto.stores import (
     LOST_NONCE_PREFIX,
     ChangeStore,

@@ -15,7 +15,7 @@ from typing import Final
 
 from msgspec import structs
 
-from nokv.control.state import ControlState
+from nokv.control.replicated.state import ControlState
 from nokv.manifest.heartbeat_parts import HeartbeatPart
 from nokv.manifest.identity import LostDataError, OutdatedDataError, retire
 from nokv.manifest.processes import Processes

@@ -28,9 +28,9 @@ from nokv.config import (
     router_count,
 )
 from nokv.node.supervision.children import ChildSpec
-from nokv.router.curve import read_key_file
 from nokv.runtime import clocks, ports
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_PORT, EXIT_UNREACHABLE
+from nokv.runtime.key_files import read_key_file
 from nokv.runtime.process import ProcessRefused
 from nokv.storage.crashes import record_crash
 from nokv.storage.datadir import (

@@ -17,7 +17,7 @@ from nokv.proto.control import RoutesReply, RoutesRequest, StatusReply
 from nokv.proto.frame import Kind
 from nokv.proto.ids import ClusterId
 from nokv.proto.stores import StoreInfo
-from nokv.router.curve import KeyPair
+from nokv.runtime.key_files import KeyPair
 from nokv.storage.datadir import write_found
 
 POLL_S: Final = 2.0

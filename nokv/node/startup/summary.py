@@ -7,12 +7,12 @@ from typing import Final
 
 import zmq
 
-from nokv import __version__
 from nokv.config import NodeConfig, client_addr, http_addr, labels_of
 from nokv.node.startup.rehoming import Rehomed
 from nokv.proto.control import RegionStatus, RoutesReply, StatusReply
 from nokv.proto.ids import StoreId
 from nokv.proto.labels import labels_text
+from nokv.version import __version__
 
 SAMPLE_REGIONS: Final = 5
 _LABEL_CHARS: Final = 9

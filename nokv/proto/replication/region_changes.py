@@ -25,10 +25,6 @@ from nokv.proto.ids import Incarnation, LogIndex, PeerId, RegionId, StoreId, Ter
 from nokv.proto.raft import Entry
 from nokv.proto.region import Peer, Region, RegionEpoch
 
-DIFFERENT_WORKERS: Final = "workers"
-"""The `field` of the refusal if the two regions are in different workers of a store. Schedulers that get this refusal
-move one of the regions. All other refusals have the field "target"."""
-
 SPLIT_KEYS_MAX: Final = 64
 """Maximum number of split keys in one command. Each split key creates a Raft group on every store of the region, and
 the other regions of the worker wait meanwhile."""

@@ -10,6 +10,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from nokv.proto.errors import ErrorDetail, KeyIsLocked, ServerIsBusy
+from nokv.proto.fixed_texts import RESERVED
 from nokv.proto.ids import Ts
 from nokv.proto.region import KEY_BYTES_MAX, RegionEpoch
 
@@ -27,8 +28,6 @@ HOLD_MS_MAX: Final = 3000
 
 With this limit, the reservation of a crashed client delays other writers about as long as its lock would.
 """
-RESERVED: Final = "an older transaction has reserved the key"
-"""The reason in ServerIsBusy for a write of a reserved key. Clients of all versions retry after this error type."""
 
 _Key = Annotated[bytes, Meta(min_length=1, max_length=KEY_BYTES_MAX)]
 _WaitMs = Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)]

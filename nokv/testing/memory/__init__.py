@@ -11,7 +11,8 @@
 
 `MemoryClient` and `AsyncMemoryClient` are `nokv.Client` and `nokv.AsyncClient` with all their checks, timeouts, retries
 and transactions. They send the same frames as to a node. The store evaluates them by the rules of real nodes
-(nokv.mvcc), takes timestamps from the real oracle (nokv.control.tso), and can split its regions while it is used.
+(nokv.mvcc), takes timestamps from the real oracle (nokv.control.leader.tso), and can split its regions while it is
+used.
 
 There is only one replica, and nothing is written to disk. `store.unreachable()` and `store.losing_answers()` let calls
 fail. Use the `nokv_cluster` fixture to test a program under real faults.

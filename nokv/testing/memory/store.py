@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from nokv.client.expiry_clock import ExpiryClock
-from nokv.control.tso import Oracle
+from nokv.control.leader.tso import Oracle
 from nokv.proto import kv
 from nokv.proto.control import (
     Hello,

@@ -101,7 +101,7 @@ class Checkpoint:
     def advance(self, event: CheckpointEvent) -> None:
         """Enter the phase that follows."""
         before = self.phase
-        assert progress in TRANSITIONS[before], f"a checkpoint in phase {before.name} cannot become {progress.name}"
+        assert event in TRANSITIONS[before], f"a checkpoint in phase {before.name} cannot become {event.name}"
         self.phase = TRANSITIONS[before][event]
         self.is_running = self.phase in _RUNS
         self.lacks_space = self.phase in _LACKS_SPACE

@@ -1,5 +1,5 @@
 """Measures how long the input of a process waits, and how much CPU time the process gets while it has work. The control
-plane finds starved workers by these values (nokv.control.starvation).
+plane finds starved workers by these values (nokv.control.observations.starvation).
 
 The share of time in which a worker is busy cannot tell this. A worker with spare time uses it for smaller batches, and
 a worker that lacks CPU time looks idle.

@@ -58,6 +58,6 @@ def page_cost(kind: int, reply_frame: bytes, limit: int) -> int:
     elif isinstance(page, ChangesReply):
         keys = len(page.changes)
     else:
-        assert isinstance(page, DeleteRangeReply)
+        assert isinstance(page, DeleteRangeReply), f"page_cost in {__name__} must count the keys of a {type(page)}"
         keys = page.deleted
     return max(limit if page.more else keys, len(reply_frame) // BYTES_PER_KEY)

@@ -1,8 +1,8 @@
 """Garbage collection: the leader of each region resolves old locks and removes versions that nobody can read.
 
-Group 0 decides the safe point and the timestamp below which regions may remove versions (nokv.control.safe_point has
-the reasons). The manifest passes the decisions of group 0 to its workers, and the workers report the results in their
-heartbeats. The leader of each region takes three steps::
+Group 0 decides the safe point and the timestamp below which regions may remove versions
+(nokv.control.replicated.safe_point has the reasons). The manifest passes the decisions of group 0 to its workers, and
+the workers report the results in their heartbeats. The leader of each region takes three steps::
 
     group 0                   leader of a region                          leader of the primary key's region
     safe point = S  ------->  1. adopts S: from now on the region

@@ -5,7 +5,7 @@ If a worker described a thousand idle replicas each second, the manifest would s
 - Changed replicas are in the next heartbeat. Replicas whose only change is a higher applied index are reported in turn,
   at most PROGRESS_MAX at a time.
 - All replicas are reported when one was added or removed, after a restart of the manifest, and from time to
-  time in case a heartbeat was lost (nokv.control.resync_backoff).
+  time in case a heartbeat was lost (nokv.control.stores.resync_backoff).
 - A removal triggers a full report with the replica's tombstone, and later full reports repeat the tombstone. Otherwise
   a manifest that has forgotten the removal in a crash would wait for the replica forever, and never create another
   replica in its range.
@@ -15,7 +15,7 @@ from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import Final
 
-from nokv.control.resync_backoff import ResyncBackoff
+from nokv.control.stores.resync_backoff import ResyncBackoff
 from nokv.proto.control import RegionStatus
 from nokv.proto.ids import Incarnation, RegionId, WorkerId
 from nokv.proto.raft import NO_PEER

@@ -14,8 +14,8 @@ from nokv.config import NodeConfig
 from nokv.mvcc.evaluate import NEEDS_COMMIT_TS
 from nokv.mvcc.footprint import Footprint
 from nokv.proto.errors import ErrorDetail, ServerIsBusy
+from nokv.proto.fixed_texts import OVERTAKEN
 from nokv.proto.kv import (
-    OVERTAKEN,
     BatchRollbackRequest,
     CheckTxnStatusRequest,
     CommitRequest,

@@ -18,11 +18,11 @@ from nokv.config import MIB, NodeConfig
 from nokv.events.attempts import Attempt, Attempts
 from nokv.events.regions import MERGE, REGION_EXTENDED
 from nokv.proto import errors
+from nokv.proto.fixed_texts import DIFFERENT_WORKERS
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
 from nokv.proto.ids import LogIndex, RegionId, StoreId, Term
 from nokv.proto.region import Region
 from nokv.proto.replication.region_changes import (
-    DIFFERENT_WORKERS,
     MergeCheckReply,
     MergeCheckRequest,
     MergeReply,

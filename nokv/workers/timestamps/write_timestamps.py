@@ -26,9 +26,9 @@ from typing import Final
 
 from nokv.proto.control import PeerTsoGrant, PeerTsoRequest
 from nokv.proto.errors import ServerIsBusy
+from nokv.proto.fixed_texts import ORACLE_IS_SILENT
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, TS_STEP, Incarnation, RegionId, StoreId, Term, WorkerId
-from nokv.proto.kv import ORACLE_IS_SILENT
 from nokv.proto.replication.link import oracle_address
 from nokv.workers.base.effects import Effects
 from nokv.workers.replica.replica import Replica

@@ -27,11 +27,10 @@ from nokv.mvcc.footprint import Footprint, footprint_of
 from nokv.mvcc.key_state import read_lock
 from nokv.mvcc.reader import get
 from nokv.proto.errors import ErrorDetail, KeyIsLocked, ServerIsBusy
+from nokv.proto.fixed_texts import NO_LEASE, OVERTAKEN
 from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, LATEST, RegionId, StoreId, Ts, physical_ms, ts_of
 from nokv.proto.kv import (
-    NO_LEASE,
-    OVERTAKEN,
     BatchRollbackRequest,
     CommitRequest,
     ConditionalWriteRequest,

@@ -10,9 +10,9 @@ import zmq
 
 from nokv.config import NodeConfig
 from nokv.proto.control import StoreInfo
-from nokv.router.curve import KeyPair
 from nokv.runtime.io_threads import IO_THREADS, affinity_of
 from nokv.runtime.ip_versions import set_version
+from nokv.runtime.key_files import KeyPair
 from nokv.status.process_status import DialFault
 from nokv.workers.transport.connection_monitor import CannotConnectError
 

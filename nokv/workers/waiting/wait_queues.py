@@ -37,6 +37,7 @@ from nokv.access.shares import LimitedUsers, Shares
 from nokv.mvcc.footprint import Footprint
 from nokv.mvcc.key_state import read_lock
 from nokv.proto import errors
+from nokv.proto.fixed_texts import RESERVED
 from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import LATEST, RegionId, Term, Ts
 from nokv.proto.kv import (
@@ -51,7 +52,6 @@ from nokv.proto.region import RegionEpoch
 from nokv.proto.replication.link import caller_key
 from nokv.proto.waiting.reservations import (
     CONTENDED_KEYS_MAX,
-    RESERVED,
     AwaitUnlockReply,
     AwaitUnlockRequest,
     ReserveReply,

@@ -26,7 +26,8 @@ ENVIRONMENT: Final = Path("build/published/oldest-python")
 
 def release_of(checkout: Path) -> str:
     """The release that a checkout has or prepares, such as "0.7"."""
-    source = (checkout / "nokv" / "__init__.py").read_text(encoding="utf-8")
+    paths = [checkout / "nokv" / name for name in ("version.py", "__init__.py")]  # the second until 0.8
+    source = next(filter(Path.exists, paths)).read_text(encoding="utf-8")
     return str(re.findall(r'^__version__ = "(\d+\.\d+)', source, re.MULTILINE)[0])
 
 

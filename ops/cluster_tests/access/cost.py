@@ -17,7 +17,8 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 
 import nokv
-from nokv.router.curve import CLIENTS_ALLOW, allow, new_pair
+from nokv.router.curve import CLIENTS_ALLOW, allow
+from nokv.runtime.key_files import new_pair
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.users import Users
 from ops.bench.comparison.cpu_time import cpu_seconds

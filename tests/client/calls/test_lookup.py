@@ -7,9 +7,10 @@ from hypothesis import strategies as st
 from nokv.client.key_range import KeyRange
 from nokv.client.lookup import Found, Query
 from nokv.proto.errors import ServerIsBusy
+from nokv.proto.fixed_texts import ORACLE_IS_SILENT
 from nokv.proto.frame import Kind
 from nokv.proto.ids import LATEST
-from nokv.proto.kv import ORACLE_IS_SILENT, Follow, LookupReply, ScanReply
+from nokv.proto.kv import Follow, LookupReply, ScanReply
 from nokv.testing import MemoryClient
 from tests.client.fakes.fake_cluster import FakeCluster
 from tests.client.fakes.simulation import Simulation

@@ -10,9 +10,10 @@ import nokv
 from nokv.client.batching.write_ids import AGE_S_MAX, BLOCK_SIZE
 from nokv.client.routing.older_nodes import OLD_NODE_S
 from nokv.proto.errors import ErrorDetail, ServerIsBusy, SnapshotTooOld, UnknownKind
+from nokv.proto.fixed_texts import ORACLE_IS_SILENT, OVERTAKEN
 from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts
-from nokv.proto.kv import ORACLE_IS_SILENT, OVERTAKEN, UNISSUED_START_TS
+from nokv.proto.kv import UNISSUED_START_TS
 from nokv.testing import ManualClock, MemoryClient
 from tests.client.fakes.fake_cluster import FakeCluster, Fault, ReceivedRequest
 from tests.client.fakes.simulation import Simulation

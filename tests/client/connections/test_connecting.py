@@ -27,7 +27,7 @@ from nokv.proto.control import HelloReply
 from nokv.proto.errors import ClusterMismatch, ProtocolMismatch, ServerIsBusy, encode_error
 from nokv.proto.frame import HEADER, MAGIC, VERSION, Kind, encode, encode_body
 from nokv.proto.ids import ClusterId, StoreId
-from nokv.router.curve import make_key_file
+from nokv.runtime.key_files import make_key_file
 from tests.client.fakes.any_client import AnyClient
 from tests.client.fakes.fake_cluster import FakeCluster, Fault
 from tests.client.fakes.fake_nodes import FakeNodes

@@ -9,8 +9,8 @@ import pytest
 import nokv
 from nokv.client.transactions.commit_machine import HEARTBEAT_MS, CommitMachine
 from nokv.client.transactions.write import ConditionError, PendingWrite, Write
-from nokv.proto import kv
 from nokv.proto.errors import KeyIsLocked, ReadConflict, ServerFault, ServerIsBusy, UnknownKind
+from nokv.proto.fixed_texts import NO_LEASE
 from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Condition, Mutation, MutationOp
@@ -186,7 +186,7 @@ def test_a_blind_write_checks_a_stable_key_that_the_leader_cannot(sim: Simulatio
         if [one.is_leased for one in cluster.received].count(True) == 1:
             cluster.put([(b"k", value)])
         late = ReadConflict(b"a", received.decoded().start_ts)
-        return {"no lease": ServerIsBusy(kv.NO_LEASE), "late": late}.get(refusal, UnknownKind(Kind.KV_LEASED_WRITE))
+        return {"no lease": ServerIsBusy(NO_LEASE), "late": late}.get(refusal, UnknownKind(Kind.KV_LEASED_WRITE))
 
     async def scenario() -> None:
         async with sim.client(timeout=20.0) as db:

@@ -8,9 +8,9 @@ import pytest
 import nokv
 from nokv.client.transactions.precedence import DEADLOCK_S
 from nokv.proto.errors import ServerIsBusy
+from nokv.proto.fixed_texts import RESERVED
 from nokv.proto.frame import Kind
 from nokv.proto.updates import STEPS_MAX
-from nokv.proto.waiting.reservations import RESERVED
 from nokv.testing import ManualClock, MemoryClient
 from tests.client.fakes.fake_cluster import FakeCluster, Fault
 from tests.client.fakes.simulation import LATENCY_S, Simulation

@@ -16,11 +16,11 @@ import nokv
 from nokv.client.transactions.write import PendingWrite, Write
 from nokv.mvcc.key_state import outcome_of
 from nokv.proto import errors, kv
+from nokv.proto.fixed_texts import NO_LEASE, ORACLE_IS_SILENT, REFRESH_LIMIT, RESERVED
 from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import Kind
 from nokv.proto.ids import StoreId, Ts, physical_ms, ts_of
 from nokv.proto.kv import Condition, Mutation, MutationOp
-from nokv.proto.waiting.reservations import RESERVED
 from nokv.recipes import AsyncQueue
 from nokv.storage.keys import encode_key
 from tests.client.fakes.fake_cluster import FakeCluster, Fault, ReceivedRequest
@@ -244,8 +244,8 @@ REFUSALS: dict[str, Callable[[ReceivedRequest], errors.ErrorDetail]] = {
     "busy": lambda _: errors.ServerIsBusy("queue"),
     "reserved": lambda request: errors.ServerIsBusy(RESERVED, key=first_key(request)),
     "disk_full": lambda _: errors.DiskFull(StoreId(1), 1, 2),
-    "no_lease": lambda _: errors.ServerIsBusy(kv.NO_LEASE),
-    "silent_oracle": lambda _: errors.ServerIsBusy(kv.ORACLE_IS_SILENT),
+    "no_lease": lambda _: errors.ServerIsBusy(NO_LEASE),
+    "silent_oracle": lambda _: errors.ServerIsBusy(ORACLE_IS_SILENT),
     "old_node": lambda request: errors.UnknownKind(request.kind),
     "too_old": lambda _: errors.SnapshotTooOld(Ts(1), Ts(2)),
     "fault": lambda _: errors.ServerFault("checksum", "damaged"),
@@ -399,7 +399,7 @@ class Play:
             case "low_ts":
                 return errors.CommitTsTooLow(key, body.start_ts, body.start_ts, self.cluster.next_ts())
             case "too_large" if not is_commit:
-                return errors.LimitExceeded(kv.REFRESH_LIMIT, 1, 2)
+                return errors.LimitExceeded(REFRESH_LIMIT, 1, 2)
             case "conflict" | "late" if request.kind != Kind.KV_DELETE_RANGE:
                 keys = [put.key for put in getattr(body, "mutations", ())] or [key]
                 self.cluster.apply(kv.BatchRollbackRequest(body.epoch, tuple(keys), body.start_ts))

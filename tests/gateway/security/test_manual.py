@@ -20,8 +20,8 @@ import nokv
 from nokv.cli.common import entry
 from nokv.cli.node import node
 from nokv.node.http_queries import TOKEN_FILE_VARIABLE
-from nokv.router.curve import make_key_file
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_FINE, EXIT_USAGE
+from nokv.runtime.key_files import make_key_file
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.ports import PortLease
 from nokv.testing.users import Users

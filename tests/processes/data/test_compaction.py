@@ -14,7 +14,7 @@ import nokv
 from nokv.cli import node as node_cli
 from nokv.cli.common import entry
 from nokv.config import MIB
-from nokv.control.tso import IDLE_MS
+from nokv.control.leader.tso import IDLE_MS
 from nokv.proto.ids import StoreId
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.faults import deaths_at, start_doomed

@@ -6,7 +6,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from nokv.access.policy import record_changes
-from nokv.control.safe_point import SafePoint
+from nokv.control.replicated.safe_point import SafePoint
 from nokv.events.journal import Journal
 from nokv.manifest.group_zero.access import BEHIND_MS, HOLD_AGE_MS_MAX, HOLDS_MAX, AccessDriver, own_hold
 from nokv.proto.access import AccessChange, AddRole, AddUser, Freshness, Role, SwitchAccess, User
@@ -17,7 +17,7 @@ from nokv.proto.ids import GROUP_ZERO, StoreId, Ts, ts_of
 from nokv.proto.replication.cluster_records import ClusterRecords
 from nokv.proto.replication.link import caller_tag, client_prefix
 from nokv.proto.stats import Hold, Problem
-from nokv.router.curve import new_pair
+from nokv.runtime.key_files import new_pair
 from tests.server.status.node_maker import node_status
 
 LEADER: Final = StoreId(2)

@@ -34,9 +34,9 @@ from nokv.proto.replication.cluster_records import ClusterRecords
 from nokv.proto.replication.link import TO_ROUTER
 from nokv.proto.waiting.reservations import ReserveReply, ReserveRequest, decode_reserve, decode_reserve_reply
 from nokv.router.auth import Allowed, Gate
-from nokv.router.curve import new_pair
 from nokv.router.dispatch import Dispatcher
 from nokv.router.guard import WAIT_MS_MAX, Guard
+from nokv.runtime.key_files import new_pair
 from tests.server.access.samples import CLIENT_KINDS, EPOCH, FOR_APPLICATIONS, OWN, READS, TS, WRITES, bodies_of
 
 REGION: Final = RegionId(7)

@@ -19,7 +19,7 @@ from nokv.proto.access import (
     User,
 )
 from nokv.proto.replication.cluster_records import ClusterRecords
-from nokv.router.curve import new_pair
+from nokv.runtime.key_files import new_pair
 
 KEY, OTHER_KEY = (new_pair().public.decode() for _ in range(2))
 SETUP: Final[tuple[AccessChange, ...]] = (

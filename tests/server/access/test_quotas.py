@@ -14,7 +14,6 @@ from nokv.access.rights import NO_RIGHTS, Callers
 from nokv.access.shares import Shares
 from nokv.proto import kv
 from nokv.proto.access import (
-    QUOTA,
     AccessChange,
     AccessPolicy,
     AddRole,
@@ -27,6 +26,7 @@ from nokv.proto.access import (
     is_throttling,
 )
 from nokv.proto.control import TsoRequest
+from nokv.proto.fixed_texts import QUOTA
 from nokv.proto.frame import Kind
 from nokv.proto.gateway_keys import COUNTS, MARK, SWEEPS
 from nokv.proto.replication.cluster_records import ClusterRecords

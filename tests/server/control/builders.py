@@ -1,6 +1,6 @@
 """Regions and stores for tests of the control plane and the manifest."""
 
-from nokv.control.state import ControlState
+from nokv.control.replicated.state import ControlState
 from nokv.proto.control import StoreInfo
 from nokv.proto.ids import PeerId, RegionId, StoreId
 from nokv.proto.labels import Labels

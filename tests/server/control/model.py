@@ -12,10 +12,10 @@ import msgspec
 
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import INFINITE_MS, ClusterView, RegionView, StoreView
-from nokv.control.load_history import LoadHistory
-from nokv.control.operations import Operation, OperationQueue
+from nokv.control.execution.operations import Operation, OperationQueue
+from nokv.control.execution.steps import StepRequest
+from nokv.control.observations.load_history import LoadHistory
 from nokv.control.schedulers import SCHEDULERS, with_switches
-from nokv.control.steps import StepRequest
 from nokv.control.work import finish
 from nokv.proto.control import TransferLeaderRequest
 from nokv.proto.frame import Kind

@@ -2,7 +2,7 @@
 
 import pytest
 
-from nokv.control.allocator import FIRST_ID, IDS_COUNT_MAX, IdAllocator
+from nokv.control.replicated.allocator import FIRST_ID, IDS_COUNT_MAX, IdAllocator
 from nokv.proto.control import AllocIdsReply
 from nokv.proto.errors import InvalidArgument, LimitExceeded
 

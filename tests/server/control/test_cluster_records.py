@@ -1,6 +1,6 @@
 """Group 0 changes its cluster records atomically, and only in a cluster whose nodes all know them."""
 
-from nokv.control.state import ControlState
+from nokv.control.replicated.state import ControlState
 from nokv.proto.errors import FormatTooLow, LimitExceeded, ServerIsBusy
 from nokv.proto.formats import RaiseFormat
 from nokv.proto.replication.cluster_records import RECORDS_BYTES_MAX, RECORDS_FORMAT, ChangeRecords, RecordsChanged

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nokv.control.directory import EARLY_LEADERS_MAX, ROUTES_PAGE_MAX, Directory, region_fault
+from nokv.control.replicated.directory import EARLY_LEADERS_MAX, ROUTES_PAGE_MAX, Directory, region_fault
 from nokv.proto.control import RegionRoute
 from nokv.proto.ids import RegionId, StoreId, Term
 from nokv.proto.region import Peer, Region, RegionEpoch, RegionState

@@ -5,10 +5,10 @@ from msgspec.structs import replace
 
 from nokv.config import MIB, ScheduleSection
 from nokv.control.cluster_view import kept_bytes_of
-from nokv.control.disk_shares import LIMIT_MS, Overflows, with_byte_weights
+from nokv.control.execution.steps import GiveVotes, RemovePeer, step_fault
+from nokv.control.observations.disk_shares import LIMIT_MS, Overflows, with_byte_weights
 from nokv.control.schedulers.common import has_room
 from nokv.control.schedulers.repair import repair
-from nokv.control.steps import GiveVotes, RemovePeer, step_fault
 from nokv.control.work import finish
 from nokv.proto.ids import PeerId, RegionId, StoreId
 from nokv.proto.region import Peer, PeerRole

@@ -4,8 +4,8 @@ from random import Random
 
 from msgspec.structs import replace
 
-from nokv.control.heartbeats import HeartbeatDelta, Heartbeats
-from nokv.control.resync_backoff import RESYNC_MS
+from nokv.control.stores.heartbeats import HeartbeatDelta, Heartbeats
+from nokv.control.stores.resync_backoff import RESYNC_MS
 from nokv.proto.control import RegionRoute, StoreHeartbeat
 from nokv.proto.ids import ClusterId, Incarnation, RegionId, StoreId, WorkerId
 from nokv.proto.placement.scheduling import RegionLoad

@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from nokv.control.directory import Directory
-from nokv.control.heartbeats import Heartbeats, RegionSeen
+from nokv.control.replicated.directory import Directory
+from nokv.control.stores.heartbeats import Heartbeats, RegionSeen
 from nokv.proto.control import RegionRoute, StoreHeartbeat
 from nokv.proto.ids import ClusterId, Incarnation, RegionId, StoreId
 from nokv.proto.stats import NodeStatus, RouterStats

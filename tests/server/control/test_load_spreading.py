@@ -7,11 +7,11 @@ from msgspec.structs import replace
 
 from nokv.config import MIB, ScheduleSection
 from nokv.control.cluster_view import StoreView
-from nokv.control.load_history import LoadHistory
-from nokv.control.operations import Operation, OperationPlan
+from nokv.control.execution.operations import Operation, OperationPlan
+from nokv.control.execution.steps import MoveToWorker, Replace, Step, TransferLeader, request_for, step_fault
+from nokv.control.observations.load_history import LoadHistory
 from nokv.control.schedulers import SCHEDULERS
 from nokv.control.schedulers.splits import split_by_load
-from nokv.control.steps import MoveToWorker, Replace, Step, TransferLeader, request_for, step_fault
 from nokv.control.work import finish
 from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.placement.scheduling import OperationKind, RegionLoad

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView
-from nokv.control.operations import Operation
+from nokv.control.execution.operations import Operation
 from nokv.control.schedulers import SCHEDULERS
 from nokv.control.schedulers.missing_replicas import explain_missing_replicas
 from nokv.control.work import finish

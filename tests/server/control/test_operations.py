@@ -7,7 +7,7 @@ import pytest
 
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView
-from nokv.control.operations import (
+from nokv.control.execution.operations import (
     CATCH_UP_MS,
     HISTORY_MAX,
     REPORT_TIMEOUT_MS,
@@ -17,10 +17,18 @@ from nokv.control.operations import (
     OperationPlan,
     OperationQueue,
 )
+from nokv.control.execution.steps import (
+    AddLearner,
+    MergeInto,
+    MoveToWorker,
+    RemovePeer,
+    Replace,
+    SplitAt,
+    TransferLeader,
+)
 from nokv.control.schedulers.common import LEARNER_COPIES_MS, may_split
 from nokv.control.schedulers.leader_balance import limit_leaders
 from nokv.control.schedulers.repair import urgent_repairs
-from nokv.control.steps import AddLearner, MergeInto, MoveToWorker, RemovePeer, Replace, SplitAt, TransferLeader
 from nokv.control.work import finish
 from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.placement.repairs import RepairNeeds

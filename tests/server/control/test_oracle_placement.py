@@ -2,7 +2,7 @@
 
 import pytest
 
-from nokv.control.oracle_placement import COOLDOWN_MS, PERIOD_MS, REQUESTS_MIN, OraclePlacement
+from nokv.control.leader.oracle_placement import COOLDOWN_MS, PERIOD_MS, REQUESTS_MIN, OraclePlacement
 from nokv.proto.ids import StoreId
 
 OWN = StoreId(1)

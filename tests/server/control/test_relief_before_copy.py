@@ -4,9 +4,9 @@ import pytest
 
 from nokv.config import MIB, ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView, StoreView, Worker
+from nokv.control.execution.steps import AddLearner, TransferLeader
 from nokv.control.schedulers.common import HEARD_MS
 from nokv.control.schedulers.worker_loads import WorkerLoads
-from nokv.control.steps import AddLearner, TransferLeader
 from nokv.proto.placement.scheduling import OperationKind, RegionLoad
 from nokv.proto.stats import WorkerStats
 from tests.server.control.builders import region

@@ -2,7 +2,7 @@
 
 from itertools import pairwise
 
-from nokv.control.resync_backoff import RESYNC_MS, RESYNC_MS_MAX, ResyncBackoff
+from nokv.control.stores.resync_backoff import RESYNC_MS, RESYNC_MS_MAX, ResyncBackoff
 
 
 def times(backoff: ResyncBackoff, until_ms: int, changes: tuple[int, ...] = ()) -> list[int]:

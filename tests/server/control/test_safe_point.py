@@ -7,9 +7,9 @@ from types import SimpleNamespace
 import pytest
 
 from nokv.config import GcSection
-from nokv.control.directory import Directory
-from nokv.control.safe_point import HOLDERS_MAX, RETRY_MS, SafePoint, SafePointSchedule
-from nokv.control.state import ControlState
+from nokv.control.replicated.directory import Directory
+from nokv.control.replicated.safe_point import HOLDERS_MAX, RETRY_MS, SafePoint, SafePointSchedule
+from nokv.control.replicated.state import ControlState
 from nokv.manifest.group_zero.access import hold_prefix
 from nokv.manifest.group_zero.safe_point import SafePointDriver
 from nokv.manifest.role_usage import own_safe_point

@@ -8,7 +8,8 @@ import pytest
 
 from nokv.config import MIB, ScheduleSection
 from nokv.control.cluster_view import ClusterView
-from nokv.control.operations import Operation, OperationPlan, OperationQueue
+from nokv.control.execution.operations import Operation, OperationPlan, OperationQueue
+from nokv.control.execution.steps import AddLearner, GiveVotes, RemovePeer, Replace, Step, TransferLeader, view_after
 from nokv.control.schedulers import SCHEDULERS, configured_switches, with_switches
 from nokv.control.schedulers.common import (
     COPIES_MAX,
@@ -18,7 +19,6 @@ from nokv.control.schedulers.common import (
 )
 from nokv.control.schedulers.leader_balance import balance_leaders, limit_leaders, spread_leaders
 from nokv.control.schedulers.repair import ABANDONED_MS
-from nokv.control.steps import AddLearner, GiveVotes, RemovePeer, Replace, Step, TransferLeader, view_after
 from nokv.control.work import finish
 from nokv.proto.ids import PeerId, RegionId, StoreId, WorkerId
 from nokv.proto.placement.repairs import RepairNeeds

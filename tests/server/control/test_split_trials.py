@@ -5,13 +5,13 @@ from msgspec.structs import replace
 
 from nokv.config import MIB, ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView, StoreView, Worker
-from nokv.control.load_history import LoadHistory
-from nokv.control.operations import OperationPlan
+from nokv.control.execution.operations import OperationPlan
+from nokv.control.execution.steps import TransferLeader
+from nokv.control.observations.load_history import LoadHistory
+from nokv.control.observations.split_trials import SplitTrials
 from nokv.control.schedulers.merges import merge_small
 from nokv.control.schedulers.splits import split_by_load
 from nokv.control.schedulers.worker_loads import WorkerLoads
-from nokv.control.split_trials import SplitTrials
-from nokv.control.steps import TransferLeader
 from nokv.control.work import finish
 from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.placement.scheduling import OperationKind, RegionLoad

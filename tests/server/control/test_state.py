@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nokv.control.allocator import IDS_COUNT_MAX
-from nokv.control.state import ControlSeedError, ControlState, decode_command, read_regions
-from nokv.control.tso import TS_MAX, Oracle
+from nokv.control.leader.tso import TS_MAX, Oracle
+from nokv.control.replicated.allocator import IDS_COUNT_MAX
+from nokv.control.replicated.state import ControlSeedError, ControlState, decode_command, read_regions
 from nokv.proto.control import AllocIds, AllocIdsReply, ControlCommand, ExtendTsoWindow, PutRegion, PutStore, StoreInfo
 from nokv.proto.errors import InvalidArgument, LimitExceeded
 from nokv.proto.frame import encode_body

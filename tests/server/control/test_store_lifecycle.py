@@ -8,8 +8,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nokv.control.state import ControlState
-from nokv.control.store_lifecycle import STORES_MAX, TRANSITIONS, DecommissionContext, decommission_fault, ipv6_fault
+from nokv.control.replicated.state import ControlState
+from nokv.control.replicated.store_lifecycle import (
+    STORES_MAX,
+    TRANSITIONS,
+    DecommissionContext,
+    decommission_fault,
+    ipv6_fault,
+)
 from nokv.proto.control import ControlCommand, PutRegion, PutStore
 from nokv.proto.errors import InvalidArgument, StoreRefused
 from nokv.proto.ids import StoreId

@@ -7,10 +7,10 @@ from msgspec.structs import replace
 
 from nokv.config import MIB, ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView, StoreView, Worker
+from nokv.control.execution.steps import SplitAt
 from nokv.control.schedulers import needs_attention
 from nokv.control.schedulers.merges import merge_small
 from nokv.control.schedulers.splits import split_by_load, split_by_size
-from nokv.control.steps import SplitAt
 from nokv.control.work import finish
 from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.placement.scheduling import RegionLoad

@@ -9,7 +9,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from nokv.control.tso import (
+from nokv.control.leader.tso import (
     IDLE_MS,
     JUMP_MS,
     PHYSICAL_MS_MAX,

@@ -5,7 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from nokv.control.voters import (
+from nokv.control.leader.voters import (
     CAUGHT_UP_ENTRIES,
     GroupZeroMembers,
     next_steps,

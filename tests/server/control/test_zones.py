@@ -9,12 +9,12 @@ from msgspec.structs import replace
 
 from nokv.config import MIB, ScheduleSection
 from nokv.control.cluster_view import StoreView
-from nokv.control.operations import Operation
+from nokv.control.execution.operations import Operation
+from nokv.control.execution.steps import StepRequest, view_after
 from nokv.control.schedulers import SCHEDULERS
 from nokv.control.schedulers.bulk_loads import prepare_loads
 from nokv.control.schedulers.common import HEARD_MS
 from nokv.control.schedulers.zones import STEADY_MS
-from nokv.control.steps import StepRequest, view_after
 from nokv.control.work import finish
 from nokv.proto.ids import StoreId
 from nokv.proto.region import Region

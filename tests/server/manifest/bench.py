@@ -20,10 +20,10 @@ from msgspec import Struct, structs
 
 from nokv.cli.common.output import emit_json, table
 from nokv.config import MIB, NodeConfig, ScheduleSection, election_timeout_ms
-from nokv.control.heartbeats import HeartbeatDelta, Heartbeats
-from nokv.control.resync_backoff import RESYNC_MS
+from nokv.control.replicated.state import ControlState
 from nokv.control.schedulers.common import COPIES_MAX
-from nokv.control.state import ControlState
+from nokv.control.stores.heartbeats import HeartbeatDelta, Heartbeats
+from nokv.control.stores.resync_backoff import RESYNC_MS
 from nokv.proto.control import RegionRoute, StoreHeartbeat
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, Incarnation, StoreId, Term, WorkerId

@@ -13,7 +13,7 @@ import msgspec
 from msgspec import structs
 
 from nokv.config import GcSection, LabelsSection, ManifestSection, NodeConfig, NodeSection, RaftSection, ScheduleSection
-from nokv.control.tso import Oracle
+from nokv.control.leader.tso import Oracle
 from nokv.manifest import bootstrap
 from nokv.manifest.bootstrap import Founding, finish_snapshot, open_group_zero
 from nokv.manifest.core import ManifestCore

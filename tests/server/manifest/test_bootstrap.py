@@ -6,7 +6,7 @@ from itertools import pairwise
 import msgspec
 import pytest
 
-from nokv.control.state import ControlSeedError
+from nokv.control.replicated.state import ControlSeedError
 from nokv.manifest.bootstrap import Founding, NotAMemberError, Started, spread, start
 from nokv.manifest.identity import (
     MissingIdentityError,

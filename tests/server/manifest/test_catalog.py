@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nokv.control.state import ControlState
+from nokv.control.replicated.state import ControlState
 from nokv.manifest.catalog import Catalog, CatalogError, read_entries, read_offline
 from nokv.manifest.identity import IDENTITY_FORMAT, StoreIdentity, UnknownFormatError, write_identity
 from nokv.proto.control import AssignedRegion

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from nokv.config import NodeConfig, NodeSection
-from nokv.control.directory import Directory
+from nokv.control.replicated.directory import Directory
 from nokv.manifest.catalog import Catalog
 from nokv.manifest.identity import IDENTITY_FORMAT, StoreIdentity
 from nokv.manifest.processes import MERGED_AFTER_MS, Processes

@@ -3,7 +3,7 @@ merged."""
 
 from msgspec import structs
 
-from nokv.control.directory import Directory
+from nokv.control.replicated.directory import Directory
 from nokv.manifest.catalog import Catalog
 from nokv.manifest.reconciliation import merged_replicas, missing_replicas, place_replicas
 from nokv.proto.control import RegionStatus

@@ -6,8 +6,8 @@ import pytest
 
 from nokv.node.admin import Address, AdminError, ConnectionFault, StalledHandshakeError
 from nokv.node.startup.separate_recovery import LastRecovery, refuse_separate_recovery
-from nokv.proto.access import PERMISSION
 from nokv.proto.errors import InvalidArgument, ServerIsBusy
+from nokv.proto.fixed_texts import PERMISSION
 from nokv.proto.ids import ClusterId, StoreId
 from nokv.proto.stores import StoreInfo, StoresReply, StoreState, StoreView
 from nokv.runtime.process import ProcessRefused

@@ -5,7 +5,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from nokv.control.state import ControlState
+from nokv.control.replicated.state import ControlState
 from nokv.manifest.bootstrap import founding_group_zero
 from nokv.manifest.catalog import Catalog
 from nokv.manifest.identity import IDENTITY_FORMAT, StoreIdentity, read_identity, write_identity

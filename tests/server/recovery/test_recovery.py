@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from nokv.cli.recover.text import describe
-from nokv.control.state import ControlState
+from nokv.control.replicated.state import ControlState
 from nokv.manifest.identity import UnfinishedRecoveryError, read_identity
 from nokv.proto.control import AllocIds, ExtendTsoWindow
 from nokv.proto.ids import LogIndex, Ts, physical_ms, ts_of

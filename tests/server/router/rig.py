@@ -21,11 +21,12 @@ from nokv.proto.frame import Kind, encode, split
 from nokv.proto.ids import Incarnation
 from nokv.proto.stats import RouterStats
 from nokv.router.auth import Gate
-from nokv.router.curve import KeyPair, node_keys
+from nokv.router.curve import node_keys
 from nokv.router.dispatch import Dispatcher
 from nokv.router.link import Links
 from nokv.router.loop import Loop
 from nokv.router.sockets import BindRefused, Sockets
+from nokv.runtime.key_files import KeyPair
 from tests.ports import reserved_port
 from tests.server.router.wire import hello, routing, routing_message
 

@@ -5,7 +5,8 @@ from pathlib import Path
 import pytest
 
 from nokv.router.allow_lists import AllowLists
-from nokv.router.curve import CLIENTS_ALLOW, allow, make_node_dir, new_pair
+from nokv.router.curve import CLIENTS_ALLOW, allow, make_node_dir
+from nokv.runtime.key_files import new_pair
 
 EMPTIED = pytest.mark.parametrize("empty", [lambda path: path.write_text(""), Path.unlink], ids=["emptied", "removed"])
 

@@ -18,19 +18,16 @@ from nokv.router.curve import (
     CLIENTS_ALLOW,
     NODE_KEY,
     PEERS_ALLOW,
-    KeyFileError,
     allow,
     allow_stamp,
     check_allow_files,
     lists_key,
-    make_key_file,
     make_node_dir,
-    new_pair,
     node_keys,
     read_allow_file,
     read_allow_list,
-    read_key_file,
 )
+from nokv.runtime.key_files import KeyFileError, make_key_file, new_pair, read_key_file
 
 
 @given(st.binary(min_size=32, max_size=32))

@@ -10,7 +10,8 @@ import pytest
 import zmq
 
 from nokv.proto.frame import Kind, encode
-from nokv.router.curve import CLIENTS_ALLOW, PEERS_ALLOW, KeyPair, allow, make_node_dir, new_pair
+from nokv.router.curve import CLIENTS_ALLOW, PEERS_ALLOW, allow, make_node_dir
+from nokv.runtime.key_files import KeyPair, new_pair
 from tests.server.router.rig import Rig, Socket, closed_by_router, receive_link, served, silent, wait_until
 from tests.server.router.wire import get, hello, peer_hello, raft, routing, routing_message
 

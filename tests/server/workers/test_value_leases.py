@@ -4,6 +4,7 @@ import pytest
 
 from nokv.mvcc.key_state import read_lock
 from nokv.proto import errors, kv
+from nokv.proto.fixed_texts import NO_LEASE, OVERTAKEN
 from nokv.proto.frame import Kind
 from nokv.proto.ids import physical_ms, ts_of
 from nokv.proto.region import FIRST_EPOCH
@@ -36,13 +37,13 @@ class Table:
 def test_a_write_commits_only_with_the_value_of_the_lease() -> None:
     table = Table()
     assert not table.write().refused
-    assert table.write(b"other").detail == errors.ServerIsBusy(kv.NO_LEASE)
+    assert table.write(b"other").detail == errors.ServerIsBusy(NO_LEASE)
 
 
 def test_only_definitions_are_leased() -> None:
     table = Table()
     table.cluster.answer(table.cluster.put(1, b"_table/t/i/1", b"old"))
-    assert table.write(key=b"_table/t/i/1").detail == errors.ServerIsBusy(kv.NO_LEASE)
+    assert table.write(key=b"_table/t/i/1").detail == errors.ServerIsBusy(NO_LEASE)
 
 
 def test_the_definition_is_locked_on_each_replica_without_a_gap_between_leases() -> None:
@@ -90,7 +91,7 @@ def test_a_lock_of_a_transaction_is_no_lease() -> None:
     cluster, lock = table.cluster, kv.Mutation(kv.MutationOp.LOCK, DEFINITION)
     prewrite = kv.PrewriteRequest(FIRST_EPOCH, (lock,), DEFINITION, ts := cluster.timestamp(), LEASE_MS, txn_size=1)
     cluster.answer(cluster.send(1, Kind.KV_PREWRITE, prewrite))
-    assert table.write().detail == errors.ServerIsBusy(kv.NO_LEASE)
+    assert table.write().detail == errors.ServerIsBusy(NO_LEASE)
     assert table.lock().start_ts == ts
 
 
@@ -99,7 +100,7 @@ def test_a_write_without_an_answer_about_its_lease_is_refused_in_time_and_can_be
     table.cluster.directory_answers = False
     detail = table.cluster.answer(table.send(deadline_ms=1000), within_ms=900).detail
     assert isinstance(detail, errors.ServerIsBusy)
-    assert detail.reason != kv.NO_LEASE
+    assert detail.reason != NO_LEASE
     table.cluster.directory_answers = True
     table.cluster.run(LEASE_MS)
     assert not table.write().refused
@@ -109,5 +110,5 @@ def test_a_later_write_of_a_connection_is_not_undone_by_a_write_that_waits_for_a
     table = Table()
     waiting = table.send()
     later = table.cluster.put(1, RECORD, b"later", region_id=2)
-    assert table.cluster.answer(waiting).detail == errors.ServerIsBusy(kv.OVERTAKEN)
+    assert table.cluster.answer(waiting).detail == errors.ServerIsBusy(OVERTAKEN)
     assert not table.cluster.answer(later).refused

@@ -6,6 +6,7 @@ import pytest
 from nokv.config import LimitsSection, NodeConfig
 from nokv.proto import errors, kv
 from nokv.proto.control import CONFIRMATION_TERM, PeerTsoGrant, PeerTsoRequest
+from nokv.proto.fixed_texts import OVERTAKEN
 from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import LATEST, TS_STEP, RegionId, StoreId, Ts, ts_of
 from nokv.proto.region import FIRST_EPOCH
@@ -298,7 +299,7 @@ def test_a_write_at_a_fixed_timestamp_refuses_the_stamped_write_of_its_connectio
     later = scene.cluster.send(1, *plain_write(name, b"k", ts))
 
     assert not scene.cluster.answer(later).refused
-    assert scene.cluster.answer(earlier).detail == errors.ServerIsBusy(kv.OVERTAKEN)
+    assert scene.cluster.answer(earlier).detail == errors.ServerIsBusy(OVERTAKEN)
     assert not len(scene.cluster.core(1).host.replicas[RegionId(1)].proposals)
 
 

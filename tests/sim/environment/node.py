@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from nokv.config import NodeConfig, router_count
-from nokv.control.tso import Oracle
+from nokv.control.leader.tso import Oracle
 from nokv.manifest import bootstrap
 from nokv.manifest.bootstrap import finish_snapshot, open_group_zero
 from nokv.manifest.catalog import read_offline

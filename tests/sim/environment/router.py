@@ -13,7 +13,6 @@ from typing import Final
 
 import msgspec
 
-from nokv import __version__
 from nokv.config import NodeConfig
 from nokv.proto.control import TsoReply
 from nokv.proto.frame import Kind, split
@@ -21,6 +20,7 @@ from nokv.proto.ids import GROUP_ZERO, Incarnation
 from nokv.proto.replication.link import MANIFEST, STAMP_BYTES
 from nokv.router.dispatch import Dispatcher
 from nokv.status.process_status import router_name
+from nokv.version import __version__
 from tests.sim.environment.clock import NodeClock
 from tests.sim.environment.loop import VirtualLoop
 from tests.sim.environment.network import ClientConnection

@@ -16,7 +16,7 @@ from nokv.client.calls.call_context import CallContext
 from nokv.client.transactions.commit_attempt import CommitAttempt
 from nokv.client.transactions.commit_machine import CommitMachine
 from nokv.client.transactions.write import Write
-from nokv.control.state import ControlState
+from nokv.control.replicated.state import ControlState
 from nokv.mvcc import evaluate, key_state, one_phase, reader
 from nokv.mvcc.key_state import ROLLED_BACK, outcome_of
 from nokv.mvcc.two_phase import rollback

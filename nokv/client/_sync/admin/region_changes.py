@@ -27,12 +27,12 @@ from nokv.client.outcome import Event, Outcome
 from nokv.client.routing.region_cache import route_among
 from nokv.proto.control import StatusReply, StatusRequest, StoreInfo, TransferLeaderReply, TransferLeaderRequest
 from nokv.proto.errors import EpochNotMatch, ErrorDetail, InvalidArgument, ServerIsBusy, decode_error
+from nokv.proto.fixed_texts import DIFFERENT_WORKERS
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.placement.moves import MoveWorkerReply, MoveWorkerRequest
 from nokv.proto.region import PeerRole, Region
 from nokv.proto.replication.region_changes import (
-    DIFFERENT_WORKERS,
     SPLIT_KEYS_MAX,
     ChangePeersReply,
     ChangePeersRequest,

@@ -9,7 +9,7 @@ import pytest
 from nokv.access.rights import Caller, Rights
 from nokv.config import MIB, ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView, StoreView
-from nokv.control.operations import Operation, OperationQueue
+from nokv.control.execution.operations import Operation, OperationQueue
 from nokv.control.schedulers import SCHEDULERS
 from nokv.control.work import finish
 from nokv.manifest.group_zero.bulk_loads import ANNOUNCED_MAX, INTERVAL_MS, OF_USER_MAX, BulkLoads

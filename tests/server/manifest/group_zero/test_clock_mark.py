@@ -1,6 +1,6 @@
 """The age of the oracle's last window, as a recovery reads it from the data of a store."""
 
-from nokv.control.state import ControlState
+from nokv.control.replicated.state import ControlState
 from nokv.manifest.group_zero.clock_mark import ClockMark, window_age_ms
 from nokv.proto.control import ExtendTsoWindow
 from nokv.proto.ids import ts_of

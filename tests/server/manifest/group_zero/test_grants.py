@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from nokv.config import RaftSection, lease_ms
-from nokv.control.oracle_placement import PERIOD_MS, REQUESTS_MIN
+from nokv.control.leader.oracle_placement import PERIOD_MS, REQUESTS_MIN
 from nokv.manifest.group_zero.grants import RELAYED, WAITING_MAX, Relays
 from nokv.proto.control import PeerTsoGrant, PeerTsoRequest, PeerTxnStatusReply, PeerTxnStatusRequest
 from nokv.proto.frame import Frame, Kind, encode, encode_body, split

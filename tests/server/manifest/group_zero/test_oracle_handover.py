@@ -5,7 +5,7 @@ from random import Random
 import msgspec
 import pytest
 
-from nokv.control.state import ControlState
+from nokv.control.replicated.state import ControlState
 from nokv.proto.control import ExtendTsoWindow, TransferLeaderReply, TransferLeaderRequest, TsoReply, TsoRequest
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import StoreId, Ts, physical_ms, ts_of

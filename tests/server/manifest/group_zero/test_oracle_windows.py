@@ -3,7 +3,7 @@
 import pytest
 
 from nokv.config import GcSection
-from nokv.control.tso import IDLE_MS, TSO_WINDOW_MS
+from nokv.control.leader.tso import IDLE_MS, TSO_WINDOW_MS
 from nokv.proto.control import TsoReply, TsoRequest
 from nokv.proto.frame import Kind
 from tests.server.manifest.cores import TICK_MS, Cores

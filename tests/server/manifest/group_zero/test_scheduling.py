@@ -10,10 +10,10 @@ import msgspec
 import pytest
 
 from nokv.config import NodeConfig, ScheduleSection
-from nokv.control.heartbeats import Heartbeats
-from nokv.control.operations import REPORT_TIMEOUT_MS
+from nokv.control.execution.operations import REPORT_TIMEOUT_MS
+from nokv.control.replicated.state import ControlState
 from nokv.control.schedulers.common import COPIES_MAX
-from nokv.control.state import ControlState
+from nokv.control.stores.heartbeats import Heartbeats
 from nokv.events.journal import Journal
 from nokv.manifest.group_zero.scheduling import SLICE_US, STEP_SHIFT, SchedulerDriver, is_final
 from nokv.proto import errors

@@ -8,6 +8,7 @@ from nokv.mvcc.footprint import footprint_of
 from nokv.mvcc.limits import APPLY_LIMITS, LIMITS
 from nokv.mvcc.records import LockRecord, WriteKind, decode_lock, encode_lock
 from nokv.proto import errors, kv
+from nokv.proto.fixed_texts import REFRESH_LIMIT
 from nokv.proto.ids import end_of_step
 from nokv.proto.region import FIRST_EPOCH
 from nokv.proto.updates import STEPS_MAX, Add, Append, Step, encode_steps
@@ -173,7 +174,7 @@ def test_a_commit_whose_reads_exceed_the_limit_of_an_entry_changes_nothing() -> 
 
     refusal = store.expect(errors.LimitExceeded, extended(10, put(b"z"), reads=((b"k", b"l"),)))
 
-    assert (refusal.what, store.dump()) == (kv.REFRESH_LIMIT, before)
+    assert (refusal.what, store.dump()) == (REFRESH_LIMIT, before)
 
 
 # ---- invalid requests -----------------------------------------------------------------------------------------------

@@ -25,7 +25,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from nokv.control.heartbeats import Heartbeats
+from nokv.control.stores.heartbeats import Heartbeats
 from nokv.proto.errors import StoreRefused
 from nokv.proto.formats import FIRST_FORMAT, NodeFormats
 from nokv.proto.ids import StoreId

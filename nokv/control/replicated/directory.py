@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
-from nokv.control.allocator import ID_MAX
+from nokv.control.replicated.allocator import ID_MAX
 from nokv.proto.control import RegionRoute
 from nokv.proto.ids import RegionId, StoreId, Term
 from nokv.proto.region import Region, RegionState, printable

@@ -16,8 +16,8 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from nokv.control.change_detector import reuse_if_equal
-from nokv.control.resync_backoff import ResyncBackoff
+from nokv.control.stores.change_detector import reuse_if_equal
+from nokv.control.stores.resync_backoff import ResyncBackoff
 from nokv.proto.control import RegionRoute, StoreHeartbeat
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.placement.scheduling import RegionLoad

@@ -23,10 +23,10 @@ from msgspec.structs import replace
 
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, Worker
-from nokv.control.operations import OperationPlan
+from nokv.control.execution.operations import OperationPlan
+from nokv.control.execution.steps import SplitAt
+from nokv.control.observations.starvation import has_waiting_input
 from nokv.control.schedulers.common import pending_copies
-from nokv.control.starvation import has_waiting_input
-from nokv.control.steps import SplitAt
 from nokv.control.work import Work
 from nokv.proto.region import Region
 from nokv.region.structures import Structure, StructureKind, structures_cut_by

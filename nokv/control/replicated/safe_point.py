@@ -38,8 +38,8 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from nokv.control.change_detector import ChangeDetector
-from nokv.control.directory import Directory
+from nokv.control.replicated.directory import Directory
+from nokv.control.stores.change_detector import ChangeDetector
 from nokv.proto.control import AdvanceCollection, AdvanceSafePoint, HoldSafePoint, HoldSafePointReply, RegionRoute
 from nokv.proto.errors import InvalidArgument, LimitExceeded, SnapshotTooOld
 from nokv.proto.ids import LATEST, RegionId, Ts, ts_of

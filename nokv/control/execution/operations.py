@@ -24,7 +24,7 @@ import msgspec
 from msgspec import Struct
 
 from nokv.control.cluster_view import ClusterView
-from nokv.control.steps import (
+from nokv.control.execution.steps import (
     AddLearner,
     MoveToWorker,
     SplitAt,

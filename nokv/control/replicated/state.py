@@ -17,12 +17,12 @@ from typing import Final, TypeVar, assert_never
 
 import msgspec
 
-from nokv.control.allocator import FIRST_ID, IdAllocator
-from nokv.control.data_format import outdated_fault
-from nokv.control.directory import Directory, region_fault
-from nokv.control.safe_point import HoldOutcome, SafePoint
-from nokv.control.store_lifecycle import TRANSITIONS, event_fault, join_fault, store_with_nonce
-from nokv.control.tso import TS_MAX
+from nokv.control.leader.tso import TS_MAX
+from nokv.control.replicated.allocator import FIRST_ID, IdAllocator
+from nokv.control.replicated.data_format import outdated_fault
+from nokv.control.replicated.directory import Directory, region_fault
+from nokv.control.replicated.safe_point import HoldOutcome, SafePoint
+from nokv.control.replicated.store_lifecycle import TRANSITIONS, event_fault, join_fault, store_with_nonce
 from nokv.proto.control import (
     AdvanceCollection,
     AdvanceSafePoint,
@@ -113,7 +113,7 @@ class ControlState:
         self.unheld_safe_point = Ts(0)
         """What the safe point would be without holds. It is not stored, and no result of an entry depends on it."""
         self.data_format = FIRST_FORMAT
-        """The data format of the cluster. See nokv.control.data_format."""
+        """The data format of the cluster. See nokv.control.replicated.data_format."""
         self._cluster_records = ClusterRecords()
         self.reload()
 

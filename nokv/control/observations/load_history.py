@@ -21,9 +21,9 @@ from msgspec.structs import replace
 
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView, Worker
-from nokv.control.operations import OperationPlan
+from nokv.control.execution.operations import OperationPlan
+from nokv.control.execution.steps import MoveToWorker
 from nokv.control.schedulers.worker_loads import WorkerLoads, cool_us_per_s
-from nokv.control.steps import MoveToWorker
 from nokv.control.work import Work, select
 from nokv.proto.ids import RegionId
 

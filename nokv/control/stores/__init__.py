@@ -1,0 +1,1 @@
+"""What every store knows about the others from their heartbeats."""

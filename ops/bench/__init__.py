@@ -6,10 +6,11 @@
     gateway      the Redis gateway
     scaling      many workers, clients, regions and watches, and queues
     watch_search what a watch costs among millions of keys
+    proven_size  what each task of a service and its operator costs with millions of records
     storage      stored, deleted and overwritten keys
     profiles     where a call spends its CPU time
     published    measures and renders the results in the manual
 
-The `.py` files beside these packages are symbolic links. They keep the short commands, such as
+Most `.py` files beside these packages are symbolic links. They keep the short commands, such as
 `python -m ops.bench.contention` and `python ops/bench/contention.py`. Import a module from its package.
 """

@@ -10,6 +10,7 @@ from random import Random
 from xml.etree import ElementTree
 
 import pytest
+from msgspec import structs
 
 import nokv
 from nokv.cli.doctor.facts import ReplicaFacts
@@ -25,6 +26,8 @@ from ops.bench.comparison.plot import plot
 from ops.bench.comparison.results import busiest_thread, compare, median
 from ops.bench.comparison.rounds import Load, Period, Sample, measure_rounds
 from ops.bench.profiles.hot_functions import Function, hottest
+from ops.bench.proven_size import __main__ as proven_size
+from ops.bench.proven_size.steps import STEPS
 from ops.bench.scaling import many_regions, replicated, schedulers, workers
 from ops.bench.systems import postgres_cluster
 from ops.bench.systems.etcd_load import parse_report
@@ -466,3 +469,15 @@ def test_the_benchmark_of_bulk_work_measures_each_call(capsys: pytest.CaptureFix
     costs = json.loads(capsys.readouterr().out)["cpu_us"]["nokv"]
     assert list(costs) == list(bulk.CALLS)
     assert min(costs.values()) > 0
+
+
+@pytest.mark.soak
+@pytest.mark.processes
+def test_each_step_of_the_proven_size_is_right_and_a_later_run_uses_the_kept_data(tmp_path: Path) -> None:
+    options = proven_size.Options(records=(20_000,), dir=str(tmp_path))
+
+    first = proven_size.run(options, log=print)
+    second = proven_size.run(structs.replace(options, steps=("count",)), log=print)
+
+    assert first.findings == second.findings == []
+    assert (list(first.costs[20_000]), list(second.costs[20_000])) == (["load", *STEPS], ["count"])

@@ -247,7 +247,7 @@ def test_a_new_leader_of_the_control_plane_gives_a_starved_node_no_leaders() -> 
         await nodes.until(lambda: not nodes.leaders()[3], 30)
         await asyncio.sleep(8)
         statuses = [node.status for node in (await nodes.db.cluster.status()).nodes]
-        (control_leader,) = [store_id for store_id, status in enumerate(statuses, 1) if status.starved]
+        (control_leader,) = [store_id for store_id, status in enumerate(statuses, 1) if status and status.starved]
         assert control_leader != 3
 
         nodes.world.cluster.nodes[control_leader].kill()

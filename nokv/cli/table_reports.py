@@ -27,6 +27,7 @@ from nokv.cli.common.progress import counting
 from nokv.cli.common.questions import ask_to_continue
 from nokv.client._sync.space_calls import Readable
 from nokv.client.key_range import KeyRange, prefix_end
+from nokv.client.lookup import Query
 from nokv.proto import key_text
 from nokv.proto.key_text import escaped
 from nokv.proto.region import KEY_BYTES_MAX
@@ -50,7 +51,7 @@ from nokv.tables.definition import (
 )
 from nokv.tables.errors import subject
 from nokv.tables.placement import Place
-from nokv.tables.records.printed import printed
+from nokv.tables.records.printed import printed, shows_types
 
 CHUNK: Final = 256
 """Maximum number of records that one request reads."""
@@ -234,10 +235,11 @@ def print_records(
 
     count = 0
     while not unread() and (chunk := list(islice(record_keys, CHUNK))):
-        stored = snapshot.get_many(chunk)
-        for raw in (stored[key] for key in chunk if key in stored):
-            _print_record(raw, definition.codec, as_json=as_json)
-            count += 1
+        stored = snapshot.lookup(Query(list(dict.fromkeys(chunk))))
+        for key in chunk:
+            if (raw := stored.values[key]) is not None:
+                _print_record(name, raw, definition.codec, expires=bool(stored.expiries.get(key)), as_json=as_json)
+                count += 1
 
     if not count:
         has_other_fields = texts and not order.has_function and len(order.fields) != len(texts)
@@ -290,9 +292,11 @@ def _columns(text: str) -> Iterator[bytes]:
         yield values.encode([tuple(value) if isinstance(value, list) else value])
 
 
-def _print_record(raw: bytes, codec: CodecName, *, as_json: bool) -> None:
+def _print_record(table: str, raw: bytes, codec: CodecName, *, expires: bool, as_json: bool) -> None:
     version, text = printed(raw, codec)
     if as_json:
-        emit_json(RECORD_SCHEMA, {"version": version, "record": msgspec.Raw(text)})
+        omitted = ["expiry"] * expires + ["types"] * (not shows_types(raw, codec))
+        fields = {"table": table, "version": version, "record": msgspec.Raw(text)}
+        emit_json(RECORD_SCHEMA, fields | {"omitted": omitted} if omitted else fields)
     else:
         write_line((text,), as_hex=False)

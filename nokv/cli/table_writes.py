@@ -27,10 +27,11 @@ from nokv.tables import values
 from nokv.tables._async import corrections as async_corrections
 from nokv.tables._sync import corrections
 from nokv.tables.definition import Layout
+from nokv.tables.records.printed import Edited
 
 AnyTable = nokv.Table[Any, Any] | nokv.AsyncTable[Any, Any]
 
-_ENVELOPE_FIELDS: Final = frozenset({"schema", "ts", "version", "record"})
+_ENVELOPE_FIELDS: Final = frozenset({"schema", "ts", "table", "version", "record", "omitted"})
 _SPACE: Final = re.compile(r"\s*")
 _CLUSTER_ERRORS: Final = (nokv.ConnectError, nokv.TimeoutError, nokv.UnavailableError, nokv.CommitUnknownError)
 
@@ -53,20 +54,20 @@ def load_table(app: str) -> AnyTable:
 class _Writer(NamedTuple):
     """The writes of a program's table, on the cluster of the command."""
 
-    put: Callable[[bytes, int | None], tuple[object, str]]
+    put: Callable[[Edited], tuple[object, str]]
     delete: Callable[[object], bool]
 
 
 @contextmanager
 def _writer(table: AnyTable, db: nokv.Client, connect: Callable[[], nokv.AsyncClient]) -> Iterator[_Writer]:
     if isinstance(table, nokv.Table):
-        yield _Writer(lambda text, version: corrections.put_printed(table, db, text, version), table.on(db).delete)
+        yield _Writer(lambda edited: corrections.put_printed(table, db, edited), table.on(db).delete)
         return
     with asyncio.Runner() as runner:
         twin = connect()
         try:
             yield _Writer(
-                lambda text, version: runner.run(async_corrections.put_printed(table, twin, text, version)),
+                lambda edited: runner.run(async_corrections.put_printed(table, twin, edited)),
                 lambda key: runner.run(table.on(twin).delete(key)),
             )
         finally:
@@ -78,14 +79,14 @@ def put_records(
 ) -> None:
     """Put the records of a file one by one, up to the first that is refused. Raises CommandError."""
     key_fields = stored_definition(db, Layout(table.name)).key
-    records = list(_records_in(file, key_fields))
+    records = list(_records_in(file, table.name, key_fields))
     if not records:
         raise CommandError("the input has no record: pipe the output of nokv table get --json into it", EXIT_DEGRADED)
 
     with _writer(table, db, connect) as writer:
-        for done, (line, text, version) in enumerate(records):
+        for done, (line, edited) in enumerate(records):
             try:
-                key, result = writer.put(text, version)
+                key, result = writer.put(edited)
             except Exception as error:  # an index function or a subclass of the program may raise any error
                 failure = client_failure(error) if isinstance(error, _CLUSTER_ERRORS) else None
                 cause = str(error) if isinstance(error, nokv.NokvError) else f"{type(error).__name__}: {error}"
@@ -133,8 +134,8 @@ class _Number(str):
     """A number with its digits as they were written, so that a decimal loses none."""
 
 
-def _records_in(file: BinaryIO, key_fields: Sequence[str]) -> Iterator[tuple[int, bytes, int | None]]:
-    """The first line, the JSON and the version of each record. A record may take several lines, as jq prints it."""
+def _records_in(file: BinaryIO, table: str, key_fields: Sequence[str]) -> Iterator[tuple[int, Edited]]:
+    """Each record with the number of its first line. A record may take several lines, as jq prints it."""
     try:
         text = "".join(read_lines(file))
     except TextError as error:
@@ -148,25 +149,28 @@ def _records_in(file: BinaryIO, key_fields: Sequence[str]) -> Iterator[tuple[int
         at = space.end()
         try:
             document, end = decoder.raw_decode(text, at)
-            record, version = _unwrapped(document, key_fields)
-            encoded = _as_json(record).encode()
+            edited = _unwrapped(document, table, key_fields)
         except json.JSONDecodeError as error:
             raise CommandError(f"line {error.lineno}: no valid JSON: {error.msg}", EXIT_DEGRADED) from error
         except (ValueError, RecursionError) as error:
             raise CommandError(f"line {line}: {error}", EXIT_DEGRADED) from error
-        yield line, encoded, version
+        yield line, edited
 
 
-def _unwrapped(document: object, key_fields: Sequence[str]) -> tuple[object, int | None]:
-    """The record and its version in the output of `get --json`, or else the document itself. Raises ValueError."""
+def _unwrapped(document: object, table: str, key_fields: Sequence[str]) -> Edited:
+    """The record in the output of `get --json`, or else the document itself. Raises ValueError."""
     if not isinstance(document, dict) or "record" not in document or not document.keys() <= _ENVELOPE_FIELDS:
-        return document, None
+        return Edited(_as_json(document).encode())
     if document.get("schema") != RECORD_SCHEMA and any(one.partition(".")[0] in document for one in key_fields):
-        return document, None
+        return Edited(_as_json(document).encode())
+    if (origin := document.get("table", table)) != table:
+        raise ValueError(f'the record is from the table {_as_json(origin):.80}, but --app names "{table}"')
     version = document.get("version")
     if version is not None and (type(version) is not int or not 0 < version < 10**9):
         raise ValueError(f"the version must be a whole number from 1, not {_as_json(version):.80}")
-    return document["record"], version
+    if not isinstance(omitted := document.get("omitted", []), list):
+        raise ValueError(f'"omitted" must be a list, not {_as_json(omitted):.80}')
+    return Edited(_as_json(document["record"]).encode(), version, tuple(map(str, omitted)))
 
 
 def _object_of(pairs: list[tuple[str, object]]) -> dict[str, object]:

@@ -230,6 +230,45 @@ def test_a_value_of_an_unknown_type_is_refused(scans: Any, shell: Shell, extra: 
     assert scans.get(1) == before
 
 
+def test_a_record_is_not_created_without_its_types_or_its_expiry(scans: Any, users: Users, shell: Shell) -> None:
+    users.put(User(1), ttl=1000)
+    for table, lacking in ((scans, "types"), (users, "expiry")):
+        document = shell.get(table, 1)
+        table.delete(1)
+        if table is scans:
+            document["record"]["extra"] = {}
+
+        code, output = shell.put(table, document)
+
+        assert code == 3 and f"lacks the {lacking}" in output
+        assert table.get(1) is None
+    assert shell.put(users, {**document, "omitted": []}) == (0, "created 1\n")
+
+
+def test_a_record_of_another_table_is_refused(users: Users, db: MemoryClient, shell: Shell) -> None:
+    (other := nokv.Table(db, "other", nokv.Json(dict), key="id")).create()
+    users.put(User(1))
+
+    code, output = shell.put(other, shell.get(users, 1))
+
+    assert code == 3 and 'from the table "users"' in output
+    assert other.count() == 0
+
+
+def test_an_edit_that_a_migration_would_overwrite_is_refused(db: MemoryClient, shell: Shell) -> None:
+    (old := nokv.Table(db, "books", nokv.Json(dict), key="id")).create()
+    old.put({"id": 1, "stars": 3})
+    to_percent = nokv.Migration(lambda book: book.update(percent=20 * book.pop("stars", 0)))
+    (new := nokv.Table(db, "books", nokv.Json(dict), key="id", migrations={2: to_percent})).create()
+    document = {**shell.get(new, 1), "record": {"id": 1, "percent": 80}}
+
+    code, output = shell.put(new, document)
+
+    assert code == 3 and "overwrites the field 'percent'" in output
+    assert new.get(1) == {"id": 1, "percent": 60}
+    assert shell.put(new, {**document, "version": 2}) == (0, "updated 1\n")
+
+
 def test_a_delete_needs_exactly_one_record(db: MemoryClient, shell: Shell) -> None:
     table = nokv.Table(db, "t", nokv.Json(dict[str, Any]), key=("shop", "id"))
     table.create()

@@ -11,7 +11,15 @@ from nokv.client.errors import CodecError, UsageError
 from nokv.tables._async import definitions
 from nokv.tables._async.table import AsyncTable
 from nokv.tables.definition import DECODE_ERRORS, Definition
-from nokv.tables.records.printed import Printed, ignored_fields, is_unedited, stored_form
+from nokv.tables.records.printed import (
+    Edited,
+    Printed,
+    ignored_fields,
+    is_unedited,
+    overwritten_fields,
+    printed,
+    stored_form,
+)
 from nokv.tables.schema import Schema
 
 
@@ -22,7 +30,7 @@ class Correction(NamedTuple):
     result: Literal["created", "updated", "unchanged"]
 
 
-async def put_printed(table: AsyncTable[Any, Any], db: AsyncClient, text: bytes, version: int | None) -> Correction:
+async def put_printed(table: AsyncTable[Any, Any], db: AsyncClient, edited: Edited) -> Correction:
     """Put a record in one transaction. A record that exists keeps its expiry, and is not written if it is unedited.
 
     Raises:
@@ -30,6 +38,7 @@ async def put_printed(table: AsyncTable[Any, Any], db: AsyncClient, text: bytes,
         NokvError: as for `put`. Any error of an index function.
     """
     schema = table._schema
+    text, version, omitted = edited
 
     async def put(tx: AsyncTxn) -> Correction:
         definition = (await definitions.read(tx, schema)).definition
@@ -39,8 +48,15 @@ async def put_printed(table: AsyncTable[Any, Any], db: AsyncClient, text: bytes,
         old = await tx.get(stored_key)
         if old is not None and is_unedited(given, old, definition.codec):
             return Correction(key, "unchanged")
+        if old is None and omitted:
+            lacks = f"{key!r} does not exist, and the JSON lacks the {' and the '.join(omitted)} of the original record"
+            raise CodecError(f'{lacks}: put it in a program, or remove "omitted" to put it as it is shown')
 
         raw = stored_form(given, definition.codec, old)
+        if old is not None and given.version < schema.versions.newest:
+            for name in overwritten_fields(schema.records, given, raw, printed(old, definition.codec)):
+                fault = f"a migration overwrites the field {name!r} of a record of version {given.version}"
+                raise CodecError(f"{fault}: edit the fields of that version, or raise the version too")
         await table.on(tx).put(schema.records.decode(raw), keep_ttl=True)
 
         # The write keeps the stored fields that the type lacks, so it would silently ignore a change of such a field.

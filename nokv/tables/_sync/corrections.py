@@ -14,7 +14,15 @@ from nokv.client.errors import CodecError, UsageError
 from nokv.tables._sync import definitions
 from nokv.tables._sync.table import Table
 from nokv.tables.definition import DECODE_ERRORS, Definition
-from nokv.tables.records.printed import Printed, ignored_fields, is_unedited, stored_form
+from nokv.tables.records.printed import (
+    Edited,
+    Printed,
+    ignored_fields,
+    is_unedited,
+    overwritten_fields,
+    printed,
+    stored_form,
+)
 from nokv.tables.schema import Schema
 
 
@@ -25,7 +33,7 @@ class Correction(NamedTuple):
     result: Literal["created", "updated", "unchanged"]
 
 
-def put_printed(table: Table[Any, Any], db: Client, text: bytes, version: int | None) -> Correction:
+def put_printed(table: Table[Any, Any], db: Client, edited: Edited) -> Correction:
     """Put a record in one transaction. A record that exists keeps its expiry, and is not written if it is unedited.
 
     Raises:
@@ -33,6 +41,7 @@ def put_printed(table: Table[Any, Any], db: Client, text: bytes, version: int | 
         NokvError: as for `put`. Any error of an index function.
     """
     schema = table._schema
+    text, version, omitted = edited
 
     def put(tx: Txn) -> Correction:
         definition = (definitions.read(tx, schema)).definition
@@ -42,8 +51,15 @@ def put_printed(table: Table[Any, Any], db: Client, text: bytes, version: int | 
         old = tx.get(stored_key)
         if old is not None and is_unedited(given, old, definition.codec):
             return Correction(key, "unchanged")
+        if old is None and omitted:
+            lacks = f"{key!r} does not exist, and the JSON lacks the {' and the '.join(omitted)} of the original record"
+            raise CodecError(f'{lacks}: put it in a program, or remove "omitted" to put it as it is shown')
 
         raw = stored_form(given, definition.codec, old)
+        if old is not None and given.version < schema.versions.newest:
+            for name in overwritten_fields(schema.records, given, raw, printed(old, definition.codec)):
+                fault = f"a migration overwrites the field {name!r} of a record of version {given.version}"
+                raise CodecError(f"{fault}: edit the fields of that version, or raise the version too")
         table.on(tx).put(schema.records.decode(raw), keep_ttl=True)
 
         # The write keeps the stored fields that the type lacks, so it would silently ignore a change of such a field.

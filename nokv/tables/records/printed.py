@@ -25,6 +25,15 @@ class Printed(NamedTuple):
     text: bytes
 
 
+class Edited(NamedTuple):
+    """A printed record that a person wants to write."""
+
+    text: bytes
+    version: int | None = None
+    omitted: tuple[str, ...] = ()
+    """What the JSON does not show, so that it must come from the stored record: "expiry" or "types"."""
+
+
 def printed(raw: bytes, codec: CodecName) -> Printed:
     """A stored record without defaults and migrations. Bytes that are not a document become one text."""
     version, body = Versions({}, codec).of(raw)
@@ -32,6 +41,14 @@ def printed(raw: bytes, codec: CodecName) -> Printed:
         return Printed(version, msgspec.json.encode(FORMATS[codec].decode(body)))
     except (*DECODE_ERRORS, KeyError, TypeError):  # the record has a custom codec, or is damaged
         return Printed(version, msgspec.json.encode(key_text.encode(body)))
+
+
+def shows_types(raw: bytes, codec: CodecName) -> bool:
+    """Whether the printed record has the same types as the stored one."""
+    try:
+        return codec != "msgpack" or _is_exact(msgspec.msgpack.decode(Versions({}, codec).of(raw)[1]))
+    except DECODE_ERRORS:
+        return False
 
 
 def is_unedited(given: Printed, raw: bytes, codec: CodecName) -> bool:
@@ -67,6 +84,20 @@ def ignored_fields(records: RecordCodec[Any, Any], raw: bytes | None) -> set[tup
         return set()
     declared = records.description.fields  # a type may also leave out the fields that have their defaults
     return {(path, canonical(value)) for path, value in unknown if not any(fnmatchcase(path, one) for one in declared)}
+
+
+def overwritten_fields(records: RecordCodec[Any, Any], given: Printed, raw: bytes, old: Printed) -> list[str]:
+    """The fields that were added to a record of an older version, and to which the migrations give other values.
+
+    `raw` is the stored form of `given`.
+    """
+    try:
+        documents = msgspec.json.decode(given.text), msgspec.json.decode(old.text), records.document(raw)
+    except (*DECODE_ERRORS, KeyError):
+        return []
+    edited, before, migrated = (one if isinstance(one, dict) else {} for one in documents)
+    added = (edited.keys() - before.keys()) & migrated.keys()
+    return sorted(name for name in added if not _are_equal(edited[name], migrated[name]))
 
 
 def _with_types_of(old: bytes, version: int, document: object) -> object:

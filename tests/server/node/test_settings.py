@@ -37,6 +37,7 @@ from nokv.node.settings import (
 from nokv.proto.control import StoreInfo
 from nokv.proto.ids import ClusterId, StoreId
 from nokv.runtime.topology import encode, presplit
+from nokv.settings.descriptions import descriptions
 from nokv.storage.wal import log
 
 TOPOLOGY = {
@@ -486,12 +487,8 @@ def test_without_leases_their_length_is_not_checked(tmp_path: Path) -> None:
 
 def test_every_setting_is_documented() -> None:
     """Each field must be followed by a docstring, so that no setting is added without an explanation."""
-    source = Path(config_module.__file__).read_text()
-    for path in schema():
-        name = path.rpartition(".")[2]
-        field = source.index(f"\n    {name}: ")
-        after = source[source.index("\n", field + 1) :].lstrip()
-        assert after.startswith('"""'), f"{path} has no docstring"
+    texts = descriptions()
+    assert [path for path in schema() if not texts.get(path)] == []
 
 
 def test_cpu_lists_keep_their_order() -> None:

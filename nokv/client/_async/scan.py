@@ -31,6 +31,8 @@ from nokv.proto.table_keys import local_index_of
 
 COUNT_PAGE: Final = 10_000
 """The `page` of a scan that is only counted. The limits of the cluster may shorten it."""
+FIRST_COUNT_PAGE: Final = 500
+"""The first pages are short, because a worker lets small calls pass a connection only after it has read such a page."""
 COUNTED_REGIONS_MAX: Final = 8
 """The most regions in which a count has a request at the same time."""
 
@@ -119,20 +121,19 @@ class AsyncScan(AsyncIterator[KV]):
         """Let the workers count the pairs that are not fetched yet. REQUIRES: the scan ascends, and has no limit."""
         cursors = [] if self._cursor.done else [self._cursor]
         count = 0
-        # A worker treats a connection as bulk work only after a long page, so the first round asks only one region.
-        regions = 1
+        page = min(self._page, FIRST_COUNT_PAGE)
         try:
             while cursors:
                 with self._begin("scan") as ctx:
                     ts = await self._page_ts(ctx)
                     last = cursors.pop()
                     parts = await self._reads.sender.parts_of(
-                        ctx, KeyRange(last.start, last.end), regions - len(cursors)
+                        ctx, KeyRange(last.start, last.end), COUNTED_REGIONS_MAX - len(cursors)
                     )
                     cursors += [Cursor(part, reverse=False) for part in parts]
-                    count += await self._reads.count_pages(ctx, cursors, self._page, ts, records)
+                    count += await self._reads.count_pages(ctx, cursors, page, ts, records)
                 cursors = [cursor for cursor in cursors if not cursor.done]
-                regions = min(2 * regions, COUNTED_REGIONS_MAX)
+                page = self._page
         finally:
             if self._protected is not None:
                 self._protected.release(self)

@@ -150,10 +150,10 @@ class Replica:
 
 
 @contextmanager
-def with_runs() -> Iterator[None]:
+def with_runs(keys_min: int = 2) -> Iterator[None]:
     with ExitStack() as stack:
         for module in (one_phase, prewrite, commit, resolve):
-            stack.enter_context(patch.object(module, "RUN_KEYS_MIN", 2))
+            stack.enter_context(patch.object(module, "RUN_KEYS_MIN", keys_min))
         stack.enter_context(patch.multiple(runs, STEPS_MAX=3, SEARCHES=2))
         yield
 
@@ -170,10 +170,10 @@ def general_paths() -> Iterator[None]:
         yield
 
 
-def compare(seed: int, engine: Engine) -> None:
+def compare(seed: int, engine: Engine, run_keys_min: int = 2) -> None:
     fast, general = Replica(engine), Replica(MemoryEngine())
     for request, now in some_requests(seed):
-        with with_runs():
+        with with_runs(run_keys_min):
             reply = fast.apply(request, now)
         with general_paths():
             assert reply == general.apply(request, now), request
@@ -196,6 +196,11 @@ def compare(seed: int, engine: Engine) -> None:
 @pytest.mark.parametrize("seed", [*range(12), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(12, 400))])
 def test_runs_and_general_paths_agree_and_counts_agree_with_scans(seed: int) -> None:
     compare(seed, MemoryEngine())
+
+
+@pytest.mark.parametrize("seed", range(500, 512))
+def test_short_paths_for_several_keys_agree_with_the_general_paths(seed: int) -> None:
+    compare(seed, MemoryEngine(), run_keys_min=len(KEYS) + 1)
 
 
 @pytest.mark.parametrize("seed", range(1000, 1004))

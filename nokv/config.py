@@ -817,8 +817,16 @@ def parse_cpu_list(path: str, text: str) -> tuple[int, ...]:
 
 
 def to_json(config: NodeConfig) -> bytes:
-    """The effective configuration as readable JSON, for the child processes."""
-    return msgspec.json.format(msgspec.json.encode(config), indent=2) + b"\n"
+    """The effective configuration as readable JSON, for the child processes and for local commands.
+
+    Defaults are left out, because a command of an older version refuses the settings that it does not know.
+    """
+    defaults = msgspec.to_builtins(NodeConfig())
+    changed = {
+        section: {name: value for name, value in values.items() if value != defaults[section][name]}
+        for section, values in msgspec.to_builtins(config).items()
+    }
+    return msgspec.json.format(msgspec.json.encode(changed), indent=2) + b"\n"
 
 
 def from_json(data: bytes) -> NodeConfig:

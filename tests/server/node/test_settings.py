@@ -465,6 +465,11 @@ def test_the_effective_configuration_survives_json(tmp_path: Path) -> None:
     assert caught.value.path == "raft.election_ticks"
 
 
+def test_the_effective_configuration_has_no_default_that_an_older_command_could_refuse(tmp_path: Path) -> None:
+    sections = json.loads(to_json(loaded(tmp_path, sets=("log.level=debug",)).config))
+    assert sections["log"] == {"level": "debug"}
+
+
 TIMEOUTS = st.tuples(st.integers(1, 3000), st.integers(3, 1000))
 
 

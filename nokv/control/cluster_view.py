@@ -92,6 +92,8 @@ class StoreView(Struct, frozen=True, dict=True):
     """The workers that have not applied their logs, so that a new leader could not serve at once."""
     cpu: Mapping[WorkerId, WorkerStats] = {}
     """The statistics of the running workers that measure how much CPU time they get (starvation.py)."""
+    heartbeat_ms: int = 1000
+    """The usual time between two of its heartbeats."""
 
     def weigh(self, size_bytes: int) -> int:
         """Scale an amount of data by `byte_weight`, so that stores with unequal disks can be compared."""

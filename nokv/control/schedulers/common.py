@@ -40,7 +40,7 @@ BYTES_SLACK: Final = 20
 
 HEARD_MS: Final = 1_500
 """A store gets leaders only if it has missed no heartbeat. Transfers to a store that has just stopped would only wait
-in the queue of operations."""
+in the queue of operations. The limit grows with `manifest.heartbeat_ms` above a second."""
 
 US_PER_S: Final = 1_000_000
 
@@ -95,7 +95,8 @@ def accepts_replicas(store: StoreView) -> bool:
 
 def accepts_leaders(store: StoreView) -> bool:
     """Whether a store accepts leaders. A store with a slow disk or lossy network would transfer them away at once."""
-    return accepts_replicas(store) and store.age_ms <= HEARD_MS and not (store.slow_disk or store.lossy_network)
+    is_heard = store.age_ms <= HEARD_MS * max(1, store.heartbeat_ms / 1000)
+    return accepts_replicas(store) and is_heard and not (store.slow_disk or store.lossy_network)
 
 
 def accepts_leader_of(region: RegionView, store_id: StoreId, view: ClusterView) -> bool:

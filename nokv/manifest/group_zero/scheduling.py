@@ -139,6 +139,7 @@ class SchedulerDriver:
         self.settings = config.schedule
         """Can be replaced while the node runs."""
         self._store_id: Final = StoreId(config.node.store_id)
+        self._heartbeat_ms: Final = config.manifest.heartbeat_ms
         self._state: Final = state
         self._replica: Final = replica
         self._heartbeats: Final = heartbeats
@@ -591,6 +592,7 @@ class SchedulerDriver:
             capacity_bytes=capacity_of([one.stats for one in workers]),
             behind=frozenset(one.worker_id for one in workers if one.stats.is_behind or one.state not in SERVING),
             cpu={one.worker_id: one.stats for one in workers if one.state in SERVING and one.stats.cpu_used >= 0},
+            heartbeat_ms=self._heartbeat_ms,
         )
 
     def _region_view(self, region: Region, stores: Mapping[StoreId, StoreView], now_ms: int) -> RegionView:

@@ -125,6 +125,21 @@ def test_balance_leaders_respects_the_limit_of_leaders() -> None:
     assert max(leads(model).values()) <= 3
 
 
+@pytest.mark.parametrize(
+    ("heartbeat_ms", "age_ms", "moves"), [(1000, 2000, False), (5000, 5000, True), (100, 900, True)]
+)
+def test_a_store_gets_leaders_unless_its_heartbeat_is_overdue(heartbeat_ms: int, age_ms: int, moves: bool) -> None:
+    model = Model(1, stores=3, regions=6, replicas=3)
+    model.leaders = dict.fromkeys(model.regions, StoreId(1))
+    view = model.view()
+    stores = {
+        id_: msgspec.structs.replace(store, heartbeat_ms=heartbeat_ms, age_ms=age_ms)
+        for id_, store in view.stores.items()
+    }
+
+    assert bool(finish(spread_leaders(ClusterView(stores, view.regions), ScheduleSection()))) == moves
+
+
 @pytest.mark.parametrize("scheduler", [limit_leaders, balance_leaders, spread_leaders])
 def test_regions_without_a_recent_report_are_not_changed(scheduler: object) -> None:
     model = Model(1, stores=3, regions=6, replicas=3)

@@ -91,6 +91,19 @@ def status_json(fake: FakeNode, capsys: pytest.CaptureFixture[str], *more: str) 
     return code, found
 
 
+def test_wait_ready_names_a_node_that_still_catches_up(
+    nodes: list[FakeNode], capsys: pytest.CaptureFixture[str]
+) -> None:
+    status = nodes[1].status
+    worker = msgspec.structs.replace(status.node.workers[0], stats=WorkerStats(is_starting=True))
+    nodes[1].status = msgspec.structs.replace(status, node=msgspec.structs.replace(status.node, workers=(worker,)))
+
+    code = run(node, "nokv-node", ["wait-ready", "--url", f"nokv://{nodes[0].address}", "--timeout", "0.1"])
+
+    assert code == EXIT_UNREACHABLE
+    assert "node 2 still applies the writes that it has missed" in capsys.readouterr().err
+
+
 def test_a_cluster_with_all_nodes_up_is_healthy(nodes: list[FakeNode], capsys: pytest.CaptureFixture[str]) -> None:
     code, found = status_json(nodes[1], capsys)
     assert (code, found["state"], found["regions"]) == (0, "HEALTHY", 5)

@@ -231,8 +231,8 @@ class Reads:
     def count_pages(self, ctx: CallContext, cursors: Sequence[Cursor], limit: int, ts: Ts, records: bytes) -> int:
         """Count the next page of each ascending cursor at the same time, and advance the cursors.
 
-        This returns as soon as an attempt has advanced some cursors, so that each page has a whole timeout. See
-        ScanRequest for `records`.
+        This returns as soon as an attempt has advanced some cursors, so that each page has a whole timeout. After a
+        rate limit, only the first cursor advances. See ScanRequest for `records`.
 
         Raises:
             NokvError: see RequestSender.call.
@@ -240,6 +240,8 @@ class Reads:
         ctx.read_ts = ts
         counts: list[int] = []
         while not counts:
+            if self.sender.was_throttled:
+                cursors = cursors[:1]
             requests = []
             for cursor in cursors:
                 route = self.sender.route_of(ctx, cursor.start)
@@ -257,7 +259,7 @@ class Reads:
                 requests.append(RegionRequest(Kind.KV_SCAN, route, body))
             answers = self.sender.ask_leaders(ctx, requests)
 
-            delay_s = 0.0
+            delays_s = []
             for cursor, ((_kind, route, _body, _trace), store_id, answer) in zip(cursors, answers, strict=True):
                 if answer[0] == Kind.OK:
                     reply = ctx.decode(_decode_count, answer[1])
@@ -268,9 +270,9 @@ class Reads:
                         self._cache.leader_answered(route, store_id)
                 else:
                     failure = failure_of(ctx, Kind.KV_SCAN, route, store_id, answer)
-                    delay_s = max(delay_s, self.sender.delay_after(ctx, failure, self._resolver.resolve_one))
-            if delay_s and not counts:
-                self.sender.pause(ctx, delay_s)
+                    delays_s.append(self.sender.delay_after(ctx, failure, self._resolver.resolve_one))
+            if not counts and min(delays_s):
+                self.sender.pause(ctx, min(delays_s))
         if not all(counts):
             self.check_history(ctx, ts)
         return sum(counts)

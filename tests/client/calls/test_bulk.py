@@ -89,6 +89,18 @@ def test_a_count_is_exact_with_an_older_node_a_split_and_a_new_leader(filled: An
     assert count(filled) == len(KEYS)
 
 
+def test_a_count_reads_one_region_at_a_time_after_a_rate_limit(filled: AnyClient, cluster: FakeCluster) -> None:
+    assert len(filled.scan()) == len(KEYS)  # resolves the last locks
+    cluster.received.clear()
+    waits = [throttling("rate", wait_ms) for wait_ms in (600_000, 600_000, 1)]
+    cluster.rule(lambda received: waits.pop() if waits and received.kind == Kind.KV_SCAN else None)
+
+    assert count(filled) == len(KEYS)
+
+    starts = [request.start for request in cluster.requests(Kind.KV_SCAN)[3:]]
+    assert starts == sorted(starts)
+
+
 def test_each_page_of_a_count_has_a_whole_timeout(filled: AnyClient, cluster: FakeCluster, nodes: Any) -> None:
     class Calls(nokv.Hooks):
         pages = 0

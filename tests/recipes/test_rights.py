@@ -6,7 +6,8 @@ import logging
 import pytest
 
 import nokv
-from nokv.recipes import AsyncCachedSpace, AsyncLock, CachedSpace, LeaseLostError
+from nokv.recipes import AsyncCachedSpace, AsyncLock, CachedSpace, LeaseLostError, Queue
+from nokv.recipes._sync.queue import SHORT_QUEUE_JOBS
 from nokv.testing import AsyncMemoryClient, MemoryClient
 from tests.client.fakes.memory_stores import DenyingStore
 from tests.recipes.support import ClusterLikeClient, in_virtual_time
@@ -65,3 +66,19 @@ def test_a_lease_that_may_not_be_renewed_names_the_reason_once(caplog: pytest.Lo
     in_virtual_time(main())
     assert ["permission denied" in line for line in warnings_of(caplog)] == [True]
     assert store.denied < 60
+
+
+def test_the_size_of_a_long_queue_needs_more_than_the_keys_of_its_jobs_only_beside_schedules() -> None:
+    store = DenyingStore()
+    store.denied_text = b"intake:"
+    with MemoryClient(store=store) as db:
+        queue = Queue(db, b"q/", nokv.Json(int))
+        queue.put_many(range(SHORT_QUEUE_JOBS))
+        store.denies = True
+        assert queue.size() == SHORT_QUEUE_JOBS
+
+        store.denies = False
+        queue.schedule("nightly", 0, cron="@daily")
+        store.denies = True
+        with pytest.raises(nokv.PermissionDeniedError):
+            queue.size()

@@ -225,17 +225,25 @@ class Queue(Iterator[Job[V]]):
         Raises:
             NokvError: the request has failed.
         """
-        # A short queue without schedules needs one request less.
         prefix = self._keys.jobs
+
+        def is_scheduled(key: bytes) -> bool:
+            return key.startswith(SCHEDULED, len(prefix) + TS_DIGITS)
+
+        # A short queue without schedules needs one request less.
         first = [key for key, _ in self._db.scan(prefix=prefix, limit=SHORT_QUEUE_JOBS, keys_only=True)]
-        if len(first) < SHORT_QUEUE_JOBS and not any(
-            key.startswith(SCHEDULED, len(prefix) + TS_DIGITS) for key in first
-        ):
+        if len(first) < SHORT_QUEUE_JOBS and not any(map(is_scheduled, first)):
             return len(first)
 
         with self._db.snapshot() as snapshot:
             stored = count_pairs(snapshot.scan(prefix=prefix, keys_only=True, page=COUNT_PAGE))
-            return stored - count_future_jobs(snapshot, self._keys)
+            try:
+                return stored - count_future_jobs(snapshot, self._keys)
+            except PermissionDeniedError:  # without schedules, the permission for the keys of jobs is enough
+                for key, _ in snapshot.scan(prefix=prefix, keys_only=True):
+                    if is_scheduled(key):
+                        raise
+                return stored
 
     # ---- inspection -------------------------------------------------------------------------------------------------
 

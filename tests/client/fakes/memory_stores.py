@@ -43,15 +43,17 @@ class CollectingStore(MemoryStore):
 
 
 class DenyingStore(MemoryStore):
-    """While `denies` is set, refuses all requests for keys as for a user without rights, and counts them."""
+    """While `denies` is set, refuses all requests for keys as for a user without rights, and counts them. Requests
+    that do not contain `denied_text` are allowed."""
 
     denies = False
+    denied_text = b""
     denied = 0
 
     def receive(self, message: bytes) -> bytes:
         answers = []
         for frame in split(message):
-            if self.denies and Kind(frame.kind).name.startswith("KV_"):
+            if self.denies and Kind(frame.kind).name.startswith("KV_") and self.denied_text in bytes(frame.body):
                 self.denied += 1
                 refusal = encode_error(denial("user shop may not read the key"))
                 answers.append(encode(Kind.ERROR, frame.request_id, frame.region_id, refusal))

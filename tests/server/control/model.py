@@ -276,5 +276,5 @@ class Model:
             for _operation, request in queue.tick(view, self.now_ms):
                 if self.rng.random() >= lost:
                     self.do(request)
-        assert queue.pending() == ()
+        assert queue.pending() == (), f"not at rest: {sorted({one.plan.scheduler for one in queue.pending()})}"
         return ended, last

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from itertools import pairwise
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -690,9 +691,28 @@ def test_all_schedulers_together_come_to_rest(seed: int) -> None:
     settle(model, *names, lost=0.2, ticks=600, max_leaders=20)
 
 
+ON_BY_DEFAULT = [name for name, scheduler in SCHEDULERS.items() if scheduler.is_on(ScheduleSection())]
+
+
+@pytest.mark.parametrize("added", [name for name in SCHEDULERS if name not in ON_BY_DEFAULT])
+def test_a_further_scheduler_comes_to_rest_beside_the_default_ones(added: str) -> None:
+    model = Model(0, stores=3, regions=6, replicas=3)
+    model.bytes_total = 1200 * MIB  # so that the regions neither merge nor split
+    model.leaders = dict.fromkeys(model.regions, StoreId(2))
+
+    settle(model, *ON_BY_DEFAULT, added, ticks=2 * QUIET)
+
+    assert len(model.regions) == 6
+
+
+def test_the_reference_describes_each_scheduler() -> None:
+    page = (Path(__file__).parents[3] / "docs/reference/schedulers.md").read_text(encoding="utf-8")
+    assert [name for name in SCHEDULERS if f"| `{name}` |" not in page] == []
+
+
 def test_by_default_regions_are_repaired_split_merged_and_spread() -> None:
-    off = [name for name in SCHEDULERS if not SCHEDULERS[name].is_on(ScheduleSection())]
-    assert off == ["limit-leaders", "prefer-zone", "balance-leaders"]
+    off = [name for name in SCHEDULERS if name not in ON_BY_DEFAULT]
+    assert off == ["limit-leaders", "prefer-zone", "balance-leaders"], "list a new scheduler that is off by default"
     assert not SCHEDULERS["add-replicas"].is_on(ScheduleSection(replicas=0))
     assert SCHEDULERS["limit-leaders"].is_on(ScheduleSection(max_leaders=3))
 

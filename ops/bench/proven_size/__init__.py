@@ -1,12 +1,17 @@
 """Loads a large table, and then does what a service and its operator do. It checks the results, and measures each step.
 
-    python -m ops.bench.proven_size --dir DIR                       5 and 50 million records; needs 40 GB, and hours
+    python -m ops.bench.proven_size --dir DIR                       5 and 50 million records; needs 40 GB, and two hours
     python -m ops.bench.proven_size --dir DIR --records 5000000 --steps count drop
 
-The records have about 50 bytes, and no index. The node has default settings. DIR keeps a copy of the loaded data, from
-which each later run begins, and an interrupted load continues. The table at the end has these results for each size:
+The records have about 50 bytes, and no index. Nodes and clients have default settings, except that only the step
+`scrub` begins a scrub. DIR keeps a copy of the loaded data, from which each later run begins, and an interrupted load
+continues. The table at the end has these results for each size:
 
     s       the duration of the step
-    MiB     the most memory of all nodes, commands and clients together, without the pages of mapped files
+    CPU     the CPU time of all nodes, commands and clients for each record, in microseconds
+    MiB     the most memory of these processes together, without the pages of mapped files
     p99     of the gets and puts that another process makes meanwhile, in ms. Failed calls count with their duration.
+
+A backup, a scrub or a drop is stopped after --sample-s if it would take more than ten minutes. Its times are then
+extrapolated and marked with *, like those of a load that has continued.
 """

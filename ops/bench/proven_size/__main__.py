@@ -1,8 +1,8 @@
 """The command line, the kept data, and the order of the steps."""
 
+import os
 import shutil
 import sys
-import time
 from contextlib import closing, nullcontext
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -14,8 +14,13 @@ import nokv
 from nokv.testing.cluster import LocalCluster
 from ops.bench import proven_size
 from ops.bench.proven_size.observer import Observer
-from ops.bench.proven_size.steps import RECORDS_MIN, STEPS, TIMEOUT_S, Service, Step, WrongResultError, load
+from ops.bench.proven_size.service import Service, WrongResultError
+from ops.bench.proven_size.steps import READY_S, RECORDS_MIN, STEPS, Step, load
+from ops.bench.published.conditions import OtherWork
 from ops.cluster_tests.program import Log, Program, execute
+
+SETTINGS: Final = {"schedule.scrub_interval_s": 0}
+"""Otherwise the scrub that follows a crash would run beside the later steps."""
 
 
 class Options(Struct, frozen=True):
@@ -24,16 +29,21 @@ class Options(Struct, frozen=True):
     records: tuple[Annotated[int, Meta(ge=RECORDS_MIN)], ...] = (5_000_000, 50_000_000)
     steps: tuple[str, ...] = ()
     workers: Annotated[int, Meta(gt=0)] = 2
+    sample_s: Annotated[float, Meta(gt=0)] = 180.0
     dir: str = ""
 
 
 class Cost(Struct, frozen=True):
-    """The results of one step."""
+    """The results of one step. The times are extrapolated if only a `share` below 1 of its work was measured."""
 
     seconds: float
+    cpu_us_per_record: float
     memory_mib: int
     p99_ms: float
     failed_calls: int
+    share: float
+    other_cores: float
+    """The cores that other processes of the machine have used meanwhile."""
 
 
 class Report(Struct, frozen=True):
@@ -62,27 +72,30 @@ def _measure_size(directory: Path, records: int, options: Options, report: Repor
     kept, work = directory / "loaded", directory / "work"
     if kept.exists():
         shutil.rmtree(work, ignore_errors=True)
-        shutil.copytree(kept, work)
+        _copy(kept, work)
 
     with (
-        LocalCluster(1, options.workers, data_dir=work, fixed_layout=False) as cluster,
-        nokv.Client(cluster.url, timeout=TIMEOUT_S, txn_timeout=TIMEOUT_S) as db,
+        LocalCluster(1, options.workers, data_dir=work, fixed_layout=False, settings=SETTINGS) as cluster,
+        nokv.Client(cluster.url) as db,
         closing(Observer(cluster.url)) as observer,
     ):
-        service = Service(cluster, db, records)
+        service = Service(cluster, db, records, options.sample_s)
 
         def measure(name: str, step: Step) -> None:
-            observer.take()
-            began_s = time.monotonic()
             try:
-                step(service)
-            except WrongResultError as error:
+                cost = report.costs[records][name] = _cost_of(step, service, observer)
+            except (WrongResultError, nokv.NokvError) as error:
                 report.findings.append(f"{name} with {records:,} records: {error}")
-            cost = report.costs[records][name] = Cost(round(time.monotonic() - began_s, 2), *observer.take())
+                log(report.findings[-1])
+                return
             log(f"{records:,} records, {name}: {cost}")
+            if name == "scrub" and cost.share < 1:
+                _restart(cluster)  # ends the scrub
 
         if not kept.exists():
             measure("load", load)
+            if report.findings:
+                return
             if options.dir:
                 _keep(cluster, kept)
         for name, step in STEPS.items():
@@ -91,33 +104,65 @@ def _measure_size(directory: Path, records: int, options: Options, report: Repor
     shutil.rmtree(work)
 
 
+def _cost_of(step: Step, service: Service, observer: Observer) -> Cost:
+    other_work = OtherWork()
+    observer.take()
+    share = step(service) or 1.0
+    observed = observer.take()
+    return Cost(
+        seconds=round(observed.seconds / share, 2),
+        cpu_us_per_record=round(observed.cpu_s / share / service.records * 1e6, 2),
+        memory_mib=observed.memory_mib,
+        p99_ms=round(observed.p99_ms, 1),
+        failed_calls=observed.failed_calls,
+        share=round(share, 3),
+        other_cores=round(other_work.cores(), 2),
+    )
+
+
+def _restart(cluster: LocalCluster) -> None:
+    cluster.drain()
+    cluster.start()
+    cluster.wait_ready(READY_S)
+
+
 def _keep(cluster: LocalCluster, kept: Path) -> None:
     cluster.drain()
     unfinished = kept.with_suffix(".new")
     shutil.rmtree(unfinished, ignore_errors=True)
-    shutil.copytree(cluster.data_root, unfinished)
+    _copy(cluster.data_root, unfinished)
     unfinished.rename(kept)
     cluster.start()
-    cluster.wait_ready(TIMEOUT_S)
+    cluster.wait_ready(READY_S)
+
+
+def _copy(source: Path, target: Path) -> None:
+    shutil.copytree(source, target)
+    os.sync()  # otherwise the first checkpoint would wait for the whole copy
 
 
 def table_of(report: Report) -> str:
     """One line for each step, with the sizes side by side."""
     lines = [
-        " " * 12 + "".join(f"{f'{records:,} records':>28}" for records in report.costs),
-        " " * 12 + f"{'s':>12}{'MiB':>8}{'p99':>8}" * len(report.costs),
+        " " * 12 + "".join(f"{f'{records:,} records':>36}" for records in report.costs),
+        " " * 12 + f"{'s':>11} {'CPU':>8}{'MiB':>8}{'p99':>8}" * len(report.costs),
     ]
     for name in ("load", *STEPS):
         costs = [of_size.get(name) for of_size in report.costs.values()]
-        cells = [f"{one.seconds:12.1f}{one.memory_mib:8}{one.p99_ms:8.0f}" if one else " " * 28 for one in costs]
         if any(costs):
-            lines.append(f"{name:12}{''.join(cells)}")
+            lines.append(f"{name:12}{''.join(_cells(cost) if cost else ' ' * 36 for cost in costs)}")
     return "\n".join(lines)
+
+
+def _cells(cost: Cost) -> str:
+    mark = "*" if cost.share < 1 else " "
+    return f"{cost.seconds:11.1f}{mark}{cost.cpu_us_per_record:8.1f}{cost.memory_mib:8}{cost.p99_ms:8.0f}"
 
 
 ARGUMENTS: Final = {
     "records": {"nargs": "+", "type": int},
     "steps": {"nargs": "+", "choices": list(STEPS), "help": "default: all"},
+    "sample_s": {"help": "how long a step of more than ten minutes is measured"},
     "dir": {"help": "where the data are kept; default: a temporary directory"},
 }
 PROGRAM: Final = Program("nokv.proven-size.v1", Options, run, proven_size.__doc__, ARGUMENTS)

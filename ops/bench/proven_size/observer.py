@@ -1,5 +1,5 @@
-"""Makes small calls and samples the memory while the steps run. It has its own process, so that a busy client of a step
-does not delay its calls."""
+"""Makes small calls, and samples memory and CPU time, while the steps run. It has its own process, so that a busy
+client of a step does not delay its calls."""
 
 import multiprocessing
 import os
@@ -22,6 +22,8 @@ SAMPLE_S: Final = 0.5
 class Observed(NamedTuple):
     """The results of a period."""
 
+    seconds: float
+    cpu_s: float
     memory_mib: int
     p99_ms: float
     failed_calls: int
@@ -50,19 +52,44 @@ class Observer:
         self._pipe.close()
 
 
+class _Usage:
+    """The resources that the program and its descendants have used in a period, without this process."""
+
+    def __init__(self) -> None:
+        self._program: Final = psutil.Process(os.getppid())
+        self._cpu_s_of: Final[dict[int, float]] = {}
+        self.memory_bytes = 0
+        self.sample()
+        self._earlier_cpu_s: Final = sum(self._cpu_s_of.values())
+
+    def sample(self) -> None:
+        memory_bytes = 0
+        for process in (self._program, *self._program.children(recursive=True)):
+            if process.pid != os.getpid():
+                with suppress(psutil.NoSuchProcess):
+                    memory, times = process.memory_info(), process.cpu_times()
+                    memory_bytes += memory.rss - memory.shared
+                    self._cpu_s_of[process.pid] = times.user + times.system
+        self.memory_bytes = max(self.memory_bytes, memory_bytes)
+
+    @property
+    def cpu_s(self) -> float:
+        return sum(self._cpu_s_of.values()) - self._earlier_cpu_s
+
+
 def _observe(url: str, pipe: Connection) -> None:
-    program = psutil.Process(os.getppid())
     with nokv.Client(url) as db, suppress(EOFError):
         while True:
-            observed = _period(db, pipe, program)
+            observed = _period(db, pipe)
             pipe.recv()
             pipe.send(observed)
 
 
-def _period(db: nokv.Client, pipe: Connection, program: psutil.Process) -> Observed:
+def _period(db: nokv.Client, pipe: Connection) -> Observed:
+    first_s = sampled_s = time.monotonic()
+    usage = _Usage()
     durations_s = []
-    failed_calls = memory_bytes = 0
-    sampled_s = 0.0
+    failed_calls = 0
     for number in count():
         began_s = time.monotonic()
         try:
@@ -73,17 +100,11 @@ def _period(db: nokv.Client, pipe: Connection, program: psutil.Process) -> Obser
 
         if began_s >= sampled_s + SAMPLE_S:
             sampled_s = began_s
-            memory_bytes = max(memory_bytes, _memory_bytes(program))
+            usage.sample()
         if pipe.poll(PAUSE_S):
             break
+
+    seconds = time.monotonic() - first_s
+    usage.sample()
     p99_s = sorted(durations_s)[len(durations_s) * 99 // 100]
-    return Observed(memory_bytes // MIB, round(p99_s * 1000, 1), failed_calls)
-
-
-def _memory_bytes(program: psutil.Process) -> int:
-    total = 0
-    for process in (program, *program.children(recursive=True)):
-        with suppress(psutil.NoSuchProcess):
-            memory = process.memory_info()
-            total += memory.rss - memory.shared
-    return total
+    return Observed(seconds, usage.cpu_s, usage.memory_bytes // MIB, p99_s * 1000, failed_calls)

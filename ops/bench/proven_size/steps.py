@@ -1,91 +1,60 @@
 """The steps. Each one checks its result. Only `join` and `drop` change what later steps find, so they come late."""
 
-import json
+import multiprocessing
 import shutil
-import subprocess
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
-from dataclasses import dataclass
-from random import Random
+from functools import partial
+from itertools import islice, pairwise
+from pathlib import Path
 from typing import Final
 
 import nokv
+from nokv.backup.blocks import Scan
+from nokv.backup.files import Directory
+from nokv.backup.locations.location import mapped
+from nokv.control.schedulers.common import COPIES_MAX
 from nokv.proto.ids import StoreId
-from nokv.testing.cluster import LocalCluster
+from nokv.status import status_file
 from nokv.testing.ports import PortLease
-from ops.cluster_tests.point_in_time import NOKV_NODE, Follower
+from ops.bench.proven_size.service import STEP_S_MAX, Service, expect, reading, readings_of, wait_for
+from ops.cluster_tests.point_in_time import Follower
 
 RECORDS_MIN: Final = 1000
+LOADERS: Final = 2
 BATCH_RECORDS: Final = 1000
 GETS: Final = 5000
 PAGES: Final = 500
 PAGE_RECORDS: Final = 100
-TIMEOUT_S: Final = 600.0
-STEP_S_MAX: Final = 4 * 3600
-POLL_S: Final = 0.2
+PROBED_BLOCKS: Final = 20
+PROBED_RECORDS: Final = 20_000
+READY_S: Final = 600.0
+
+Step = Callable[[Service], float | None]
+"""A step that can be sampled returns the share of its work that it has done."""
 
 
-class WrongResultError(Exception):
-    """A step has not given the expected result."""
-
-
-@dataclass
-class Reading:
-    """A record."""
-
-    id: int
-    sensor: str
-    value: int
-
-
-def reading(id_: int) -> Reading:
-    """The record with this id."""
-    return Reading(id_, f"s{id_ * 7919 % 100_003}", id_ * 31 % 9973)
-
-
-class Service:
-    """A cluster with the table, and a client."""
-
-    def __init__(self, cluster: LocalCluster, db: nokv.Client, records: int) -> None:
-        self.cluster: Final = cluster
-        self.db: Final = db
-        self.records: Final = records
-        self.table: Final = nokv.Table[int, Reading](db, "readings", nokv.Json(Reading), key="id")
-        self.random: Final = Random(records)
-
-    def command(self, *arguments: str) -> str:
-        """Run `nokv-node`, and return its output."""
-        command = [*NOKV_NODE, *arguments, "--url", self.cluster.url]
-        result = subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=STEP_S_MAX, check=False)
-        expect(f"the exit code of {arguments[0]}", result.returncode, 0)
-        return result.stdout
-
-
-Step = Callable[[Service], None]
-
-
-def expect(what: str, found: object, expected: object) -> None:
-    """Raises WrongResultError if the values differ."""
-    if found != expected:
-        raise WrongResultError(f"{what} is {found!r:.200} instead of {expected!r:.200}")
-
-
-def wait_for(what: str, condition: Callable[[], bool]) -> None:
-    """Raises WrongResultError after STEP_S_MAX."""
-    until_s = time.monotonic() + STEP_S_MAX
-    while not condition():
-        if time.monotonic() > until_s:
-            raise WrongResultError(f"waited {STEP_S_MAX} s for {what}")
-        time.sleep(POLL_S)
-
-
-def load(service: Service) -> None:
-    """Put the missing records in ascending order."""
+def load(service: Service) -> float:
+    """Put the missing records. Each of LOADERS processes writes its part of the ids in ascending order."""
     service.table.create()
-    last = service.table.scan(reverse=True).first()
-    for first in range(0 if last is None else last.id + 1, service.records, BATCH_RECORDS):
-        service.table.put_many(map(reading, range(first, min(first + BATCH_RECORDS, service.records))))
+    bounds = [service.records * number // LOADERS for number in range(LOADERS + 1)]
+    missing = []
+    for first, end in pairwise(bounds):
+        last = service.table.scan(start=first, end=end, reverse=True).first()
+        missing.append(range(first if last is None else last.id + 1, end))
+
+    with multiprocessing.get_context("spawn").Pool(LOADERS) as pool:
+        pool.map(partial(_put_records, service.cluster.url), missing, chunksize=1)
+    return sum(map(len, missing)) / service.records
+
+
+def _put_records(url: str, ids: range) -> None:
+    with nokv.Client(url) as db:
+        table = readings_of(db)
+        for at in range(0, len(ids), BATCH_RECORDS):
+            table.put_many(map(reading, ids[at : at + BATCH_RECORDS]))
 
 
 def gets(service: Service, count: int = GETS) -> None:
@@ -113,17 +82,35 @@ def watch(service: Service) -> None:
         expect("the missed change", next(changes).value, second)
 
 
-def continuous_backup(service: Service) -> None:
+def continuous_backup(service: Service) -> float:
     """Begin a continuous backup, and wait until it can restore the present."""
     directory = service.cluster.data_root / "continuous"
     with closing(PortLease(1)) as lease:
         follower = Follower(service.cluster.url, (str(directory),), lease.ports[0])
         try:
-            wait_for("the first base", lambda: bool(follower.metric("nokv_backup_restorable")))
+            share = service.finish_or_sample(
+                "the first base",
+                lambda: bool(follower.metric("nokv_backup_restorable")),
+                lambda: _estimate_saved_keys(directory) / service.records,
+            )
+            expect("the gaps of the backup", follower.metric("nokv_backup_gaps_total"), 0)
             expect("the exit code of the follower", follower.stop(), 0)
         finally:
             follower.kill()
     shutil.rmtree(directory)
+    return share
+
+
+def _estimate_saved_keys(directory: Path) -> float:
+    """Estimate the keys in a growing backup from the sizes of its parts, and from their first blocks."""
+    keys = 0.0
+    for path in directory.rglob("part-*.nkb"):
+        with path.open("rb") as file:
+            content = mapped(file)
+        scan = Scan(str(path), content)
+        if list(islice(scan, PROBED_BLOCKS)):
+            keys += scan.changes * len(content) / scan.good_bytes
+    return keys
 
 
 def count(service: Service) -> None:
@@ -135,44 +122,86 @@ def restart(service: Service) -> None:
     """Kill the node, and start it again."""
     service.cluster.nodes[0].kill()
     service.cluster.start()
-    service.cluster.wait_ready(TIMEOUT_S)
+    service.cluster.wait_ready(READY_S)
     gets(service, 100)
 
 
 def join(service: Service) -> None:
-    """Add a second node, and give it a replica of each region."""
+    """Add a second node, and give it a replica of each region, with as many copies at once as the schedulers make."""
     cluster = service.db.cluster
-    store_id = StoreId(service.cluster.join(timeout_s=TIMEOUT_S).store_id)
+    store_id = StoreId(service.cluster.join(timeout_s=READY_S).store_id)
 
-    def copy_next() -> bool:
-        lacking = [route.region.id for route in cluster.regions() if store_id not in route.region.quorums()[0]]
-        if lacking:
-            with suppress(nokv.NokvError):  # a scheduler changes the region
-                cluster.add_peer(lacking[0], store_id)
+    def copy(region_id: int) -> None:
+        # After a timeout, or while a scheduler changes the region, the next round repeats the call.
+        with suppress(nokv.NokvError):
+            cluster.add_peer(region_id, store_id)
+
+    def copy_some() -> bool:
+        lacking = [route.region for route in cluster.regions() if store_id not in route.region.quorums()[0]]
+        lacking.sort(key=lambda region: region.peer_on(store_id) is None)
+        list(threads.map(copy, [region.id for region in lacking[:COPIES_MAX]]))
         return not lacking
 
-    wait_for("the copies", copy_next)
+    with ThreadPoolExecutor(COPIES_MAX) as threads:
+        wait_for("the copies", copy_some)
 
 
-def scrub(service: Service) -> None:
-    """Check all files, and compare the replicas."""
-    service.command("scrub", "--wait", "--timeout", str(TIMEOUT_S))
+def scrub(service: Service) -> float:
+    """Check all files, and compare the replicas. Only the comparison can be sampled."""
+    began_s = time.monotonic()
+    earlier = _compared_records(service)
+    with service.command("nokv.cli.node", "scrub", "--wait", "--timeout", f"{STEP_S_MAX}s") as has_succeeded:
+        wait_for("the check of the files", lambda: has_succeeded() or _compared_records(service) > earlier)
+        files_s = time.monotonic() - began_s
+        stored = service.records * len(service.cluster.nodes)
+        share = service.finish_or_sample(
+            "the comparison", has_succeeded, lambda: (_compared_records(service) - earlier) / stored
+        )
+    took_s = time.monotonic() - began_s
+    return 1.0 if share == 1 else took_s / (files_s + (took_s - files_s) / share)
 
 
-def backup(service: Service) -> None:
+def _compared_records(service: Service) -> int:
+    records = 0
+    for run_dir in service.cluster.run_root.iterdir():
+        for name in status_file.names(run_dir):
+            with closing(status_file.StatusFileReader(run_dir, name)) as reader:
+                status = reader.read()
+            records += 0 if status is None else status.values().get("scrub_records", 0)
+    return records
+
+
+def backup(service: Service) -> float:
     """Make a full backup."""
     directory = service.cluster.data_root / "backup"
-    changes = json.loads(service.command("backup", str(directory), "--table", "readings", "--json"))["changes"]
-    others = sum(1 for _ in service.db.scan(b"_table/readings/", b"_table/readings/r/", keys_only=True))
-    others += sum(1 for _ in service.db.scan(b"_table/readings/r0", b"_table/readings0", keys_only=True))
-    expect("the number of saved keys", changes, service.records + others)
+    with service.command("nokv.cli.node", "backup", str(directory), "--table", "readings") as has_succeeded:
+        share = service.finish_or_sample(
+            "the backup", has_succeeded, lambda: _estimate_saved_keys(directory) / service.records
+        )
+
+    if share == 1:
+        index = Directory(directory).read_index()
+        others = sum(1 for _ in service.db.scan(b"_table/readings/", b"_table/readings/r/", keys_only=True))
+        others += sum(1 for _ in service.db.scan(b"_table/readings/r0", b"_table/readings0", keys_only=True))
+        saved = index and sum(part.changes for part in index.parts)
+        expect("the number of saved keys", saved, service.records + others)
     shutil.rmtree(directory)
+    return share
 
 
-def drop(service: Service) -> None:
+def drop(service: Service) -> float:
     """Drop the table."""
-    expect("the result of the drop", service.table.drop(), True)
-    expect("the rest of the table", list(service.db.scan(prefix=b"_table/readings/", limit=1)), [])
+    ids = range(0, service.records, max(1, service.records // PROBED_RECORDS))
+    keys = [service.table.partition_key(id_) for id_ in ids]
+
+    def deleted_share() -> float:
+        return 1 - len(service.db.get_many(keys)) / len(keys)
+
+    with service.command("nokv.cli.data", "table", "drop", "readings", "--yes") as has_succeeded:
+        share = service.finish_or_sample("the drop", has_succeeded, deleted_share)
+    if share == 1:
+        expect("the rest of the table", list(service.db.scan(prefix=b"_table/readings/", limit=1)), [])
+    return share
 
 
 STEPS: Final[dict[str, Step]] = {

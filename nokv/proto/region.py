@@ -30,7 +30,7 @@ class RegionEpoch(Struct, array_like=True, frozen=True, forbid_unknown_fields=Tr
 
 
 class PeerRole(IntEnum):
-    """Role of a replica in quorums. The values of this enum are on disks, so they must not change.
+    """Role of a replica in quorums.
 
     The roles after LEARNER exist only while the region is *joint*: the region is changing from one set of voters to
     another, and each decision needs a majority of both sets (Raft thesis 4.3). In a joint region, a VOTER belongs to
@@ -67,7 +67,7 @@ class Peer(Struct, array_like=True, frozen=True, gc=False):
 
 
 class RegionState(IntEnum):
-    """State of a region on one store. The values of this enum are on disks, so they must not change.
+    """State of a region on one store.
     nokv.region.lifecycle has the legal transitions."""
 
     NEW = 0
@@ -93,11 +93,9 @@ class Region(Struct, array_like=True, frozen=True, gc=False):
     peers: tuple[Peer, ...]
     state: RegionState = RegionState.RUNNING
     automatic_start: bool = False
-    """Whether a scheduler has made the boundary at `start` and may remove it again. Otherwise the boundary is fixed.
-
-    Older versions of NoKV drop this field, which makes the boundary fixed. So replicas with the same epoch can disagree
-    about the field. Applying a log entry may change the field, but must not otherwise depend on it.
-    """
+    """Whether a scheduler has made the boundary at `start` and may remove it again. Otherwise the boundary is fixed."""
+    # Older versions of NoKV drop this field, which makes the boundary fixed. So replicas with the same epoch can
+    # disagree about the field. Applying a log entry may change the field, but must not otherwise depend on it.
 
     def covers(self, key: bytes) -> bool:
         """Whether `key` is in this region's range."""

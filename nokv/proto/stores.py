@@ -76,7 +76,7 @@ class StoreLocation(Struct, array_like=True, frozen=True):
 
 
 class StoreState(IntEnum):
-    """State of a store. The values of this enum are on disks, so they must not change.
+    """State of a store.
     nokv.control.replicated.store_lifecycle has the legal changes."""
 
     UP = 0

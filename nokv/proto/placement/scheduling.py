@@ -67,7 +67,7 @@ class RegionLoad(Struct, array_like=True, frozen=True, gc=False):
 
 
 class OperationKind(IntEnum):
-    """Type of an operation. The values of this enum must not change."""
+    """Type of an operation."""
 
     TRANSFER_LEADER = 1
     SPLIT = 2
@@ -79,7 +79,7 @@ class OperationKind(IntEnum):
 
 
 class OperationState(IntEnum):
-    """State of an operation. The values of this enum must not change."""
+    """State of an operation."""
 
     QUEUED = 0
     """The operation waits for other operations."""

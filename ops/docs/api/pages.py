@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterable, Iterator
 from importlib import import_module
+from itertools import groupby
 from typing import Final
 
 import griffe
@@ -252,11 +253,14 @@ class Reference:
         return blocks
 
     def _fields(self, kind: griffe.Object, fields: list[griffe.Object]) -> list[str]:
-        items = []
-        for one in fields:
-            known = signatures.field_type(one)
-            head = f"`{one.name}` (`{signatures.annotation(known)}`)" if known else f"`{one.name}`"
-            items.append(bullet(head, _meaning(kind, one)))
+        def type_and_meaning(field: griffe.Object) -> tuple[str, str]:
+            known = signatures.field_type(field)
+            return f" (`{signatures.annotation(known)}`)" if known else "", _meaning(kind, field)
+
+        items = [
+            bullet(", ".join(f"`{one.name}`" for one in alike) + annotation, meaning)
+            for (annotation, meaning), alike in groupby(fields, type_and_meaning)
+        ]
         types = [found for one in fields for found in signatures.types(one)]
         if kind.name in contents.NOT_EXPANDED:
             types = [one for one in types if one in self._page_of]

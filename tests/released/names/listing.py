@@ -48,7 +48,8 @@ def other_types() -> Iterator[tuple[str, list[str]]]:
     for entry in (reference.PAGES / "api" / "types.md").read_text(encoding="utf-8").split("\n## ")[1:]:
         name = entry.partition("\n")[0].removeprefix("class ")
         (module,) = re.findall(r"Defined in `(.+)`", entry)
-        yield f"{module}.{name}", re.findall(r"^- `(\w+)`", entry.partition("**Attributes**")[2], re.MULTILINE)
+        heads = re.findall(r"^- (`\w+`(?:,\s+`\w+`)*)", entry.partition("**Attributes**")[2], re.MULTILINE)
+        yield f"{module}.{name}", re.findall(r"\w+", " ".join(heads))
 
 
 def member_lines(path: str) -> Iterator[str]:

@@ -21,6 +21,7 @@ from nokv.testing.faults import suspended
 from nokv.testing.local_node import LocalNode, kill_processes
 from nokv.testing.ports import PortLease
 from ops.cluster_tests.program import Skipped
+from ops.cluster_tests.upgrade.rolling import Version
 
 POLL_S: Final = 0.1
 
@@ -46,8 +47,8 @@ def cluster(directory: Path, outage_s: float) -> Iterator[Server]:
 
 
 @contextmanager
-def restarting_node(directory: Path, restarts: int) -> Iterator[Server]:
-    """Run a node with its own gateway, which is stopped with SIGTERM and started again."""
+def restarting_node(directory: Path, restarts: int, version: Version | None = None) -> Iterator[Server]:
+    """Run a node with its own gateway, which is stopped with SIGTERM and started again. None is this version."""
 
     def restart() -> None:
         if code := nodes.nodes[0].stop():
@@ -57,7 +58,10 @@ def restarting_node(directory: Path, restarts: int) -> Iterator[Server]:
 
     with closing(PortLease(1)) as lease:
         port = lease.ports[0]
-        with LocalCluster(nodes=1, data_dir=directory, settings={"listen.redis": f"127.0.0.1:{port}"}) as nodes:
+        nodes = LocalCluster(nodes=1, data_dir=directory, settings={"listen.redis": f"127.0.0.1:{port}"})
+        if version is not None:
+            version.install_on(nodes.nodes[0])
+        with nodes:
             wait_for_port(nodes.nodes[0].is_running, port)
             yield Server(port, restart, interruptions=restarts)
 

@@ -7,6 +7,7 @@ from random import Random
 
 import pytest
 
+from ops.redis_programs.backlogs import slow_steps
 from ops.redis_programs.catalog import PROGRAMS
 from ops.redis_programs.failover import Run
 from ops.redis_programs.faults.writes import Finding, Step, findings
@@ -71,6 +72,22 @@ def test_only_a_lost_reply_excuses_a_wrong_result_in_a_fault(
 ) -> None:
     step = Step("ioredis", "multi-2", "tag", began_s=10, ended_s=20, error=error)
     assert list(findings(step, [b"new", value], [1, count], silent_s)) == expected
+
+
+@pytest.mark.parametrize(
+    ("ours", "of_release", "is_slow"),
+    [
+        ([5.5], [], True),
+        ([9.0, 4.0, 4.9], [2.0, 2.0, 2.0], False),
+        ([5.5, 5.4, 5.6], [4.9, 5.2, 3.0], False),
+        ([6.5, 6.0, 4.0], [4.9, 9.0, 4.0], True),
+    ],
+)
+def test_a_step_of_a_backlog_is_slow_above_its_limit_unless_the_last_release_is_as_slow(
+    ours: list[float], of_release: list[float], is_slow: bool
+) -> None:
+    found = slow_steps([{"drain": one} for one in ours], [{"drain": one} for one in of_release])
+    assert bool(found) == is_slow
 
 
 def test_soak_runs_each_program() -> None:

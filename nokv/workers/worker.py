@@ -681,6 +681,7 @@ class Worker:
         self._set_overrides(assign.settings)
         self._follow_access()
         new = prepare_assigned(self.engine, self.wal, assign, self._config.storage.checkpoint_bytes)
+        self._changes.moves.resume_deletions()
         # This includes the regions that were split off and that the assignment does not list yet.
         regions = [region for region in stored_regions(self.engine) if region.state.is_here]
         self._reports.removed(

@@ -29,7 +29,7 @@ from nokv.workers.replica.conf_changes import conf_state_at_start
 from nokv.workers.replica.replica import Host, Replica
 from nokv.workers.replica.states import Activity
 from nokv.workers.state.merge_entries import absorbed_of, end_absorbed
-from nokv.workers.state.move_record import START_RECORDS, checkpoint_if_large, recover_moves
+from nokv.workers.state.move_record import START_RECORDS, MoveRecord, checkpoint_if_large, recover_moves
 from nokv.workers.state.state_machine import StateMachine
 from nokv.workers.state.stored_state import (
     commit_up_to,
@@ -122,15 +122,20 @@ def restore_all(engine: Engine, wal: Wal, checkpoint_bytes: int) -> None:
 def prepare_assigned(engine: Engine, wal: Wal, assign: Assign, checkpoint_bytes: int) -> set[RegionId]:
     """Bring the stored data of a starting worker in line with its assignment, and return the regions that are new.
 
-    This function waits for the disk: it completes interrupted moves and snapshots, and makes new replicas durable.
+    This function waits for the disk: it completes interrupted moves and snapshots, and makes new replicas durable. The
+    deletion of a former replica would take as long as the replica is large. So its move record and its data stay for
+    `WorkerMoves.resume_deletions`, unless an assigned replica needs their place.
 
     Raises:
         CorruptionError: the data of a replica is missing.
     """
     here = {seed.region.id for seed in assign.regions}
-    recover_moves(
-        engine, wal, here=here, elsewhere=frozenset(assign.obsolete_copies), checkpoint_bytes=checkpoint_bytes
-    )
+
+    def may_wait(region_id: RegionId, record: MoveRecord) -> bool:
+        return region_id not in here and not any(record.overlaps(seed.region) for seed in assign.regions)
+
+    elsewhere = frozenset(assign.obsolete_copies)
+    recover_moves(engine, wal, here=here, elsewhere=elsewhere, checkpoint_bytes=checkpoint_bytes, may_wait=may_wait)
     missing = [seed for seed in assign.regions if stored_region(engine, seed.region.id) is None]
     if lost := [seed.region.id for seed in missing if not seed.fresh]:
         raise InconsistentDataError(

@@ -15,7 +15,7 @@ catalog says which worker has the replica of a region, and the move record says 
   deletion of its log is durable (`RangeDeletion`).
 """
 
-from collections.abc import Container
+from collections.abc import Callable, Container
 from typing import Final
 
 import msgspec
@@ -208,6 +208,7 @@ def recover_moves(
     here: Container[RegionId],
     elsewhere: Container[RegionId],
     checkpoint_bytes: int,
+    may_wait: Callable[[RegionId, MoveRecord], bool] = lambda _region_id, _record: False,
 ) -> bool:
     """Complete or undo interrupted moves according to the catalog, before the worker serves any region.
 
@@ -216,6 +217,7 @@ def recover_moves(
         elsewhere: regions whose replica another worker of this node has, or had until it was removed. Regions that are
             neither in `here` nor in `elsewhere` were created by splits in this worker, and the catalog does not know
             them yet.
+        may_wait: whether the caller will delete the data of a move record later. The region's log is deleted anyway.
 
     Returns:
         Whether engine or log was changed.
@@ -247,7 +249,8 @@ def recover_moves(
     wal.sync()
     site("move_record.settle")
     for region_id, record in obsolete.items():
-        delete_range(engine, region_id, record, checkpoint_bytes)
+        if not may_wait(region_id, record):
+            delete_range(engine, region_id, record, checkpoint_bytes)
     engine.checkpoint()
     return True
 

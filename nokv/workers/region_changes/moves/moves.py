@@ -48,6 +48,7 @@ from nokv.workers.state.move_record import (
     activate_copy,
     delete_log,
     is_log_empty,
+    read_move_records,
     retire_replica,
     write_move_record,
 )
@@ -545,11 +546,17 @@ class WorkerMoves(Job):
         write_move_record(self._engine, region.id, MoveRecord(region.start, region.end))
         self._begin_deletion(region, NOT_LOGGED)
 
+    def resume_deletions(self) -> None:
+        """Delete the data that `recover_moves` has left at the start. The deletions of their logs are durable."""
+        for region_id, record in read_move_records(self._engine).items():
+            self._add_deletion(region_id, record, 0)
+
     def _begin_deletion(self, region: Region, log_position: int) -> None:
         """Begin to delete a range. REQUIRES: the open transaction contains the move record of the range."""
-        record = MoveRecord(region.start, region.end)
-        deletion = RangeDeletion(self._engine, region.id, record)
-        self._deletions[region.id] = _Deletion(record, deletion, log_position)
+        self._add_deletion(region.id, MoveRecord(region.start, region.end), log_position)
+
+    def _add_deletion(self, region_id: RegionId, record: MoveRecord, log_position: int) -> None:
+        self._deletions[region_id] = _Deletion(record, RangeDeletion(self._engine, region_id, record), log_position)
         self._host.jobs.add(self)
 
     def _deletion_share(self) -> float:

@@ -30,7 +30,7 @@ from nokv.control.schedulers.common import (
 from nokv.control.schedulers.worker_loads import Shift, WorkerLoads
 from nokv.control.work import Work, select
 from nokv.proto.ids import RegionId
-from nokv.proto.placement.scheduling import OperationKind
+from nokv.proto.placement.scheduling import UNKNOWN_BYTES, OperationKind
 
 GAIN_MIN: Final = 0.02
 """Load is moved only if the gain (`WorkerLoads.gain`) is at least this share of the source worker's load. A worker with
@@ -107,18 +107,19 @@ def _by_bytes(
     the two more equal is chosen. A node moves one replica at a time, and none while it sends or receives one.
 
     The file of the source shrinks only when most of it is free. So each move uses additional disk space, and no move is
-    planned if the node has less free space than data.
+    planned if the node has less free space than data. Nor is one planned while a worker is starting or a size is
+    unknown, because the worker would seem to be empty.
     """
-    if store.workers < 2 or not is_fresh(store) or store.disk_full:
+    if store.workers < 2 or not is_fresh(store) or store.disk_full or not store.up_ms:
         return None
     replicas = yield from select(store.loads.values(), lambda load: load.region_id in view.regions)
     held = dict.fromkeys(store.worker_costs, 0)
     for load in replicas:
         yield
-        if (region := view.regions[load.region_id]).busy:
+        if (region := view.regions[load.region_id]).busy or region.size_bytes == UNKNOWN_BYTES:
             return None
         if load.worker_id in held:
-            held[load.worker_id] += max(0, region.size_bytes)
+            held[load.worker_id] += region.size_bytes
     source = max(held, key=held.__getitem__)
     target = min(held, key=held.__getitem__)
     if held[source] - held[target] < GAP_BYTES_MIN or 0 <= store.free_bytes < sum(held.values()) + ROOM_BYTES:

@@ -176,14 +176,16 @@ class Worker:
         self._backpressure: Final = Backpressure(
             host.changes.moves.credit, self._admission.admit, queue_of, self._refuse
         )
-        self._large: Final = LargeRequests(self._backpressure.offer, queue_of, self._refuse, clock_ms)
+        self.sizes: Final = SizeWatch(host, engine, clock_ms)
+        self._loads: Final = LoadWatch(worker_id, host, self.sizes, Random(incarnation), host.changes.copied_bytes)
+        self._large: Final = LargeRequests(
+            self._backpressure.offer, queue_of, self._refuse, clock_ms, self._loads.note_long_page
+        )
 
         self.compactions: Final = CompactionCommands(worker_id)
         self.scrubber: Final = Scrubber(self.store_id, worker_id, incarnation, host, engine, wal, self.damage_found)
         self._reports: Final = RegionReports(host)
         self._apply_lag: Final = ApplyLag(host)
-        self.sizes: Final = SizeWatch(host, engine, clock_ms)
-        self._loads: Final = LoadWatch(worker_id, host, self.sizes, Random(incarnation), host.changes.copied_bytes)
         self.metrics: Final = WorkerReporter(
             config=config,
             worker_id=worker_id,

@@ -77,6 +77,8 @@ Admit = Callable[[bytes, Frame, Footprint, int, int], None]
 
 The arguments are the client address, the frame, the footprint of the request, the time of arrival and the present time.
 """
+NoteLongPage = Callable[[Frame, Footprint, int, int], None]
+"""Gets a range request whose page was long, with the cost of the page in keys and the bytes of the reply."""
 
 
 class Held(Queued):
@@ -119,13 +121,21 @@ class _InFlight(NamedTuple):
 class LargeRequests:
     """The second stage of reads and writes. Times are monotonic milliseconds."""
 
-    def __init__(self, admit: Admit, user_of: UserOf, refuse: Refuse, clock_ms: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        admit: Admit,
+        user_of: UserOf,
+        refuse: Refuse,
+        clock_ms: Callable[[], int],
+        note_long_page: NoteLongPage = lambda _frame, _footprint, _keys, _size_bytes: None,
+    ) -> None:
         self._admit: Final = admit
+        self._note_long_page: Final = note_long_page
         self._clock_ms: Final = clock_ms
         self.queue: Final[FairQueue[Held]] = FairQueue(user_of, refuse)
 
         self._in_flight: dict[tuple[bytes, int], _InFlight] = {}
-        self._pages: dict[tuple[bytes, int], tuple[int, int]] = {}  # unanswered range requests: (kind, limit)
+        self._pages: dict[tuple[bytes, int], tuple[Frame, Footprint]] = {}  # unanswered range requests
         self._bulk: dict[bytes, int] = {}  # connection -> time of its last large request or page
         self._yield_until_ms = 0
         self._pause_until_ms = 0
@@ -150,7 +160,7 @@ class LargeRequests:
             if not is_bulk and frame.kind not in _BACKGROUND_KINDS:
                 self._yield_until_ms = min(max(self._yield_until_ms, now_ms) + YIELD_MS, now_ms + YIELD_MS_MAX)
             if limit > SMALL_COST_MAX:
-                self._pages[address, frame.request_id] = frame.kind, limit
+                self._pages[address, frame.request_id] = frame, footprint
             return False
         self.queue.add(Held(address, frame, arrived_ms, footprint, max(cost, min(limit, PAGE_COST_MAX))), now_ms)
         return True
@@ -180,8 +190,8 @@ class LargeRequests:
             cost = YIELDING_PAGE_KEYS
         share = self._pass_share = LOW_PRIORITY_SHARE if frame.has_low_priority else SHARE
         self._in_flight[held.address, frame.request_id] = _InFlight(cost, share, now_ms - self._busy_ms + IDLE_MS_MAX)
-        if limit := footprint.page:
-            self._pages[held.address, frame.request_id] = frame.kind, limit
+        if footprint.page:
+            self._pages[held.address, frame.request_id] = frame, footprint
         self._admit(held.address, frame, footprint, held.arrived_ms, now_ms)
         return cost * (LOW_PRIORITY_WEIGHT if frame.has_low_priority else 1)
 
@@ -213,8 +223,12 @@ class LargeRequests:
             for reply in effects.replies.get(address, ()):
                 _, _, kind, _, _, _, request_id, _ = HEADER.unpack_from(reply)
                 page = self._pages.pop((address, request_id), None)
-                if page is not None and kind == Kind.OK and page_cost(page[0], reply, page[1]) > SMALL_COST_MAX:
+                if page is None or kind != Kind.OK:
+                    continue
+                frame, footprint = page
+                if (keys := page_cost(frame.kind, reply, footprint.page)) > SMALL_COST_MAX:
                     self._bulk[address] = now_ms
+                    self._note_long_page(frame, footprint, keys, len(reply))
         self._pages = {request: page for request, page in self._pages.items() if request in effects.pending}
 
     def expire(self, now_ms: int) -> None:

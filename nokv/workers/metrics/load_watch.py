@@ -4,6 +4,8 @@ CPU time limits what a worker can do. So the load of a region is the region's sh
 time, by the work that its replica has done. LoadWatch also samples the keys of requests (key_samples.py), and reports
 the sizes from SizeWatch together with the loads.
 
+- A backup or a large count *passes* through each region once. Its CPU time is not the load of any region, because the
+  pass would have left a region by the time it had moved.
 - Only about SAMPLES_PER_S requests are examined per second. For all other requests, a counter is decremented.
 - Measurements are not stored. After a restart all values are measured again, and are reported as unknown until
   then.
@@ -19,7 +21,7 @@ from typing import Final, NamedTuple
 from nokv.mvcc.footprint import Footprint
 from nokv.proto.frame import Frame
 from nokv.proto.ids import RegionId, WorkerId
-from nokv.proto.kv import READ_KINDS, LookupRequest
+from nokv.proto.kv import READ_KINDS, LookupRequest, ScanRequest
 from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import printable
 from nokv.proto.stats import HotKey, Skew
@@ -66,6 +68,8 @@ BYTE_WORK: Final = 0.001
 
 The unit is the work of one read. An entry counts twice for the leader.
 """
+PAGE_KEY_WORK: Final = 0.05
+"""The work of a key in a long page, apart from its bytes."""
 
 
 class _Counts(NamedTuple):
@@ -87,8 +91,8 @@ class _Known:
     """The measurements of one replica, since it has had its present range and role."""
 
     __slots__ = (
-        "calls", "cost_us_per_s", "counts", "hot_partition", "is_new", "leads", "load", "measured_ms", "quiet_ms",
-        "reads_per_s", "samples", "skew", "version", "writes_per_s",
+        "calls", "cost_us_per_s", "counts", "hot_partition", "is_new", "leads", "load", "measured_ms",
+        "pass_work", "quiet_ms", "reads_per_s", "samples", "skew", "version", "writes_per_s",
     )  # fmt: skip
 
     def __init__(self, replica: Replica, before: "_Known | None") -> None:
@@ -102,6 +106,8 @@ class _Known:
         self.is_new = True
         """Whether the current interval has begun before the present range and role, so that it gives no rates."""
         self.measured_ms = self.quiet_ms = 0
+        self.pass_work: float = 0.0 if before is None else before.pass_work
+        """The part of the work since `counts` that belongs to passes."""
         self.cost_us_per_s: float = 0.0 if before is None else before.cost_us_per_s
         self.reads_per_s = self.writes_per_s = 0.0
         self.skew = Skew.NONE
@@ -148,6 +154,8 @@ class LoadWatch:
         """
         self._requests = 0
         """Requests since the last measurement."""
+        self._pass_work = 0.0
+        """The work of all passes since the last measurement."""
         self._known: dict[RegionId, _Known] = {}
         self._measured_ms = -MEASURE_MS
         self._cpu_us = self._cpu_read_ms = 0
@@ -190,6 +198,18 @@ class LoadWatch:
             known.samples.add(key, is_write=frame.kind not in READ_KINDS, weight=len(keys) / len(taken))
         known.load = None
         self._load_changed[region_id] = replica
+
+    def note_long_page(self, frame: Frame, footprint: Footprint, keys: int, size_bytes: int) -> None:
+        """Count the content of a page apart from its region if the page belongs to a pass: to a scan with a low
+        priority, or to a count that goes on to the end of the region."""
+        request = footprint.request
+        known = self._known.get(RegionId(frame.region_id))
+        replica = self._replicas.get(RegionId(frame.region_id))
+        if known is None or replica is None or not isinstance(request, ScanRequest):
+            return
+        if frame.has_low_priority or (request.count_only and request.end == replica.region.end):
+            known.pass_work += BYTE_WORK * size_bytes
+            self._pass_work += BYTE_WORK * size_bytes + PAGE_KEY_WORK * keys
 
     def hot(self) -> tuple[HotKey, ...]:
         """The keys and partitions with the most requests, the busiest first. The rates are estimated from samples."""
@@ -289,7 +309,8 @@ class LoadWatch:
         }
         if len(work) < len(active):
             self._load_changed = {region_id: active[region_id] for region_id in work}
-        self._measure_worker(sum(work.values()) * 1000 / passed_ms, passed_ms)
+        self._measure_worker((sum(work.values()) + self._pass_work) * 1000 / passed_ms, passed_ms)
+        self._pass_work = 0.0
         for region_id, done in work.items():
             known = self._known[region_id]
             cost = self._us_per_work * done * 1000 / passed_ms
@@ -345,16 +366,18 @@ class LoadWatch:
         old = known.counts
         new = _Counts.of(replica)
         known.counts = new
+        work = max(0.0, _work_between(old, new, leads=known.leads) - known.pass_work)
+        known.pass_work = 0.0
         if known.is_new:
             known.is_new = False
-            return _work_between(old, new, leads=known.leads)
+            return work
         known.measured_ms = known.measured_ms + passed_ms
         weight = known.weight(passed_ms)
         known.reads_per_s += ((new.reads - old.reads) * 1000 / passed_ms - known.reads_per_s) * weight
         known.writes_per_s += ((new.writes - old.writes) * 1000 / passed_ms - known.writes_per_s) * weight
         known.samples.end_period()
         known.calls.fade(0.5 ** (2 * passed_ms / SMOOTH_MS))
-        return _work_between(old, new, leads=known.leads)
+        return work
 
     def _load(self, replica: Replica) -> RegionLoad:
         known = self._known[replica.region_id]

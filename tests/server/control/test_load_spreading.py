@@ -282,6 +282,20 @@ def test_data_is_spread_over_idle_workers() -> None:
     assert sum(one.plan.kind is OperationKind.MOVE_WORKER for one in done) <= 12
 
 
+@pytest.mark.parametrize("missing", ["", "worker", "size"])
+def test_no_data_moves_to_a_worker_whose_data_are_unknown(missing: str) -> None:
+    model = Model(1, stores=1, regions=4, replicas=1, workers=2)
+    model.bytes_total = 1000.0 * MIB
+    model.workers = dict.fromkeys(model.workers, WorkerId(0))
+    view = model.view()
+    if missing == "worker":
+        view = replace(view, stores={id_: replace(store, up_ms=0) for id_, store in view.stores.items()})
+    elif missing == "size":
+        view = view.with_changed_region(replace(next(iter(view.regions.values())), load=None))
+
+    assert bool(finish(SCHEDULERS["balance-workers"].plan(view, ScheduleSection()))) == (not missing)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("cores", [0.0, 0.1, 2.0])
 @pytest.mark.parametrize("regions", [12, 13, 16])

@@ -6,7 +6,7 @@ from nokv.client.connections.link import request_frame
 from nokv.client.priority import LOW_PRIORITY_TRACE
 from nokv.mvcc.footprint import footprint_of
 from nokv.proto import kv
-from nokv.proto.frame import Kind, split
+from nokv.proto.frame import Kind, encode, encode_body, split
 from nokv.workers.base.effects import Effects
 from nokv.workers.fairness.large_requests import LOW_PRIORITY_SHARE, SHARE, LargeRequests
 from tests.server.workers.cluster import FIRST_EPOCH
@@ -54,3 +54,19 @@ def test_a_low_priority_has_a_smaller_share_but_only_beside_other_requests():
 def test_large_requests_yield_neither_to_rare_requests_nor_to_those_of_their_own_connection():
     assert share_of_large(small_every_ms=5000) == 1
     assert share_of_large(small_every_ms=1, small_from=b"batch") == 1
+
+
+@pytest.mark.parametrize(("pairs", "noted_keys"), [(3, []), (500, [500])])
+def test_a_long_page_is_noted_with_its_keys(pairs, noted_keys):
+    noted = []
+    large = LargeRequests(
+        pytest.fail, bytes, pytest.fail, lambda: 0, lambda _frame, _footprint, keys, _size_bytes: noted.append(keys)
+    )
+    frame = next(split(request_frame(7, Kind.KV_SCAN, 1, b"", 1.0, 1)))
+    assert not large.holds(b"web", frame, footprint_of(kv.ScanRequest(FIRST_EPOCH, b"", b"", 1000, 0)), 32, 0, 0)
+    effects = Effects({})
+    effects.replies[b"web"] = [encode(Kind.OK, 7, 1, encode_body(kv.ScanReply(((b"k", b"v"),) * pairs)))]
+
+    large.end_pass(effects, 0)
+
+    assert noted == noted_keys

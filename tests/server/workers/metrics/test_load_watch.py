@@ -5,11 +5,13 @@ from random import Random
 
 import pytest
 
+from nokv.client.connections.link import request_frame
+from nokv.client.priority import LOW_PRIORITY_TRACE
 from nokv.config import NodeConfig, RaftSection
 from nokv.mvcc.footprint import footprint_of
 from nokv.proto.frame import Kind, encode, split
 from nokv.proto.ids import LATEST, RegionId, Ts, WorkerId
-from nokv.proto.kv import GetRequest, Mutation, MutationOp, OnePhaseRequest
+from nokv.proto.kv import GetRequest, Mutation, MutationOp, OnePhaseRequest, ScanRequest
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES
 from nokv.proto.region import FIRST_EPOCH
 from nokv.proto.stats import Skew
@@ -84,6 +86,37 @@ def test_rates_and_costs_follow_the_load() -> None:
     assert load.cost_us_per_s == pytest.approx(300_000, rel=0.1)
     (load,) = watch.loads(11_000)
     assert load.reads_per_s == pytest.approx(16, rel=0.1)
+
+
+@pytest.mark.parametrize(
+    ("scan", "trace", "is_load"),
+    [
+        (ScanRequest(FIRST_EPOCH, b"a", b"z", 1000, LATEST), 1, True),
+        (ScanRequest(FIRST_EPOCH, b"a", b"z", 1000, LATEST), LOW_PRIORITY_TRACE, False),
+        (ScanRequest(FIRST_EPOCH, b"a", b"z", 1000, LATEST, count_only=True), 1, True),
+        (ScanRequest(FIRST_EPOCH, b"a", b"", 1000, LATEST, count_only=True), 1, False),
+    ],
+    ids=["scan", "backup", "count within the region", "count beyond the region"],
+)
+def test_a_pass_through_a_region_is_not_its_load(scan: ScanRequest, trace: int, is_load: bool) -> None:
+    cluster, leader = written({b"a": b"1"})
+    watch = watch_of(cluster, leader)
+    watch.loads(0)
+    frame = next(split(request_frame(1, Kind.KV_SCAN, ONE, b"", 1.0, trace)))
+    size_bytes = 20 if scan.count_only else 90_000
+    traffic = cluster.core(leader).host.replicas[ONE].traffic
+
+    for second in range(1, 11):
+        cluster.answer(cluster.get(leader, b"a"))
+        for _ in range(100):
+            traffic.reads += 1
+            traffic.bytes += size_bytes
+            watch.note_long_page(frame, footprint_of(scan), 1000, size_bytes)
+        use_cpu(cluster.core(leader).host.meter, 800_000, second * 1000)
+        (load,) = watch.loads(second * 1000)
+
+    assert load.cost_us_per_s == pytest.approx(800_000 * is_load, abs=40_000)
+    assert load.reads_per_s == pytest.approx(101, rel=0.1)
 
 
 def test_a_replica_that_has_stopped_working_soon_has_no_load_and_is_left_out_of_heartbeats() -> None:

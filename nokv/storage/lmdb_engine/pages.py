@@ -16,6 +16,8 @@ import errno
 import mmap
 import os
 import struct
+from collections.abc import Iterable
+from contextlib import suppress
 from operator import ge
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -38,6 +40,8 @@ META: Final = struct.Struct(f"<16xII16x{TREE.size}s{TREE.size}sQQ")
 
 _OVERFLOW: Final = struct.Struct("<Q2xHI")
 _BLOCK_BYTES: Final = 4096
+AHEAD_PAGES_MAX: Final = 32
+"""Most pages of one read of `PageFile.read_ahead`, which takes little longer than the read of a single page."""
 
 
 class Tree(NamedTuple):
@@ -162,6 +166,8 @@ class PageFile(Pages):
 
     def __init__(self, path: Path, fd: int) -> None:
         super().__init__(path, _reopen_uncached(fd), 0, 0)
+        self._ahead = b""
+        self._ahead_offset = 0
         try:
             if not self.has_known_layout():
                 raise OtherLayoutError
@@ -183,7 +189,27 @@ class PageFile(Pages):
         """Release the file."""
         os.close(self._fd)
 
+    def read_ahead(self, number: int, following: Iterable[int]) -> None:
+        """Prepare the read of a page. If the following pages lie near it, one request to the disk reads them too."""
+        if 0 <= number * self.page_bytes - self._ahead_offset < len(self._ahead):
+            return
+        first = last = number
+        for other in following:
+            if max(last, other) - min(first, other) >= AHEAD_PAGES_MAX:
+                break
+            first = min(first, other)
+            last = max(last, other)
+
+        self._ahead = b""
+        if first < last <= self.last_page:
+            self._ahead_offset = first * self.page_bytes
+            with suppress(OSError):  # an unused page may be unreadable, so only the read of a single page is a finding
+                self._ahead = self._pread(self._ahead_offset, (last - first + 1) * self.page_bytes)
+
     def _pread(self, offset: int, size_bytes: int) -> bytes:
+        at = offset - self._ahead_offset
+        if 0 <= at <= len(self._ahead) - size_bytes:
+            return self._ahead[at : at + size_bytes]
         with mmap.mmap(-1, size_bytes, mmap.MAP_PRIVATE) as aligned:
             return aligned[: os.preadv(self._fd, [aligned], offset)]
 

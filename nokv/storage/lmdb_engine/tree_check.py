@@ -20,7 +20,16 @@ from typing import Final
 from nokv.storage.disk import raise_os_error
 from nokv.storage.engine import ColumnFamily
 from nokv.storage.keys import ABOVE_ALL_KEYS
-from nokv.storage.lmdb_engine.pages import IN_OVERFLOW, META_PAGES, TREE, OtherLayoutError, PageFile, Record, Tree
+from nokv.storage.lmdb_engine.pages import (
+    AHEAD_PAGES_MAX,
+    IN_OVERFLOW,
+    META_PAGES,
+    TREE,
+    OtherLayoutError,
+    PageFile,
+    Record,
+    Tree,
+)
 from nokv.storage.lmdb_engine.reads import database_name, unseal
 
 STEP_S: Final = 0.0005
@@ -165,6 +174,7 @@ class _Walk:
             number, height, low, high = waiting.pop()
             self._claim(number)
             if height == 1:
+                self._file.read_ahead(number, (page[0] for page in reversed(waiting[-AHEAD_PAGES_MAX:])))
                 leaf = self._file.leaf(number)
                 if has_numbers:
                     leaf = [(key[::-1], flags, value_bytes, value) for key, flags, value_bytes, value in leaf]

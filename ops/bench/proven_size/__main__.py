@@ -3,7 +3,8 @@
 import os
 import shutil
 import sys
-from contextlib import closing, nullcontext
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Annotated, Final
@@ -31,6 +32,7 @@ class Options(Struct, frozen=True):
     workers: Annotated[int, Meta(gt=0)] = 2
     sample_s: Annotated[float, Meta(gt=0)] = 180.0
     dir: str = ""
+    resume: bool = False
 
 
 class Cost(Struct, frozen=True):
@@ -70,27 +72,25 @@ def run(options: Options, *, log: Log) -> Report:
 
 def _measure_size(directory: Path, records: int, options: Options, report: Report, log: Log) -> None:
     kept, work = directory / "loaded", directory / "work"
-    if kept.exists():
+    if kept.exists() and not (options.resume and work.exists()):
         shutil.rmtree(work, ignore_errors=True)
         _copy(kept, work)
 
     with (
-        LocalCluster(1, options.workers, data_dir=work, fixed_layout=False, settings=SETTINGS) as cluster,
+        _cluster(work, options.workers) as cluster,
         nokv.Client(cluster.url) as db,
         closing(Observer(cluster.url)) as observer,
     ):
-        service = Service(cluster, db, records, options.sample_s)
+        service = Service(cluster, db, observer, records, options.sample_s)
 
         def measure(name: str, step: Step) -> None:
             try:
-                cost = report.costs[records][name] = _cost_of(step, service, observer)
+                cost = report.costs[records][name] = _cost_of(step, service)
             except (WrongResultError, nokv.NokvError) as error:
                 report.findings.append(f"{name} with {records:,} records: {error}")
                 log(report.findings[-1])
                 return
             log(f"{records:,} records, {name}: {cost}")
-            if name == "scrub" and cost.share < 1:
-                _restart(cluster)  # ends the scrub
 
         if not kept.exists():
             measure("load", load)
@@ -104,11 +104,25 @@ def _measure_size(directory: Path, records: int, options: Options, report: Repor
     shutil.rmtree(work)
 
 
-def _cost_of(step: Step, service: Service, observer: Observer) -> Cost:
+@contextmanager
+def _cluster(directory: Path, workers: int) -> Iterator[LocalCluster]:
+    """Run the first node, and the second one if it has joined in an earlier run."""
+    cluster = LocalCluster(1, workers, data_dir=directory, fixed_layout=False, settings=SETTINGS)
+    try:
+        cluster.start()
+        if any(directory.glob("node-joined-*")):
+            cluster.join(timeout_s=READY_S)
+        cluster.wait_ready(READY_S)
+        yield cluster
+    finally:
+        cluster.stop()
+
+
+def _cost_of(step: Step, service: Service) -> Cost:
     other_work = OtherWork()
-    observer.take()
+    service.observer.take()
     share = step(service) or 1.0
-    observed = observer.take()
+    observed = service.observer.take()
     return Cost(
         seconds=round(observed.seconds / share, 2),
         cpu_us_per_record=round(observed.cpu_s / share / service.records * 1e6, 2),
@@ -118,12 +132,6 @@ def _cost_of(step: Step, service: Service, observer: Observer) -> Cost:
         share=round(share, 3),
         other_cores=round(other_work.cores(), 2),
     )
-
-
-def _restart(cluster: LocalCluster) -> None:
-    cluster.drain()
-    cluster.start()
-    cluster.wait_ready(READY_S)
 
 
 def _keep(cluster: LocalCluster, kept: Path) -> None:
@@ -163,6 +171,7 @@ ARGUMENTS: Final = {
     "records": {"nargs": "+", "type": int},
     "steps": {"nargs": "+", "choices": list(STEPS), "help": "default: all"},
     "sample_s": {"help": "how long a step of more than ten minutes is measured"},
+    "resume": {"help": "run the steps on the data of an interrupted run, which may have a second node"},
     "dir": {"help": "where the data are kept; default: a temporary directory"},
 }
 PROGRAM: Final = Program("nokv.proven-size.v1", Options, run, proven_size.__doc__, ARGUMENTS)

@@ -17,6 +17,8 @@ from nokv.config import MIB
 KEY: Final = b"observer"
 PAUSE_S: Final = 0.02
 SAMPLE_S: Final = 0.5
+END_PERIOD: Final = "period"
+END_CALLS: Final = "calls"
 
 
 class Observed(NamedTuple):
@@ -41,9 +43,13 @@ class Observer:
 
     def take(self) -> Observed:
         """End the present period, and begin the next one."""
-        self._pipe.send(None)
+        self._pipe.send(END_PERIOD)
         observed: Observed = self._pipe.recv()
         return observed
+
+    def end_calls(self) -> None:
+        """Make no more calls in the present period."""
+        self._pipe.send(END_CALLS)
 
     def close(self) -> None:
         """End the process."""
@@ -80,9 +86,7 @@ class _Usage:
 def _observe(url: str, pipe: Connection) -> None:
     with nokv.Client(url) as db, suppress(EOFError):
         while True:
-            observed = _period(db, pipe)
-            pipe.recv()
-            pipe.send(observed)
+            pipe.send(_period(db, pipe))
 
 
 def _period(db: nokv.Client, pipe: Connection) -> Observed:
@@ -103,6 +107,11 @@ def _period(db: nokv.Client, pipe: Connection) -> Observed:
             usage.sample()
         if pipe.poll(PAUSE_S):
             break
+
+    if pipe.recv() == END_CALLS:
+        while not pipe.poll(SAMPLE_S):
+            usage.sample()
+        pipe.recv()
 
     seconds = time.monotonic() - first_s
     usage.sample()

@@ -11,6 +11,7 @@ from typing import Final
 import nokv
 from nokv.node.supervision.children import module_command
 from nokv.testing.cluster import LocalCluster
+from ops.bench.proven_size.observer import Observer
 
 LONG_STEP_S: Final = 600
 STEP_S_MAX: Final = 4 * 3600
@@ -41,9 +42,12 @@ def readings_of(db: nokv.Client) -> nokv.Table[int, Reading]:
 
 
 class Service:
-    """A cluster with the table, and a client."""
+    """A cluster with the table, a client, and the process that makes small calls."""
 
-    def __init__(self, cluster: LocalCluster, db: nokv.Client, records: int, sample_s: float) -> None:
+    def __init__(
+        self, cluster: LocalCluster, db: nokv.Client, observer: Observer, records: int, sample_s: float
+    ) -> None:
+        self.observer: Final = observer
         self.cluster: Final = cluster
         self.db: Final = db
         self.records: Final = records
@@ -67,12 +71,16 @@ class Service:
             finally:
                 process.kill()
 
+    def ends_within_sample(self, what: str, is_done: Callable[[], bool]) -> bool:
+        """Wait for work, but no longer than a sample lasts."""
+        until_s = time.monotonic() + self._sample_s
+        wait_for(what, lambda: is_done() or time.monotonic() >= until_s)
+        return is_done()
+
     def finish_or_sample(self, what: str, is_done: Callable[[], bool], progress: Callable[[], float]) -> float:
         """Wait for work, but only for a sample if the work would take longer than LONG_STEP_S. Returns the share of the
         work that is done. `progress` estimates this share, and is called at most once."""
-        until_s = time.monotonic() + self._sample_s
-        wait_for(what, lambda: is_done() or time.monotonic() >= until_s)
-        if not is_done() and 0 < (share := progress()) < self._sample_s / LONG_STEP_S:
+        if not self.ends_within_sample(what, is_done) and 0 < (share := progress()) < self._sample_s / LONG_STEP_S:
             return share
         wait_for(what, is_done)
         return 1.0

@@ -2,7 +2,6 @@
 
 import multiprocessing
 import shutil
-import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -17,9 +16,8 @@ from nokv.backup.files import Directory
 from nokv.backup.locations.location import mapped
 from nokv.control.schedulers.common import COPIES_MAX
 from nokv.proto.ids import StoreId
-from nokv.status import status_file
 from nokv.testing.ports import PortLease
-from ops.bench.proven_size.service import STEP_S_MAX, Service, expect, reading, readings_of, wait_for
+from ops.bench.proven_size.service import Service, expect, reading, readings_of, wait_for
 from ops.cluster_tests.point_in_time import Follower
 
 RECORDS_MIN: Final = 1000
@@ -146,29 +144,13 @@ def join(service: Service) -> None:
         wait_for("the copies", copy_some)
 
 
-def scrub(service: Service) -> float:
-    """Check all files, and compare the replicas. Only the comparison can be sampled."""
-    began_s = time.monotonic()
-    earlier = _compared_records(service)
-    with service.command("nokv.cli.node", "scrub", "--wait", "--timeout", f"{STEP_S_MAX}s") as has_succeeded:
-        wait_for("the check of the files", lambda: has_succeeded() or _compared_records(service) > earlier)
-        files_s = time.monotonic() - began_s
-        stored = service.records * len(service.cluster.nodes)
-        share = service.finish_or_sample(
-            "the comparison", has_succeeded, lambda: (_compared_records(service) - earlier) / stored
-        )
-    took_s = time.monotonic() - began_s
-    return 1.0 if share == 1 else took_s / (files_s + (took_s - files_s) / share)
-
-
-def _compared_records(service: Service) -> int:
-    records = 0
-    for run_dir in service.cluster.run_root.iterdir():
-        for name in status_file.names(run_dir):
-            with closing(status_file.StatusFileReader(run_dir, name)) as reader:
-                status = reader.read()
-            records += 0 if status is None else status.values().get("scrub_records", 0)
-    return records
+def scrub(service: Service) -> None:
+    """Check all files, and compare the replicas. A scrub reports no share of its work, so it must finish. The small
+    calls end after a sample, which makes the rest six times as fast."""
+    with service.command("nokv.cli.node", "scrub", "--wait", "--timeout", f"{READY_S}s") as has_succeeded:
+        if not service.ends_within_sample("the scrub", has_succeeded):
+            service.observer.end_calls()
+            wait_for("the scrub", has_succeeded)
 
 
 def backup(service: Service) -> float:

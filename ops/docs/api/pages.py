@@ -163,7 +163,7 @@ class Reference:
         inherited = {member for base in documented for member in members(base).values()}
         usage, arguments, types = "", [], []
         if kind.name in contents.OBTAINED:
-            usage = fenced(f"# How to get one:\n{contents.OBTAINED[kind.name]}")
+            usage = fenced(f"# Get one:\n{contents.OBTAINED[kind.name]}")
         elif kind.name.endswith("Error"):
             usage = fenced(f"class {name}({', '.join(bases)})")
         elif constructor:

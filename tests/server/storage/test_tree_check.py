@@ -1,5 +1,7 @@
 """Reads prove their answers, and the check of the pages finds the damage that they cannot notice."""
 
+import errno
+import os
 import shutil
 from contextlib import closing
 from random import Random
@@ -204,3 +206,25 @@ def test_a_wrong_number_of_leaves_in_a_description_is_damage(stored):
 
     with pytest.raises(CorruptionError, match="leaves instead of 999"):
         tree_check.check_at_rest(file)
+
+
+@pytest.mark.parametrize("fails", [False, True], ids=["readable", "an unused page is unreadable"])
+def test_adjacent_leaves_are_read_together_and_otherwise_singly(tmp_path, monkeypatch, fails):
+    with open_engine(tmp_path) as engine:
+        for key in KEYS:
+            engine.put(WRITE, key, bytes(1000))
+        engine.checkpoint()
+    leaves = len(KEYS) // 4
+    reads = []
+    preadv = os.preadv
+
+    def read(fd, buffers, offset):
+        if fails and len(buffers[0]) > PAGE_BYTES:
+            raise OSError(errno.EIO, "unreadable")
+        reads.append(offset)
+        return preadv(fd, buffers, offset)
+
+    monkeypatch.setattr(os, "preadv", read)
+
+    assert tree_check.check_at_rest(tmp_path / DATA_FILE) == []
+    assert len(reads) >= leaves if fails else len(reads) < leaves // 4

@@ -1,6 +1,6 @@
 """Loads a large table, and then does what a service and its operator do. It checks the results, and measures each step.
 
-    python -m ops.bench.proven_size --dir DIR                 5 and 50 million records; needs 40 GB and 90 minutes
+    python -m ops.bench.proven_size --dir DIR                 5 and 50 million records; needs 40 GB and two hours
     python -m ops.bench.proven_size --dir DIR --records 5000000 --steps count drop
 
 The records have about 50 bytes, and no index. Nodes and clients have default settings, except that only the step

@@ -5,7 +5,7 @@ time, by the work that its replica has done. LoadWatch also samples the keys of 
 the sizes from SizeWatch together with the loads.
 
 - A backup or a large count *passes* through each region once. Its CPU time is not the load of any region, because the
-  pass would have left a region by the time it had moved.
+  pass would have left a region by the time it had moved. Passes that keep returning to a region are its load.
 - Only about SAMPLES_PER_S requests are examined per second. For all other requests, a counter is decremented.
 - Measurements are not stored. After a restart all values are measured again, and are reported as unknown until
   then.
@@ -22,10 +22,11 @@ from nokv.mvcc.footprint import Footprint
 from nokv.proto.frame import Frame
 from nokv.proto.ids import RegionId, WorkerId
 from nokv.proto.kv import READ_KINDS, LookupRequest, ScanRequest
-from nokv.proto.placement.scheduling import RegionLoad
+from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
 from nokv.proto.region import printable
 from nokv.proto.stats import HotKey, Skew
 from nokv.workers.base.change_tracker import Change
+from nokv.workers.fairness.costs import BYTES_PER_KEY
 from nokv.workers.metrics.key_samples import CallSamples, KeySamples
 from nokv.workers.metrics.size_watch import SizeWatch
 from nokv.workers.replica.replica import Replica
@@ -70,6 +71,8 @@ The unit is the work of one read. An entry counts twice for the leader.
 """
 PAGE_KEY_WORK: Final = 0.05
 """The work of a key in a long page, apart from its bytes."""
+PASSES_MAX: Final = 2
+"""How many times passes may read a region without a pause of QUIET_MS, before they count as its load."""
 
 
 class _Counts(NamedTuple):
@@ -87,12 +90,43 @@ class _Counts(NamedTuple):
         return cls(traffic.reads, traffic.writes, traffic.bytes, replica.machine.mutations, replica.applied)
 
 
+class _Passes:
+    """The long pages that backups and large counts have read in a region. Sizes are costs in keys."""
+
+    __slots__ = ("_quiet_ms", "_read_keys", "_work", "region_keys")
+
+    def __init__(self) -> None:
+        self.region_keys = 0
+        self._read_keys = 0
+        self._quiet_ms = 0
+        self._work = 0.0
+
+    def add_page(self, keys: int, size_bytes: int) -> float:
+        """Returns the work of the page that is no load of the region."""
+        self._quiet_ms = 0
+        self._read_keys += keys
+        if self._read_keys > PASSES_MAX * self.region_keys:
+            self._work += PAGE_KEY_WORK * keys
+            return 0.0
+        self._work -= BYTE_WORK * size_bytes
+        return BYTE_WORK * size_bytes + PAGE_KEY_WORK * keys
+
+    def end_period(self, passed_ms: int) -> float:
+        """Returns the correction of the region's work, whose counters have the bytes of all pages but no keys."""
+        self._quiet_ms += passed_ms
+        if self._quiet_ms >= QUIET_MS:
+            self._read_keys = 0
+        work = self._work
+        self._work = 0.0
+        return work
+
+
 class _Known:
     """The measurements of one replica, since it has had its present range and role."""
 
     __slots__ = (
         "calls", "cost_us_per_s", "counts", "hot_partition", "is_new", "leads", "load", "measured_ms",
-        "pass_work", "quiet_ms", "reads_per_s", "samples", "skew", "version", "writes_per_s",
+        "passes", "quiet_ms", "reads_per_s", "samples", "skew", "version", "writes_per_s",
     )  # fmt: skip
 
     def __init__(self, replica: Replica, before: "_Known | None") -> None:
@@ -106,8 +140,7 @@ class _Known:
         self.is_new = True
         """Whether the current interval has begun before the present range and role, so that it gives no rates."""
         self.measured_ms = self.quiet_ms = 0
-        self.pass_work: float = 0.0 if before is None else before.pass_work
-        """The part of the work since `counts` that belongs to passes."""
+        self.passes: _Passes = _Passes() if before is None else before.passes
         self.cost_us_per_s: float = 0.0 if before is None else before.cost_us_per_s
         self.reads_per_s = self.writes_per_s = 0.0
         self.skew = Skew.NONE
@@ -208,8 +241,7 @@ class LoadWatch:
         if known is None or replica is None or not isinstance(request, ScanRequest):
             return
         if frame.has_low_priority or (request.count_only and request.end == replica.region.end):
-            known.pass_work += BYTE_WORK * size_bytes
-            self._pass_work += BYTE_WORK * size_bytes + PAGE_KEY_WORK * keys
+            self._pass_work += known.passes.add_page(keys, size_bytes)
 
     def hot(self) -> tuple[HotKey, ...]:
         """The keys and partitions with the most requests, the busiest first. The rates are estimated from samples."""
@@ -366,8 +398,7 @@ class LoadWatch:
         old = known.counts
         new = _Counts.of(replica)
         known.counts = new
-        work = max(0.0, _work_between(old, new, leads=known.leads) - known.pass_work)
-        known.pass_work = 0.0
+        work = max(0.0, _work_between(old, new, leads=known.leads) + known.passes.end_period(passed_ms))
         if known.is_new:
             known.is_new = False
             return work
@@ -385,6 +416,8 @@ class LoadWatch:
         if not replica.leads:
             return RegionLoad(replica.region_id, self._worker_id, known.cost_us_per_s, copied_bytes=copied_bytes)
         size = self._sizes.size_of(replica)
+        if size.size_bytes != UNKNOWN_BYTES:
+            known.passes.region_keys = max(size.keys, size.size_bytes // BYTES_PER_KEY)
         calls = known.calls
         load_key, known.skew = known.samples.division()
         partition, reads, writes = known.hot_partition = known.samples.hot_partition()

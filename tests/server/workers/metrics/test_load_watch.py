@@ -15,6 +15,7 @@ from nokv.proto.kv import GetRequest, Mutation, MutationOp, OnePhaseRequest, Sca
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES
 from nokv.proto.region import FIRST_EPOCH
 from nokv.proto.stats import Skew
+from nokv.storage.sizes.size_map import RangeSize
 from nokv.workers.base.meter import Meter
 from nokv.workers.metrics.load_watch import QUIET_MS, SAMPLES_PER_S, LoadWatch
 from tests.server.workers.cluster import Cluster, region
@@ -88,6 +89,7 @@ def test_rates_and_costs_follow_the_load() -> None:
     assert load.reads_per_s == pytest.approx(16, rel=0.1)
 
 
+@pytest.mark.parametrize(("region_keys", "repeats"), [(1_000_000, False), (10_000, True)], ids=["once", "repeatedly"])
 @pytest.mark.parametrize(
     ("scan", "trace", "is_load"),
     [
@@ -98,8 +100,11 @@ def test_rates_and_costs_follow_the_load() -> None:
     ],
     ids=["scan", "backup", "count within the region", "count beyond the region"],
 )
-def test_a_pass_through_a_region_is_not_its_load(scan: ScanRequest, trace: int, is_load: bool) -> None:
+def test_a_single_pass_through_a_region_is_not_its_load(
+    scan: ScanRequest, trace: int, is_load: bool, region_keys: int, repeats: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     cluster, leader = written({b"a": b"1"})
+    monkeypatch.setattr(cluster.core(leader).sizes, "size_of", lambda _replica: RangeSize(region_keys, region_keys))
     watch = watch_of(cluster, leader)
     watch.loads(0)
     frame = next(split(request_frame(1, Kind.KV_SCAN, ONE, b"", 1.0, trace)))
@@ -115,7 +120,7 @@ def test_a_pass_through_a_region_is_not_its_load(scan: ScanRequest, trace: int, 
         use_cpu(cluster.core(leader).host.meter, 800_000, second * 1000)
         (load,) = watch.loads(second * 1000)
 
-    assert load.cost_us_per_s == pytest.approx(800_000 * is_load, abs=40_000)
+    assert load.cost_us_per_s == pytest.approx(800_000 * (is_load or repeats), abs=40_000)
     assert load.reads_per_s == pytest.approx(101, rel=0.1)
 
 

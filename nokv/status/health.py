@@ -307,8 +307,11 @@ def assess_health(
         )
 
     state = _state(facts)
-    is_changing = bool(routes and (is_being_raised([node.formats for node in nodes]) or repairing_stores(nodes)))
-    is_changing |= any(row.catches_up for row in rows)
+    is_changing = bool(routes) and (
+        is_being_raised([node.formats for node in nodes])
+        or bool(repairing_stores(nodes))
+        or any(row.catches_up for row in rows)
+    )
     return ClusterHealth(
         state=state,
         sentence=_sentence(state, facts, survives),

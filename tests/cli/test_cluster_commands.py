@@ -102,6 +102,7 @@ def test_wait_ready_names_a_node_that_still_catches_up(
 
     assert code == EXIT_UNREACHABLE
     assert "node 2 still applies the writes that it has missed" in capsys.readouterr().err
+    assert run(node, "nokv-node", ["wait-ready", "--url", f"nokv://{nodes[1].address}", "--node"]) == 0
 
 
 def test_a_cluster_with_all_nodes_up_is_healthy(nodes: list[FakeNode], capsys: pytest.CaptureFixture[str]) -> None:

@@ -71,7 +71,7 @@ def wait_ready(url: str, topology: str, cluster: bool, timeout: float, as_json: 
                         if all(node.address != seed for node in health.nodes) and (why := connection_error(seed, 1.0)):
                             warn(f"{seed} does not answer ({why}); no node of the cluster has this address yet")
                 for node in health.nodes:
-                    if node.catches_up:
+                    if node.catches_up and not health.ready:
                         warn(f"node {node.store_id} still applies the writes that it has missed: raise --timeout")
                 return EXIT_FINE if health.ready else EXIT_UNREACHABLE
             time.sleep(WAIT_POLL_S)

@@ -75,7 +75,8 @@ def test_the_size_of_a_long_queue_needs_more_than_the_keys_of_its_jobs_only_besi
         queue = Queue(db, b"q/", nokv.Json(int))
         queue.put_many(range(SHORT_QUEUE_JOBS))
         store.denies = True
-        assert queue.size() == SHORT_QUEUE_JOBS
+        assert queue.size() == queue.size() == SHORT_QUEUE_JOBS
+        assert store.denied == 1
 
         store.denies = False
         queue.schedule("nightly", 0, cron="@daily")

@@ -130,6 +130,7 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
 
         # Volatile
         self._may_write_receipts = True
+        self._may_read_schedules = True
         self._hints = Hints()
         self._sweeper = Sweeper(db, self._keys)
         self._histories = Histories(db, self._keys)
@@ -234,13 +235,17 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
 
         async with self._db.snapshot() as snapshot:
             stored = await count_pairs(snapshot.scan(prefix=prefix, keys_only=True, page=COUNT_PAGE))
-            try:
-                return stored - await count_future_jobs(snapshot, self._keys)
-            except PermissionDeniedError:  # without schedules, the permission for the keys of jobs is enough
-                async for key, _ in snapshot.scan(prefix=prefix, keys_only=True):
-                    if is_scheduled(key):
-                        raise
-                return stored
+            if self._may_read_schedules:
+                try:
+                    return stored - await count_future_jobs(snapshot, self._keys)
+                except PermissionDeniedError:
+                    self._may_read_schedules = False
+
+            # Without schedules, the permission for the keys of jobs is enough.
+            async for key, _ in snapshot.scan(prefix=prefix, keys_only=True):
+                if is_scheduled(key):
+                    return stored - await count_future_jobs(snapshot, self._keys)
+            return stored
 
     # ---- inspection -------------------------------------------------------------------------------------------------
 

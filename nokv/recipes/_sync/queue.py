@@ -133,6 +133,7 @@ class Queue(Iterator[Job[V]]):
 
         # Volatile
         self._may_write_receipts = True
+        self._may_read_schedules = True
         self._hints = Hints()
         self._sweeper = Sweeper(db, self._keys)
         self._histories = Histories(db, self._keys)
@@ -237,13 +238,17 @@ class Queue(Iterator[Job[V]]):
 
         with self._db.snapshot() as snapshot:
             stored = count_pairs(snapshot.scan(prefix=prefix, keys_only=True, page=COUNT_PAGE))
-            try:
-                return stored - count_future_jobs(snapshot, self._keys)
-            except PermissionDeniedError:  # without schedules, the permission for the keys of jobs is enough
-                for key, _ in snapshot.scan(prefix=prefix, keys_only=True):
-                    if is_scheduled(key):
-                        raise
-                return stored
+            if self._may_read_schedules:
+                try:
+                    return stored - count_future_jobs(snapshot, self._keys)
+                except PermissionDeniedError:
+                    self._may_read_schedules = False
+
+            # Without schedules, the permission for the keys of jobs is enough.
+            for key, _ in snapshot.scan(prefix=prefix, keys_only=True):
+                if is_scheduled(key):
+                    return stored - count_future_jobs(snapshot, self._keys)
+            return stored
 
     # ---- inspection -------------------------------------------------------------------------------------------------
 

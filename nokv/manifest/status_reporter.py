@@ -86,7 +86,8 @@ class StatusReporter:
         self._cluster_id: Final = cluster_id
         self._store_id: Final = StoreId(host.config.node.store_id)
         self._replica: Final = host.replicas[GROUP_ZERO]
-        self._first_listed_ms: Final[dict[StoreId, int]] = {}
+        self._first_listed_ms: Final = {store.id: -JOINING_MS for store in processes.stores}
+        """A store that was listed before this process has started is not new."""
 
     def node_status(self, now_ms: int) -> NodeStatus:
         """The status of this node, which other stores get in heartbeats."""

@@ -111,6 +111,13 @@ def test_a_new_store_that_never_starts_stops_joining() -> None:
 
     assert cores.core(1).node_status(cores.now_ms + JOINING_MS).joining == ()
 
+    cores.run(2000)
+    cores.checkpoint(1)
+    cores.crash(1)
+    cores.start(1)
+    cores.run(2000)
+    assert joining(cores) == ()
+
 
 def test_a_joining_store_gets_a_snapshot_even_if_the_log_is_complete() -> None:
     """The log does not contain the state with which the cluster was founded."""

@@ -682,7 +682,9 @@ class Worker:
         self.state.learn_format(assign.data_format)
         self._set_overrides(assign.settings)
         self._follow_access()
-        new = prepare_assigned(self.engine, self.wal, assign, self._config.storage.checkpoint_bytes)
+        new = prepare_assigned(
+            self.engine, self.wal, assign, self._config.storage.checkpoint_bytes, is_disk_full=self.state.is_disk_full
+        )
         self._changes.moves.resume_deletions()
         # This includes the regions that were split off and that the assignment does not list yet.
         regions = [region for region in stored_regions(self.engine) if region.state.is_here]

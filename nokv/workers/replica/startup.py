@@ -119,12 +119,14 @@ def restore_all(engine: Engine, wal: Wal, checkpoint_bytes: int) -> None:
             finish_restore(engine, RaftLog(wal, region.id), checkpoint_bytes)
 
 
-def prepare_assigned(engine: Engine, wal: Wal, assign: Assign, checkpoint_bytes: int) -> set[RegionId]:
+def prepare_assigned(
+    engine: Engine, wal: Wal, assign: Assign, checkpoint_bytes: int, *, is_disk_full: bool
+) -> set[RegionId]:
     """Bring the stored data of a starting worker in line with its assignment, and return the regions that are new.
 
     This function waits for the disk: it completes interrupted moves and snapshots, and makes new replicas durable. The
     deletion of a former replica would take as long as the replica is large. So its move record and its data stay for
-    `WorkerMoves.resume_deletions`, unless an assigned replica needs their place.
+    `WorkerMoves.resume_deletions`, unless an assigned replica needs their place, or the disk is full.
 
     Raises:
         CorruptionError: the data of a replica is missing.
@@ -132,7 +134,8 @@ def prepare_assigned(engine: Engine, wal: Wal, assign: Assign, checkpoint_bytes:
     here = {seed.region.id for seed in assign.regions}
 
     def may_wait(region_id: RegionId, record: MoveRecord) -> bool:
-        return region_id not in here and not any(record.overlaps(seed.region) for seed in assign.regions)
+        is_in_the_way = region_id in here or any(record.overlaps(seed.region) for seed in assign.regions)
+        return not (is_in_the_way or is_disk_full)
 
     elsewhere = frozenset(assign.obsolete_copies)
     recover_moves(engine, wal, here=here, elsewhere=elsewhere, checkpoint_bytes=checkpoint_bytes, may_wait=may_wait)

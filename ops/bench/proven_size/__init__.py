@@ -1,6 +1,6 @@
 """Loads a large table, and then does what a service and its operator do. It checks the results, and measures each step.
 
-    python -m ops.bench.proven_size --dir DIR                 5 and 50 million records; needs 40 GB and two hours
+    python -m ops.bench.proven_size --dir DIR                 5 and 50 million records; needs 40 GB and three hours
     python -m ops.bench.proven_size --dir DIR --records 5000000 --steps count drop
 
 The records have about 50 bytes, and no index. Nodes and clients have default settings, except that only the step
@@ -14,4 +14,6 @@ continues. The table at the end has these results for each size:
 
 A backup or a drop is stopped after --sample-s if it would take more than ten minutes. Its times are then extrapolated
 and marked with *, like those of a load that has continued. In a scrub, the small calls end after --sample-s.
+The small calls reach one worker, and a backup is several times as fast on the other workers. So the sample of a backup
+can be too favourable; --sample-s 600 lets it finish.
 """

@@ -91,34 +91,27 @@ class _Counts(NamedTuple):
 
 
 class _Passes:
-    """The long pages that backups and large counts have read in a region. Sizes are costs in keys."""
+    """Tells a single pass through a region from passes that keep returning. Sizes are costs in keys."""
 
-    __slots__ = ("_quiet_ms", "_read_keys", "_work", "region_keys")
+    __slots__ = ("_quiet_ms", "_read_keys", "region_keys")
 
     def __init__(self) -> None:
         self.region_keys = 0
         self._read_keys = 0
         self._quiet_ms = 0
-        self._work = 0.0
 
-    def add_page(self, keys: int, size_bytes: int) -> float:
-        """Returns the work of the page that is no load of the region."""
+    @property
+    def keep_returning(self) -> bool:
+        return self._read_keys > PASSES_MAX * self.region_keys
+
+    def add_page(self, keys: int) -> None:
         self._quiet_ms = 0
         self._read_keys += keys
-        if self._read_keys > PASSES_MAX * self.region_keys:
-            self._work += PAGE_KEY_WORK * keys
-            return 0.0
-        self._work -= BYTE_WORK * size_bytes
-        return BYTE_WORK * size_bytes + PAGE_KEY_WORK * keys
 
-    def end_period(self, passed_ms: int) -> float:
-        """Returns the correction of the region's work, whose counters have the bytes of all pages but no keys."""
+    def end_period(self, passed_ms: int) -> None:
         self._quiet_ms += passed_ms
         if self._quiet_ms >= QUIET_MS:
             self._read_keys = 0
-        work = self._work
-        self._work = 0.0
-        return work
 
 
 class _Known:
@@ -126,7 +119,7 @@ class _Known:
 
     __slots__ = (
         "calls", "cost_us_per_s", "counts", "hot_partition", "is_new", "leads", "load", "measured_ms",
-        "passes", "quiet_ms", "reads_per_s", "samples", "skew", "version", "writes_per_s",
+        "page_work", "passes", "quiet_ms", "reads_per_s", "samples", "skew", "version", "writes_per_s",
     )  # fmt: skip
 
     def __init__(self, replica: Replica, before: "_Known | None") -> None:
@@ -141,6 +134,8 @@ class _Known:
         """Whether the current interval has begun before the present range and role, so that it gives no rates."""
         self.measured_ms = self.quiet_ms = 0
         self.passes: _Passes = _Passes() if before is None else before.passes
+        self.page_work: float = 0.0 if before is None else before.page_work
+        """What long pages add to the work that `counts` give for the current interval. It can be negative."""
         self.cost_us_per_s: float = 0.0 if before is None else before.cost_us_per_s
         self.reads_per_s = self.writes_per_s = 0.0
         self.skew = Skew.NONE
@@ -240,8 +235,19 @@ class LoadWatch:
         replica = self._replicas.get(RegionId(frame.region_id))
         if known is None or replica is None or not isinstance(request, ScanRequest):
             return
-        if frame.has_low_priority or (request.count_only and request.end == replica.region.end):
-            self._pass_work += known.passes.add_page(keys, size_bytes)
+        is_pass = frame.has_low_priority or (request.count_only and request.end == replica.region.end)
+        if not is_pass:
+            return
+
+        # The counts of the replica include the bytes of the page, but not its keys.
+        byte_work = BYTE_WORK * size_bytes
+        key_work = PAGE_KEY_WORK * keys
+        known.passes.add_page(keys)
+        if known.passes.keep_returning:
+            known.page_work += key_work
+        else:
+            known.page_work -= byte_work
+            self._pass_work += byte_work + key_work
 
     def hot(self) -> tuple[HotKey, ...]:
         """The keys and partitions with the most requests, the busiest first. The rates are estimated from samples."""
@@ -398,7 +404,9 @@ class LoadWatch:
         old = known.counts
         new = _Counts.of(replica)
         known.counts = new
-        work = max(0.0, _work_between(old, new, leads=known.leads) + known.passes.end_period(passed_ms))
+        work = max(0.0, _work_between(old, new, leads=known.leads) + known.page_work)
+        known.page_work = 0.0
+        known.passes.end_period(passed_ms)
         if known.is_new:
             known.is_new = False
             return work

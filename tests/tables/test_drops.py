@@ -1,6 +1,7 @@
-"""A drop over several regions, while other programs restore or create the table."""
+"""A drop over several regions, while other programs restore or create the table, or while reads time out."""
 
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from itertools import count
 
 import pytest
@@ -88,3 +89,30 @@ def test_a_paused_drop_begins_again_if_the_table_was_restored_and_dropped_again(
 
     for db in paused_drops(restore_and_begin_drop):
         assert list(db.scan()) == []
+
+
+@pytest.mark.parametrize("error", [nokv.TimeoutError, nokv.UnavailableError])
+@pytest.mark.parametrize("failures", [1, 1000])
+def test_a_drop_fails_only_if_a_batch_that_runs_alone_times_out(
+    monkeypatch: pytest.MonkeyPatch, error: type[nokv.NokvError], failures: int
+) -> None:
+    with MemoryClient() as db:
+        users = users_with(db, email=EMAIL)
+        middle = users.partition_key(RECORDS // 2)
+        db.store.split(middle)
+        users.create()
+        users.put_many(User(id_, f"u{id_}") for id_ in range(RECORDS))
+        walk = drops.Walk
+        errors = [error("no answer")] * failures
+
+        def failing_in_last_region(tx, place, keys, **options):
+            if keys.start >= middle and errors:
+                raise errors.pop()
+            return walk(tx, place, keys, **options)
+
+        monkeypatch.setattr(drops, "Walk", failing_in_last_region)
+        with nullcontext() if failures == 1 else pytest.raises(error):
+            users.drop()
+
+        assert list(db.scan(b"_table/users/i/", middle)) == []
+        assert (db.get(b"_table/users/") is None) == (failures == 1)

@@ -19,7 +19,7 @@ from msgspec import structs
 from nokv.client._sync.client import Client
 from nokv.client._sync.interface import BlockingLanes, lanes_of, may_use_lanes, parts_of
 from nokv.client._sync.transactions.txn import Txn
-from nokv.client.errors import TimeoutError
+from nokv.client.errors import TimeoutError, UnavailableError
 from nokv.client.key_range import KeyRange, successor
 from nokv.client.lookup import NO_RANGE, Query
 from nokv.tables._sync.batches import STEP_TIMEOUT_S, BatchJob, Steps
@@ -153,9 +153,10 @@ class _Drop(_Batches):
         part = _Part(self.steps, self.layout, self.index, self.on_deleted, lanes_of(db, DROPPED_REGIONS_MAX))
         try:
             part.lanes.run(part.finish, [cursor._replace(rest=keys) for keys in parts])
-        except TimeoutError:
-            if may_use_lanes(db):
-                raise
+        except (TimeoutError, UnavailableError):
+            # The parts may have overloaded the cluster themselves. So the next batch runs alone, and the drop fails
+            # only if that batch fails too.
+            return cursor
         # After a rate limit, continue without parts. If a part has ended early for another reason, the next batch also
         # finds that the definition was written.
         return _Cursor(NO_RANGE, cursor.since) if may_use_lanes(db) else cursor

@@ -5,7 +5,8 @@
 
 The records have about 50 bytes, and no index. Nodes and clients have default settings, except that only the step
 `scrub` begins a scrub. DIR keeps a copy of the loaded data, from which each later run begins, and an interrupted load
-continues. The table at the end has these results for each size:
+continues. After a wrong result, DIR also keeps the data and logs of the nodes. The table at the end has these results
+for each size:
 
     s       the duration of the step
     CPU     the CPU time of all nodes, commands and clients for each record, in microseconds

@@ -101,7 +101,8 @@ def _measure_size(directory: Path, records: int, options: Options, report: Repor
         for name, step in STEPS.items():
             if name in options.steps or not options.steps:
                 measure(name, step)
-    shutil.rmtree(work)
+    if not report.findings:
+        shutil.rmtree(work)
 
 
 @contextmanager

@@ -2,12 +2,15 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
+from functools import partial
 from itertools import count
 
 import pytest
 
 import nokv
 from nokv.tables._sync import drops
+from nokv.tables._sync.batches import Steps
+from nokv.tables.definition import Layout
 from nokv.testing import MemoryClient
 from tests.tables.support import EMAIL, User, assert_correct, ids, users_with
 
@@ -116,3 +119,27 @@ def test_a_drop_fails_only_if_a_batch_that_runs_alone_times_out(
 
         assert list(db.scan(b"_table/users/i/", middle)) == []
         assert (db.get(b"_table/users/") is None) == (failures == 1)
+
+
+def test_a_drop_in_an_outage_begins_no_transaction_after_a_part_has_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Such a transaction would wait for a minute."""
+    with MemoryClient() as db:
+        users = users_with(db)
+        db.store.split(users.partition_key(RECORDS // 2))
+        users.create()
+        users.put_many(User(id_, f"u{id_}") for id_ in range(RECORDS))
+        calls = []
+
+        def silent(name, *_args, **_kwargs):
+            calls.append(name)
+            raise nokv.TimeoutError("no answer")
+
+        def begin_outage(_deleted):
+            monkeypatch.setattr(db, "attempts", partial(silent, "attempts"))
+            monkeypatch.setattr(db, "get", partial(silent, "get"))
+
+        monkeypatch.setattr(drops, "DROPPED_REGIONS_MAX", 1)
+        with pytest.raises(nokv.TimeoutError):
+            drops.drop(Steps(db, is_resumable=True), Layout("users"), None, begin_outage)
+
+        assert calls == ["attempts", "get"]

@@ -100,6 +100,10 @@ class BatchJob(ABC, Generic[C]):
     """The consecutive timeouts that the job tolerates."""
     has_low_priority: ClassVar[bool] = True
 
+    def may_continue(self) -> bool:
+        """Whether the next batch may begin."""
+        return True
+
     async def prepare(self, db: AsyncClient, cursor: C) -> C:
         """A hook that runs before each batch, for reads that would take too long in the batch's transaction."""
         return cursor
@@ -116,10 +120,10 @@ class BatchJob(ABC, Generic[C]):
         return True
 
     async def run(self, steps: Steps, cursor: C, size: int | None = None) -> C:
-        """Commit batches until the job has ended, and return the last cursor."""
+        """Commit batches until the job has ended or may not continue, and return the last cursor."""
         size = size or BATCH_RECORDS
         unknown_commits = timeouts = 0
-        while True:
+        while self.may_continue():
             try:
                 with low_priority() if self.has_low_priority else nullcontext():
                     cursor = await self.prepare(steps.db, cursor)
@@ -142,7 +146,8 @@ class BatchJob(ABC, Generic[C]):
                 unknown_commits = timeouts = 0
                 self.committed(cursor, is_last=is_last)
                 if is_last:
-                    return cursor
+                    break
+        return cursor
 
     def _part_of(self, result: tuple[C, bool]) -> Part:
         cursor, is_last = result

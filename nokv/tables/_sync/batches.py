@@ -103,6 +103,10 @@ class BatchJob(ABC, Generic[C]):
     """The consecutive timeouts that the job tolerates."""
     has_low_priority: ClassVar[bool] = True
 
+    def may_continue(self) -> bool:
+        """Whether the next batch may begin."""
+        return True
+
     def prepare(self, db: Client, cursor: C) -> C:
         """A hook that runs before each batch, for reads that would take too long in the batch's transaction."""
         return cursor
@@ -119,10 +123,10 @@ class BatchJob(ABC, Generic[C]):
         return True
 
     def run(self, steps: Steps, cursor: C, size: int | None = None) -> C:
-        """Commit batches until the job has ended, and return the last cursor."""
+        """Commit batches until the job has ended or may not continue, and return the last cursor."""
         size = size or BATCH_RECORDS
         unknown_commits = timeouts = 0
-        while True:
+        while self.may_continue():
             try:
                 with low_priority() if self.has_low_priority else nullcontext():
                     cursor = self.prepare(steps.db, cursor)
@@ -145,7 +149,8 @@ class BatchJob(ABC, Generic[C]):
                 unknown_commits = timeouts = 0
                 self.committed(cursor, is_last=is_last)
                 if is_last:
-                    return cursor
+                    break
+        return cursor
 
     def _part_of(self, result: tuple[C, bool]) -> Part:
         cursor, is_last = result

@@ -133,9 +133,11 @@ class _Part(_Batches):
 
     lanes: BlockingLanes
 
+    def may_continue(self) -> bool:
+        return not self.lanes.is_ending and may_use_lanes(self.steps.db)
+
     def batch(self, tx: Txn, cursor: _Cursor, size: int) -> tuple[_Cursor, bool]:
-        may_continue = not self.lanes.is_ending and may_use_lanes(self.steps.db)
-        definition = self.dropping(tx, cursor) if may_continue else None
+        definition = self.dropping(tx, cursor)
         if definition is None or tx.written_at(self.layout.definition) != cursor.since:
             return cursor._replace(deleted=0), True
         rest, deleted = self.delete_first(tx, self.place_in(definition), cursor.rest, size)
@@ -155,7 +157,9 @@ class _Drop(_Batches):
             part.lanes.run(part.finish, [cursor._replace(rest=keys) for keys in parts])
         except (TimeoutError, UnavailableError):
             # The parts may have overloaded the cluster themselves. So the next batch runs alone, and the drop fails
-            # only if that batch fails too.
+            # only if that batch fails too. In an outage, a single read fails sooner than that batch.
+            if may_use_lanes(db):
+                db.get(self.layout.definition)
             return cursor
         # After a rate limit, continue without parts. If a part has ended early for another reason, the next batch also
         # finds that the definition was written.

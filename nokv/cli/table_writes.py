@@ -103,6 +103,8 @@ def delete_record(
     layout = Layout(table.name)
     with db.snapshot() as snapshot:
         fields = stored_definition(snapshot, layout).key
+        if len(texts) != len(fields):
+            raise CommandError(f"{counted(len(texts), 'value')} for the key fields {list(fields)}", EXIT_USAGE)
         found = snapshot.get_many(stored_keys(snapshot, table.name, texts))
     keys = [values.shown(key.removeprefix(layout.records)) for key in found]
     if len(keys) > 1:
@@ -115,8 +117,7 @@ def delete_record(
         except (TypeError, nokv.TableError, nokv.CodecError) as error:
             raise CommandError(str(error), EXIT_DEGRADED) from error
     if not is_deleted:
-        hint = f": the fields are {list(fields)}" if len(fields) != len(texts) else ""
-        raise CommandError(f"not found{hint}", EXIT_DEGRADED)
+        raise CommandError("not found", EXIT_DEGRADED)
     _tell("nokv.table.delete.v1", table.name, keys[0], "deleted", as_json=as_json)
 
 
@@ -159,10 +160,15 @@ def _records_in(file: BinaryIO, table: str, key_fields: Sequence[str]) -> Iterat
 
 def _unwrapped(document: object, table: str, key_fields: Sequence[str]) -> Edited:
     """The record in the output of `get --json`, or else the document itself. Raises ValueError."""
-    if not isinstance(document, dict) or "record" not in document or not document.keys() <= _ENVELOPE_FIELDS:
+    if not isinstance(document, dict) or "record" not in document:
         return Edited(_as_json(document).encode())
-    if document.get("schema") != RECORD_SCHEMA and any(one.partition(".")[0] in document for one in key_fields):
+    added = document.keys() - _ENVELOPE_FIELDS
+    has_key = any(one.partition(".")[0] in document for one in key_fields)
+    if document.get("schema") != RECORD_SCHEMA and (added or has_key):
         return Edited(_as_json(document).encode())
+
+    if added:
+        raise ValueError(f'the field {min(added)!r:.80} is outside of "record"')
     if (origin := document.get("table", table)) != table:
         raise ValueError(f'the record is from the table {_as_json(origin):.80}, but --app names "{table}"')
     version = document.get("version")

@@ -16,6 +16,7 @@ from msgspec import Struct
 import nokv
 from nokv.cli import data
 from nokv.cli.common import entry
+from nokv.cli.table_reports import RECORD_SCHEMA
 from nokv.testing import AsyncMemoryClient, MemoryClient
 from tests.tables.support import EMAIL, User, Users, assert_correct, expiries, ids, users_with
 
@@ -136,6 +137,7 @@ def test_a_refused_record_changes_nothing_and_names_its_line(users: Users, shell
         ('{"id": 1, "age": 1, "age": 2}', "line 2: the field 'age' occurs twice"),
         ('{"id": 1, "age": NaN}', "line 2: NaN is no valid JSON"),
         ('{"version": "1", "record": {"id": 1}}', "line 2: the version must be a whole number"),
+        (f'{{"schema": "{RECORD_SCHEMA}", "ttl": 5, "record": {{"id": 1}}}}', "line 2: the field 'ttl' is outside"),
     ],
 )
 def test_invalid_json_writes_no_record(users: Users, shell: Shell, text: str, cause: str) -> None:
@@ -274,7 +276,8 @@ def test_a_delete_needs_exactly_one_record(db: MemoryClient, shell: Shell) -> No
     table.create()
     table.put_many([{"shop": "a", "id": 42}, {"shop": "a", "id": "42"}])
 
-    assert shell.delete(table, "a") == (3, "error: not found: the fields are ['shop', 'id']\n")
+    assert shell.delete(table, "a") == (2, "error: 1 value for the key fields ['shop', 'id']\n")
+    assert shell.delete(table, "a", 43) == (3, "error: not found\n")
     assert "match several keys" in shell.delete(table, "a", 42)[1]
     assert shell.delete(table, "a", '"42"') == (0, "deleted ('a', '42')\n")
 

@@ -4,6 +4,8 @@ import os
 import signal
 import subprocess
 import sys
+import threading
+import time
 from pathlib import Path
 
 import pytest
@@ -142,8 +144,9 @@ def test_a_process_that_is_not_a_descendant_counts_as_other_work() -> None:
     program = (
         "from ops.bench.published.conditions import OtherWork\n"
         "import time\n"
-        "began, others = time.monotonic(), OtherWork()\n"
-        "input('.')\n"
+        "began = time.monotonic()\n"
+        "with OtherWork() as others:\n"
+        "    input('.')\n"
         "print(others.cores() * (time.monotonic() - began))"
     )
     with subprocess.Popen(
@@ -156,6 +159,24 @@ def test_a_process_that_is_not_a_descendant_counts_as_other_work() -> None:
             pass
         output, _ = observer.communicate(b"\n")
     assert float(output) >= 0.08
+
+
+def test_a_process_that_begins_and_ends_during_a_measurement_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+    samples, has_ended = [{}, {4711: 3.0}], threading.Event()
+
+    def read(_self: object) -> dict[int, float]:
+        if samples:
+            return samples.pop(0)
+        has_ended.set()
+        return {}
+
+    monkeypatch.setattr(conditions, "SAMPLE_S", 0.001)
+    monkeypatch.setattr(conditions.OtherWork, "_read", read)
+    began = time.monotonic()
+
+    with conditions.OtherWork() as others:
+        assert has_ended.wait(30)
+    assert others.cores() * (time.monotonic() - began) >= 3.0
 
 
 def test_an_installation_with_other_sources_is_recognised(tmp_path: Path) -> None:

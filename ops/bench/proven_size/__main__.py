@@ -120,10 +120,10 @@ def _cluster(directory: Path, workers: int) -> Iterator[LocalCluster]:
 
 
 def _cost_of(step: Step, service: Service) -> Cost:
-    other_work = OtherWork()
-    service.observer.take()
-    share = step(service) or 1.0
-    observed = service.observer.take()
+    with OtherWork() as other_work:
+        service.observer.take()
+        share = step(service) or 1.0
+        observed = service.observer.take()
     return Cost(
         seconds=round(observed.seconds / share, 2),
         cpu_us_per_record=round(observed.cpu_s / share / service.records * 1e6, 2),

@@ -3,9 +3,10 @@
 import os
 import platform
 import subprocess
+import threading
 import time
 from pathlib import Path
-from typing import Final
+from typing import Final, Self
 
 import psutil
 
@@ -20,6 +21,8 @@ QUIET_ATTEMPTS: Final = 20
 """Seconds in which the kernel can finish the writes of the previous program."""
 KERNEL_THREADS: Final = 2
 """The id of the parent of all kernel threads."""
+SAMPLE_S: Final = 2.0
+"""Time between two looks at the other processes of the machine."""
 
 
 def present_commit() -> str:
@@ -83,7 +86,7 @@ def busy_cores() -> float:
 class OtherWork:
     """The CPU time of all processes except this one, its descendants and the threads of the kernel.
 
-    A process that begins and ends between two samples is not seen.
+    A thread samples it during a `with` block. A process that begins and ends between two samples is not seen.
     """
 
     def __init__(self) -> None:
@@ -91,17 +94,30 @@ class OtherWork:
         self._own = {os.getpid(), KERNEL_THREADS}  # a child stays in it when its parent is killed
         self._last = self._read()
         self._seconds = 0.0
+        self._ended: Final = threading.Event()
+        self._thread: Final = threading.Thread(target=self._sample_until_end)
 
-    def sample(self) -> None:
-        """Add the CPU time since the last sample."""
-        now = self._read()
-        self._seconds += sum(max(0.0, seconds - self._last.get(pid, 0.0)) for pid, seconds in now.items())
-        self._last = now
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_exception: object) -> None:
+        self._ended.set()
+        self._thread.join()
+        self._sample()
 
     def cores(self) -> float:
         """The mean number of cores that the other processes have used so far."""
-        self.sample()
         return self._seconds / (time.monotonic() - self._began)
+
+    def _sample_until_end(self) -> None:
+        while not self._ended.wait(SAMPLE_S):
+            self._sample()
+
+    def _sample(self) -> None:
+        now = self._read()
+        self._seconds += sum(max(0.0, seconds - self._last.get(pid, 0.0)) for pid, seconds in now.items())
+        self._last = now
 
     def _read(self) -> dict[int, float]:
         processes = {one.pid: one.info for one in psutil.process_iter(["ppid", "cpu_times"]) if one.info["cpu_times"]}

@@ -19,7 +19,6 @@ import subprocess
 import sys
 import time
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
@@ -49,8 +48,6 @@ from ops.cluster_tests.program import log_to_stderr as log
 
 STOP_S: Final = 20.0
 """Time that an interrupted program gets to stop its nodes."""
-SAMPLE_S: Final = 2.0
-"""Time between two looks at the other processes of the machine."""
 
 
 class PartError(Exception):
@@ -65,25 +62,23 @@ def measure_part(arguments: str, commit: str, timeout_s: float) -> Measurement:
     Raises:
         PartError: the program failed, or did not end within `timeout_s`.
     """
-    began, others = time.monotonic(), conditions.OtherWork()
-    reports = [_execute(arguments, began + timeout_s, others)]
-    if "rounds" not in reports[0]:
-        reports += [_execute(arguments, began + timeout_s, others) for _ in range(ROUNDS_MIN - 1)]
+    began = time.monotonic()
+    with conditions.OtherWork() as others:
+        reports = [_execute(arguments, began + timeout_s)]
+        if "rounds" not in reports[0]:
+            reports += [_execute(arguments, began + timeout_s) for _ in range(ROUNDS_MIN - 1)]
     date, took_s = time.strftime("%Y-%m-%d", time.gmtime()), round(time.monotonic() - began, 1)
     return Measurement(f"python -m {arguments}", commit, date, round(others.cores(), 2), took_s, reports)
 
 
-def _execute(arguments: str, deadline: float, others: conditions.OtherWork) -> Report:
-    command, output = [sys.executable, "-m", *shlex.split(arguments)], None
+def _execute(arguments: str, deadline: float) -> Report:
+    command = [sys.executable, "-m", *shlex.split(arguments)]
     # In a process group of its own, so that Ctrl+C interrupts the program once, and not again during its cleanup.
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, process_group=0) as process:
         try:
-            while output is None:
-                if (left_s := deadline - time.monotonic()) <= 0:
-                    raise PartError("the time limit has ended it")
-                with suppress(subprocess.TimeoutExpired):
-                    output, _ = process.communicate(timeout=min(left_s, SAMPLE_S))
-                others.sample()
+            output, _ = process.communicate(timeout=deadline - time.monotonic())
+        except subprocess.TimeoutExpired:
+            raise PartError("the time limit has ended it") from None
         finally:
             _stop(process)
     try:

@@ -25,14 +25,13 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from nokv.client._sync.route_loader import RouteLoader
-from nokv.client.base.backoff import BACKOFF_S_MIN
 from nokv.client.calls.attempt_timeout import AttemptTimeout
 from nokv.client.calls.call_context import CallContext, Decode
 from nokv.client.config import ClientConfig
 from nokv.client.connections.blocking_net import BlockingNet, RenewTimestamp
 from nokv.client.connections.connection import BlockingDial, Endpoint
-from nokv.client.connections.link import LOST_ANSWER, UNSENT, Answer, Session
-from nokv.client.connections.net import BUSY, BuildBody, NetSettings, Request
+from nokv.client.connections.link import UNSENT, Answer, Session
+from nokv.client.connections.net import BUSY, BuildBody, NetSettings
 from nokv.client.errors import BusyError, LimitError, NokvError, SnapshotTooOldError, UnavailableError, error_of
 from nokv.client.key_range import KeyRange
 from nokv.client.routing.discovery import Discovery
@@ -255,27 +254,13 @@ class RequestSender:
     def ask_stores(
         self, ctx: CallContext, stores: Sequence[StoreInfo], kind: int, request: msgspec.Struct, due: float
     ) -> list[tuple[StoreInfo, Answer]]:
-        """Send a request once to each store, and wait until `due` or the deadline. A request for the status changes
-        nothing, so it is repeated if its connection was lost."""
-        due = min(due, ctx.deadline)
-        rest = kind, GROUP_ZERO, encode_body(request), due, ctx.trace
-        requests = [(Endpoint(one.client_addr, one.server_key), *rest) for one in stores]
-        return list(zip(stores, self._ask(requests, due, repeat_lost=kind == Kind.STATUS), strict=True))
+        """Send a request once to each store, and wait until `due` or the deadline."""
+        rest = kind, GROUP_ZERO, encode_body(request), min(due, ctx.deadline), ctx.trace
+        answers = self.net.request_many([(Endpoint(one.client_addr, one.server_key), *rest) for one in stores])
+        return list(zip(stores, answers, strict=True))
 
-    def _ask_routes(self, endpoint: Endpoint, request: RoutesRequest, due: float, repeat_lost: bool) -> Answer:
-        requests = [(endpoint, Kind.ROUTES, GROUP_ZERO, encode_body(request), due, 0)]
-        return (self._ask(requests, due, repeat_lost=repeat_lost))[0]
-
-    def _ask(self, requests: Sequence[Request], due: float, *, repeat_lost: bool) -> list[Answer]:
-        """Send requests together. A blocking client learns only from a request that an idle connection has ended, and
-        the node may have started again since. So `repeat_lost` sends such a request once more, on a new connection."""
-        answers = self.net.request_many(requests)
-        lost = [at for at, (code, _body) in enumerate(answers) if code in (UNSENT, LOST_ANSWER)]
-        if repeat_lost and lost and self.net.now() + BACKOFF_S_MIN < due:
-            self.net.sleep(BACKOFF_S_MIN)  # the longest pause before a connection that has worked is replaced
-            for at, answer in zip(lost, self.net.request_many([requests[at] for at in lost]), strict=True):
-                answers[at] = answer
-        return answers
+    def _ask_routes(self, endpoint: Endpoint, request: RoutesRequest, due: float) -> Answer:
+        return (self.net.request_many([(endpoint, Kind.ROUTES, GROUP_ZERO, encode_body(request), due, 0)]))[0]
 
     def recover(
         self, ctx: CallContext, failed: Iterable[Exchange], resolve_lock: ResolveLock | None = None

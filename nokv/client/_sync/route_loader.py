@@ -33,8 +33,8 @@ round trips, so a seed may answer only in a later round."""
 SEEDS_PAUSE_S: Final = 0.02
 """Pause between two rounds of asking all seeds."""
 
-AskRoutes = Callable[[Endpoint, RoutesRequest, float, bool], Answer]
-"""Sends a request to a node, and waits until the given time. With True, it repeats a request that was lost."""
+AskRoutes = Callable[[Endpoint, RoutesRequest, float], Answer]
+"""Sends a request to a node, and waits until the given time."""
 
 _OK: Final = int(Kind.OK)
 _decode_routes: Final = msgspec.msgpack.Decoder(RoutesReply).decode
@@ -78,7 +78,7 @@ class RouteLoader:
         self.connect(ctx)
         failures: dict[str, NokvError] = {}
         for endpoint in sorted(self.sources.in_order(), key=lambda endpoint: endpoint != self.sources.last):
-            routes = self._load_from(endpoint, due=AttemptTimeout().due(ctx, self._net.now()), repeat_lost=True)
+            routes = self._load_from(endpoint, due=AttemptTimeout().due(ctx, self._net.now()))
             if not isinstance(routes, NokvError):
                 return routes
             failures[endpoint.address] = routes
@@ -116,13 +116,13 @@ class RouteLoader:
             if not isinstance(self._load_from(endpoint, due=min(until, now + ATTEMPT_S)), NokvError):
                 return
 
-    def _load_from(self, endpoint: Endpoint, *, due: float, repeat_lost: bool = False) -> RoutesReply | NokvError:
+    def _load_from(self, endpoint: Endpoint, *, due: float) -> RoutesReply | NokvError:
         """Load the routes from one node into the cache. Returns the routes, or the reason why that failed."""
-        routes = self._read_routes(endpoint, due=due, repeat_lost=repeat_lost)
+        routes = self._read_routes(endpoint, due=due)
         self.sources.record(endpoint, routes)
         return routes
 
-    def _read_routes(self, endpoint: Endpoint, *, due: float, repeat_lost: bool) -> RoutesReply | NokvError:
+    def _read_routes(self, endpoint: Endpoint, *, due: float) -> RoutesReply | NokvError:
         """All pages of a node's directory as one reply.
 
         If regions merge between two pages, a region may be on both pages with different ranges. Then all pages are read
@@ -132,7 +132,7 @@ class RouteLoader:
         reads = 1
         while True:
             start = regions[-1].region.end if regions else b""
-            code, reply = self._ask(endpoint, RoutesRequest(start), due, repeat_lost)
+            code, reply = self._ask(endpoint, RoutesRequest(start), due)
             if code != _OK:
                 return self._net.refusal(endpoint) or error_of_answer(endpoint, code, reply)
             try:

@@ -318,20 +318,6 @@ def test_the_cluster_view_lists_nodes_and_regions(db: AnyClient, cluster: FakeCl
     )
 
 
-@pytest.mark.parametrize("restarted", [(3,), (1, 2, 3)])
-def test_the_cluster_view_includes_nodes_that_restarted_while_the_client_was_idle(
-    restarted: tuple[int, ...], nodes: FakeNodes
-) -> None:
-    with nokv.Client(nodes.url) as db:
-        db.cluster.status()
-        for store_id in restarted:
-            nodes.kill(store_id)
-            nodes.revive(store_id)
-
-        assert len(db.cluster.regions()) == 3
-        assert [node.error for node in db.cluster.status().nodes] == ["", "", ""]
-
-
 def test_long_lists_of_regions_are_loaded_in_pages(kind: str) -> None:
     cuts = tuple(b"%05d" % i for i in range(1, 2500))
     with FakeNodes(FakeCluster(cuts=cuts)) as nodes:

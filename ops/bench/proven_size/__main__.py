@@ -16,7 +16,7 @@ from nokv.testing.cluster import LocalCluster
 from ops.bench import proven_size
 from ops.bench.proven_size.observer import Observer
 from ops.bench.proven_size.service import Service, WrongResultError
-from ops.bench.proven_size.steps import READY_S, RECORDS_MIN, STEPS, Step, load
+from ops.bench.proven_size.steps import READY_S, RECORDS_MIN, STEPS, Step, gets, load
 from ops.bench.published.conditions import OtherWork
 from ops.cluster_tests.program import Log, Program, execute
 
@@ -98,6 +98,7 @@ def _measure_size(directory: Path, records: int, options: Options, report: Repor
                 return
             if options.dir:
                 _keep(cluster, kept)
+                gets(service, 1)  # replaces the connection that the stop has ended
         for name, step in STEPS.items():
             if name in options.steps or not options.steps:
                 measure(name, step)

@@ -89,6 +89,7 @@ def test_rates_and_costs_follow_the_load() -> None:
     assert load.reads_per_s == pytest.approx(16, rel=0.1)
 
 
+@pytest.mark.pure_python
 @pytest.mark.parametrize(("region_keys", "repeats"), [(1_000_000, False), (10_000, True)], ids=["once", "repeatedly"])
 @pytest.mark.parametrize(
     ("scan", "trace", "is_load"),

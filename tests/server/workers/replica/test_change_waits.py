@@ -113,6 +113,7 @@ def test_nothing_is_recorded_without_clients_that_wait() -> None:
     assert machine(cluster).recent is None
 
 
+@pytest.mark.pure_python
 def test_idle_regions_leave_the_remembered_changes_to_a_busy_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("nokv.workers.waiting.change_waits.ENTRIES_MAX", 1000)
     cluster = Cluster()

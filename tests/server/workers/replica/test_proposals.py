@@ -6,6 +6,7 @@ from nokv.proto.ids import Incarnation, RegionId
 from nokv.workers.base.meter import Meter
 from nokv.workers.replica.proposals import Pipeline, Proposals, Waiter
 from nokv.workers.replica.waiters import PendingWrite
+from tests.server.workers.cluster import Cluster
 
 OURS, THEIRS = Incarnation(11), Incarnation(22)
 
@@ -82,7 +83,9 @@ def test_sequence_numbers_are_unique() -> None:
 
 
 def test_exempt_writes_leave_room_for_one_other_write() -> None:
-    proposals = Proposals(NodeConfig(limits=LimitsSection(proposals_max=1)), RegionId(1), None, OURS, Meter())
+    cluster = Cluster()
+    node = cluster.core(cluster.leader()).host.replicas[RegionId(1)].node
+    proposals = Proposals(NodeConfig(limits=LimitsSection(proposals_max=1)), RegionId(1), node, OURS, Meter())
 
     refusals = [
         proposals.add(PendingWrite(b"C", 1, 0, b"", is_awaited=exempt)) for exempt in (True, False, False, True)

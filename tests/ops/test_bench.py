@@ -485,7 +485,7 @@ def test_each_step_of_the_proven_size_is_right_and_a_later_run_uses_the_kept_dat
 
 @pytest.mark.soak
 @pytest.mark.processes
-def test_a_second_node_joins_directly_after_the_data_of_the_proven_size_were_kept(tmp_path: Path) -> None:
+def test_the_proven_size_can_run_the_join_directly_after_the_load(tmp_path: Path) -> None:
     report = proven_size.run(proven_size.Options(records=(20_000,), dir=str(tmp_path), steps=("join",)), log=print)
 
     assert report.findings == []

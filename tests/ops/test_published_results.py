@@ -7,6 +7,7 @@ import sys
 import threading
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from msgspec import structs, to_builtins
@@ -162,16 +163,18 @@ def test_a_process_that_is_not_a_descendant_counts_as_other_work() -> None:
 
 
 def test_a_process_that_begins_and_ends_during_a_measurement_counts(monkeypatch: pytest.MonkeyPatch) -> None:
-    samples, has_ended = [{}, {4711: 3.0}], threading.Event()
+    other = SimpleNamespace(pid=-1, info={"ppid": 1, "cpu_times": (3.0, 0.0)})
+    samples = [[], [other]]
+    has_ended = threading.Event()
 
-    def read(_self: object) -> dict[int, float]:
+    def process_iter(_attributes: list[str]) -> list[SimpleNamespace]:
         if samples:
             return samples.pop(0)
         has_ended.set()
-        return {}
+        return []
 
     monkeypatch.setattr(conditions, "SAMPLE_S", 0.001)
-    monkeypatch.setattr(conditions.OtherWork, "_read", read)
+    monkeypatch.setattr(conditions.psutil, "process_iter", process_iter)
     began = time.monotonic()
 
     with conditions.OtherWork() as others:

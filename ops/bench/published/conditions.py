@@ -22,7 +22,7 @@ QUIET_ATTEMPTS: Final = 20
 KERNEL_THREADS: Final = 2
 """The id of the parent of all kernel threads."""
 SAMPLE_S: Final = 2.0
-"""Time between two looks at the other processes of the machine."""
+"""Time between two samples of the other processes' CPU time."""
 
 
 def present_commit() -> str:

@@ -7,6 +7,7 @@ from nokv.workers.base.meter import Meter
 from nokv.workers.replica.proposals import Pipeline, Proposals, Waiter
 from nokv.workers.replica.waiters import PendingWrite
 from tests.server.workers.cluster import Cluster
+from tests.server.workers.regions import replica_on
 
 OURS, THEIRS = Incarnation(11), Incarnation(22)
 
@@ -84,7 +85,7 @@ def test_sequence_numbers_are_unique() -> None:
 
 def test_exempt_writes_leave_room_for_one_other_write() -> None:
     cluster = Cluster()
-    node = cluster.core(cluster.leader()).host.replicas[RegionId(1)].node
+    node = replica_on(cluster, cluster.leader(), 1).node
     proposals = Proposals(NodeConfig(limits=LimitsSection(proposals_max=1)), RegionId(1), node, OURS, Meter())
 
     refusals = [

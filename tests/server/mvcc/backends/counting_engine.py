@@ -1,7 +1,7 @@
 """An engine that counts its calls, for tests of the cost of requests."""
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 
 from nokv.storage.engine import ColumnFamily
 from nokv.storage.memory_engine import MemoryEngine
@@ -43,6 +43,10 @@ class CountingEngine(MemoryEngine):
         found = super().record_sizes(cf, start, end, cost)
         self.calls["step"] = steps
         return found
+
+    def scan_uncached(self, cf: ColumnFamily, start: bytes, end: bytes) -> Generator[tuple[bytes, bytes]]:
+        """Not counted: only the summaries of buckets and the scrub read this way, both in the background."""
+        yield from super().scan(cf, start, end)
 
     def put(self, cf: ColumnFamily, key: bytes, value: bytes) -> None:
         self.calls["put"] += 1

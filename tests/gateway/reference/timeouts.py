@@ -13,6 +13,7 @@ from nokv.gateway.resp import encode
 from nokv.gateway.server import Server
 from nokv.proto import kv
 from nokv.proto.frame import Frame, Kind, split
+from nokv.proto.ids import Ts
 from tests.gateway.memory_gateway import MemoryGateway
 from tests.gateway.reference.grammar import Request
 from tests.gateway.reference.replies import Parsed, read_reply
@@ -57,11 +58,12 @@ async def time_out_and_repeat(
     receive, is_decided = gateway.store.receive, False
     first, *others = clients = [Client(port, gateway) for _ in range(3)]
     noticed = asyncio.Event()
+    decides = partial(_decides, primaries=set())
 
     def receive_and_note(message: bytes) -> bytes:
         nonlocal is_decided
         reply = receive(message)
-        is_decided |= not noticed.is_set() and any(map(_decides, split(message), split(reply)))
+        is_decided |= not noticed.is_set() and any(map(decides, split(message), split(reply)))
         return reply
 
     with ExitStack() as stack, pytest.MonkeyPatch.context() as patch:
@@ -85,7 +87,13 @@ async def time_out_and_repeat(
     return is_decided, replies
 
 
-def _decides(request: Frame, reply: Frame) -> bool:
+def _decides(request: Frame, reply: Frame, primaries: set[tuple[Ts, bytes]]) -> bool:
+    """Whether a request decides a commit. Adds the start and the primary key of each prewrite to `primaries`, because
+    an earlier transaction may still commit its other keys in the background."""
     decoder = kv.WRITE_DECODERS.get(kv.PLAIN_KINDS.get(request.kind, request.kind))
     body = decoder and decoder.decode(request.body)
+    if isinstance(body, kv.PrewriteRequest):
+        primaries.add((body.start_ts, body.primary))
+    if isinstance(body, kv.CommitRequest) and primaries.isdisjoint((body.start_ts, key) for key in body.keys):
+        return False
     return reply.kind == Kind.OK and isinstance(body, kv.OnePhaseRequest | kv.DecidingRequest)

@@ -45,7 +45,7 @@ PARTS: Final = {
     "watches": "ops.cluster_tests watch-cost --parts puts --rounds 3 --seconds 3",
 }
 """The arguments of `python -m` for each part, in the order of the run."""
-UNRECORDED: Final[dict[str, set[str]]] = {"0.8": {"changing-nodes", "bulk"}}
+UNRECORDED: Final[dict[str, set[str]]] = {}
 """By release, the parts that were added after its run. Their blocks keep their text until the next release's run."""
 WITH_ROOT: Final = {"workers", "schedulers", "replicated", "busy-regions", "changing-nodes"}
 """The parts that limit workers by control groups."""

@@ -304,3 +304,17 @@ def test_a_mistake_is_named_and_stores_nothing(db, queue, mistake, text):
     with pytest.raises((TypeError, nokv.UsageError), match=text):
         mistake(queue)
     assert list(db.scan(prefix=b"queue:")) == []
+
+
+@pytest.mark.parametrize("schedules", [0, 2])
+@pytest.mark.parametrize(("due", "delayed"), [(0, 3), (1200, 0), (600, 600), (0, 1200)])
+def test_the_size_counts_the_jobs_before_and_after_the_times_of_schedules(due, delayed, schedules) -> None:
+    with MemoryClient(store=MemoryStore(clock=ManualClock())) as db:
+        queue = Queue(db, b"q/", nokv.Json(int))
+        queue.put_many(range(due))
+        for delay in (60, 10 * 3600):
+            queue.put_many(range(delayed), delay=delay)
+        for times in ("@hourly", "@yearly")[:schedules]:
+            queue.schedule(times, 0, cron=times)
+
+        assert queue.size() == due + 2 * delayed

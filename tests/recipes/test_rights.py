@@ -74,9 +74,9 @@ def test_the_size_of_a_long_queue_needs_more_than_the_keys_of_its_jobs_only_besi
     with MemoryClient(store=store) as db:
         queue = Queue(db, b"q/", nokv.Json(int))
         queue.put_many(range(SHORT_QUEUE_JOBS))
+        queue.put(0, delay=60)
         store.denies = True
-        assert queue.size() == queue.size() == SHORT_QUEUE_JOBS
-        assert store.denied == 1
+        assert (queue.size(), store.denied) == (SHORT_QUEUE_JOBS + 1, 0)
 
         store.denies = False
         queue.schedule("nightly", 0, cron="@daily")

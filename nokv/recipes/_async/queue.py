@@ -54,6 +54,7 @@ from nokv.recipes.queue_layout import (
     QueueKeys,
     RetryPolicy,
     Schedule,
+    job_id_at,
     new_suffix,
 )
 
@@ -130,7 +131,6 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
 
         # Volatile
         self._may_write_receipts = True
-        self._may_read_schedules = True
         self._hints = Hints()
         self._sweeper = Sweeper(db, self._keys)
         self._histories = Histories(db, self._keys)
@@ -218,34 +218,31 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
 
     async def size(self) -> int:
         """The number of jobs that are neither finished nor dead, including delayed ones. The future times of schedules
-        do not count. The workers visit the keys of all jobs, and the client reads those of the schedules.
+        do not count. The workers count the jobs that are due, and the client reads the keys of the others.
 
         Raises:
             NokvError: the request has failed.
         """
-        prefix = self._keys.jobs
-
-        def is_scheduled(key: bytes) -> bool:
-            return key.startswith(SCHEDULED, len(prefix) + TS_DIGITS)
-
         # A short queue without schedules needs one request less.
-        first = [key async for key, _ in self._db.scan(prefix=prefix, limit=SHORT_QUEUE_JOBS, keys_only=True)]
-        if len(first) < SHORT_QUEUE_JOBS and not any(map(is_scheduled, first)):
+        first = [key async for key, _ in self._db.scan(prefix=self._keys.jobs, limit=SHORT_QUEUE_JOBS, keys_only=True)]
+        if len(first) < SHORT_QUEUE_JOBS and not any(map(self._is_of_schedule, first)):
             return len(first)
 
         async with self._db.snapshot() as snapshot:
-            stored = await count_pairs(snapshot.scan(prefix=prefix, keys_only=True, page=COUNT_PAGE))
-            if self._may_read_schedules:
-                try:
-                    return stored - await count_future_jobs(snapshot, self._keys)
-                except PermissionDeniedError:
-                    self._may_read_schedules = False
+            jobs = partial(snapshot.scan, prefix=self._keys.jobs, keys_only=True)
+            future = self._keys.jobs + job_id_at(snapshot.ts, b"~")
+            count = await count_pairs(jobs(end=future, page=COUNT_PAGE))
 
-            # Without schedules, the permission for the keys of jobs is enough.
-            async for key, _ in snapshot.scan(prefix=prefix, keys_only=True):
-                if is_scheduled(key):
-                    return stored - await count_future_jobs(snapshot, self._keys)
-            return stored
+            # Read the times of schedules only if a schedule has a job: the user may lack the permission for them.
+            async for key, _ in jobs(start=future):
+                if self._is_of_schedule(key):
+                    count += await count_pairs(jobs(start=key, page=COUNT_PAGE))
+                    return count - await count_future_jobs(snapshot, self._keys)
+                count += 1
+            return count
+
+    def _is_of_schedule(self, job_key: bytes) -> bool:
+        return job_key.startswith(SCHEDULED, len(self._keys.jobs) + TS_DIGITS)
 
     # ---- inspection -------------------------------------------------------------------------------------------------
 

@@ -71,6 +71,8 @@ REPORT_TIMEOUT_MS: Final = 300_000
 within seconds if the store can be reached. A restarting node is back within this time."""
 CATCH_UP_MS: Final = 120_000
 """Time after the end of a copy for which an operation waits until the new replica can lead."""
+STALL_MS: Final = 30_000
+"""Time without progress after which the usual waits of a step are logged as failed attempts."""
 
 
 class OperationPlan(Struct, frozen=True):
@@ -99,6 +101,8 @@ class Operation:
         self.waiting = "a free slot"
         self.last_failure = ""
         """The reason of the last failed attempt of a step."""
+        self.logged_failure = ""
+        """The last reason that was logged."""
         self.step_began_ms = 0
         self.ended_ms = 0
         self.retry_ms = 0
@@ -121,6 +125,10 @@ class Operation:
         """Whether an urgent plan may cancel the operation: it has not begun, and it changes no region's members."""
         keeps_members = all(isinstance(step, SplitAt | TransferLeader | MoveToWorker) for step in self.plan.steps)
         return self.state is OperationState.QUEUED and keeps_members
+
+    def is_stalled(self, now_ms: int) -> bool:
+        """Whether the current step has copied nothing for STALL_MS."""
+        return now_ms - max(self.step_began_ms, self.progress_ms) >= STALL_MS
 
     def status(self, now_ms: int) -> OperationStatus:
         """The description of the operation for administrators."""

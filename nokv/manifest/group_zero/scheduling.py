@@ -485,10 +485,10 @@ class SchedulerDriver:
 
     def _note_failure(self, operation: Operation, cause: str) -> None:
         """Remember why an attempt of the current step has failed, and log a new reason."""
-        if without_counts(cause) != without_counts(operation.last_failure):
+        if without_counts(cause) != without_counts(operation.logged_failure):
             step = shortened(describe(operation.plan.steps[operation.step_index]))
             self._log(OPERATION_STEP_FAILED, operation, step=step, cause=cause)
-        operation.last_failure = cause
+        operation.last_failure = operation.logged_failure = cause
 
     def _log_outcome(self, operation: Operation) -> None:
         if operation.state is OperationState.DONE:
@@ -646,7 +646,7 @@ class SchedulerDriver:
             return True  # the outcome belongs to an earlier step or an earlier leader
         if outcome.kind == Kind.ERROR:
             detail = errors.decode_error(outcome.body)
-            if is_usual_wait(detail):
+            if is_usual_wait(detail) and not operation.is_stalled(now_ms):
                 operation.last_failure = refusal_cause(detail)
             elif not is_final(detail) and not is_redirect(detail):
                 self._note_failure(operation, refusal_cause(detail))

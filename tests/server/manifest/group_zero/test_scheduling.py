@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from nokv.config import NodeConfig, ScheduleSection
-from nokv.control.execution.operations import REPORT_TIMEOUT_MS
+from nokv.control.execution.operations import REPORT_TIMEOUT_MS, STALL_MS
 from nokv.control.replicated.state import ControlState
 from nokv.control.schedulers.common import COPIES_MAX
 from nokv.control.stores.heartbeats import Heartbeats
@@ -494,3 +494,20 @@ def test_an_operation_logs_its_plan_each_new_failure_and_its_end() -> None:
     manifest.tick()
     logged = [record.type.name for record in manifest.journal.take() if record.fields["region"] == region_id]
     assert logged == ["operation_planned", "operation_step_failed", "operation_failed"]
+
+
+def test_a_promotion_logs_its_wait_once_and_only_if_the_copy_stalls() -> None:
+    manifest = SchedulingManifest(1, stores=(1, 2), repair=True)
+    refusal = errors.ChangeRefused(RegionId(1), ChangeRefusalReason.NOT_CAUGHT_UP, "it lacks 9 entries")
+    _, region_id, add_learner = next(step for _ in range(600) for step in manifest.tick())
+    manifest.carry_out(add_learner, region_id)
+
+    def failures_within(seconds: int) -> int:
+        for _ in range(seconds):
+            for _, _, promotion in manifest.tick():
+                manifest.receive(promotion.number, Kind.ERROR, errors.encode_error(refusal))
+        return sum(record.type.name == "operation_step_failed" for record in manifest.journal.take())
+
+    assert failures_within(STALL_MS // 1000 - 5) == 0
+    assert "it lacks 9 entries" in manifest.operations().operations[0].last_failure
+    assert failures_within(60) == 1

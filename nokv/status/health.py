@@ -144,9 +144,9 @@ class ClusterHealth(Struct, frozen=True):
     problems: tuple[ProblemRow, ...] = ()
     """Why the cluster is not HEALTHY: first the reported problems, then those inferred from which nodes answer."""
     ready: bool = False
-    """Whether all nodes acknowledge writes and have caught up since their start, neither a repair nor a raise of the
-    data format is under way, and the control plane and every region have a leader. If so, all requests are served, and
-    a rolling restart may continue."""
+    """Whether all nodes acknowledge writes, neither a repair nor a raise of the data format is under way, and the
+    control plane and every region have a leader. If so, all requests are served, and a rolling restart may continue.
+    """
     survives: Survival | None = None
     """Which further failures the cluster survives. None if the regions or the control plane's voters are unknown."""
     data_format: FormatState | None = None
@@ -307,11 +307,7 @@ def assess_health(
         )
 
     state = _state(facts)
-    is_changing = bool(routes) and (
-        is_being_raised([node.formats for node in nodes])
-        or bool(repairing_stores(nodes))
-        or any(row.catches_up for row in rows)
-    )
+    is_changing = bool(routes and (is_being_raised([node.formats for node in nodes]) or repairing_stores(nodes)))
     return ClusterHealth(
         state=state,
         sentence=_sentence(state, facts, survives),

@@ -91,18 +91,26 @@ def status_json(fake: FakeNode, capsys: pytest.CaptureFixture[str], *more: str) 
     return code, found
 
 
-def test_wait_ready_names_a_node_that_still_catches_up(
-    nodes: list[FakeNode], capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize(
+    ("asked", "flags", "code"),
+    [
+        (0, [], 0),
+        (1, ["--node"], 0),
+        (0, ["--caught-up"], EXIT_UNREACHABLE),
+        (0, ["--caught-up", "--node"], 0),
+        (1, ["--caught-up", "--node"], EXIT_UNREACHABLE),
+    ],
+)
+def test_wait_ready_waits_for_a_node_that_catches_up_only_on_request(
+    nodes: list[FakeNode], capsys: pytest.CaptureFixture[str], asked: int, flags: list[str], code: int
 ) -> None:
     status = nodes[1].status
     worker = msgspec.structs.replace(status.node.workers[0], stats=WorkerStats(is_starting=True))
     nodes[1].status = msgspec.structs.replace(status, node=msgspec.structs.replace(status.node, workers=(worker,)))
+    url = f"nokv://{nodes[asked].address}"
 
-    code = run(node, "nokv-node", ["wait-ready", "--url", f"nokv://{nodes[0].address}", "--timeout", "0.1"])
-
-    assert code == EXIT_UNREACHABLE
-    assert "node 2 still applies the writes that it has missed" in capsys.readouterr().err
-    assert run(node, "nokv-node", ["wait-ready", "--url", f"nokv://{nodes[1].address}", "--node"]) == 0
+    assert run(node, "nokv-node", ["wait-ready", "--url", url, "--timeout", "0.1", *flags]) == code
+    assert ("node 2 still applies the writes that it has missed" in capsys.readouterr().err) == bool(code)
 
 
 def test_a_cluster_with_all_nodes_up_is_healthy(nodes: list[FakeNode], capsys: pytest.CaptureFixture[str]) -> None:

@@ -49,13 +49,14 @@ def status(url: str, topology: str, cluster: bool, watch: float | None, timeout:
 @click.command("wait-ready")
 @reach_options
 @click.option("--cluster/--node", default=True, show_default=True, help="Ask all nodes, or only those of --url.")
+@click.option("--caught-up", is_flag=True, help="Also wait until restarted nodes have applied the writes they missed.")
 @timeout_option(30.0)
 @json_option
-def wait_ready(url: str, topology: str, cluster: bool, timeout: float, as_json: bool) -> int:
+def wait_ready(url: str, topology: str, cluster: bool, timeout: float, as_json: bool, caught_up: bool = False) -> int:
     """Wait until all nodes acknowledge writes, and the control plane and every region have a leader.
 
-    This includes the gateways of nodes with --redis, the writes that a restarted node has missed, and the voters that a
-    repair can add. Exit code 4 if that takes too long, or if a node refuses the key.
+    This includes the gateways of nodes with --redis, and the voters that a repair can add. Exit code 4 if that takes
+    too long, or if a node refuses the key.
     """
     deadline = time.monotonic() + timeout
     unrefused_at = time.monotonic()
@@ -64,17 +65,24 @@ def wait_ready(url: str, topology: str, cluster: bool, timeout: float, as_json: 
             health = ask_health(reach, cluster=cluster, timeout_ms=1000)
             if not any(problem.kind == KEY_REFUSED for problem in health.problems):
                 unrefused_at = time.monotonic()
-            if health.ready or time.monotonic() >= min(deadline, unrefused_at + REFUSED_S):
-                show(health, as_json=as_json)
-                if health.ready and not reach.listed:
-                    for seed in reach.seeds:
-                        if all(node.address != seed for node in health.nodes) and (why := connection_error(seed, 1.0)):
-                            warn(f"{seed} does not answer ({why}); no node of the cluster has this address yet")
-                for node in health.nodes:
-                    if node.catches_up and not health.ready:
-                        warn(f"node {node.store_id} still applies the writes that it has missed: raise --timeout")
-                return EXIT_FINE if health.ready else EXIT_UNREACHABLE
+            awaited = [node for node in health.nodes if caught_up and node.catches_up]
+            is_ready = health.ready and not awaited
+            if is_ready or time.monotonic() >= min(deadline, unrefused_at + REFUSED_S):
+                break
             time.sleep(WAIT_POLL_S)
+
+        show(health, as_json=as_json)
+        for node in awaited:
+            warn(f"node {node.store_id} still applies the writes that it has missed: raise --timeout")
+        if health.ready and not reach.listed:
+            _warn_of_silent_seeds(reach, health)
+        return EXIT_FINE if is_ready else EXIT_UNREACHABLE
+
+
+def _warn_of_silent_seeds(reach: Reach, health: ClusterHealth) -> None:
+    for seed in reach.seeds:
+        if all(node.address != seed for node in health.nodes) and (why := connection_error(seed, 1.0)):
+            warn(f"{seed} does not answer ({why}); no node of the cluster has this address yet")
 
 
 def ask_health(reach: Reach, *, cluster: bool, timeout_ms: int) -> ClusterHealth:

@@ -4,7 +4,7 @@
 - /livez says whether the process should keep running. It depends neither on a quorum nor on disks.
 - /readyz says whether the node should receive requests. A node with a slow disk still serves reads. So a slow disk
   makes the node unready only if the other nodes can take over its requests. With `?cluster`, /readyz also says whether
-  a rolling restart may continue.
+  a rolling restart may continue. `?caught-up` adds the writes that restarted nodes have missed.
 """
 
 from collections.abc import Callable, Mapping
@@ -192,6 +192,8 @@ class Api:
             checks["restart"] = (
                 "" if sample and sample.view and sample.view.health.ready else "the cluster is not ready"
             )
+        if "caught-up" in options:
+            checks["caught-up"] = _missed_writes(sample, of_all_nodes="cluster" in options)
         ready = all(fault == "" for fault in checks.values())
         if "verbose" in options:
             notes = dict.fromkeys(checks, "ok") | {"disk": _disk_note(sample)}
@@ -228,6 +230,18 @@ def readiness(sample: Sample | None) -> dict[str, str]:
         "control": "" if node.control_leader else "no leader of group 0 is known",
         "disk": slow_disk if survives and survives.has_majorities else "",
     }
+
+
+def _missed_writes(sample: Sample | None, *, of_all_nodes: bool) -> str:
+    """Name the nodes that still apply the writes that they have missed before their start, or return ""."""
+    if sample is None or sample.cluster is None or sample.view is None:
+        return "the state of the workers is unknown"
+    own_id = sample.cluster.own.node.store_id
+    return "; ".join(
+        f"node {node.store_id} still applies the writes that it has missed"
+        for node in sample.view.health.nodes
+        if node.catches_up and (of_all_nodes or node.store_id == own_id)
+    )
 
 
 def _disk_note(sample: Sample | None) -> str:

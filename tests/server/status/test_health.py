@@ -251,14 +251,15 @@ def with_worker_stats(store_id: int, **fields: object) -> NodeStatus:
     return msgspec.structs.replace(node, workers=(msgspec.structs.replace(node.workers[0], stats=stats),))
 
 
-@pytest.mark.parametrize(("is_starting", "ready"), [(True, False), (False, True)])
-def test_readiness_waits_for_the_missed_writes_of_a_start_but_not_for_a_later_backlog(is_starting, ready) -> None:
+@pytest.mark.parametrize("is_starting", [True, False])
+def test_a_node_catches_up_only_after_its_start_and_leaves_the_cluster_ready(is_starting) -> None:
     nodes = (with_worker_stats(1, is_starting=is_starting, is_behind=True), node_status(2), node_status(3))
     answers = {one.client_addr: StatusReply(node) for one, node in zip(STORES, nodes, strict=True)}
 
     found = assess_health(STORES, answers, ROUTES)
 
-    assert (found.state, found.ready) == (HealthState.HEALTHY, ready)
+    assert [row.catches_up for row in found.nodes] == [is_starting, False, False]
+    assert (found.state, found.ready) == (HealthState.HEALTHY, True)
 
 
 def test_a_starved_worker_is_named_and_leaves_the_cluster_healthy_and_ready() -> None:

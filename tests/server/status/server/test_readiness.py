@@ -1,4 +1,6 @@
-"""A node with a slow disk is unready only while other nodes can serve its clients."""
+"""/readyz beside slow disks and beside nodes that catch up."""
+
+from collections.abc import Callable
 
 import pytest
 from msgspec.structs import replace
@@ -14,12 +16,23 @@ from tests.server.status.node_maker import cluster_state, healthy, region
 
 
 def api_with_slow_disks(*slow: int) -> Api:
-    """The API of store 1 of three."""
-
     def reporting(node: NodeStatus) -> NodeStatus:
         problem = Problem(DISK_SLOW, "the disk is too slow", "replace it", StoreId(node.store_id))
         return replace(node, problems=(problem,)) if node.store_id in slow else node
 
+    return api_with(reporting)
+
+
+def api_with_returned_node(store_id: int) -> Api:
+    def reporting(node: NodeStatus) -> NodeStatus:
+        workers = tuple(replace(one, stats=replace(one.stats, is_starting=True)) for one in node.workers)
+        return replace(node, workers=workers) if node.store_id == store_id else node
+
+    return api_with(reporting)
+
+
+def api_with(reporting: Callable[[NodeStatus], NodeStatus]) -> Api:
+    """The API of store 1 of three."""
     monitor, state = NodeMonitor(2), cluster_state(1, heard={2: 1, 3: 1})
     healthy(monitor, 1)
     peers = {
@@ -40,3 +53,22 @@ def test_a_node_with_a_slow_disk_is_unready_only_if_the_others_are_a_majority(sl
 @pytest.mark.parametrize(("slow", "status"), [((), 200), ((2,), 503), ((1, 2, 3), 503)])
 def test_the_cluster_is_ready_for_a_restart_only_without_slow_disks(slow: tuple[int], status: int) -> None:
     assert api_with_slow_disks(*slow).get("/readyz", "cluster").status == status
+
+
+@pytest.mark.parametrize(
+    ("query", "unready_for"),
+    [("", []), ("cluster", []), ("caught-up", [1]), ("cluster&caught-up", [1, 2])],
+)
+@pytest.mark.parametrize("returned", [0, 1, 2])
+def test_missed_writes_count_only_on_request(query: str, unready_for: list[int], returned: int) -> None:
+    response = api_with_returned_node(returned).get("/readyz", query)
+
+    if returned in unready_for:
+        assert response.status == 503
+        assert response.body == b"node %d still applies the writes that it has missed\n" % returned
+    else:
+        assert response.status == 200
+
+
+def test_a_node_has_not_caught_up_before_its_first_status() -> None:
+    assert Api({}).get("/readyz", "caught-up").status == 503

@@ -307,8 +307,9 @@ def test_a_mistake_is_named_and_stores_nothing(db, queue, mistake, text):
 
 
 @pytest.mark.parametrize("schedules", [0, 2])
-@pytest.mark.parametrize(("due", "delayed"), [(0, 3), (1200, 0), (600, 600), (0, 1200)])
-def test_the_size_counts_the_jobs_before_and_after_the_times_of_schedules(due, delayed, schedules) -> None:
+@pytest.mark.parametrize(("due", "delayed"), [(0, 3), (60, 0), (30, 30), (0, 60)])
+def test_the_size_counts_the_jobs_before_and_after_the_times_of_schedules(due, delayed, schedules, monkeypatch) -> None:
+    monkeypatch.setattr("nokv.recipes._sync.queue.SHORT_QUEUE_JOBS", 20)
     with MemoryClient(store=MemoryStore(clock=ManualClock())) as db:
         queue = Queue(db, b"q/", nokv.Json(int))
         queue.put_many(range(due))

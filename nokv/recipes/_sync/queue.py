@@ -65,8 +65,8 @@ KEYS_PER_JOB: Final = 8
 """The most keys that the claim of a job in a batch writes. A retried job needs more, but comes alone."""
 RETRIED_TOGETHER_MAX: Final = 64
 """The most jobs that one transaction of `retry` moves. It conflicts with a worker that takes one of them."""
-SHORT_QUEUE_JOBS: Final = 1000
-"""`size` reads the keys of up to this many jobs before it lets the workers count."""
+SHORT_QUEUE_JOBS: Final = 5000
+"""`size` reads the keys of up to this many jobs in one page. For fewer jobs, a count by the workers is not faster."""
 
 R = TypeVar("R")
 V = TypeVar("V")
@@ -226,8 +226,9 @@ class Queue(Iterator[Job[V]]):
         Raises:
             NokvError: the request has failed.
         """
-        # A short queue without schedules needs one request less.
-        first = [key for key, _ in self._db.scan(prefix=self._keys.jobs, limit=SHORT_QUEUE_JOBS, keys_only=True)]
+        # A short queue without schedules needs fewer requests.
+        page = self._db.scan(prefix=self._keys.jobs, limit=SHORT_QUEUE_JOBS, keys_only=True, page=SHORT_QUEUE_JOBS)
+        first = [key for key, _ in page]
         if len(first) < SHORT_QUEUE_JOBS and not any(map(self._is_of_schedule, first)):
             return len(first)
 
@@ -237,7 +238,7 @@ class Queue(Iterator[Job[V]]):
             count = count_pairs(jobs(end=future, page=COUNT_PAGE))
 
             # Read the times of schedules only if a schedule has a job: the user may lack the permission for them.
-            for key, _ in jobs(start=future):
+            for key, _ in jobs(start=future, page=SHORT_QUEUE_JOBS):
                 if self._is_of_schedule(key):
                     count += count_pairs(jobs(start=key, page=COUNT_PAGE))
                     return count - count_future_jobs(snapshot, self._keys)

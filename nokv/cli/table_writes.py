@@ -20,6 +20,7 @@ import click
 import nokv
 from nokv.cli.common.entry import CommandError, client_failure
 from nokv.cli.common.output import counted, emit_json, one_line
+from nokv.cli.common.questions import warn
 from nokv.cli.table_reports import RECORD_SCHEMA, stored_definition, stored_keys
 from nokv.cli.tables.text import TextError, read_lines
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_USAGE
@@ -54,7 +55,7 @@ def load_table(app: str) -> AnyTable:
 class _Writer(NamedTuple):
     """The writes of a program's table, on the cluster of the command."""
 
-    put: Callable[[Edited], tuple[object, str]]
+    put: Callable[[Edited], corrections.Correction | async_corrections.Correction]
     delete: Callable[[object], bool]
 
 
@@ -86,7 +87,7 @@ def put_records(
     with _writer(table, db, connect) as writer:
         for done, (line, edited) in enumerate(records):
             try:
-                key, result = writer.put(edited)
+                key, result, lost_time_zones = writer.put(edited)
             except Exception as error:  # an index function or a subclass of the program may raise any error
                 failure = client_failure(error) if isinstance(error, _CLUSTER_ERRORS) else None
                 cause = str(error) if isinstance(error, nokv.NokvError) else f"{type(error).__name__}: {error}"
@@ -94,6 +95,9 @@ def put_records(
                 message = f"line {line}: {failure.message if failure else cause}{rest}"
                 raise CommandError(message, failure.ending if failure else EXIT_DEGRADED) from error
             _tell("nokv.table.put.v1", table.name, key, result, as_json=as_json)
+            for path in lost_time_zones:
+                fault = f"line {line}: the time at `{one_line(path)}` has lost its zone"
+                warn(f"{fault}, so lookups by times with a zone miss it: add Z or an offset, and put the record again")
 
 
 def delete_record(

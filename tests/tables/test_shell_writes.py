@@ -221,6 +221,7 @@ def test_an_edit_keeps_the_values_that_json_lacks(scans: Any, shell: Shell) -> N
         ({"raw": ["/w==", "AA=="]}, "$.extra.raw"),
         ({"pages": {"2": "b"}}, "$.extra.pages"),
         ({"at": "noon"}, "$.extra.at"),
+        ({"at": "2030-01-01T12:00:00"}, "$.extra.at"),
     ],
 )
 def test_a_value_of_an_unknown_type_is_refused(scans: Any, shell: Shell, extra: object, place: str) -> None:
@@ -371,3 +372,27 @@ def test_tables_without_indexes_and_other_keys_cause_no_warning(db: MemoryClient
     shell("export", shell.file)
 
     assert shell("import", shell.file) == (0, f"{len(list(db.scan()))} pairs\n")
+
+
+class Meeting(Struct):
+    id: int
+    times: list[datetime]
+
+
+@pytest.mark.parametrize(
+    ("zone", "edited", "warns"),
+    [
+        (UTC, "2030-01-02T12:00:00", True),
+        (UTC, "2030-01-02T12:00:00+01:00", False),
+        (None, "2030-01-02T12:00:00", False),
+    ],
+)
+def test_a_time_that_loses_its_zone_gets_a_warning(db: Any, shell: Shell, zone: Any, edited: str, warns: bool) -> None:
+    table = nokv.Table(db, "meetings", nokv.Json(Meeting), key="id")
+    table.create()
+    table.put(Meeting(1, [datetime(2030, 1, 1, tzinfo=zone)]))
+
+    code, output = shell.edit(table, 1, times=[edited])
+
+    assert (code, "line 1: the time at `$.times[0]` has lost its zone" in output) == (0, warns)
+    assert table.get(1) == Meeting(1, [datetime.fromisoformat(edited)])

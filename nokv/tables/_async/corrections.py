@@ -16,6 +16,7 @@ from nokv.tables.records.printed import (
     Printed,
     ignored_fields,
     is_unedited,
+    lost_time_zones,
     overwritten_fields,
     printed,
     stored_form,
@@ -28,6 +29,8 @@ class Correction(NamedTuple):
 
     key: object
     result: Literal["created", "updated", "unchanged"]
+    lost_time_zones: tuple[str, ...] = ()
+    """The paths of times that had a zone before the edit, and have none now."""
 
 
 async def put_printed(table: AsyncTable[Any, Any], db: AsyncClient, edited: Edited) -> Correction:
@@ -65,7 +68,9 @@ async def put_printed(table: AsyncTable[Any, Any], db: AsyncClient, edited: Edit
         if changed := (wanted - written - ignored_fields(schema.records, old)) | (written - wanted):
             path, _value = min(changed)
             raise CodecError(f"the record type has no field {path!r}, so it cannot be added, changed or removed")
-        return Correction(key, "created" if old is None else "updated")
+        if old is None:
+            return Correction(key, "created")
+        return Correction(key, "updated", tuple(lost_time_zones(given, printed(old, definition.codec))))
 
     return await db.run(put)
 

@@ -4,9 +4,10 @@ JSON cannot express everything that MessagePack stores, such as bytes, times, or
 record takes such values from the stored record, and is refused if their types are not known.
 """
 
+from collections.abc import Iterator
 from datetime import datetime
 from fnmatch import fnmatchcase
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
@@ -16,6 +17,10 @@ from nokv.tables.definition import DECODE_ERRORS, FORMATS, CodecName
 from nokv.tables.records.codec import RecordCodec
 from nokv.tables.records.unknown_fields import canonical, unknown_values
 from nokv.tables.records.versions import Versions, header_of
+
+_AwareTime = Annotated[datetime, msgspec.Meta(tz=True)]
+"""MessagePack stores only such times as times, and others as texts."""
+_NaiveTime = Annotated[datetime, msgspec.Meta(tz=False)]
 
 
 class Printed(NamedTuple):
@@ -100,6 +105,31 @@ def overwritten_fields(records: RecordCodec[Any, Any], given: Printed, raw: byte
     return sorted(name for name in added if not _are_equal(edited[name], migrated[name]))
 
 
+def lost_time_zones(given: Printed, old: Printed) -> list[str]:
+    """The paths at which an edit has replaced a time that has a zone by a time without one. The two kinds cannot be
+    compared, so an index keeps them apart."""
+    return list(_lost_time_zones(msgspec.json.decode(old.text), msgspec.json.decode(given.text), "$"))
+
+
+def _lost_time_zones(old: object, new: object, path: str) -> Iterator[str]:
+    if isinstance(old, dict) and isinstance(new, dict):
+        for name, value in new.items():
+            yield from _lost_time_zones(old.get(name), value, f"{path}.{name}")
+    elif isinstance(old, list) and isinstance(new, list):
+        for at, pair in enumerate(zip(old, new, strict=False)):
+            yield from _lost_time_zones(*pair, f"{path}[{at}]")
+    elif _converts(old, _AwareTime) and _converts(new, _NaiveTime):
+        yield path
+
+
+def _converts(value: object, type_: object) -> bool:
+    try:
+        msgspec.convert(value, type_)
+    except msgspec.ValidationError:
+        return False
+    return True
+
+
 def _with_types_of(old: bytes, version: int, document: object) -> object:
     old_version, body = Versions({}, "msgpack").of(old)
     try:
@@ -130,7 +160,7 @@ def _restored(stored: object, given: object, path: str) -> object:
             return [_restored(*pair, f"{path}[{at}]") for at, pair in enumerate(zip(stored, given, strict=True))]
     elif isinstance(stored, bytes | datetime) and isinstance(given, str):
         try:
-            return msgspec.convert(given, type(stored))
+            return msgspec.convert(given, bytes if isinstance(stored, bytes) else _AwareTime)
         except DECODE_ERRORS as error:
             raise CodecError(f"{error} - at `{path}`") from error
     else:

@@ -98,6 +98,13 @@ class NodeRow(Struct, frozen=True):
     """Whether a worker still applies the writes that it has missed before its start."""
     starved_workers: tuple[int, ...] = ()
     """The workers that get much less CPU time than those of other nodes. They do not affect `state`."""
+    missing_voters: int = 0
+    """The number of regions in which the node is a voter, but has no replica yet because it has missed a split."""
+
+    @property
+    def is_caught_up(self) -> bool:
+        """False while the node reports that it lacks writes from the time before its start."""
+        return not self.catches_up and not self.missing_voters
 
     @property
     def answers(self) -> bool:
@@ -291,8 +298,8 @@ def assess_health(
     statuses = [reply for reply in liveness.replies if isinstance(reply, StatusReply)]
     nodes = [status.node for status in statuses]
     layout = _newest_layout(statuses)
-    rows = _labelled_rows(stores, liveness, layout)
     unhealthy = count(routes, liveness.alive)
+    rows = _labelled_rows(stores, liveness, layout, unhealthy.placements)
     reported = _reports(stores, answers)
     reports = combine_reports(reported, {row.store_id: row.up_ms for row in rows if row.answers})
     facts = _Facts(rows, liveness, routes, unhealthy, reports)
@@ -326,7 +333,9 @@ def assess_health(
     )
 
 
-def _labelled_rows(stores: Sequence[StoreInfo], liveness: Liveness, layout: Layout | None) -> tuple[NodeRow, ...]:
+def _labelled_rows(
+    stores: Sequence[StoreInfo], liveness: Liveness, layout: Layout | None, placements: Placements
+) -> tuple[NodeRow, ...]:
     labels = {} if layout is None else layout.labels
     starved = sorted(
         {one[:2] for reply in liveness.replies if isinstance(reply, StatusReply) for one in reply.node.starved}
@@ -336,9 +345,15 @@ def _labelled_rows(stores: Sequence[StoreInfo], liveness: Liveness, layout: Layo
             _row(store, reply),
             labels=labels.get(store.id, NO_LABELS).given(),
             starved_workers=tuple(worker_id for store_id, worker_id in starved if store_id == store.id),
+            missing_voters=_missing_voters(reply.node, placements) if isinstance(reply, StatusReply) else 0,
         )
         for store, reply in zip(stores, liveness.replies, strict=True)
     )
+
+
+def _missing_voters(node: NodeStatus, placements: Placements) -> int:
+    voters = sum(regions for quorums, regions in placements if node.store_id in quorums[0])
+    return max(0, voters - sum(worker.stats.regions for worker in node.workers))
 
 
 def _writing_stores(rows: Sequence[NodeRow], reported: Sequence[tuple[int, Problem]]) -> list[StoreId]:

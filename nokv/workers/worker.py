@@ -722,6 +722,8 @@ class Worker:
                 make_empty_replica(self.engine, region)
                 site("arrival.made")
                 self.host.start_region(region.id, now_ms, fresh=True, activity=Activity.NEW)
+                if self.store_id in region.quorums()[0]:  # so this node has missed the split that has created it
+                    self._apply_lag.begin([self.host.replicas[region.id]], now_ms)
 
     # ---- reports and drain -------------------------------------------------------------------------------------------
 

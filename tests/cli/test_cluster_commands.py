@@ -104,9 +104,11 @@ def status_json(fake: FakeNode, capsys: pytest.CaptureFixture[str], *more: str) 
 def test_wait_ready_waits_for_a_node_that_catches_up_only_on_request(
     nodes: list[FakeNode], capsys: pytest.CaptureFixture[str], asked: int, flags: list[str], code: int
 ) -> None:
-    status = nodes[1].status
-    worker = msgspec.structs.replace(status.node.workers[0], stats=WorkerStats(is_starting=True))
-    nodes[1].status = msgspec.structs.replace(status, node=msgspec.structs.replace(status.node, workers=(worker,)))
+    for fake in nodes:
+        status = fake.status
+        stats = WorkerStats(regions=5, is_starting=fake is nodes[1])
+        worker = msgspec.structs.replace(status.node.workers[0], stats=stats)
+        fake.status = msgspec.structs.replace(status, node=msgspec.structs.replace(status.node, workers=(worker,)))
     url = f"nokv://{nodes[asked].address}"
 
     assert run(node, "nokv-node", ["wait-ready", "--url", url, "--timeout", "0.1", *flags]) == code

@@ -2,14 +2,14 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from itertools import count, pairwise
 from typing import Any
 
 import pytest
 from msgspec import structs
 
-from nokv.config import NodeConfig, ScheduleSection
+from nokv.config import NodeConfig, RaftSection, ScheduleSection
 from nokv.proto.ids import RegionId
 from nokv.proto.stats import WorkerStats
 from nokv.workers.replica.replica import Replica
@@ -98,11 +98,13 @@ class Nodes:
             while not condition():
                 await asyncio.sleep(0.1)
 
-    async def miss_writes(self, store_id: int) -> None:
+    async def miss_writes(self, store_id: int, split_keys: Sequence[bytes] = ()) -> None:
         """Restart a node with a complete log, which it needs about 15 s to apply."""
         node = self.world.cluster.nodes[store_id]
         node.kill()
         await asyncio.sleep(3)
+        for key in split_keys:
+            await self.db.cluster.split(key)
         for number in range(300):
             await self.db.put(self.keys[number % len(self.keys)], b"v")
         self.limit(store_id, Quota(1.0, costs=Costs(command_us=50_000)))
@@ -110,12 +112,17 @@ class Nodes:
         await self.until(lambda: self.worker(store_id), 5)
 
 
-def run(scenario: Callable[[Nodes], Awaitable[None]], *, regions: int = 6, **schedule: Any) -> None:
+def run(
+    scenario: Callable[[Nodes], Awaitable[None]], *, regions: int = 6, raft: RaftSection | None = None, **schedule: Any
+) -> None:
     options = calm(stores=3, regions=regions).options
     # One entry in each pass, as if each entry were a large batch.
     limits = structs.replace(NodeConfig().limits, apply_turn_bytes=1)
     config = structs.replace(
-        options.config, limits=limits, schedule=structs.replace(ScheduleSection(merge_small=False), **schedule)
+        options.config,
+        limits=limits,
+        raft=raft or options.config.raft,
+        schedule=structs.replace(ScheduleSection(merge_small=False), **schedule),
     )
     world = LongWorld(structs.replace(options, config=config))
 
@@ -183,6 +190,19 @@ def test_a_start_ends_at_a_fixed_index_even_if_the_node_stays_behind() -> None:
         assert nodes.stats(3).is_behind
 
     run(scenario)
+
+
+@pytest.mark.parametrize("lag_entries", [100_000, 20], ids=["log", "snapshots"])
+def test_a_start_includes_the_regions_of_missed_splits(lag_entries: int) -> None:
+    async def scenario(nodes: Nodes) -> None:
+        nodes.keys = [b"a", b"n", b"n", b"x", b"x"]
+        await nodes.miss_writes(3, split_keys=[b"m", b"w"])
+
+        await nodes.until(lambda: len(nodes.replicas(3)) == 3 and not nodes.stats(3).is_starting, 60)
+
+        assert nodes.backlog(3) < 5
+
+    run(scenario, regions=1, raft=RaftSection(log_retain_entries=10, log_lag_entries_max=lag_entries))
 
 
 def test_a_leader_that_stops_prefers_a_node_that_has_applied_its_log() -> None:

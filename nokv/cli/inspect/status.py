@@ -65,13 +65,13 @@ def wait_ready(url: str, topology: str, cluster: bool, timeout: float, as_json: 
             health = ask_health(reach, cluster=cluster, timeout_ms=1000)
             if not any(problem.kind == KEY_REFUSED for problem in health.problems):
                 unrefused_at = time.monotonic()
-            awaited = [node for node in health.nodes if caught_up and node.catches_up]
+            awaited = [node for node in health.nodes if caught_up and not node.is_caught_up]
             is_ready = health.ready and not awaited
             if is_ready or time.monotonic() >= min(deadline, unrefused_at + REFUSED_S):
                 break
             time.sleep(WAIT_POLL_S)
 
-        show(health, as_json=as_json)
+        show(msgspec.structs.replace(health, ready=is_ready), as_json=as_json)
         for node in awaited:
             warn(f"node {node.store_id} still applies the writes that it has missed: raise --timeout")
         if health.ready and not reach.listed:

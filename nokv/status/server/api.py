@@ -240,7 +240,7 @@ def _missed_writes(sample: Sample | None, *, of_all_nodes: bool) -> str:
     return "; ".join(
         f"node {node.store_id} still applies the writes that it has missed"
         for node in sample.view.health.nodes
-        if node.catches_up and (of_all_nodes or node.store_id == own_id)
+        if not node.is_caught_up and (of_all_nodes or node.store_id == own_id)
     )
 
 

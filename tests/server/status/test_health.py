@@ -262,6 +262,16 @@ def test_a_node_catches_up_only_after_its_start_and_leaves_the_cluster_ready(is_
     assert (found.state, found.ready) == (HealthState.HEALTHY, True)
 
 
+@pytest.mark.parametrize("missing", [0, 1])
+def test_a_node_has_not_caught_up_while_it_lacks_a_region_in_which_it_votes(missing) -> None:
+    nodes = (with_worker_stats(1, regions=len(ROUTES) - missing), node_status(2), node_status(3))
+    answers = {one.client_addr: StatusReply(node) for one, node in zip(STORES, nodes, strict=True)}
+
+    found = assess_health(STORES, answers, ROUTES)
+
+    assert (found.nodes[0].is_caught_up, found.ready) == (not missing, True)
+
+
 def test_a_starved_worker_is_named_and_leaves_the_cluster_healthy_and_ready() -> None:
     nodes = (msgspec.structs.replace(node_status(1), starved=((3, 0, 0.1),)), node_status(2), node_status(3))
     answers = {one.client_addr: StatusReply(node) for one, node in zip(STORES, nodes, strict=True)}

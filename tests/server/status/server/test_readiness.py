@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from nokv.proto.ids import StoreId
 from nokv.proto.labels import Layout
-from nokv.proto.stats import NodeStatus, Problem
+from nokv.proto.stats import NodeStatus, Problem, WorkerStats
 from nokv.status.node_monitor import NodeMonitor
 from nokv.status.problems import DISK_SLOW
 from nokv.status.server.api import Api, Sample
@@ -25,8 +25,8 @@ def api_with_slow_disks(*slow: int) -> Api:
 
 def api_with_returned_node(store_id: int) -> Api:
     def reporting(node: NodeStatus) -> NodeStatus:
-        workers = tuple(replace(one, stats=replace(one.stats, is_starting=True)) for one in node.workers)
-        return replace(node, workers=workers) if node.store_id == store_id else node
+        stats = WorkerStats(state="up", regions=100, is_starting=node.store_id == store_id)
+        return replace(node, workers=tuple(replace(one, stats=stats) for one in node.workers))
 
     return api_with(reporting)
 

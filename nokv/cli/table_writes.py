@@ -28,7 +28,7 @@ from nokv.tables import values
 from nokv.tables._async import corrections as async_corrections
 from nokv.tables._sync import corrections
 from nokv.tables.definition import Layout
-from nokv.tables.records.printed import Edited
+from nokv.tables.records.printed import Correction, Edited
 
 AnyTable = nokv.Table[Any, Any] | nokv.AsyncTable[Any, Any]
 
@@ -55,7 +55,7 @@ def load_table(app: str) -> AnyTable:
 class _Writer(NamedTuple):
     """The writes of a program's table, on the cluster of the command."""
 
-    put: Callable[[Edited], corrections.Correction | async_corrections.Correction]
+    put: Callable[[Edited], Correction]
     delete: Callable[[object], bool]
 
 

@@ -66,7 +66,7 @@ KEYS_PER_JOB: Final = 8
 RETRIED_TOGETHER_MAX: Final = 64
 """The most jobs that one transaction of `retry` moves. It conflicts with a worker that takes one of them."""
 SHORT_QUEUE_JOBS: Final = 5000
-"""`size` reads the keys of up to this many jobs in one page. For fewer jobs, a count by the workers is not faster."""
+"""`size` reads the keys of up to this many jobs in one page, before it lets the workers count."""
 
 R = TypeVar("R")
 V = TypeVar("V")
@@ -227,8 +227,8 @@ class Queue(Iterator[Job[V]]):
             NokvError: the request has failed.
         """
         # A short queue without schedules needs fewer requests.
-        page = self._db.scan(prefix=self._keys.jobs, limit=SHORT_QUEUE_JOBS, keys_only=True, page=SHORT_QUEUE_JOBS)
-        first = [key for key, _ in page]
+        scan = self._db.scan(prefix=self._keys.jobs, limit=SHORT_QUEUE_JOBS, keys_only=True, page=SHORT_QUEUE_JOBS)
+        first = [key for key, _ in scan]
         if len(first) < SHORT_QUEUE_JOBS and not any(map(self._is_of_schedule, first)):
             return len(first)
 

@@ -1,7 +1,7 @@
 """Writes a record that a person has edited as JSON, through the table object of a program. So the program's
 migrations, validators and index functions run, as for its own writes."""
 
-from typing import Any, Literal, NamedTuple
+from typing import Any
 
 import msgspec
 
@@ -12,6 +12,7 @@ from nokv.tables._async import definitions
 from nokv.tables._async.table import AsyncTable
 from nokv.tables.definition import DECODE_ERRORS, Definition
 from nokv.tables.records.printed import (
+    Correction,
     Edited,
     Printed,
     ignored_fields,
@@ -22,15 +23,6 @@ from nokv.tables.records.printed import (
     stored_form,
 )
 from nokv.tables.schema import Schema
-
-
-class Correction(NamedTuple):
-    """The primary key of a record, and what was done."""
-
-    key: object
-    result: Literal["created", "updated", "unchanged"]
-    lost_time_zones: tuple[str, ...] = ()
-    """The paths of times that had a zone before the edit, and have none now."""
 
 
 async def put_printed(table: AsyncTable[Any, Any], db: AsyncClient, edited: Edited) -> Correction:

@@ -7,7 +7,7 @@ record takes such values from the stored record, and is refused if their types a
 from collections.abc import Iterator
 from datetime import datetime
 from fnmatch import fnmatchcase
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 
@@ -37,6 +37,15 @@ class Edited(NamedTuple):
     version: int | None = None
     omitted: tuple[str, ...] = ()
     """What the JSON does not show, so that it must come from the stored record: "expiry" or "types"."""
+
+
+class Correction(NamedTuple):
+    """The primary key of a record, and what was done."""
+
+    key: object
+    result: Literal["created", "updated", "unchanged"]
+    lost_time_zones: tuple[str, ...] = ()
+    """The paths of times that had a zone before the edit, and have none now."""
 
 
 def printed(raw: bytes, codec: CodecName) -> Printed:

@@ -35,7 +35,7 @@ class ApplyLag:
         self._ranges: list[Region] = []
         """Their regions, as they were when the wait began."""
         self._seen: set[Replica] = set()
-        """The replicas that have existed during the wait, so that they are not the result of a new split."""
+        """The replicas that were already checked. Any other replica is new, and may be the result of a missed split."""
         self._awaited: dict[Replica, LogIndex] = {}
         """The commit indexes that were not applied at the last check."""
         self._is_late = False

@@ -280,7 +280,7 @@ KUBECTL = """#!/bin/sh
 case "$*" in
     *spec.replicas* | *availableReplicas*) echo 3 ;;
     "get pod"*) if [ -e "$PODS/$3" ]; then echo False; else echo True; fi ;;
-    exec*) exit "${EXEC_CODE:-0}" ;;
+    exec*) for last; do :; done; echo "$last" >> "$PODS/queries"; exit "${EXEC_CODE:-0}" ;;
     "delete pod"*) echo "$3"; if [ "$3" = "$BROKEN" ]; then touch "$PODS/$3"; else rm -f "$PODS/$3"; fi ;;
 esac
 """
@@ -318,6 +318,19 @@ def test_pods_are_not_restarted_while_a_ready_node_reports_that_the_cluster_is_n
     done = script("kubernetes/restart_pods", PATH=path, PODS=str(tmp_path), WAIT_S="0", EXEC_CODE=exec_code)
     assert len(done.stdout.split()) == deleted
     assert message in done.stderr
+
+
+@pytest.mark.parametrize(("environ", "query"), [({}, "cluster"), ({"CAUGHT_UP": "1"}, "cluster&caught-up")])
+def test_a_restart_of_pods_waits_for_missed_writes_only_on_request(
+    tmp_path: Path, environ: dict[str, str], query: str
+) -> None:
+    (tmp_path / "kubectl").write_text(KUBECTL)
+    (tmp_path / "kubectl").chmod(0o755)
+    path = f"{tmp_path}:{os.environ['PATH']}"
+
+    done = script("kubernetes/restart_pods", PATH=path, PODS=str(tmp_path), WAIT_S="0", **environ)
+
+    assert (done.returncode, set((tmp_path / "queries").read_text().split())) == (0, {query})
 
 
 def test_with_keys_each_pod_gets_its_own_folder() -> None:

@@ -11,6 +11,7 @@ import msgspec
 from tests.released.sources import Sources, Statement
 
 RELEASES: Final = {
+    "0.9": "5f0071686403be275629cca22e695a2f4bf7e096",
     "0.8": "ab3a38bb0093dafa1cc29f03f1e5ac3e9d471f79",
     "0.7": "37c2479c521d9bec67320431a814cdc4f7deccc0",
     "0.6": "a40a290408b26ccbe633b14a7203f193a17225e5",

@@ -39,8 +39,8 @@ from ops.cluster_tests.load import POLL_S, SHOWN, WAIT_S, unequal_regions
 from ops.cluster_tests.program import Log, Program, Skipped
 from ops.cluster_tests.upgrade import new_features, redis_collections
 
-LAST_RELEASE: Final = "ab3a38bb0093dafa1cc29f03f1e5ac3e9d471f79"
-"""The commit of version 0.8.0. Each release replaces this commit with its own."""
+LAST_RELEASE: Final = "5f0071686403be275629cca22e695a2f4bf7e096"
+"""The commit of version 0.9.0. Each release replaces this commit with its own."""
 ROOT: Final = Path(__file__).parents[3]
 CLIENT: Final = Path(__file__).with_name("client.py")
 HOLD_VARIABLE: Final = variable_of(HOLD_SETTING)

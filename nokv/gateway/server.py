@@ -149,6 +149,7 @@ class Server:
         Raises:
             OSError: the address cannot be bound.
         """
+        await asyncio.to_thread(tcp.times_advance)  # the first call would block the event loop
         return await self._listener.start(self._host, self._port)
 
     async def close(self) -> None:
@@ -256,7 +257,7 @@ class Connection(asyncio.Protocol):
         """Three times on the clock of `_stalls`.
 
         The client connected at `_opened_s`, and last sent bytes at `_received_s`. The last wait of GRACE_S after a
-        stall began at `_confirmed_s`.
+        stall began at `_confirmed_s`. If the kernel does not tell the age, the connection is older than every stall.
         """
         self._discarded_s = -inf
         """When the closing connection has last received bytes, on the clock of the event loop."""
@@ -690,15 +691,11 @@ class Connection(asyncio.Protocol):
     async def _end_tls(self) -> None:
         """End the sending side of a TLS connection whose replies are delivered, and close it once the client is silent.
 
-        The closed transport sends `close_notify`, and discards further requests without reporting them. Some libraries
-        reconnect only when the TCP stream ends too.
+        The closed transport sends `close_notify`, but some libraries reconnect only when the TCP stream ends too.
         """
         self._transport.close()
         if await self._stays_connected(FLUSH_S):
-            tcp.end_sending(self._transport)
-        while await self._stays_connected(CLOSED_S):
-            if tcp.data_silence_s(self._transport) >= CLOSED_S:
-                self.abort()
+            await tcp.close_when_silent(self._transport, CLOSED_S)
 
     async def _stays_connected(self, wait_s: float) -> bool:
         """Wait for `wait_s`, or until the client closes the connection. Returns whether it is still connected."""
@@ -731,9 +728,10 @@ class Connection(asyncio.Protocol):
         commands.services.channels.remove(subscriber)
         if is_stopping:
             # Limit the wait, because a client may ignore the end of the replies and continue to send.
-            limit = self._loop.call_later(CLOSE_S, self.abort)
-            await self._deliver_and_close()
-            limit.cancel()
+            try:
+                await asyncio.wait_for(self._deliver_and_close(), CLOSE_S)
+            except TimeoutError:
+                self.abort()
         self._transport.close()
         limit = self._loop.call_later(WRITE_S, self.abort)
         while self._presence.state not in DISCONNECTED:

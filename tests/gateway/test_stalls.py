@@ -7,12 +7,13 @@ import time
 import pytest
 
 from nokv import AsyncTxn
+from nokv.gateway import tcp
 from nokv.gateway.clients import presence
 from nokv.gateway.clients.presence import AT_ONCE_S, Presence
 from nokv.gateway.clients.stalls import Stalls
 from nokv.gateway.commands import keys
 from nokv.gateway.request_timer import RequestTimer
-from nokv.gateway.server import DROPPED
+from nokv.gateway.server import DROPPED, Server
 from nokv.gateway.session import Session
 from tests.gateway.memory_gateway import MemoryGateway, serving
 
@@ -127,6 +128,35 @@ async def test_a_client_that_closes_as_soon_as_it_has_connected_keeps_its_writes
         reader, writer = await asyncio.open_connection(sock=client)
         assert await reader.read() == b"+OK\r\n:2\r\n"
         writer.close()
+
+
+def test_the_times_of_connections_advance_on_linux():
+    assert tcp.times_advance()
+
+
+@pytest.mark.parametrize(("has_stalled", "expected"), [(True, ERROR), (False, b"+OK\r\n")], ids=["stall", "no stall"])
+async def test_without_times_a_closed_connection_is_older_than_a_stall(
+    sandbox, gateway, monkeypatch, has_stalled, expected
+):
+    monkeypatch.setattr(presence, "AT_ONCE_S", 60)
+    monkeypatch.setattr(presence, "CLOSED_S", 60)
+    server = Server("127.0.0.1", 0, gateway.commands, gateway.metrics)
+    client = socket.create_connection(("127.0.0.1", await server.start()))
+    client.sendall(b"SET k abandoned\r\n")
+    client.shutdown(socket.SHUT_WR)
+    if has_stalled:  # a pause of a minute ends before the gateway accepts the connection
+        with monkeypatch.context() as earlier:
+            earlier.setattr(server.stalls, "now", lambda now=server.stalls.now: now() - 60)
+            server.stalls.ticked()
+        server.stalls.ticked()
+
+    reader, writer = await asyncio.open_connection(sock=client)
+    reply = await reader.read()
+    writer.close()
+    await server.close()
+
+    assert reply == expected
+    assert await gateway("EXISTS k") == [int(not has_stalled)]
 
 
 @pytest.mark.parametrize(

@@ -36,11 +36,15 @@ def send_until_the_end(client, unread_s):
     pytest.fail("the connection has not ended")
 
 
-@pytest.mark.parametrize("is_encrypted", [False, pytest.param(True, marks=NEEDS_OPENSSL)], ids=["plain", "tls"])
+@pytest.mark.parametrize(
+    "kind", ["plain", pytest.param("tls", marks=NEEDS_OPENSSL), pytest.param("tls in a sandbox", marks=NEEDS_OPENSSL)]
+)
 @pytest.mark.parametrize(("unread_s", "echoes"), [(0, 1), (1, 1), (1, 100)], ids=["reads", "reads late", "backlog"])
-def test_a_busy_client_gets_all_replies_and_then_the_end(tmp_path, monkeypatch, is_encrypted, unread_s, echoes):
+def test_a_busy_client_gets_all_replies_and_then_the_end(request, tmp_path, monkeypatch, kind, unread_s, echoes):
+    if kind == "tls in a sandbox":
+        request.getfixturevalue("sandbox")
     monkeypatch.setattr(server_module, "CLOSE_S", 600)
-    authority = Authority(tmp_path, "authority") if is_encrypted else None
+    authority = Authority(tmp_path, "authority") if kind != "plain" else None
 
     def connect(port):
         client = socket.create_connection(("127.0.0.1", port), timeout=PATIENCE_S)

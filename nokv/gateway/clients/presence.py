@@ -9,7 +9,8 @@ circumstances:
 - After a stall (stalls.py), the gateway does not know how long the client has waited before its close. So after a
   stall, a close means that the client has given up, whatever its library, unless all its requests only read.
 - A client that closes right after it has connected has waited for nothing, so it cannot have timed out. Stalls and
-  delays do not end its running command. The kernel records the times of both events, also in a stall.
+  delays do not end its running command. The kernel records the times of both events, also in a stall. Without these
+  times (tcp.py), no client counts as such.
 - A client that has given up never returns, and none of its commands starts or commits. Only a flush that has begun
   continues (commands/keys.py).
 

@@ -28,6 +28,7 @@ from nokv.client.connections.async_write_window import WINDOW_IS_FULL, LargeWrit
 from nokv.client.connections.connection import Connection, Dial, Endpoint, Listener
 from nokv.client.connections.link import EXPIRY_SLACK_S, NOT_YET, UNSENT, Answer, Link, LinkState, Session
 from nokv.client.connections.net import BUSY, WITHDRAWN, BuildBody, Links, NetSettings, OnConnect, Request
+from nokv.client.connections.socket_loop import SocketLoop
 from nokv.client.connections.zmq_socket import CurveKey, ZmqConnection
 from nokv.client.errors import ClientClosedError, NokvError, WrongThreadError
 from nokv.client.limits import EXPIRY_TS_AGE_S_MAX
@@ -89,6 +90,7 @@ class AsyncNet(Forkable):
         # Set by the first call
         self._loop: asyncio.AbstractEventLoop | None = None
         self._curve: CurveKey | None = None
+        self._socket_loop: SocketLoop | None = None
 
         # Volatile
         self.calls: dict[object, int] = {}
@@ -125,6 +127,7 @@ class AsyncNet(Forkable):
                 remedy = "create a client for each loop, or in a test call it through the portal of the TestClient"
                 raise WrongThreadError(f"this AsyncClient is used by another event loop: {remedy}")
             self._curve = self._settings.curve_key() if self._dial is None else None
+            self._socket_loop = SocketLoop(loop)
             self._loop = loop
         return loop.time()
 
@@ -298,7 +301,8 @@ class AsyncNet(Forkable):
             return self._dial(endpoint, listener)
         if self._on_connect is not None:
             self._on_connect(self, self._curve)
-        return ZmqConnection(self.loop, timeout_s, self._curve, endpoint, listener)
+        assert self._socket_loop is not None, "check() comes first"
+        return ZmqConnection(self._socket_loop, timeout_s, self._curve, endpoint, listener)
 
     async def _wait_for_handshake(self, endpoint: Endpoint, due: float) -> bool:
         """Connect, and wait until that has succeeded or failed. Returns False if `due` comes first."""

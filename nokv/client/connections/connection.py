@@ -28,7 +28,8 @@ class Timer(Protocol):
 
 
 class Loop(Protocol):
-    """The methods of an event loop that connections need. A thread of a blocking client has a `ThreadLoop`."""
+    """The methods of an event loop that connections need. A thread of a blocking client has a `ThreadLoop`, and an
+    asynchronous client has a `SocketLoop`."""
 
     def call_soon(self, callback: Callable[[], object], /) -> object: ...
     def call_later(self, delay_s: float, callback: Callable[[], object], /) -> Timer: ...

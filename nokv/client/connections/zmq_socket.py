@@ -27,7 +27,6 @@ from zmq.backend import Socket, zmq_poll
 from nokv.client.base.forks import leave_to_parent
 from nokv.client.connections.connection import Endpoint, Listener, Loop
 from nokv.client.connections.link import NO_DESCRIPTORS
-from nokv.client.errors import UsageError
 from nokv.proto.frame import FRAME_BYTES_MAX
 from nokv.runtime.io_threads import IO_THREADS, affinity_of, host_name_of
 from nokv.runtime.ip_versions import connect_again, has_wrong_version, set_version
@@ -42,6 +41,7 @@ LOOKUP_POLL_S: Final = 0.02
 KEEPALIVE_IDLE_S: Final = 2
 KEEPALIVE_INTERVAL_S: Final = 1
 KEEPALIVE_PROBES: Final = (STALL_MS // 1000 - KEEPALIVE_IDLE_S) // KEEPALIVE_INTERVAL_S
+"""libzmq ignores this number on Windows, which sends 10 probes."""
 TCP_RXT_CONNDROPTIME: Final = 0x80
 """The socket option of macOS for the time of retransmissions, in seconds. libzmq's TCP_MAXRT has no effect there."""
 _ON_MACOS: Final[bool] = sys.platform == "darwin"
@@ -67,7 +67,8 @@ _REFUSED_KEY: Final = (zmq.Event.HANDSHAKE_FAILED_AUTH, zmq.Event.HANDSHAKE_FAIL
 
 
 SOCKETS_MAX: Final = 32_768
-"""Sockets of all clients of the process. Each connection has two."""
+"""Sockets of all clients of the process. Each connection has two. A build of libzmq may allow fewer, such as 16,383 on
+Windows."""
 _DESCRIPTORS_PER_SIGNAL: Final = 1 if sys.platform == "linux" else 2
 """libzmq wakes each socket and thread through an eventfd on Linux, and through a pair of sockets elsewhere."""
 CONNECTION_DESCRIPTORS: Final = 3 * _DESCRIPTORS_PER_SIGNAL + 1
@@ -105,7 +106,7 @@ class ZmqConnection:
 
     Raises:
         zmq.ZMQError: see `open_socket`.
-        UsageError: the loop cannot watch sockets.
+        ConnectionError: the loop lacks the resources to watch the sockets.
     """
 
     def __init__(
@@ -122,18 +123,17 @@ class ZmqConnection:
         self._wanted_events = POLLIN
         self._address = endpoint.address
         self._looks_up = bool(host_name_of(endpoint.address))
-        self._descriptors = [cast("int", socket.getsockopt(zmq.FD)) for socket in (self._dealer, self._monitor)]
-        try:
-            for descriptor, drain in zip(self._descriptors, (self._drain, self._drain_monitor), strict=True):
-                loop.add_reader(descriptor, drain)
-                loop.call_soon(drain)  # read once now, because events before `add_reader` trigger no callback
-        except NotImplementedError:
-            self._close_sockets()
-            raise UsageError(
-                f"{type(loop).__name__} cannot watch sockets; on Windows run AsyncClient on another loop: "
-                "asyncio.Runner(loop_factory=asyncio.SelectorEventLoop)"
-            ) from None
+        self._descriptors: list[int] = []
         self._timer = loop.call_later(LOOKUP_POLL_S, self._check_version) if self._looks_up else None
+        try:
+            for socket, drain in ((self._dealer, self._drain), (self._monitor, self._drain_monitor)):
+                descriptor = cast("int", socket.getsockopt(zmq.FD))
+                loop.add_reader(descriptor, drain)
+                self._descriptors.append(descriptor)
+                loop.call_soon(drain)  # read once now, because events before `add_reader` trigger no callback
+        except OSError as error:
+            self.close()
+            raise ConnectionError(failure_of(error)) from error
 
     def send(self, message: bytes) -> bool:
         """Send a message. Returns False if the queue is full, or if the connection has ended and the monitor will tell
@@ -202,7 +202,7 @@ def shared_context() -> "zmq.Context[zmq.Socket[bytes]]":
     context = _contexts.get(os.getpid())
     if context is None:
         made = zmq.Context(io_threads=IO_THREADS)
-        made.set(zmq.MAX_SOCKETS, SOCKETS_MAX)
+        made.set(zmq.MAX_SOCKETS, min(SOCKETS_MAX, made.get(zmq.SOCKET_LIMIT)))
         context = _contexts.setdefault(os.getpid(), made)
         if context is not made:
             made.term()  # another thread, or a signal handler, was faster
@@ -263,8 +263,8 @@ def _check_descriptors(count: int) -> None:
                 raise zmq.ZMQError(error.errno) from error
 
 
-def failure_of(error: zmq.ZMQError) -> str:
-    """Why `open_socket` has failed."""
+def failure_of(error: zmq.ZMQError | OSError) -> str:
+    """Why a connection could not be opened."""
     return NO_DESCRIPTORS if error.errno in _NO_DESCRIPTORS else f"cannot connect: {error}"
 
 

@@ -13,6 +13,19 @@ import nokv
 KINDS = ("blocking", "asyncio", "uvloop")
 
 
+class ProactorLoop(asyncio.SelectorEventLoop):
+    """Cannot watch descriptors, like the default loop of Windows."""
+
+    def add_reader(self, *_arguments: Any) -> None:
+        raise NotImplementedError
+
+    def remove_reader(self, *_arguments: Any) -> bool:
+        raise NotImplementedError
+
+
+LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {"uvloop": uvloop.new_event_loop, "proactor": ProactorLoop}
+
+
 class AnyClient:
     """Calls the methods of a client, and waits if they are coroutines."""
 
@@ -23,10 +36,7 @@ class AnyClient:
         if kind == "blocking":
             self.client = nokv.Client(url, **options)
         else:
-            loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = (
-                uvloop.new_event_loop if kind == "uvloop" else None
-            )
-            self._runner = asyncio.Runner(loop_factory=loop_factory)
+            self._runner = asyncio.Runner(loop_factory=LOOPS.get(kind))
             self.client = nokv.AsyncClient(url, **options)
 
     def __getattr__(self, name: str) -> Callable[..., Any]:

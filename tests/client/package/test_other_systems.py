@@ -1,6 +1,5 @@
 """The client on Windows and macOS, where packages and modules that only nodes need are missing."""
 
-import asyncio
 import errno
 import runpy
 import subprocess
@@ -13,7 +12,6 @@ from zipfile import ZipFile
 import pytest
 from packaging.requirements import Requirement
 
-import nokv
 from nokv.cli.common.entry import is_closed_pipe
 from tests.client.fakes.fake_nodes import FakeNodes
 
@@ -145,18 +143,3 @@ def test_real_test_clusters_name_the_alternatives_where_they_cannot_run(name: st
     command = [sys.executable, "-c", f"{code}; nokv.testing.{name}"]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
     assert "need Linux: use MemoryClient" in done.stderr.splitlines()[-1]
-
-
-def test_a_loop_that_cannot_watch_sockets_is_a_clear_error(nodes: FakeNodes) -> None:
-    """The default event loop of Windows cannot watch sockets."""
-
-    class ProactorLoop(asyncio.SelectorEventLoop):
-        def add_reader(self, *_arguments: object) -> None:
-            raise NotImplementedError
-
-    async def use() -> None:
-        async with nokv.AsyncClient(nodes.url) as db:
-            await db.get(b"a")
-
-    with asyncio.Runner(loop_factory=ProactorLoop) as runner, pytest.raises(nokv.UsageError, match="SelectorEventLoop"):
-        runner.run(use())

@@ -30,7 +30,7 @@ class BackgroundLoop:
     """A thread with an event loop and an asynchronous client."""
 
     def __init__(self, config: ClientConfig, dial: BlockingDial | None) -> None:
-        self._loop = asyncio.SelectorEventLoop()  # the default loop of Windows cannot wait for the sockets of ZeroMQ
+        self._loop = asyncio.SelectorEventLoop()  # the default loop of Windows would need a second thread
         self._client = AsyncClient(config, dial=None if dial is None else partial(DirectConnection, self._loop, dial))
         self._helper = BlockingHelper("nokv-watch")
         self._helper.start(self._loop.run_forever, Context())

@@ -95,6 +95,8 @@ def _lasting(stream: TextIO | None, number: int) -> TextIO:
         return io.TextIOWrapper(io.BufferedWriter(Outlet(number, "w", closefd=False)), "utf-8", "backslashreplace")
     if not isinstance(stream, io.TextIOWrapper):
         return stream
+    if sys.platform == "win32" and stream.isatty():
+        return stream  # a console would show UTF-8 that is written to its descriptor in an older code page
     raw = Outlet(stream.fileno(), "w", closefd=False)
     sink: Any = (
         raw if stream.write_through else io.BufferedWriter(raw)

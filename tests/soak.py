@@ -8,6 +8,7 @@ the same seeds, so that only the commit itself can cause a failure. New seeds fi
 - The tests of released commits run once, in a lane of their own, so that even a short run includes all of them.
   The simulator's fixed seeds and planted bugs follow in that lane.
 - The programs for Redis run once. They install their libraries into ~/.cache/nokv, and some need npm.
+- The client for Windows runs once under Wine. It is skipped without Wine or micromamba.
 - No lane starts a command after the time of the run is over.
 - Checks that compare latencies with those of an idle node run after all lanes, because other work would distort them.
 - A failure prints the command that repeats it.
@@ -239,6 +240,11 @@ def redis_programs(rng: Random) -> Iterator[Command]:
         yield *command, "--outage-s=8", *(name for name in names if REDIS_PROGRAMS[name].worker)
 
 
+def windows(_rng: Random) -> Iterator[Command]:
+    """Run the client with the Python and the wheels of Windows."""
+    yield ".venv/bin/python", "-m", "ops.windows"
+
+
 def backlogs(_rng: Random) -> Iterator[Command]:
     """Let job queues clear backlogs, and compare the latency of other commands with that of the idle node."""
     for name in ("rq", "bullmq", "commands"):
@@ -303,6 +309,7 @@ COMPUTING: Mapping[str, Kind] = {
 }
 WITH_PROCESSES: Mapping[str, Kind] = {
     "upgrade": upgrade,
+    "windows": windows,
     "object storage": object_storage,
     "redis programs": redis_programs,
     "redis copy": redis_copy,

@@ -1,6 +1,7 @@
 """The client on Windows and macOS, where packages and modules that only nodes need are missing."""
 
 import errno
+import os
 import runpy
 import subprocess
 import sys
@@ -13,7 +14,9 @@ import pytest
 from packaging.requirements import Requirement
 
 from nokv.cli.common.entry import is_closed_pipe
+from nokv.testing import LocalCluster
 from tests.client.fakes.fake_nodes import FakeNodes
+from tests.client.package.imports import client_imports
 
 ROOT = Path(__file__).parents[3]
 
@@ -68,6 +71,62 @@ def test_the_client_needs_only_the_packages_that_its_system_has(nodes: FakeNodes
     command = [sys.executable, "-c", CLIENT, nodes.url, ",".join((*missing, *UNIX_ONLY))]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
     assert (done.stdout, done.stderr) == ("b'1'\nb'2'\n", "")
+
+
+def modules(system: str) -> set[str]:
+    """The top-level modules that an installation of NoKV has on Windows or macOS."""
+    installed = {"zmq" if name == "pyzmq" else name for name in packages(system)}
+    return {"nokv", *installed, *sys.stdlib_module_names} - set(UNIX_ONLY)
+
+
+@pytest.mark.slow
+def test_no_path_of_the_client_or_of_a_command_imports_a_package_that_windows_lacks() -> None:
+    """The exceptions are documented, and `nokv queue metrics` names its package."""
+    present = modules("win32")
+    lacking = {(file.name, name) for file, names in client_imports().items() for name in names - present}
+    assert lacking == {
+        ("otel.py", "opentelemetry"),
+        ("prometheus.py", "prometheus_client"),
+        ("queue_reports.py", "prometheus_client"),
+    }
+
+
+ONLY_MODULES = """
+import sys
+
+
+class Missing:
+    def find_spec(self, name, path=None, target=None):
+        if name.partition(".")[0] not in {present} and not name.startswith("_sysconfigdata"):
+            raise ModuleNotFoundError(f"No module named {{name!r}}", name=name)
+
+
+sys.meta_path.insert(0, Missing())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_every_command_works_in_a_terminal_with_the_packages_of_macos(tmp_path: Path) -> None:
+    present = {*modules("darwin"), *UNIX_ONLY, "app"}
+    (tmp_path / "sitecustomize.py").write_text(ONLY_MODULES.format(present=present))
+    environment = {**os.environ, "PYTHONPATH": str(tmp_path)}
+
+    with LocalCluster(1, 1) as cluster:
+        command = [sys.executable, ROOT / "ops/windows/checks.py", cluster.url, "terminal"]
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_the_client_asks_for_no_more_sockets_than_its_libzmq_allows() -> None:
+    code = (
+        "import zmq; get = zmq.Context.get; "
+        "zmq.Context.get = lambda self, option: 16_383 if option == zmq.SOCKET_LIMIT else get(self, option); "
+        "from nokv.client.connections.zmq_socket import shared_context; print(shared_context().get(zmq.MAX_SOCKETS))"
+    )
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False, timeout=60)
+    assert (done.stdout, done.stderr) == ("16383\n", "")
 
 
 # ---- wheels ---------------------------------------------------------------------------------------------------------

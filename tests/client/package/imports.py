@@ -1,6 +1,7 @@
 """Finds the modules that the client and the command `nokv` can import, in any function and on any path."""
 
 import ast
+import sys
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -38,7 +39,8 @@ def client_imports() -> dict[Path, set[str]]:
 
 
 def _imported(node: ast.AST) -> Iterator[str]:
-    """The names in all import statements, except those for type checkers."""
+    """The names in all import statements, except those for type checkers, and those of the standard library that a
+    test of `sys.platform` guards."""
     if isinstance(node, ast.Import):
         yield from (alias.name for alias in node.names)
     elif isinstance(node, ast.ImportFrom):
@@ -47,6 +49,9 @@ def _imported(node: ast.AST) -> Iterator[str]:
     elif isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING":
         for child in node.orelse:
             yield from _imported(child)
+    elif isinstance(node, ast.If) and "sys.platform" in ast.unparse(node.test):
+        for child in (*node.body, *node.orelse):
+            yield from (name for name in _imported(child) if name.partition(".")[0] not in sys.stdlib_module_names)
     else:
         for child in ast.iter_child_nodes(node):
             yield from _imported(child)

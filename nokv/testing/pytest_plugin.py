@@ -44,6 +44,8 @@ faults, for example a killed node.
 import time
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack
+from functools import partial
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 import pytest
@@ -91,11 +93,19 @@ def nokv_clock() -> "ManualClock":
 
 
 @pytest.fixture
-def nokv_time(nokv_clock: "ManualClock", monkeypatch: pytest.MonkeyPatch) -> "ManualClock":
+def nokv_time(nokv_clock: "ManualClock", monkeypatch: pytest.MonkeyPatch) -> "Iterator[ManualClock]":
     """`nokv_clock`, which `time.time()` and `time.time_ns()` also read during the test."""
-    monkeypatch.setattr(time, "time", nokv_clock)
-    monkeypatch.setattr(time, "time_ns", lambda: round(nokv_clock() * 1e6) * 1000)
-    return nokv_clock
+    # These modules keep `time.time`, and must get the same function whichever test imports them first.
+    import_module("nokv.testing.memory.store")
+    import_module("nokv.recipes.queue_layout")
+
+    # Other modules and objects may keep the replacements beyond the test, so these then return to the real time.
+    real: dict[str, Callable[[], float]] = {"time": time.time, "time_ns": time.time_ns}
+    current: dict[str, Callable[[], float]] = {"time": nokv_clock, "time_ns": lambda: round(nokv_clock() * 1e6) * 1000}
+    for name in current:
+        monkeypatch.setattr(time, name, partial(lambda name: current[name](), name))
+    yield nokv_clock
+    current.update(real)
 
 
 @pytest.fixture

@@ -175,3 +175,35 @@ def test_invalid_cluster_options_are_refused(pytester: pytest.Pytester) -> None:
     result = run(pytester, "def test_it(nokv_cluster): pass")
     result.assert_outcomes(errors=1)
     result.stdout.fnmatch_lines(["*ValueError*many*"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("order", [("time", "plain"), ("plain", "time")], ids="-".join)
+def test_the_replaced_time_affects_no_other_test(pytester: pytest.Pytester, order: tuple[str, str]) -> None:
+    source = """
+        import time
+
+        REAL = time.time
+        kept = []
+
+        def assert_real_default_clock():
+            from nokv.testing import MemoryClient
+            clock = MemoryClient().expiry_clock()
+            assert not clock.is_manual and abs(clock.now() - REAL()) < 600
+
+        def test_time(nokv_time, nokv_memory):
+            from nokv.testing import MemoryClient
+            nokv_time.advance(10**8)
+            nokv_memory.put(b"k", b"v")
+            kept.append(time.time)
+            assert time.time() == nokv_time() == time.time_ns() / 1e9
+            assert MemoryClient(clock=time.time).expiry_clock().is_manual
+            assert_real_default_clock()
+
+        def test_plain(nokv_memory):
+            nokv_memory.put(b"k", b"v")
+            assert all(abs(clock() - REAL()) < 600 for clock in kept)
+            assert_real_default_clock()
+        """
+    path = pytester.makepyfile(source)
+    run(pytester, source, *(f"{path}::test_{name}" for name in order)).assert_outcomes(passed=2)

@@ -18,7 +18,7 @@ from nokv.client.connections.connection import Endpoint, Listener
 from nokv.client.expiry_clock import ExpiryClock
 from nokv.client.hooks import Hooks
 from nokv.client.limits import Isolation
-from nokv.testing.memory.store import ADDRESS, MemoryStore
+from nokv.testing.memory.store import ADDRESS, SYSTEM_CLOCK, MemoryStore
 
 URL = f"nokv://{ADDRESS}"
 KEPT_OPTIONS = ("timeout", "txn_timeout", "reserve_timeout", "isolation", "max_inflight", "call_window")
@@ -33,7 +33,7 @@ class MemoryClient(Client):
         *,
         regions: int = 1,
         splits: Sequence[bytes] = (),
-        clock: Callable[[], float] = time.time,
+        clock: Callable[[], float] = SYSTEM_CLOCK,
         timeout: float | None = None,
         max_inflight: int | None = None,
         hooks: Sequence[Hooks] = (),
@@ -69,7 +69,7 @@ class AsyncMemoryClient(AsyncClient):
         *,
         regions: int = 1,
         splits: Sequence[bytes] = (),
-        clock: Callable[[], float] = time.time,
+        clock: Callable[[], float] = SYSTEM_CLOCK,
         timeout: float | None = None,
         max_inflight: int | None = None,
         hooks: Sequence[Hooks] = (),
@@ -122,7 +122,7 @@ def redirected(db: Client | AsyncClient, store: MemoryStore | str) -> Iterator[N
 def _store(store: MemoryStore | None, regions: int, splits: Sequence[bytes], clock: Callable[[], float]) -> MemoryStore:
     if store is None:
         return MemoryStore(regions=regions, splits=splits, clock=clock)
-    if regions != 1 or splits or clock is not time.time:
+    if regions != 1 or splits or clock not in (SYSTEM_CLOCK, time.time):
         raise ValueError("store cannot be combined with regions, splits or clock: pass these to MemoryStore")
     return store
 

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from enum import Enum
+from functools import partial
 from itertools import pairwise
 from typing import Final
 
@@ -66,11 +67,15 @@ class _Fault(Enum):
     LOSES_ANSWERS = "answers to writes do not arrive"
 
 
+SYSTEM_CLOCK: Final = partial(time.time)
+"""The default clock. It has an identity of its own, because tests replace `time.time`."""
+
+
 class MemoryStore:
     """A cluster of one node in this process."""
 
     def __init__(
-        self, *, regions: int = 1, splits: Sequence[bytes] = (), clock: Callable[[], float] = time.time
+        self, *, regions: int = 1, splits: Sequence[bytes] = (), clock: Callable[[], float] = SYSTEM_CLOCK
     ) -> None:
         """Create an empty store.
 
@@ -89,7 +94,7 @@ class MemoryStore:
         if any(left >= right for left, right in pairwise(boundaries[:-1])):
             raise ValueError(f"splits={splits!r:.80} has an empty, repeated or unsorted key: give ascending keys")
         self._clock = clock
-        self.expiry_clock = ExpiryClock(clock, jump_s=0.0, is_manual=clock is not time.time)
+        self.expiry_clock = ExpiryClock(clock, jump_s=0.0, is_manual=clock not in (SYSTEM_CLOCK, SYSTEM_CLOCK.func))
         """The clock that clients of this store use for expiry times. The oracle in memory never crashes, so its clock
         does not jump."""
         self._lock = threading.Lock()

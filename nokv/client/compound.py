@@ -9,6 +9,9 @@ block then describes the whole call:
 
 A *resumable* call continues its work when it is repeated, and programs repeat it after "not_applied". So its errors
 keep their outcome, and only their message says that a part may be done.
+
+A callback or iterator of the program may commit, too. It runs inside `program_code`, so that `resolve` of its error
+still describes the program's own commit.
 """
 
 from collections.abc import Iterator
@@ -30,12 +33,15 @@ class CompoundCall:
         self._remedy: Final = remedy
         self._is_partly_applied = False
         self._unknown: Final[UnknownParts] = {}
+        self._program_error: NokvError | None = None
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
-        if not isinstance(error, NokvError):
+        is_of_program = error is self._program_error
+        self._program_error = None  # the error's traceback refers to this object
+        if is_of_program or not isinstance(error, NokvError):
             return
         self.note_failure(error, Part())
         may_be_applied = self._is_partly_applied or any(part.has_effect for part in self._unknown.values())
@@ -46,6 +52,20 @@ class CompoundCall:
         elif may_be_applied or error.outcome == "unknown":
             report(error, Outcome.UNKNOWN)
             error._parts = Parts(self._is_partly_applied, self._unknown, self._remedy)
+
+    @contextmanager
+    def program_code(self, *, keeps_not_applied: bool = False) -> Iterator[None]:
+        """A block that runs code of the program. An error with the outcome "unknown" leaves the call unchanged.
+
+        Other errors describe the whole call unless `keeps_not_applied` is set, because "not_applied" would invite the
+        program to repeat a call that is partly applied.
+        """
+        try:
+            yield
+        except NokvError as error:
+            if keeps_not_applied or error.outcome == "unknown":
+                self._program_error = error
+            raise
 
     def note_applied(self) -> None:
         """Record that a part has had an effect. Earlier parts cannot change the outcome of the call any more."""

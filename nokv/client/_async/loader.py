@@ -81,7 +81,7 @@ class AsyncLoader:
         """Write all pairs and return their number. The load fails if it makes no progress for the client's `timeout`.
 
         Args:
-            on_progress: called with `written` after each round.
+            on_progress: called with `written` after each round. Its errors end the call, and stay unchanged.
 
         Raises:
             NokvError: a part of the pairs is stored, see `written`. Calling `run` again continues without a gap.
@@ -94,7 +94,7 @@ class AsyncLoader:
         with CompoundCall(remedy="call run() again to continue") as call:
             try:
                 self._owner = current_owner()
-                await self._write_rounds(on_progress)
+                await self._write_rounds(call, on_progress)
             except NokvError:
                 self._abandon_requests()
                 if self.written or any(write.progress.outcome in MAY_BE_APPLIED for write in self._round.writes):
@@ -104,13 +104,13 @@ class AsyncLoader:
                 self._owner = None
         return self.written
 
-    async def _write_rounds(self, on_progress: Callable[[int], object] | None) -> None:
+    async def _write_rounds(self, call: CompoundCall, on_progress: Callable[[int], object] | None) -> None:
         self._abandon_requests()  # an interrupt may have ended the last run at any point
         if not self._parts.sender.session.knows_limits:
             with self._parts.begin("load") as ctx:
                 await self._parts.oracle.get_timestamp(ctx)  # connects, so that the cluster's limits apply
 
-        while self._round.writes or await self._take_round():
+        while self._round.writes or await self._take_round(call):
             while self._round.unfinished:
                 with low_priority(), self._parts.begin("load") as ctx:
                     await self._divide_round(ctx)
@@ -118,13 +118,14 @@ class AsyncLoader:
             self.written = self._round.end
             self._round = _Round()
             if on_progress is not None:
-                on_progress(self.written)
+                with call.program_code(keeps_not_applied=True):  # the round is complete, so the load has not failed
+                    on_progress(self.written)
 
     def _abandon_requests(self) -> None:
         for write in self._round.unfinished:
             write.progress.note(Event.ABANDONED)
 
-    async def _take_round(self) -> bool:
+    async def _take_round(self, call: CompoundCall) -> bool:
         """Take the next pairs. Returns False if there are none."""
         if self._source_failed:
             raise UsageError("the source of the pairs has failed: continue after `written` with a new loader")
@@ -135,17 +136,18 @@ class AsyncLoader:
         # cannot deliver them again.
         self._source_failed = True
         try:
-            for given in self._pairs:
-                try:
-                    key, value = checked_pair(given[0], given[1], sender.session.limits)
-                except LimitError:
-                    await sender.refresh_limits()  # the cluster's limit may be higher by now
-                    key, value = checked_pair(given[0], given[1], sender.session.limits)
-                puts[key] = Mutation(MutationOp.PUT, key, value, self._ttl_ms)
-                taken += 1
-                size_bytes += len(key) + len(value)
-                if taken == ROUND_PAIRS or size_bytes >= ROUND_BYTES:
-                    break
+            with call.program_code():
+                for given in self._pairs:
+                    try:
+                        key, value = checked_pair(given[0], given[1], sender.session.limits)
+                    except LimitError:
+                        await sender.refresh_limits()  # the cluster's limit may be higher by now
+                        key, value = checked_pair(given[0], given[1], sender.session.limits)
+                    puts[key] = Mutation(MutationOp.PUT, key, value, self._ttl_ms)
+                    taken += 1
+                    size_bytes += len(key) + len(value)
+                    if taken == ROUND_PAIRS or size_bytes >= ROUND_BYTES:
+                        break
         except Exception as error:
             error.add_note(f"The loader met this error at the pair with the index {self.written + taken}.")
             raise

@@ -78,7 +78,8 @@ class Steps(CompoundCall):
         def attempt(tx: Txn) -> tuple[R, Txn]:
             nonlocal part
             part = Part()  # for the error of a write that a function of the program makes outside `tx`
-            result = step(tx, *args, **kwargs)
+            with self.program_code():  # a step commits nothing itself, but it calls functions of the program
+                result = step(tx, *args, **kwargs)
             part = part_of(result)
             return result, tx
 
@@ -147,7 +148,8 @@ class BatchJob(ABC, Generic[C]):
                     raise
             else:
                 unknown_commits = timeouts = 0
-                self.committed(cursor, is_last=is_last)
+                with steps.program_code():
+                    self.committed(cursor, is_last=is_last)
                 if is_last:
                     break
         return cursor

@@ -4,7 +4,7 @@ A client knows only the hosts of its URL at first. Every node can list the clust
 hosts (the *seeds*) answers.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Final
 
 import msgspec
@@ -74,12 +74,24 @@ class RouteLoader:
         """
         await self.connect(ctx)
         failures: dict[str, NokvError] = {}
-        for endpoint in sorted(self.sources.in_order(), key=lambda endpoint: endpoint != self.sources.last):
+        endpoints = sorted(self.sources.in_order(), key=lambda endpoint: endpoint != self.sources.last)
+        for endpoint in self.in_turn(endpoints, ctx.deadline):
             routes = await self._load_from(endpoint, due=AttemptTimeout().due(ctx, self._net.now()))
             if not isinstance(routes, NokvError):
                 return routes
             failures[endpoint.address] = routes
         raise ctx.failed(most_informative(failures))
+
+    def in_turn(self, endpoints: Sequence[Endpoint], until: float) -> Iterator[Endpoint]:
+        """The nodes to ask until one answers: each node once, and then again those whose link was stale (see Links).
+
+        The repetitions come last, because a node that has just restarted may know less than the others.
+        """
+        began = self._net.now()
+        yield from endpoints
+        for endpoint in endpoints:
+            if self._net.now() < until and self._net.renew_if_stale(endpoint, began):
+                yield endpoint
 
     async def _ask_seeds(self, due: float) -> None:
         """Ask the seeds in turn until one answers, connect_timeout ends, or `due` passes."""

@@ -11,6 +11,7 @@ parts that use it.
     send_all     one attempt at several regions, decoded; `recover` handles the failures
     ask_leaders  the same without decoding, also for requests that wait at the leader
     ask_stores   one attempt at the manifest processes of given stores
+    poll_stores  the same for a request without effect, which is repeated if its connection was stale
 
 - Each attempt carries the region epoch of the route that it was made for.
 - A retry repeats the first request, or a part of that request.
@@ -30,7 +31,7 @@ from nokv.client.calls.call_context import CallContext, Decode
 from nokv.client.config import ClientConfig
 from nokv.client.connections.blocking_net import BlockingNet, RenewTimestamp
 from nokv.client.connections.connection import BlockingDial, Endpoint
-from nokv.client.connections.link import UNSENT, Answer, Session
+from nokv.client.connections.link import LOST_ANSWER, UNSENT, Answer, Session
 from nokv.client.connections.net import BUSY, BuildBody, NetSettings
 from nokv.client.errors import BusyError, LimitError, NokvError, SnapshotTooOldError, UnavailableError, error_of
 from nokv.client.key_range import KeyRange
@@ -256,8 +257,24 @@ class RequestSender:
     ) -> list[tuple[StoreInfo, Answer]]:
         """Send a request once to each store, and wait until `due` or the deadline."""
         rest = kind, GROUP_ZERO, encode_body(request), min(due, ctx.deadline), ctx.trace
-        answers = self.net.request_many([(Endpoint(one.client_addr, one.server_key), *rest) for one in stores])
+        answers = self.net.request_many([(_endpoint_of(store), *rest) for store in stores])
         return list(zip(stores, answers, strict=True))
+
+    def poll_stores(
+        self, ctx: CallContext, stores: Sequence[StoreInfo], kind: int, request: msgspec.Struct, due: float
+    ) -> list[tuple[StoreInfo, Answer]]:
+        """Like `ask_stores`, for a request that changes nothing. A stale link (see Links) is replaced, so that a node
+        that has restarted answers, too."""
+        began = self.net.now()
+        for store in stores:  # at once, because a silent node may use up the time for a repetition
+            self.net.renew_if_stale(_endpoint_of(store), began)
+        answers = dict(self.ask_stores(ctx, stores, kind, request, due))
+
+        lost = [store for store in stores if answers[store][0] in (UNSENT, LOST_ANSWER)]
+        stale = [store for store in lost if self.net.renew_if_stale(_endpoint_of(store), began)]
+        if stale and self.net.now() < min(due, ctx.deadline):
+            answers.update(self.ask_stores(ctx, stale, kind, request, due))
+        return list(answers.items())
 
     def _ask_routes(self, endpoint: Endpoint, request: RoutesRequest, due: float) -> Answer:
         return (self.net.request_many([(endpoint, Kind.ROUTES, GROUP_ZERO, encode_body(request), due, 0)]))[0]
@@ -301,14 +318,15 @@ class RequestSender:
         session.limits_due = now + LIMITS_S
         ctx = ctx or CallContext("limits", now, now + LIMITS_S, self.random)
         deadline = min(ctx.deadline, now + LIMITS_S)
-        body = session.hello()
+        body = encode_body(session.hello())
         control = self.cache.control()
         leader = None if control is None else control.leader_store
-        for store in sorted(self.cache.stores(), key=lambda store: store.id != leader):
+        stores = sorted(self.cache.stores(), key=lambda store: store.id != leader)
+        for endpoint in self.routes.in_turn([_endpoint_of(store) for store in stores], deadline):
             if (now := self.net.now()) >= deadline:
                 return
             due = min(deadline, now + LIMITS_S / 2)
-            ((_, (code, reply)),) = self.ask_stores(ctx, [store], Kind.HELLO, body, due)
+            [(code, reply)] = self.net.request_many([(endpoint, Kind.HELLO, GROUP_ZERO, body, due, ctx.trace)])
             if code == _OK:
                 with suppress(msgspec.MsgspecError):
                     session.take_limits(_decode_hello(reply))
@@ -460,3 +478,7 @@ class RequestSender:
             NokvError: the deadline has passed.
         """
         self.net.sleep(ctx.pause(delay_s, self.net.now()))
+
+
+def _endpoint_of(store: StoreInfo) -> Endpoint:
+    return Endpoint(store.client_addr, store.server_key)

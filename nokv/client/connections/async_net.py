@@ -290,6 +290,10 @@ class AsyncNet(Forkable):
         """Why the node cannot be used at all (protocol, cluster or key), or None."""
         return self._links.refusal(endpoint)
 
+    def renew_if_stale(self, endpoint: Endpoint, since: float) -> bool:
+        """See Links. A closing client renews nothing."""
+        return not self.is_closing and self._links.renew_if_stale(endpoint, since)
+
     def _check_not_closed(self) -> None:
         if self.is_closed:
             raise ClientClosedError("the client was closed")

@@ -305,6 +305,11 @@ class BlockingNet(Forkable):
         last = self._local.state.free[-1:]
         return last[0][1].refusal(endpoint) if last else None
 
+    def renew_if_stale(self, endpoint: Endpoint, since: float) -> bool:
+        """See Links. A closing client renews nothing."""
+        last = self._local.state.free[-1:]
+        return bool(last) and not self.is_closing and last[0][1].renew_if_stale(endpoint, since)
+
     def _new_connections(self, thread: _ThreadState) -> tuple[ThreadLoop, Links]:
         """Connections for a thread that has no free ones.
 

@@ -214,6 +214,8 @@ class Link:
         objects, which causes a new check."""
         self.replace_at = math.inf
         """When a new link takes the place of this one, because it has reached the wrong node."""
+        self.ready_at = math.inf
+        """When the handshake has succeeded. The owner of the link sets this."""
         self.pending: dict[int, tuple[Deliver, float]] = {}
         """The requests that have not ended, by id, with their deadlines."""
         self.outbox: dict[int, bytes] = {}

@@ -151,6 +151,20 @@ class Links:
         link = self.by_address.get(endpoint.address)
         return link.refusal if link is not None and link.state is LinkState.REFUSED else None
 
+    def renew_if_stale(self, endpoint: Endpoint, since: float) -> bool:
+        """Whether the link to a node is *stale*: it had connected before `since`, and is lost. If so, the next request
+        connects without a pause.
+
+        An idle thread learns only in its next call that a link has ended. The node may have restarted long before, so
+        the failure of a stale link says nothing about the node.
+        """
+        link = self.by_address.get(endpoint.address)
+        if link is None or link.state is not LinkState.LOST or link.ready_at > since:
+            return False
+        if (pause := self._pauses.get(endpoint.address)) is not None:
+            self._pauses[endpoint.address] = -math.inf, pause[1]
+        return True
+
     def expire(self, now: float) -> float:
         """End the requests and handshakes that are due. Returns when the next one is due."""
         dues = [link.expire(now) for link in self.by_address.values()]
@@ -175,6 +189,7 @@ class Links:
             return
         _, backoff = self._pauses.pop(link.address, (0.0, retry_backoff()))
         if link.refusal is None:
+            link.ready_at = self._clock()
             _log.debug("connected to %s", link.address)
         else:
             _log.info("no connection to a node: %s", link.refusal)

@@ -233,7 +233,7 @@ class AsyncAccess:
         until = min(ctx.deadline, self._net.now() + APPLIED_S)
         behind = list(self._sender.cache.stores())
         while behind and self._net.now() < until:
-            answers = await self._sender.ask_stores(ctx, behind, Kind.ACCESS, AccessRequest(any_store=True), until)
+            answers = await self._sender.poll_stores(ctx, behind, Kind.ACCESS, AccessRequest(any_store=True), until)
             behind = [
                 store
                 for store, (code, reply) in answers

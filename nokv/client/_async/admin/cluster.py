@@ -111,7 +111,7 @@ class AsyncCluster(RegionChanges):
             routes = await self._routes.load(ctx)
             stores = sorted(routes.stores, key=lambda store: store.id)
             due = self._net.now() + STATUS_S
-            answers = await self._sender.ask_stores(ctx, stores, Kind.STATUS, StatusRequest(), due)
+            answers = await self._sender.poll_stores(ctx, stores, Kind.STATUS, StatusRequest(), due)
         return cluster_status(answers, routes.regions)
 
     async def advance_timestamps(self, above: int) -> int:

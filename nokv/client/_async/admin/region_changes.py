@@ -215,7 +215,7 @@ class RegionChanges:
         request = StatusRequest(regions=True)
         due = AttemptTimeout().due(ctx, self._net.now())
         moved = False
-        for store, (code, answer) in await self._sender.ask_stores(ctx, stores, Kind.STATUS, request, due):
+        for store, (code, answer) in await self._sender.poll_stores(ctx, stores, Kind.STATUS, request, due):
             if code != Kind.OK:
                 continue  # if this store needs a move too, the next merge request is refused again
             workers = {one.region.id: one.worker_id for one in ctx.decode(_decode_status, answer).regions}

@@ -236,7 +236,7 @@ class Access:
         until = min(ctx.deadline, self._net.now() + APPLIED_S)
         behind = list(self._sender.cache.stores())
         while behind and self._net.now() < until:
-            answers = self._sender.ask_stores(ctx, behind, Kind.ACCESS, AccessRequest(any_store=True), until)
+            answers = self._sender.poll_stores(ctx, behind, Kind.ACCESS, AccessRequest(any_store=True), until)
             behind = [
                 store
                 for store, (code, reply) in answers

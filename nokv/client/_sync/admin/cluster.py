@@ -114,7 +114,7 @@ class Cluster(RegionChanges):
             routes = self._routes.load(ctx)
             stores = sorted(routes.stores, key=lambda store: store.id)
             due = self._net.now() + STATUS_S
-            answers = self._sender.ask_stores(ctx, stores, Kind.STATUS, StatusRequest(), due)
+            answers = self._sender.poll_stores(ctx, stores, Kind.STATUS, StatusRequest(), due)
         return cluster_status(answers, routes.regions)
 
     def advance_timestamps(self, above: int) -> int:

@@ -100,7 +100,7 @@ def test_each_change_of_the_source_is_found_and_copied(source, target, capsys) -
         ask(source, change)
         assert copy(f"{source}?db=0", target, "--compare") == 3 and f'"{key}": ' in capsys.readouterr().out, change
         assert copy(f"{source}?db=0", target, "--replace", "--delete") == 0, change
-    ask(source, "SELECT 15; DEL text")
+    ask(source, "XADD stream 100 f v; SELECT 15; DEL text")
     assert copy(source, target, "--replace", "--delete") == 0
     assert ask(target, READS) == ask(source, READS)
 

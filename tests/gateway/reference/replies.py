@@ -81,6 +81,8 @@ def _stream_info(reply: Parsed, now_s: float, field: Parsed = b"") -> Parsed:
         return [_stream_info(one, now_s, before) for before, one in zip([b"", *reply], reply, strict=False)]
     if field in INTERNAL_FIELDS:
         return reply[:1]
+    if field == b"$lag":  # Redis 7.0 miscounts it; see test_lag.py
+        return b""
     if field == b"$idle":
         return _steps(reply)
     return _steps(reply, now_s) if reply[:1] == b":" and int(reply[1:]) > 10**12 else reply

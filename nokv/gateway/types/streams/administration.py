@@ -74,7 +74,9 @@ async def _create(stream: Stream, request: Request, read: int) -> Reply:
     last = stream.state.last if request[4] == b"$" else id_in(request[4])
     if await Group.find(stream, request[3]) is not None:
         raise CommandError("BUSYGROUP Consumer Group name already exists")
-    Group.new(stream, request[3], last, read).save()
+    group = Group.new(stream, request[3])
+    await group.move_to(last, read)
+    group.save()
     stream.state.groups += 1
     stream.save()
     return OK
@@ -87,8 +89,7 @@ async def _change(call: Call, group: Group, request: Request, read: int) -> Repl
     if len(request) > 7:
         raise subcommand_syntax_error(request)
     if name == b"SETID":
-        group.state.last = group.stream.state.last if argument == b"$" else position_in(argument)
-        group.state.read = read
+        await group.move_to(group.stream.state.last if argument == b"$" else position_in(argument), read)
         reply = OK
     elif name == b"CREATECONSUMER" and await group.consumer(argument) is None:
         await group.touch(argument, call.now_ms)
@@ -115,7 +116,12 @@ async def xinfo(call: Call, request: Request) -> Reply:
         ]
     if name == "GROUPS":
         return [
-            {b"name": one.state.name, b"consumers": one.state.consumers, b"pending": one.state.pending, **_offset(one)}
+            {
+                b"name": one.state.name,
+                b"consumers": one.state.consumers,
+                b"pending": one.state.pending,
+                **await _offset(one),
+            }
             for one in await Group.all_of(stream)
         ]
     return await _describe_stream(call, stream, request)
@@ -161,16 +167,16 @@ async def _describe_group(call: Call, group: Group, count: int) -> Reply:
     pending = await group.pending(count)
     return {
         b"name": group.state.name,
-        **_offset(group),
+        **await _offset(group),
         b"pel-count": group.state.pending,
         b"pending": [[text_of(entry_id), one.consumer, one.time_ms, one.count] for entry_id, one in pending.items()],
         b"consumers": consumers,
     }
 
 
-def _offset(group: Group) -> dict[bytes, Reply]:
+async def _offset(group: Group) -> dict[bytes, Reply]:
     read = None if group.state.read == UNKNOWN else group.state.read
-    return {b"last-delivered-id": text_of(group.state.last), b"entries-read": read, b"lag": group.lag()}
+    return {b"last-delivered-id": text_of(group.state.last), b"entries-read": read, b"lag": await group.lag()}
 
 
 COMMANDS: Final = {b"XGROUP": Command(xgroup), b"XINFO": Command(xinfo)}

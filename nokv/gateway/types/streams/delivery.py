@@ -17,7 +17,7 @@ from nokv.gateway.fairness.share import Buffer
 from nokv.gateway.resp import NO_LIST, Reply, size_of
 from nokv.gateway.types.streams.group import Delivery, Group
 from nokv.gateway.types.streams.ids import ID_MAX, first_in, id_in, id_of, last_in, text_of
-from nokv.gateway.types.streams.stream import Entry, Stream, replies_of
+from nokv.gateway.types.streams.stream import UNKNOWN, Entry, Stream, replies_of
 from nokv.proto.kv import integer_of
 
 ATTEMPTS_FACTOR: Final = 10
@@ -248,6 +248,7 @@ async def xclaim(call: Call, request: Request) -> Reply:
     time_ms = options[b"TIME"] if 0 <= options[b"TIME"] <= call.now_ms else call.now_ms
     if options[b"LASTID"] > group.state.last:
         group.state.last = options[b"LASTID"]
+        group.state.passed = UNKNOWN
         group.save()
     entries = await group.stream.get_many(ids)
     pending = await group.deliveries(ids)

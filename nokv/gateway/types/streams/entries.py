@@ -9,8 +9,9 @@ from nokv.gateway.call import Call, Command, Request
 from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.layout import Kind
 from nokv.gateway.resp import NO_LIST, OK, Reply
+from nokv.gateway.types.streams.group import Group
 from nokv.gateway.types.streams.ids import ID_MAX, SEQUENCE_BITS, first_in, id_in, id_of, last_in, text_of
-from nokv.gateway.types.streams.stream import BLOCK_ENTRIES, Stream, replies_of
+from nokv.gateway.types.streams.stream import BLOCK_ENTRIES, UNKNOWN, Stream, replies_of
 
 DEFAULT_TRIM_LIMIT: Final = 100 * BLOCK_ENTRIES
 
@@ -176,6 +177,10 @@ async def xsetid(call: Call, request: Request) -> Reply:
         raise CommandError("ERR The entries_added specified in XSETID is smaller than the target stream length")
     if not stream.length and last < state.last:
         state.epoch += 1
+    if state.groups and (added not in (None, state.added) or 0 < deleted_max < state.deleted_max or last < state.last):
+        for group in await Group.all_of(stream):  # their counts of unread entries rely on the old values
+            group.state.passed = UNKNOWN
+            group.save()
     state.last = last
     state.block_last = 0
     state.deleted_max = deleted_max or state.deleted_max

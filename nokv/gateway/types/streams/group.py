@@ -33,10 +33,16 @@ class GroupState(Struct, array_like=True):
     last: int
     """The id of the last delivered entry."""
     read: int
+    """The counter `entries-read` of Redis 7.0. It misses entries that were trimmed before the group has read them."""
     consumers: int = 0
     pending: int = 0
     bounds: Bounds = field(default_factory=Bounds)
     """The bounds of the pending entries."""
+    passed: int = UNKNOWN
+    """The stream's `added` minus the entries after `last`. It is outdated once an entry after `last` is removed.
+
+    Older gateways drop this field when they write the group.
+    """
 
 
 class Consumer(Struct, array_like=True):
@@ -75,9 +81,9 @@ class Group:
         self._prefix: Final = b"m" + blake2b(state.name, digest_size=16).digest() + state.epoch.to_bytes(6)
 
     @classmethod
-    def new(cls, stream: Stream, name: bytes, last: int = 0, read: int = UNKNOWN) -> Self:
+    def new(cls, stream: Stream, name: bytes) -> Self:
         """A group that is not stored yet."""
-        return cls(stream, GroupState(name, stream.state.destroyed_groups, last, read))
+        return cls(stream, GroupState(name, stream.state.destroyed_groups, 0, UNKNOWN))
 
     @classmethod
     async def find(cls, stream: Stream | None, name: bytes) -> Self | None:
@@ -117,19 +123,53 @@ class Group:
             self.stream.state.destroyed_groups += 1
         self.stream.save()
 
+    async def move_to(self, entry_id: int, read: int) -> None:
+        """Let the group continue after an id. `read` is the argument ENTRIESREAD."""
+        stream = self.stream
+        self.state.last = entry_id
+        self.state.read = read
+        if entry_id == stream.state.last:
+            self.state.passed = stream.state.added
+        elif read == UNKNOWN or entry_id > stream.state.last:  # the group skips entries that are added up to the id
+            self.state.passed = UNKNOWN
+        elif (unread := await stream.count_above(entry_id)) is not None:
+            self.state.passed = stream.state.added - unread
+        else:
+            self.state.passed = read if 0 <= stream.state.added - read <= stream.length else UNKNOWN
+
     def advance(self, entry_id: int) -> None:
         """Record that the group has read the next entry."""
+        unread = 1 if entry_id == self.stream.state.last else self._known_lag()
+        self.state.passed = UNKNOWN if unread is None else self.stream.state.added - unread + 1
+
         is_counted = self.state.read != UNKNOWN and not self.stream.has_deletions_from(entry_id)
         self.state.read = self.state.read + 1 if is_counted else self.stream.added_until(entry_id)
         self.state.last = entry_id
 
-    def lag(self) -> int | None:
-        """The number of entries that the group has not read. Returns None if deletions make the number unknown."""
-        read = self.state.read
-        added = self.stream.state.added
-        if not added or read == UNKNOWN or self.stream.has_deletions_from(self.state.last):
-            read = self.stream.added_until(self.state.last)
-        return None if read == UNKNOWN else added - read
+    async def lag(self) -> int | None:
+        """The number of entries that the group has not read. Returns None if it is unknown."""
+        stream = self.stream
+        is_counted = self.state.read != UNKNOWN and not stream.has_deletions_from(self.state.last)
+        if not is_counted and stream.added_until(self.state.last) == UNKNOWN:  # Redis does not know the number either
+            return None if await stream.scan(1, self.state.last + 1) else 0
+
+        if (lag := self._known_lag()) is None:
+            lag = await stream.count_above(self.state.last)
+        # `read` misses no entry if the stream has never lost one.
+        if lag is None and stream.state.added == stream.length and 0 <= self.state.read <= stream.length:
+            return stream.length - self.state.read
+        return lag
+
+    def _known_lag(self) -> int | None:
+        """The number of unread entries, if it is known without a read."""
+        stream = self.stream
+        if not stream.length or self.state.last >= stream.state.last:
+            return 0
+        if self.state.last < stream.state.first:
+            return stream.length
+        if self.state.passed == UNKNOWN or stream.has_deletions_from(self.state.last + 1):
+            return None
+        return stream.state.added - self.state.passed
 
     # ---- consumers --------------------------------------------------------------------------------------------------
 

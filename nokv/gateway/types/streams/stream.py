@@ -22,6 +22,9 @@ BLOCK_ENTRIES: Final = 100
 `stream-node-max-entries`."""
 DELETED_ENTRIES_MAX: Final = 2 * BLOCK_ENTRIES
 """Maximum number of entries that a trim deletes itself. A larger trim leaves its entries to a sweep."""
+COUNTED_ENTRIES_MAX: Final = 10_000
+COUNTED_BYTES_MAX: Final = 4 << 20
+"""A count of the entries on one side of an id ends at these limits, so that XINFO stays fast for a long stream."""
 UNKNOWN: Final = -1
 """Marks that the number of entries which a group has read is not known."""
 
@@ -134,6 +137,28 @@ class Stream:
         while count <= limit and (page := await self.scan(PAGE_PAIRS_MAX, first, entry_id - 1)):
             count = count + len(page)
             first = page[-1].id + 1
+        return count
+
+    async def count_above(self, entry_id: int) -> int | None:
+        """The number of entries with higher ids, or None if too many entries lie on both sides of the id."""
+        state = self.state
+        if not self.length or entry_id >= state.last:
+            return 0
+        if entry_id < state.first:
+            return self.length
+        if (above := await self._count_few(entry_id + 1, state.last)) is not None:
+            return above
+        others = await self._count_few(state.first, entry_id)
+        return None if others is None else self.length - others
+
+    async def _count_few(self, first: int, last: int) -> int | None:
+        count = 0
+        size_bytes = 0
+        async for page in self.collection.pages(self.subkey(first), self.subkey(last) + b"\0"):
+            count += len(page)
+            size_bytes += sum(len(value) for _, value in page)
+            if count > COUNTED_ENTRIES_MAX or size_bytes > COUNTED_BYTES_MAX:
+                return None
         return count
 
     async def has_block_below(self, entry_id: int) -> bool:

@@ -40,6 +40,9 @@ def test_the_released_interface_is_still_complete() -> None:
     check(sys.executable, RELEASED / "surface.py", ROOT, "--compare", RELEASED / "surface.json")
 
 
-@pytest.mark.parametrize("command", ["mypy", "ruff check .", "ruff format --check ."])
+@pytest.mark.parametrize(
+    "command",
+    ["mypy", "mypy --platform darwin --cache-dir .mypy_cache/darwin -p nokv", "ruff check .", "ruff format --check ."],
+)
 def test_the_sources_pass_lint_and_type_checks(command: str) -> None:
     check(sys.executable, "-m", *command.split())

@@ -21,6 +21,7 @@ from nokv.proto.frame import FRAME_BYTES_MAX, HEADER_BYTES
 from nokv.proto.labels import Labels, label_fault
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.proto.stores import ipv6_host
+from nokv.system.sockets import UNIX_PATH_BYTES_MAX
 
 KIB: Final = 1 << 10
 MIB: Final = 1 << 20
@@ -47,8 +48,6 @@ ORACLE_LINK_NAME: Final = "link.tso"
 """Name of the manifest's Unix socket in the run directory."""
 COMPACTION_TURN_NAME: Final = "compaction.lock"
 """Name of the file in the run directory that the compacting worker locks."""
-IPC_PATH_BYTES_MAX: Final = 107
-"""The field sun_path has 108 bytes, of which libzmq uses one for the terminating zero."""
 PORT_MAX: Final = 65_535
 HTTP_AUTO: Final = "auto"
 HTTP_OFF: Final = "off"
@@ -113,7 +112,8 @@ class NodeSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Directory for all durable data. It is created if it is missing, and locked while the node runs."""
     run_dir: str = ""
     """Directory for sockets, pid file and effective configuration, with mode 0700. Its path must be short: a Unix
-    socket path has at most 107 bytes. "": a directory below $RUNTIME_DIRECTORY or the temporary directory."""
+    socket path has at most 107 bytes, or 103 on macOS. "": a directory below $RUNTIME_DIRECTORY or the temporary
+    directory."""
     topology: str = ""
     """Path of the cluster's topology file. "": none; the node joins a cluster (`node.join`) or founds one of its
     own."""
@@ -897,9 +897,9 @@ def _check_node(node: NodeSection) -> None:
     _require(not (node.join and node.topology), "node.join", "node.topology is set too: set only one of the two")
     link_bytes = len(f"{node.run_dir}/{LINK_NAME}".encode(errors="surrogateescape"))
     _require(
-        link_bytes <= IPC_PATH_BYTES_MAX,
+        link_bytes <= UNIX_PATH_BYTES_MAX,
         "node.run_dir",
-        f"the socket path has {link_bytes} bytes, the system allows {IPC_PATH_BYTES_MAX}: choose a shorter path",
+        f"the socket path has {link_bytes} bytes, the system allows {UNIX_PATH_BYTES_MAX}: choose a shorter path",
     )
     if node.pin not in ("auto", "none"):
         parse_cpu_list("node.pin", node.pin)

@@ -20,8 +20,8 @@ pytestmark = pytest.mark.xdist_group("layers")  # all tests use the same syntax 
 ROOT = Path(__file__).parents[1]
 SOURCE = ROOT / "nokv"
 
-LEAVES = frozenset({"version"})
-"""Every module may import these, because they import nothing."""
+LEAVES = frozenset({"version", "system"})
+"""Every module may import these, because they import no other part of NoKV."""
 
 STATUS = frozenset({"status.status_file", "status.buckets", "status.process_status", "status.registry"})
 """Every process of a node reports its state with these modules. They import nothing else."""
@@ -64,6 +64,7 @@ OUTSIDE = frozenset(
 
 ALLOWED: dict[str, frozenset[str]] = {
     "version": frozenset(),
+    "system": frozenset(),
     "proto": frozenset(),
     "events": frozenset(),
     "config": frozenset({"proto"}),
@@ -89,7 +90,6 @@ ALLOWED: dict[str, frozenset[str]] = {
             "events",
             "settings.values",
             "runtime.backoff",
-            "runtime.clocks",
             "runtime.key_files",
             "runtime.socket_events",
             "runtime.ports",
@@ -98,9 +98,7 @@ ALLOWED: dict[str, frozenset[str]] = {
             *STATUS,
         }
     ),
-    "status": frozenset(
-        {"events", "proto", "config", "region.route_table", "region.spread", "runtime.clocks", "runtime.ports"}
-    ),
+    "status": frozenset({"events", "proto", "config", "region.route_table", "region.spread", "runtime.ports"}),
     "client": frozenset(
         {
             "proto",
@@ -211,8 +209,8 @@ WORLD = frozenset(
 )
 """Modules with clocks, sockets, files, threads, tasks and global randomness in them."""
 
-PURE_NAMES = frozenset({("random", "Random"), ("zmq.utils", "z85")})
-"""Names of those modules that have no side effects: a generator that was handed in, and a text encoding."""
+PURE_NAMES = frozenset({("random", "Random"), ("zmq.utils", "z85"), ("nokv.system.sockets", "UNIX_PATH_BYTES_MAX")})
+"""Names of those modules that have no side effects: a generator that was handed in, a text encoding, and a limit."""
 
 PURE = [
     "client.compound",
@@ -604,7 +602,8 @@ def test_pure_modules_have_no_side_effects() -> None:
         wrong += [
             f"{MODULES[name]}:{line} imports {module}"
             for module, attribute, line in imports(name)
-            if module.partition(".")[0] in WORLD and (module, attribute) not in PURE_NAMES
+            if (module.partition(".")[0] in WORLD or within(module, "nokv.system"))
+            and (module, attribute) not in PURE_NAMES
         ]
         wrong += [
             f"{MODULES[name]}:{node.lineno} opens a file"

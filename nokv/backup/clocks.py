@@ -17,7 +17,7 @@ from nokv.backup.errors import BackupDamagedError
 from nokv.backup.index import BackupIndex
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.stats import WALL_OFF_MS_MAX
-from nokv.runtime import clocks
+from nokv.system import clocks
 
 MADE_FORMAT: Final = "%Y-%m-%dT%H:%M:%SZ"
 

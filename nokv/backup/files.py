@@ -37,6 +37,7 @@ from nokv.backup.errors import BackupDamagedError, BackupRefusedError, WriteConf
 from nokv.backup.index import ALL_KEYS, BOOK_NAME, CHAIN_MAX, BackupIndex, Part, decode, encode, ranges_in
 from nokv.backup.locations.local import located
 from nokv.backup.locations.location import PROBE_NAME, Content, Location, mapped
+from nokv.system import files as system_files
 
 POSITION_BYTES: Final = 1 << 20
 """Minimum distance between two entries of `Directory._positions`, at which a read of a part can begin."""
@@ -233,7 +234,7 @@ class PartWriter:
             if self._target.plain is None:
                 content = self._upload(content)
             else:
-                os.fsync(self._file.fileno())
+                system_files.sync_file(self._file.fileno())
         return msgspec.structs.replace(
             self._part, done=True, changes=self.changes, file_bytes=len(content), sha256=sha256(content).hexdigest()
         )

@@ -1,19 +1,22 @@
-"""The script `nokv-node`. It needs Linux. On other systems its dependencies are not installed, so the script prints the
-alternatives."""
+"""The script `nokv-node`. Where nodes cannot run, or their packages are not installed, it prints the alternatives.
+
+The scripts of existing editable installations import this module, so it keeps its name.
+"""
 
 import sys
 
 from nokv.runtime.exit_codes import EXIT_USAGE
+from nokv.system import support
 
 
 def main() -> None:
     """Console script."""
-    if sys.platform != "linux":
-        print(
+    if not support.can_run_nodes():
+        refusal = (
             "error: nokv-node needs Linux. This system can run the Python client and the command nokv; "
-            "run nodes in a container, a virtual machine or WSL 2",
-            file=sys.stderr,
+            "run nodes in a container, a virtual machine or WSL 2"
         )
+        print(support.with_remedy(refusal), file=sys.stderr)
         sys.exit(EXIT_USAGE)
     from nokv.cli.node import main as run_node
 

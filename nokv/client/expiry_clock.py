@@ -1,11 +1,10 @@
 """What a program knows without a request about the clock by which values expire. Holders of leases need this."""
 
-import time
 from collections.abc import Callable
 from functools import cache
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-_CLOCK_ID: Final[int | None] = getattr(time, "CLOCK_BOOTTIME", None)
+from nokv.system.clocks import boot_s
 
 
 class ExpiryClock(NamedTuple):
@@ -19,13 +18,8 @@ class ExpiryClock(NamedTuple):
     """Whether a test moves the clock, so that sleeping does not lead to a given time."""
 
 
-def elapsed_s() -> float:
-    """A monotonic clock. On Linux it also counts the time in which the machine is suspended."""
-    return time.monotonic() if _CLOCK_ID is None else time.clock_gettime(_CLOCK_ID)
-
-
 @cache
 def local_clock(tso_window_ms: int) -> ExpiryClock:
     """The clock of this machine for a cluster with this setting. The result is cached, because each job of a queue
     needs it several times."""
-    return ExpiryClock(elapsed_s, tso_window_ms / 1000)
+    return ExpiryClock(boot_s, tso_window_ms / 1000)

@@ -15,13 +15,10 @@
 """
 
 import asyncio
-import fcntl
 import resource
-import termios
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from functools import partial
 from itertools import count
 from math import inf
 from typing import Final, NoReturn, cast
@@ -59,6 +56,8 @@ from nokv.gateway.security.tls import Tls
 from nokv.gateway.security.users import Users
 from nokv.gateway.session import QUEUED, Session
 from nokv.gateway.waiting.channels import Outlet
+from nokv.system.clocks import boot_s
+from nokv.system.tcp import has_unacknowledged
 
 CONNECTIONS_MAX: Final = 16_384
 """Maximum number of connections. One user can have the 10,000 that Redis allows, and others still connect. A low limit
@@ -128,7 +127,7 @@ class Server:
         fails_fast: bool = False,
         holds_pipelines: bool = False,
     ) -> None:
-        self.stalls: Final = Stalls(partial(time.clock_gettime, time.CLOCK_BOOTTIME))
+        self.stalls: Final = Stalls(boot_s)
         self.progress: Final = ClusterProgress(commands.services.db) if fails_fast else None
         self.finishes_abandoned: Final = finishes_abandoned
         self._holds_pipelines: Final = holds_pipelines and not fails_fast
@@ -711,8 +710,8 @@ class Connection(asyncio.Protocol):
         This also asks the kernel, because a TLS transport does not count all its buffers.
         """
         with suppress(OSError, ValueError):  # the socket is closed
-            queued = fcntl.ioctl(self._transport.get_extra_info("socket").fileno(), termios.TIOCOUTQ, bytes(4))
-            return not any(queued) and not self._transport.get_write_buffer_size()
+            is_queued = has_unacknowledged(self._transport.get_extra_info("socket").fileno())
+            return not is_queued and not self._transport.get_write_buffer_size()
         return True
 
     async def _close(self) -> None:

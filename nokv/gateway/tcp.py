@@ -5,7 +5,6 @@ so that no abandoned command runs after a stall.
 """
 
 import asyncio
-import select
 import socket
 import struct
 import time
@@ -13,6 +12,8 @@ from contextlib import suppress
 from functools import cache
 from math import inf
 from typing import Final
+
+from nokv.system import tcp
 
 _LAST_DATA_SENT: Final = struct.Struct("44xI")
 _LAST_ACK_RECEIVED: Final = struct.Struct("56xI")
@@ -28,9 +29,9 @@ def times_advance() -> bool:
     """Whether the kernel measures the times of connections. The first call blocks while it watches an idle one."""
     try:
         with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname(), 5) as own:
-            before = own.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_ACK_RECEIVED.size)
+            before = tcp.info(own, _LAST_ACK_RECEIVED.size)
             time.sleep(_PROBE_S)
-            after = own.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_ACK_RECEIVED.size)
+            after = tcp.info(own, _LAST_ACK_RECEIVED.size)
         fields = _LAST_DATA_SENT, _LAST_ACK_RECEIVED
         return all(field.unpack_from(after) > field.unpack_from(before) for field in fields)
     except (OSError, struct.error):  # there is no loopback interface, or `tcp_info` lacks the fields
@@ -66,16 +67,14 @@ async def close_when_silent(transport: asyncio.Transport, for_s: float) -> None:
 
 def has_closed(transport: asyncio.BaseTransport) -> bool:
     """Whether the client has closed its sending side. The kernel knows that before the preceding data are read."""
-    poll = select.poll()
-    poll.register(transport.get_extra_info("socket").fileno(), select.POLLRDHUP)
-    return bool(poll.poll(0))
+    return tcp.has_peer_closed(transport.get_extra_info("socket").fileno())
 
 
 def _elapsed_s(transport: asyncio.BaseTransport, field: struct.Struct) -> float:
     if (own := transport.get_extra_info("socket")) is None:  # a TLS transport has lost its connection
         return 0.0
     try:
-        info = own.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, field.size)
+        info = tcp.info(own, field.size)
     except OSError:  # the connection has ended already
         return 0.0
     return float(field.unpack(info)[0] / 1000)

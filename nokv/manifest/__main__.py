@@ -28,7 +28,6 @@ from nokv.proto.ids import ClusterId, Incarnation, StoreId
 from nokv.proto.stores import StoreStart
 from nokv.router.curve import CLIENTS_ALLOW, PEERS_ALLOW, lists_key, node_keys
 from nokv.runtime import exit_codes, process
-from nokv.runtime.clocks import boot_ms, wall_ms
 from nokv.runtime.exit_codes import CHILD_OUTDATED
 from nokv.runtime.topology import Topology, TopologyError, absent_founders, parse, presplit
 from nokv.status.cluster_state import StatusExchange
@@ -47,6 +46,7 @@ from nokv.storage.datadir import (
     write_join_record,
 )
 from nokv.storage.engine import CorruptionError, OtherVersionError, StorageError
+from nokv.system.clocks import boot_ms, wall_ms
 from nokv.workers.loop import Loop
 from nokv.workers.process_setup import open_part, publisher
 from nokv.workers.transport.connection_monitor import ConnectionMonitor

@@ -1,16 +1,17 @@
 """The memory of a node: its limit, its use, and the buffers that fit into it. docs/operate/sizing.md has the same
 formula, and `python -m ops.cluster_tests memory` checks it."""
 
-import os
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
 from nokv.config import MIB, NodeConfig
-from nokv.node.cgroups import PROC_SELF, directories, read_kernel_file
 from nokv.node.settings import unchosen_settings
 from nokv.settings.dependent_defaults import with_rules
 from nokv.settings.values import DEPENDENT_ORIGIN, config_from, flatten
+from nokv.system.cgroups import PROC_SELF, directories
+from nokv.system.host import read_kernel_file
+from nokv.system.processes import unmapped_bytes
 
 NODE_BYTES: Final = 100 * MIB
 """The memory that the supervisor and the manifest need together."""
@@ -30,7 +31,6 @@ BUFFERS_SHARE: Final = 0.5
 """The default buffers are made smaller until the processes and their buffers fit into this share of the memory limit.
 Connections and the page cache get the rest."""
 
-PAGE_BYTES: Final = os.sysconf("SC_PAGESIZE")
 _UNLIMITED: Final = 1 << 53  # cgroup v1 reports a huge number if there is no limit
 
 
@@ -104,11 +104,7 @@ def kills_in(cgroup: Path) -> int | None:
 def read_unmapped_bytes(pids: Iterable[int]) -> int:
     """The memory of processes without their mapped files. Mapped files do not count, because the kernel can free their
     pages."""
-    pages = 0
-    for pid in pids:
-        if counts := read_kernel_file(f"/proc/{pid}/statm").split():
-            pages += int(counts[1]) - int(counts[2])
-    return pages * PAGE_BYTES
+    return sum(map(unmapped_bytes, pids))
 
 
 def _field(file: Path, name: str) -> str:

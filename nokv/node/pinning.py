@@ -13,23 +13,20 @@ operator has chosen for the node. All of these conditions must hold:
 A plan contains only CPUs that this process may use, and a note that says what was decided and why.
 """
 
-import os
 import socket
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from math import ceil
 from pathlib import Path
 from types import TracebackType
-from typing import Final
 
 import msgspec
 from msgspec import Struct
 
 from nokv.config import ConfigError, parse_cpu_list
-from nokv.node.cgroups import PROC_SELF, directories, read_kernel_file
-
-SYSFS: Final = Path("/sys/devices/system")
-
+from nokv.system import processes
+from nokv.system.cgroups import PROC_SELF, directories
+from nokv.system.host import PROC, SYSFS, read_kernel_file
 
 # ---- pinning the workers of a node ----------------------------------------------------------------------------------
 
@@ -168,9 +165,9 @@ def read_affinity(pid: int) -> dict[int, tuple[int, ...]]:
     A process has no affinity of its own: each thread has one, and a new thread inherits the affinity of its creator.
     """
     found = {}
-    for thread in _threads(pid):
+    for thread in processes.threads(pid):
         with suppress(ProcessLookupError):
-            found[thread] = tuple(sorted(os.sched_getaffinity(thread)))
+            found[thread] = tuple(sorted(processes.get_affinity(thread)))
     return found
 
 
@@ -185,15 +182,8 @@ def set_affinity(pid: int, cpus: Iterable[int]) -> None:
     while fresh := {thread for thread, has in read_affinity(pid).items() if has != wanted} - done:
         for thread in fresh:  # the outer loop finds the threads that are started meanwhile
             with suppress(ProcessLookupError):
-                os.sched_setaffinity(thread, wanted)
+                processes.set_affinity(thread, wanted)
         done |= fresh
-
-
-def _threads(pid: int) -> list[int]:
-    try:
-        return sorted(int(entry.name) for entry in Path(f"/proc/{pid}/task").iterdir())
-    except OSError:
-        return []
 
 
 # ---- choosing CPUs on one NUMA node ---------------------------------------------------------------------------------
@@ -236,10 +226,10 @@ def read_cpus(pid: int = 0) -> Cpus:
     Raises:
         OSError: the process has ended.
     """
-    numbers = tuple(sorted(os.sched_getaffinity(pid)))
+    numbers = tuple(sorted(processes.get_affinity(pid)))
     core_of = {cpu: min(_siblings(SYSFS, cpu)) for cpu in numbers}
     restricted = bool(set(_read_cpu_list(SYSFS / "cpu" / "online")) - set(numbers))
-    return Cpus(numbers, core_of, read_quota(Path(f"/proc/{pid or 'self'}")), restricted)
+    return Cpus(numbers, core_of, read_quota(PROC / str(pid or "self")), restricted)
 
 
 def read_cpu_infos(cpus: Sequence[int], sysfs: Path = SYSFS) -> tuple[CpuInfo, ...]:

@@ -2,7 +2,7 @@
 
 - The directory is private (mode 0700, owned by this user, no symbolic link), because a process that can open the
   router's socket can act as a worker.
-- It is not inside the data directory, because the path of a Unix socket has at most IPC_PATH_BYTES_MAX bytes.
+- It is not inside the data directory, because the path of a Unix socket has at most UNIX_PATH_BYTES_MAX bytes.
 """
 
 import fcntl
@@ -17,7 +17,6 @@ from typing import Final
 
 from nokv.config import (
     COMPACTION_TURN_NAME,
-    IPC_PATH_BYTES_MAX,
     LINK_NAME,
     ORACLE_LINK_NAME,
     ROUTERS_MAX,
@@ -31,6 +30,7 @@ from nokv.runtime.process import ORIGINS_NAME
 from nokv.runtime.text_files import is_utf8
 from nokv.status import status_file
 from nokv.storage.datadir import FOUND_FILE, JOIN_FILE
+from nokv.system.sockets import UNIX_PATH_BYTES_MAX
 
 EFFECTIVE_NAME: Final = "effective.json"
 
@@ -47,7 +47,7 @@ def choose(run_dir: str, data_dir: Path, environ: Mapping[str, str]) -> Path:
     if run_dir:
         path = Path(run_dir).absolute()
         if not _fits(path):
-            reason = f"{path} is too long for a socket, whose limit is {IPC_PATH_BYTES_MAX} bytes: set a shorter path"
+            reason = f"{path} is too long for a socket, whose limit is {UNIX_PATH_BYTES_MAX} bytes: set a shorter path"
             raise ConfigError("node.run_dir", reason)
         return path
     name = hashlib.blake2b(os.fsencode(data_dir.absolute()), digest_size=5).hexdigest()
@@ -99,4 +99,4 @@ def clear(path: Path) -> None:
 
 
 def _fits(path: Path) -> bool:
-    return len(os.fsencode(path / LINK_NAME)) <= IPC_PATH_BYTES_MAX
+    return len(os.fsencode(path / LINK_NAME)) <= UNIX_PATH_BYTES_MAX

@@ -32,6 +32,7 @@ from nokv.node.local_nodes import title_of
 from nokv.node.runtime_settings import CHANGEABLE
 from nokv.node.settings import Settings, join_target, with_changes
 from nokv.node.startup import joining, preflight, readmission, rehoming, separate_recovery, summary
+from nokv.node.startup.other_systems import with_system_limits
 from nokv.node.startup.seeds import SeedDiscovery
 from nokv.node.supervision.children import ChildSpec, gateway_child, node_children
 from nokv.node.supervision.code_changes import CodeChanges, node_trial, run_or_replace
@@ -77,7 +78,7 @@ def start(load: Callable[[], Settings], *, environ: Mapping[str, str], check_onl
     """Run a node in the foreground and return its exit code. `load` is called again on SIGHUP."""
     try:
         process.check_interpreter()
-        settings = load()
+        settings = with_system_limits(load())
         preflight.check_bind(settings.config)
         preflight.check_gateway(settings.config)
         _check_found_without(settings)

@@ -24,7 +24,6 @@ from nokv.recovery.plan import RecoveryRefusedError
 from nokv.recovery.replay import StoppedStore
 from nokv.recovery.rewrite import Progress, Step, read_progress
 from nokv.recovery.survey import NodeFacts, Survey, survey_store
-from nokv.runtime import clocks
 from nokv.storage import datadir
 from nokv.storage.datadir import MANIFEST_PART, DataDir, DirectoryKind, MissingDataError, worker_directory
 from nokv.storage.disk import OverlayDisk
@@ -34,6 +33,7 @@ from nokv.storage.lmdb_engine.head import restore_head
 from nokv.storage.lmdb_engine.reader import LmdbReader
 from nokv.storage.overlay_engine import OverlayEngine
 from nokv.storage.wal.log import Wal
+from nokv.system import clocks
 from nokv.workers.process_setup import open_part
 from nokv.workers.state.garbage_map import garbage_map_of
 

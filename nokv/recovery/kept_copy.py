@@ -15,6 +15,7 @@ from typing import BinaryIO, Final
 from nokv.proto.ids import StoreId, Ts
 from nokv.recovery.plan import RecoveryRefusedError
 from nokv.storage.disk import raise_os_error, sync_directory
+from nokv.system import files
 
 PREFIX: Final = "before-recovery-"
 CHUNK_BYTES: Final = 1 << 20
@@ -90,7 +91,7 @@ def _copy_file(source: Path, target: Path) -> None:
         writer.truncate(source.stat().st_size)
         writer.flush()
         shutil.copystat(source, target)
-        os.fsync(writer.fileno())
+        files.sync_file(writer.fileno())
 
 
 def _data_ranges(file: BinaryIO) -> Iterator[tuple[int, int]]:

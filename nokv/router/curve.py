@@ -39,6 +39,7 @@ from nokv.runtime.key_files import (
     read_key_file,
     write_new,
 )
+from nokv.system import files
 
 NODE_KEY: Final = "node.key"
 CLIENTS_ALLOW: Final = "clients.allow"
@@ -95,7 +96,7 @@ def allow(path: Path, public: str, *, until: date | None = None, note: str = "")
                 line = "\n" + line
         file.write(line.encode() + b"\n")
         file.flush()
-        os.fsync(file.fileno())
+        files.sync_file(file.fileno())
 
 
 # ---- reading keys ---------------------------------------------------------------------------------------------------

@@ -20,7 +20,6 @@ The first message on a connection has one part, which is the sender's name, such
 import errno
 import logging
 import os
-import select
 import socket
 from collections import deque
 from collections.abc import Iterable, Sequence
@@ -33,6 +32,8 @@ import msgspec
 
 from nokv.events.routing import LINK_CLOSED
 from nokv.events.writer import log_event
+from nokv.system.polling import READABLE, WRITABLE, Poller
+from nokv.system.sockets import unix_socket
 
 READ_BYTES: Final = 64 << 10
 """Maximum number of bytes of one read. Reads of 4 times this maximum are slower, because the allocator maps new memory
@@ -69,7 +70,7 @@ class Link:
     The object can outlive its connection, and then keeps its unsent messages for the next connection.
     """
 
-    def __init__(self, name: bytes, poll: select.epoll, waiting_max: int, waiting_bytes_max: int) -> None:
+    def __init__(self, name: bytes, poll: Poller, waiting_max: int, waiting_bytes_max: int) -> None:
         self.name = name
         """Name of the other process. Empty until the name is known."""
         self._poll: Final = poll
@@ -92,7 +93,7 @@ class Link:
         """Use a new connection."""
         connected.setblocking(False)
         self.socket = connected
-        self._poll.register(connected, select.EPOLLIN)
+        self._poll.register(connected, READABLE)
         self._flush(connected)
 
     def send(self, parts: Sequence[bytes]) -> bool:
@@ -129,7 +130,7 @@ class Link:
                 connected.shutdown(socket.SHUT_RDWR)
         if self._blocked != bool(waiting):
             self._blocked = not self._blocked
-            self._poll.modify(connected, select.EPOLLIN | (select.EPOLLOUT if self._blocked else 0))
+            self._poll.modify(connected, READABLE | (WRITABLE if self._blocked else 0))
 
     def receive(self, most: int) -> list[list[bytes]]:
         """Return up to `most` received messages.
@@ -202,11 +203,11 @@ class Link:
 class Links:
     """The links of one process: those that it has accepted, and those that it has connected."""
 
-    def __init__(self, poll: select.epoll, *, waiting_max: int, waiting_bytes_max: int = maxsize) -> None:
+    def __init__(self, poll: Poller, *, waiting_max: int, waiting_bytes_max: int = maxsize) -> None:
         """Begin without any links.
 
         Args:
-            poll: the epoll object on which the caller waits. All sockets are registered with it.
+            poll: the poller on which the caller waits. All sockets are registered with it.
             waiting_max: the maximum number of messages that wait for one process.
             waiting_bytes_max: once this many bytes wait for a process, further messages for it are refused.
         """
@@ -232,7 +233,7 @@ class Links:
         """
         listener = _listen(path, backlog)
         self._listeners[listener.fileno()] = listener
-        self._poll.register(listener, select.EPOLLIN)
+        self._poll.register(listener, READABLE)
         self.reserve()
 
     def connect(self, name: bytes, path: str, *, own_name: bytes) -> Link:
@@ -354,7 +355,7 @@ def _connect(path: str, greeting: bytes) -> socket.socket | None:
     """Open a connection and send `greeting`. Returns None if no process listens at `path`, or if there is no free
     descriptor."""
     try:
-        made = socket.socket(socket.AF_UNIX)
+        made = unix_socket()
     except OSError:
         return None
     try:
@@ -370,7 +371,7 @@ def _connect(path: str, greeting: bytes) -> socket.socket | None:
 def _listen(path: str, backlog: int) -> socket.socket:
     """Create a listening socket. A socket that a killed process has left at `path` is removed. The lock of the data
     directory ensures that no other process uses the path."""
-    listener = socket.socket(socket.AF_UNIX)
+    listener = unix_socket()
     umask = os.umask(0o077)
     try:
         with suppress(FileNotFoundError):

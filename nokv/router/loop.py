@@ -18,7 +18,6 @@ import errno
 import logging
 import os
 import resource
-import select
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -48,10 +47,12 @@ from nokv.router.queues import Batch
 from nokv.router.refusals import RefusalLog
 from nokv.router.sockets import Socket, Sockets
 from nokv.router.unread import COUNTED_BYTES_MIN, UnreadBytes
-from nokv.runtime import clocks
 from nokv.runtime.socket_events import has_message
 from nokv.status.process_status import ProcessStatus
 from nokv.status.status_file import StatusFileWriter
+from nokv.system import clocks
+from nokv.system.polling import READABLE, WakeUp
+from nokv.system.processes import resident_bytes_reader
 
 log = logging.getLogger("nokv.router")
 
@@ -62,11 +63,7 @@ EVENTS_PER_TURN_MAX: Final = 1024
 """Maximum number of connection events of each socket that are read in one pass."""
 
 READY_MAX: Final = 32
-"""Maximum number of ready descriptors in one pass. epoll reports the other descriptors first in the next pass."""
-
-PAGE_BYTES: Final = os.sysconf("SC_PAGESIZE")
-STATM_BYTES_MAX: Final = 256
-"""Maximum size of /proc/self/statm, which has seven numbers."""
+"""Maximum number of ready descriptors in one pass. The other descriptors come first in the next pass."""
 
 _CONNECTION_FAULTS: Final[dict[int, str]] = {
     zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH: "only one side uses CURVE encryption",
@@ -100,16 +97,16 @@ class Loop:
         self._status_file: Final = status_file
         self._refusals: Final = RefusalLog(config.router.auth_log_ms)
         self._change_requests: Final = RefusalLog(REPEATED_MS)
-        self._wake_fd: Final = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        self._statm_fd: Final = os.open("/proc/self/statm", os.O_RDONLY | os.O_CLOEXEC)
-        """The file is kept open, because clients may take all free descriptors."""
+        self._wake_up: Final = WakeUp()
+        self._wake_fd: Final = self._wake_up.fd
+        self._resident_bytes: Final = resident_bytes_reader()  # clients may take all free descriptors
         self._send_to_client: Final = partial(zmq.backend.Socket.send, sockets.client)
         """The client socket's `send`, without pyzmq's wrapper for draft options.
 
         The wrapper would make a call 60 % more expensive.
         """
 
-        self._reply_bytes: Final = UnreadBytes(config, dispatcher.index, partial(os.eventfd_write, self._wake_fd, 1))
+        self._reply_bytes: Final = UnreadBytes(config, dispatcher.index, self._wake_up.set)
         self._told_replies = UnreadReplies(dispatcher.index)
         self._told_bytes = 0
         """`_told_replies` is the last report about unread replies that the workers got.
@@ -139,13 +136,13 @@ class Loop:
         self._unread = set(self._readers)
         """Descriptors that the next pass reads without waiting for a signal."""
         for descriptor in (*self._readers, self._wake_fd):
-            sockets.poll.register(descriptor, select.EPOLLIN)
+            sockets.poll.register(descriptor, READABLE)
         self._read_allow_files()
 
     def stop(self) -> None:
         """Stop after the current pass. A signal handler may call this method."""
         self._stopping = True
-        os.eventfd_write(self._wake_fd, 1)
+        self._wake_up.set()
 
     def run(self) -> None:
         """Run until `stop` is called."""
@@ -187,7 +184,7 @@ class Loop:
         if has_replies and (replies := dispatcher.take_replies(now_ms)):
             self._send_replies(replies, now_ms)
         if self._wake_fd in ready:
-            os.eventfd_read(self._wake_fd)
+            self._wake_up.take()
             self._tell_unread()
         elif self._reply_bytes.bytes + dispatcher.slow.bytes != self._told_bytes:
             self._tell_unread()
@@ -397,7 +394,7 @@ class Loop:
         if self._status_file is None:
             return
         used = resource.getrusage(resource.RUSAGE_SELF)
-        rss_bytes = int(os.pread(self._statm_fd, STATM_BYTES_MAX, 0).split()[1]) * PAGE_BYTES
+        rss_bytes = self._resident_bytes()
         self._status_file.write(
             ProcessStatus(
                 os.getpid(),

@@ -17,7 +17,6 @@ clients do not know. If libzmq aborts the router, the supervisor restarts it.
 
 import errno
 import os
-import select
 import stat
 from pathlib import Path
 from typing import Final
@@ -30,6 +29,7 @@ from nokv.router.link import Links
 from nokv.router.queues import link_bytes
 from nokv.runtime import ports
 from nokv.runtime.key_files import KeyPair
+from nokv.system.polling import Poller, new_poller
 
 Context = zmq.Context[zmq.Socket[bytes]]
 Socket = zmq.Socket[bytes]
@@ -75,7 +75,7 @@ class Sockets:
         _check_run_dir(config)
         self.context: Final = Context(io_threads=io_thread_count(config))
         self.context.max_sockets = SOCKETS_MAX
-        self.poll: Final = select.epoll()
+        self.poll: Final = new_poller()
         """Watches the links. The loop adds its other descriptors, so that it waits with one system call."""
         try:
             # The ZAP handler (auth.py) must exist before the first connection arrives.
@@ -196,7 +196,7 @@ def link_share(config: NodeConfig) -> int:
     return max(total // router_count(config), min(total, LINK_SHARE_MIN))
 
 
-def _open_link(config: NodeConfig, index: int, poll: select.epoll) -> Links:
+def _open_link(config: NodeConfig, index: int, poll: Poller) -> Links:
     """Open the Unix socket to which workers and the manifest connect."""
     path = link_path(config, index)
     limits = config.router

@@ -1,4 +1,4 @@
-"""What all processes share: start-up, ports, logging, clocks, backoff, exit codes, and fault injection for tests.
+"""What all processes share: start-up, ports, logging, backoff, exit codes, and fault injection for tests.
 
 Processes:
     process          the common start of the child processes of a node
@@ -10,7 +10,6 @@ Processes:
     hidden_threads   threads that the surrounding program does not notice
     fault_sites      places at which tests make a process crash, fail or stall
 Time:
-    clocks           the clocks of the machine
     backoff          pauses that double after each failure
 Network:
     ports            the addresses on which a server listens, and the port that routers share

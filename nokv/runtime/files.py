@@ -9,6 +9,8 @@ from mmap import mmap
 from pathlib import Path
 from typing import Final
 
+from nokv.system import files
+
 _READ_BITS: Final = 0o444
 
 
@@ -68,7 +70,7 @@ def replace_file(path: Path, content: bytes | mmap, *, fresh: Path | None = None
             copy_owner(path.stat(), file.fileno())
         file.write(content)
         file.flush()
-        os.fsync(file.fileno())
+        files.sync_file(file.fileno())
     os.replace(fresh, path)
     sync_directory(path.parent)
 
@@ -77,6 +79,6 @@ def sync_directory(path: str | os.PathLike[str]) -> None:
     """Make the names in a directory durable. Raises OSError."""
     handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(handle)
+        files.sync_file(handle)
     finally:
         os.close(handle)

@@ -23,6 +23,7 @@ import msgspec
 from msgspec import Struct
 
 from nokv.runtime.exit_codes import EXIT_FINE, EXIT_PORT
+from nokv.system.processes import start_time
 
 CODE_NAME: Final = "code.json"
 PID_NAME: Final = "pid"
@@ -75,8 +76,7 @@ def digest(package: Path = _PACKAGE) -> str:
 def process_name(pid: int) -> str:
     """The id and the start time of a process. The id alone is not enough, because it is the same in each start of a
     container."""
-    fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-    return f"{pid} {int(fields[19])}"
+    return f"{pid} {start_time(pid)}"
 
 
 def is_supervised(run_dir: Path) -> bool:

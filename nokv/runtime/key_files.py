@@ -17,6 +17,7 @@ import zmq
 from msgspec import Struct
 
 from nokv.proto.public_keys import decode_key, is_secret_or_mistyped
+from nokv.system import files
 
 KEY_FILE_BYTES_MAX: Final = 4096
 
@@ -109,7 +110,7 @@ def write_new(path: Path, data: bytes) -> None:
         os.fchmod(fd, 0o600)  # whatever the umask is
         file.write(data)
         file.flush()
-        os.fsync(fd)
+        files.sync_file(fd)
 
 
 def read_guarded(path: Path, bytes_max: int, *, forbidden_mode: int) -> tuple[bytes, str]:

@@ -11,7 +11,6 @@ import faulthandler
 import json
 import logging
 import os
-import resource
 import signal
 import sys
 import time
@@ -36,6 +35,8 @@ from nokv.runtime.exit_codes import (
     EXIT_UNEXPECTED,
 )
 from nokv.runtime.fault_sites import Countdown, Fault, arm, parse
+from nokv.system.children import follow_parent
+from nokv.system.processes import raise_descriptor_limit
 
 LIBZMQ_MIN: Final = (4, 3, 5)
 """Earlier versions lack fixes for CURVE."""
@@ -88,6 +89,7 @@ def start(title: str, config_path: str) -> NodeConfig:
             apply(now)
 
     signal.signal(signal.SIGHUP, reload)
+    follow_parent()
     arm_fault_site(os.environ.get(FAULT_SITE, ""))
     return config
 
@@ -169,12 +171,6 @@ def check_code(config: NodeConfig) -> None:
         raise ProcessRefused("the supervisor has no record of its code, as in version 0.3 and older: restart the node")
     if running.digest != digest:
         raise ProcessRefused("other code was installed since the node started", CHILD_OTHER_CODE)
-
-
-def raise_descriptor_limit() -> None:
-    """Raise the limit of open files to the maximum that the system allows. Shells often start with 1,024."""
-    _soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def load_effective(config_path: str) -> NodeConfig:

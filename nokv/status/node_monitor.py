@@ -125,7 +125,7 @@ class NodeMonitor:
     ) -> None:
         """Pass the newest status of each process.
 
-        `kernel` maps the pid of each stalled process to its state in /proc.
+        `kernel` maps the pid of each stalled process to its state, as the letter that ps shows.
         """
         self.now_ms = now_ms
         self.wall_ms = wall_ms

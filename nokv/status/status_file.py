@@ -28,6 +28,7 @@ import google_crc32c
 import msgspec
 
 from nokv.status.process_status import ProcessStatus
+from nokv.system import files
 
 DIRECTORY: Final = "beats"
 """Directory of the status files, below the run directory."""
@@ -176,7 +177,7 @@ def _map(path: Path, *, write: bool) -> mmap.mmap:
         if write and os.fstat(fd).st_size != FILE_BYTES:
             # Allocate all blocks now. If the file had holes and the disk were full, a write to the map would kill the
             # process with SIGBUS.
-            os.posix_fallocate(fd, 0, FILE_BYTES)
+            files.allocate(fd, 0, FILE_BYTES)
         elif os.fstat(fd).st_size != FILE_BYTES:
             raise ValueError("the status file does not have its full length yet")
         return mmap.mmap(fd, FILE_BYTES, access=mmap.ACCESS_WRITE if write else mmap.ACCESS_READ)

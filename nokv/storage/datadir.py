@@ -61,6 +61,7 @@ from nokv.storage.lmdb_engine.engine import DATA_FILE
 from nokv.storage.lmdb_engine.file_check import ACCESS_REMEDY, check_file
 from nokv.storage.lmdb_engine.head import head_to_restore
 from nokv.storage.wal.segments import segment_number
+from nokv.system import files, host
 
 FORMAT: Final = NEWEST_FORMAT
 """Newest format that this program can read."""
@@ -583,7 +584,8 @@ class _StartRecord(Struct, frozen=True):
     follows: bytes = b""
     place: str = ""
     """The boot id of the machine, and the device and inode of the directory. Runs with the same `place` need the same
-    lock, so a new run knows that the earlier runs with its `place` have ended."""
+    lock, so a new run knows that the earlier runs with its `place` have ended. It is "" without a boot id, which
+    proves nothing: a clone of the machine may have the same device and inode."""
 
 
 def read_start(data_dir: str | os.PathLike[str]) -> StoreStart:
@@ -629,7 +631,7 @@ def begin_start(data_dir: str | os.PathLike[str], *, above: int = 0, relaid: boo
     path = Path(data_dir) / START_FILE
     place = _place(data_dir)
     before = _read_start(path)
-    follows = before.token if before.place == place else b""
+    follows = before.token if place and before.place == place else b""
     count = max(before.count, above) + 1
     token = secrets.token_bytes(START_TOKEN_BYTES)
     begun = _StartRecord(count, token, before.layout + relaid, follows, place)
@@ -646,10 +648,10 @@ def begin_start(data_dir: str | os.PathLike[str], *, above: int = 0, relaid: boo
 def _place(data_dir: str | os.PathLike[str]) -> str:
     try:
         found = os.stat(data_dir)
-        boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError as error:
         raise_os_error(error, f"looking at {data_dir}")
-    return f"{boot_id} {found.st_dev} {found.st_ino}"
+    boot_id = host.boot_id()
+    return f"{boot_id} {found.st_dev} {found.st_ino}" if boot_id else ""
 
 
 def _overwrite(path: Path, record: bytes) -> None:
@@ -657,7 +659,7 @@ def _overwrite(path: Path, record: bytes) -> None:
     try:
         with open(path, "r+b", buffering=0) as file:
             file.write(record)
-            os.fdatasync(file.fileno())
+            files.sync_data(file.fileno())
     except OSError as error:
         raise_os_error(error, f"writing {path}")
 

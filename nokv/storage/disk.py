@@ -11,7 +11,6 @@ full, while the log uses it like a real disk.
   refuses writes from then on.
 """
 
-import ctypes
 import errno
 import mmap
 import os
@@ -20,14 +19,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn, Protocol
 
-from nokv.runtime import files
+from nokv.runtime import files as replacing
 from nokv.storage.damage import record_damage
 from nokv.storage.engine import REJOIN_REMEDY, DiskQuotaError, LogDamageError, OutOfSpaceError, StorageError
+from nokv.system import files
 
 SECTOR_BYTES: Final = 512
 """The unit that a disk writes completely or not at all."""
-_KEEP_SIZE: Final = 1
-_LIBC: Final = ctypes.CDLL(None, use_errno=True)
 
 
 class Disk(Protocol):
@@ -120,19 +118,10 @@ def free_bytes(path: str | os.PathLike[str]) -> int:
     return status.f_bavail * status.f_frsize or int(status.f_bfree > 0 and os.geteuid() == 0)
 
 
-def fallocate(fd: int, mode: int, start: int, length: int) -> None:
-    """Call fallocate(2) directly.
-
-    `os.posix_fallocate` writes zeros if a file system lacks the call, and these zeros could overwrite a commit.
-    """
-    if _LIBC.fallocate(fd, mode, ctypes.c_int64(start), ctypes.c_int64(length)):
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-
-
 def sync_directory(path: str | os.PathLike[str]) -> None:
     """Make the names in a directory durable. Raises StorageError."""
     try:
-        files.sync_directory(path)
+        replacing.sync_directory(path)
     except OSError as error:
         raise_os_error(error, f"syncing directory {path}")
 
@@ -140,7 +129,7 @@ def sync_directory(path: str | os.PathLike[str]) -> None:
 def replace_file(path: Path, data: bytes) -> None:
     """Replace a file's content atomically and durably. Raises StorageError, OutOfSpaceError."""
     try:
-        files.replace_file(path, data, fresh=path.with_name(f"{path.name}.new"))
+        replacing.replace_file(path, data, fresh=path.with_name(f"{path.name}.new"))
     except OSError as error:
         raise_os_error(error, f"writing {path}")
 
@@ -185,10 +174,10 @@ class RealDisk:
         try:
             handle = os.open(self.path / name, os.O_RDONLY | os.O_CLOEXEC)
             try:
-                os.posix_fadvise(handle, 0, 0, os.POSIX_FADV_RANDOM)
-                os.posix_fadvise(handle, start, span_bytes, os.POSIX_FADV_DONTNEED)
+                files.advise(handle, 0, 0, files.READ_RANDOMLY)
+                files.advise(handle, start, span_bytes, files.DONT_NEED)
                 data = _read_fully(self.path / name, handle, offset, length)
-                os.posix_fadvise(handle, start, span_bytes, os.POSIX_FADV_DONTNEED)
+                files.advise(handle, start, span_bytes, files.DONT_NEED)
                 return data
             finally:
                 os.close(handle)
@@ -204,8 +193,8 @@ class RealDisk:
         try:
             handle = os.open(self.path / name, os.O_RDONLY | os.O_CLOEXEC)
             try:
-                os.fdatasync(handle)
-                os.posix_fadvise(handle, 0, 0, os.POSIX_FADV_DONTNEED)
+                files.sync_data(handle)
+                files.advise(handle, 0, 0, files.DONT_NEED)
             finally:
                 os.close(handle)
         except OSError as error:
@@ -259,7 +248,7 @@ class RealDisk:
                 handle = self._handle(name)
                 self._syncing.append(handle)
             try:
-                os.fdatasync(handle)
+                files.sync_data(handle)
                 if self._reserve_bytes:
                     _reserve(handle, self._reserve_bytes)
             finally:
@@ -336,7 +325,7 @@ def _reserve(handle: int, chunk_bytes: int) -> None:
     with suppress(OSError):
         last = os.fstat(handle).st_size // chunk_bytes
         for chunk in (last, last + 1):
-            fallocate(handle, _KEEP_SIZE, chunk * chunk_bytes, chunk_bytes)
+            files.fallocate(handle, files.KEEP_SIZE, chunk * chunk_bytes, chunk_bytes)
 
 
 def _read_fully(path: Path, handle: int, offset: int, length: int) -> bytes:

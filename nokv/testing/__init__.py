@@ -4,7 +4,7 @@
 |---|---|
 | `memory` | clients of a store in this process, for unit tests |
 | `pytest_plugin` | fixtures for pytest |
-| `cluster`, `local_node`, `ports`, `keys`, `linux_only` | real nodes on this machine |
+| `cluster`, `local_node`, `ports`, `keys`, `node_imports` | real nodes on this machine |
 | `harness`, `faults` | kill, pause and partition these nodes |
 | `slow_network`, `node_clock` | delay the connections of these nodes, and set their clocks wrong |
 | `lost_writes` | clients that write, and the check that every acknowledged write is there |

@@ -21,9 +21,9 @@ from types import TracebackType
 from typing import Final
 from urllib.parse import quote
 
-from nokv.testing.linux_only import linux_imports
+from nokv.testing.node_imports import node_imports
 
-with linux_imports():
+with node_imports():
     from nokv.config import HTTP_AUTO_STEP
     from nokv.node.admin import Address, AdminClient, AdminError
     from nokv.proto.control import RegionRoute, StatusReply, StoreInfo
@@ -32,11 +32,12 @@ with linux_imports():
     from nokv.proto.labels import Labels
     from nokv.proto.stats import SERVING, NodeStatus
     from nokv.runtime.topology import Topology, encode, parse, presplit
+    from nokv.system.tcp import opener_of
     from nokv.testing.keys import add_node, make_keys
     from nokv.testing.local_node import POLL_S, LocalNode
     from nokv.testing.node_clock import NodeClock
     from nokv.testing.ports import PortLease
-    from nokv.testing.slow_network import SlowNetwork, has_socket, socket_name
+    from nokv.testing.slow_network import SlowNetwork
 
 READY_TIMEOUT_S: Final = 60.0
 REGIONS_PER_WORKER: Final = 2
@@ -188,11 +189,11 @@ class LocalCluster:
     def _node_at(self, source_port: int, target_port: int) -> int:
         """The store id of the node that has opened the connection between these ports, or 0 if no node has opened
         it."""
-        name = socket_name(source_port, target_port)
-        # If no known process has the socket, a process may have started since, so list the processes again.
-        if not any(has_socket(pid, name) for pid in self._store_of):
+        pid = opener_of(source_port, target_port, self._store_of)
+        if not pid:  # a process may have started since, so list the processes again
             self._store_of = {process.pid: node.store_id for node in self.nodes for process in node.processes()}
-        return next((store_id for pid, store_id in self._store_of.items() if has_socket(pid, name)), 0)
+            pid = opener_of(source_port, target_port, self._store_of)
+        return self._store_of.get(pid, 0)
 
     def _node_clocks(self) -> dict[int, NodeClock]:
         clocks = {node.store_id: NodeClock(self.run_root / f"clock-{node.store_id}") for node in self.nodes}

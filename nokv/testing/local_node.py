@@ -15,9 +15,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from nokv.testing.linux_only import linux_imports
+from nokv.testing.node_imports import node_imports
 
-with linux_imports():
+with node_imports():
     import psutil
 
     from nokv.node.admin import Address

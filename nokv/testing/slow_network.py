@@ -8,12 +8,10 @@ listen on loopback, need no privileges, and run on a thread of the test's proces
 """
 
 import asyncio
-import os
 import threading
 from collections.abc import Callable, Collection, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from pathlib import Path
 from typing import Any, Final
 
 CHUNK_BYTES: Final = 64 << 10
@@ -139,30 +137,3 @@ class SlowNetwork:
                 return
             sink.write(data)
             await sink.drain()
-
-
-def socket_name(source_port: int, target_port: int) -> str:
-    """What Linux calls the socket that has opened a connection between two ports of 127.0.0.1; "" if there is none.
-
-    Connections to other targets may have the same source port, and closed ones stay listed for a minute with inode 0.
-    So the search compares both ports, and skips entries without an inode.
-    """
-    for line in Path("/proc/net/tcp").read_text().splitlines()[1:]:
-        fields = line.split()  # the second and third are the addresses, the tenth the inode, see proc(5)
-        if (fields[1][-4:], fields[2][-4:]) == (f"{source_port:04X}", f"{target_port:04X}") and fields[9] != "0":
-            return f"socket:[{fields[9]}]"
-    return ""
-
-
-def has_socket(pid: int, name: str) -> bool:
-    """Whether a process has this socket open."""
-    folder = f"/proc/{pid}/fd"
-    try:
-        handles = os.listdir(folder)
-    except OSError:
-        return False  # the process has ended
-    for handle in handles:
-        with suppress(OSError):  # the process may have closed the descriptor meanwhile
-            if os.readlink(f"{folder}/{handle}") == name:
-                return True
-    return False

@@ -15,7 +15,6 @@ from nokv.events.writer import log_event
 from nokv.proto.ids import Incarnation, WorkerId
 from nokv.router.curve import node_keys
 from nokv.runtime import exit_codes, process
-from nokv.runtime.clocks import boot_ms
 from nokv.status.process_status import worker_name
 from nokv.storage.crashes import CRASHES_MAX, forget_crashes, has_crashed_repeatedly, record_crash
 from nokv.storage.damage import record_damage
@@ -29,6 +28,7 @@ from nokv.storage.engine import (
     StorageError,
 )
 from nokv.storage.wal.segments import describe_damage
+from nokv.system.clocks import boot_ms
 from nokv.workers.admission import mvcc_limits
 from nokv.workers.compaction.turn import Turn
 from nokv.workers.compactor import Compactor

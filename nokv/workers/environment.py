@@ -4,23 +4,21 @@ A simulator implements the same protocols, so it runs the real loop on clocks th
 never goes back and includes suspension. The wall clock can jump.
 """
 
-import os
 import queue
-import resource
 import threading
 import time
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Final, Protocol
 
-from nokv.runtime.clocks import boot_ms, wall_ms
 from nokv.storage.wal.log import Wal
+from nokv.system import polling, processes
+from nokv.system.clocks import boot_ms, wall_ms
 
 
 class LogSyncer:
     """Syncs the log on its own thread, so that a slow disk does not delay heartbeats. The loop calls all methods.
 
-    fdatasync releases the interpreter lock, so the loop continues during a sync. There is at most one sync at a time,
+    A sync releases the interpreter lock, so the loop continues during a sync. There is at most one sync at a time,
     which covers everything that was flushed before the sync began. If a sync fails, `finished` raises the error in the
     loop, and the process ends.
     """
@@ -29,7 +27,8 @@ class LogSyncer:
         self._wal: Final = wal
         self._sync: Final = sync
         self._requests: Final[queue.SimpleQueue[int | None]] = queue.SimpleQueue()
-        self.fd: Final = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._ended: Final = polling.WakeUp()
+        self.fd: Final = self._ended.fd
 
         self.busy = False
         """Whether a sync is in progress, or has ended and `finished` was not called yet."""
@@ -57,7 +56,7 @@ class LogSyncer:
             StorageError: the disk failed. Nothing after the last durable position may be acknowledged.
         """
         try:
-            os.eventfd_read(self.fd)
+            self._ended.take()
         except BlockingIOError:
             return None
         if self._error is not None:
@@ -90,10 +89,7 @@ class LogSyncer:
                 self._error = error
             self._last_us = (time.monotonic_ns() - began) // 1000
             self._done = position
-            os.eventfd_write(self.fd, 1)
-
-
-PAGE_BYTES: Final = os.sysconf("SC_PAGESIZE")
+            self._ended.set()
 
 
 class WakeUp(Protocol):
@@ -156,22 +152,6 @@ class Environment(Protocol):
         ...
 
 
-class EventFd:
-    """A `WakeUp` that signal handlers and other threads may set."""
-
-    def __init__(self) -> None:
-        self.fd: Final = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-
-    def set(self) -> None:
-        """Make `fd` readable."""
-        os.eventfd_write(self.fd, 1)
-
-    def clear(self) -> None:
-        """Make `fd` unreadable again."""
-        with suppress(BlockingIOError):
-            os.eventfd_read(self.fd)
-
-
 class RealEnvironment:
     """The machine on which the process runs."""
 
@@ -179,10 +159,11 @@ class RealEnvironment:
         self.boot_ms: Final = boot_ms
         self.wall_ms: Final = wall_ms
         self.stopwatch_ns: Final = time.monotonic_ns
+        self.cpu_times: Final = processes.thread_times_us
 
-    def wake_up(self) -> EventFd:
-        """A new eventfd."""
-        return EventFd()
+    def wake_up(self) -> WakeUp:
+        """A new `WakeUp`, which signal handlers and other threads may set."""
+        return polling.WakeUp()
 
     def syncer(self, wal: Wal, *, sync: bool) -> LogSyncer:
         """Start the sync thread of `wal`."""
@@ -190,16 +171,5 @@ class RealEnvironment:
 
     def used(self) -> tuple[int, int, int]:
         """See Environment."""
-        with open("/proc/self/statm", "rb") as statm:
-            pages = int(statm.read().split()[1])
-        blocks = resource.getrusage(resource.RUSAGE_THREAD).ru_inblock
-        return time.process_time_ns() // 1000, pages * PAGE_BYTES, blocks * 512
-
-    def cpu_times(self) -> tuple[int, int]:
-        """See Environment."""
-        try:
-            with open("/proc/thread-self/schedstat", "rb") as schedstat:
-                running_ns, waiting_ns = schedstat.read().split()[:2]
-        except OSError:  # the kernel was built without these statistics
-            return 0, 0
-        return int(running_ns) // 1000, int(waiting_ns) // 1000
+        read_bytes = processes.thread_usage().ru_inblock * 512
+        return time.process_time_ns() // 1000, processes.resident_bytes(), read_bytes

@@ -14,7 +14,6 @@ from msgspec import Struct
 from nokv.config import NodeConfig
 from nokv.events import disks, processes
 from nokv.events.writer import log_event, recent_events
-from nokv.runtime.clocks import boot_ms, wall_ms
 from nokv.status.process_status import ProcessMetrics, ProcessStatus
 from nokv.status.status_file import StatusFileError, StatusFileWriter
 from nokv.storage.datadir import (
@@ -31,6 +30,7 @@ from nokv.storage.engine import StorageError
 from nokv.storage.lmdb_engine.engine import DATA_FILE, LmdbEngine
 from nokv.storage.wal.log import Wal
 from nokv.storage.wal.segments import segment_name
+from nokv.system.clocks import boot_ms, wall_ms
 from nokv.workers.base.meter import Meter
 
 storage_log: Final = logging.getLogger("nokv.storage")

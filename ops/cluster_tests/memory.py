@@ -21,11 +21,12 @@ from msgspec import Struct
 
 import nokv
 from nokv.config import MIB
-from nokv.node import cgroups, memory
+from nokv.node import memory
 from nokv.node.supervision.children import module_command
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import LATEST
 from nokv.proto.kv import GetRequest
+from nokv.system import cgroups
 from nokv.testing.cluster import LocalCluster
 from ops.cluster_tests.program import Log, Program, Skipped
 

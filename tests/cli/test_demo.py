@@ -69,9 +69,9 @@ def test_the_demo_installs_no_test_tools(tmp_path: Path) -> None:
         lines = (tmp_path / "calls").read_text().splitlines()
         return [line.split()[-1] for line in lines if "compileall" not in line]
 
-    assert calls("demo") == [".", "demo"]
+    assert calls("demo") == [".[node]", "demo"]
     assert calls("demo") == ["demo"]
     assert calls("test")[0] == ".[dev]"
     assert calls("demo") == ["demo"]
     (tmp_path / "constraints.txt").write_text("ruff==1.0\n")
-    assert calls("demo") == [".", "demo"]
+    assert calls("demo") == [".[node]", "demo"]

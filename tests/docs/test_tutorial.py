@@ -1,14 +1,16 @@
 """The tutorial works as it is written, with real nodes and servers, and builds the service of ops/examples/shop.
 
 - A Python block names its file in its first line. Its definitions replace those of the same name, or are added.
-- A shell block that begins with "# terminal N" replaces the program that runs in that terminal.
+- A shell block after "In terminal N:" replaces the program that runs in that terminal.
 - The commands of `console` blocks run in one shell. Commands that only read are repeated until they print the output.
+- It also runs as on a Mac: in an interactive zsh, and without what only Linux has.
 """
 
 import ast
 import fnmatch
 import os
 import re
+import shutil
 import signal
 import socket
 import subprocess
@@ -20,8 +22,9 @@ from pathlib import Path
 import pytest
 
 from nokv.testing.ports import PortLease
-from tests.docs.pages import ROOT, Block, blocks, console_steps, glob_of, prose, spaced
+from tests.docs.pages import ROOT, Block, blocks, console_steps, glob_of, prose, read, spaced
 from tests.processes.waiting import wait_until
+from tests.system.portable import FORMS
 
 PAGES = [
     f"docs/tutorial/{page}"
@@ -29,6 +32,7 @@ PAGES = [
 ]
 PORTS = ("6658", "6659", "6668", "6669", "6678", "6679", "8000", "8001")
 READING = ("get ", "nokv-node status")
+SHELLS = {"linux": ["bash"], "portable": ["zsh", "--no-rcs", "--interactive", "--no-zle", "--no-monitor"]}
 END = "-- end of the output --"
 
 
@@ -69,31 +73,32 @@ def edit(directory: Path, block: Block) -> None:
 class Terminals:
     """The terminals of a reader, with free ports instead of those of the pages."""
 
-    def __init__(self, directory: Path, ports: tuple[int, ...], stack: ExitStack) -> None:
+    def __init__(self, directory: Path, ports: tuple[int, ...], stack: ExitStack, form: str) -> None:
         self.directory, self.ports, self.stack = directory, dict(zip(PORTS, map(str, ports), strict=True)), stack
         self.environment = {
             **os.environ,
+            **FORMS[form],
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "NOKV_URL": self.filled("nokv://127.0.0.1:6658"),
             "NOKV_LISTEN__CLIENT": self.filled("127.0.0.1:6658"),
             "NOKV_LISTEN__PEER": self.filled("127.0.0.1:6659"),
         }
         self.programs: dict[str, subprocess.Popen[str]] = {}
-        self.shell = self._start(["bash"], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        self.shell = self._start(SHELLS[form], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
 
     def filled(self, text: str) -> str:
         return re.sub(rf"\b({'|'.join(PORTS)})\b", lambda found: self.ports[found[0]], text)
 
     def _start(self, command: list[str], **streams: int) -> subprocess.Popen[str]:
         process = subprocess.Popen(
-            command, cwd=self.directory, env=self.environment, text=True, process_group=0, **streams
+            command, cwd=self.directory, env=self.environment, text=True, start_new_session=True, **streams
         )
         self.stack.enter_context(process)
         self.stack.callback(kill_group, process.pid)
         return process
 
-    def replace_program(self, block: Block) -> None:
-        terminal, *preparation, command = self.filled(block.text).splitlines()
+    def replace_program(self, terminal: str, block: Block) -> None:
+        *preparation, command = self.filled(block.text).splitlines()
         if earlier := self.programs.get(terminal):
             earlier.terminate()
             earlier.wait()
@@ -124,10 +129,12 @@ def kill_group(pid: int) -> None:
         os.killpg(pid, signal.SIGKILL)
 
 
-@pytest.fixture
-def terminals(tmp_path: Path) -> Iterator[Terminals]:
+@pytest.fixture(params=FORMS)
+def terminals(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Terminals]:
+    if not shutil.which(SHELLS[request.param][0]):
+        pytest.skip(f"{SHELLS[request.param][0]} is not installed")
     with closing(PortLease(len(PORTS))) as lease, ExitStack() as stack:
-        yield Terminals(tmp_path, lease.ports, stack)
+        yield Terminals(tmp_path, lease.ports, stack, request.param)
 
 
 @pytest.mark.slow
@@ -140,8 +147,19 @@ def test_each_step_prints_what_the_tutorial_shows(terminals: Terminals) -> None:
             elif block.language == "console":
                 for command, expected in console_steps(block):
                     terminals.check(command, expected)
-            elif block.text.startswith("# terminal"):
-                terminals.replace_program(block)
+            elif terminal := re.search(r"In\sterminal\s(\d):\s*$", "\n".join(read(page).split("\n")[: block.line - 2])):
+                terminals.replace_program(terminal[1], block)
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/README.md", "docs/installation.md", "docs/quickstart.md", *PAGES])
+def test_the_first_commands_mean_the_same_in_an_interactive_zsh(page: str) -> None:
+    """It has no comments, refuses a pattern that matches no file, and lists more than process ids for `jobs -p`."""
+    commands = [line for block in blocks(page, "sh") for line in block.text.splitlines()]
+    commands += [command for block in blocks(page, "console") for command, _output in console_steps(block)]
+
+    unquoted = [re.sub(r"""'[^']*'|"(\\.|[^"])*"|\$!""", "", command) for command in commands]
+
+    assert [command for command in unquoted if re.search(r"[#\[?*!]|jobs -\w*p", command)] == []
 
 
 @pytest.mark.parametrize("module", ["store.py", "app.py", "worker.py"])

@@ -13,9 +13,10 @@ from pathlib import Path
 
 import pytest
 
+from nokv.system.tcp import opener_of
 from nokv.testing.node_clock import NodeClock
 from nokv.testing.ports import PortLease
-from nokv.testing.slow_network import EVERYBODY, SlowNetwork, has_socket, socket_name
+from nokv.testing.slow_network import EVERYBODY, SlowNetwork
 
 DELAY_S = 0.1
 
@@ -105,11 +106,10 @@ def test_a_delay_applies_to_the_connections_of_the_chosen_nodes() -> None:
 def test_the_process_that_has_opened_a_connection_is_found(echo: int) -> None:
     with socket.create_connection(("127.0.0.1", echo)) as connection:
         port: int = connection.getsockname()[1]
-        assert has_socket(os.getpid(), socket_name(port, echo))
-        assert not has_socket(os.getppid(), socket_name(port, echo))
-        assert socket_name(port, port) == "", "both ports must match"
-    assert socket_name(port, echo) == "", "a closed connection has no socket"
-    assert not has_socket(os.getpid(), "socket:[0]")
+        assert opener_of(port, echo, [os.getppid(), os.getpid()]) == os.getpid()
+        assert opener_of(port, echo, [os.getppid()]) == 0
+        assert opener_of(port, port, [os.getpid()]) == 0, "both ports must match"
+    assert opener_of(port, echo, [os.getpid()]) == 0, "a closed connection has no socket"
 
 
 def test_the_clock_of_a_process_can_be_set_wrong_while_it_runs(tmp_path: Path) -> None:

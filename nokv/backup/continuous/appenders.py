@@ -14,6 +14,7 @@ from nokv.backup.errors import BackupDamagedError, WriteConflictError
 from nokv.backup.locations.location import ABSENT
 from nokv.proto.kv import KeyChange
 from nokv.runtime.files import replace_file
+from nokv.system import files
 
 SEGMENT_BYTES_MIN: Final = 32 << 10
 SEGMENT_BYTES_MAX: Final = 64 << 20
@@ -101,7 +102,7 @@ class FileAppender:
 
 def _sync(file: BinaryIO) -> None:
     file.flush()
-    os.fsync(file.fileno())
+    files.sync_file(file.fileno())
 
 
 class _Tail(NamedTuple):

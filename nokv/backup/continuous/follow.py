@@ -43,8 +43,8 @@ from nokv.client.tail import Tail, history_of
 from nokv.client.watching.spool import size_of
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import KeyChange
-from nokv.runtime import clocks
 from nokv.runtime.backoff import Backoff
+from nokv.system import clocks
 
 SYNC_S: Final = 0.1
 """Pause between two writes of the log, unless the buffer is full."""

@@ -7,8 +7,8 @@ from nokv.backup.continuous.replay import verify_span
 from nokv.backup.errors import BackupDamagedError
 from nokv.backup.files import check_sizes
 from nokv.proto.ids import Ts
-from nokv.runtime import clocks
 from nokv.settings.units import duration_text
+from nokv.system import clocks
 
 LAG_MS_MAX: Final = 300_000
 """A larger lag is reported as a problem: the follower hangs, or cannot reach the cluster or the storage."""

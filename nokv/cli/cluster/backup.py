@@ -46,7 +46,6 @@ from nokv.cli.common.questions import ask_to_continue, warn, yes_option
 from nokv.proto.ids import Ts
 from nokv.proto.key_text import encode, escaped
 from nokv.proto.stats import WALL_OFF_MS_MAX
-from nokv.runtime import clocks
 from nokv.runtime.exit_codes import (
     EXIT_CONFIG,
     EXIT_DEGRADED,
@@ -56,6 +55,7 @@ from nokv.runtime.exit_codes import (
     EXIT_UNREACHABLE,
 )
 from nokv.settings.cluster import is_cluster_wide
+from nokv.system import clocks
 
 T = TypeVar("T")
 LINE_EVERY_S = 5.0

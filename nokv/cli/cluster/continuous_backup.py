@@ -19,9 +19,9 @@ from nokv.cli.common.entry import CommandError
 from nokv.cli.common.output import duration, emit_json
 from nokv.cli.common.questions import ask_to_continue, on_terminal, warn
 from nokv.proto.ids import Ts, physical_ms
-from nokv.runtime import clocks
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_PORT, EXIT_USAGE
 from nokv.status.server.http import HttpServer
+from nokv.system import clocks
 
 MIB: Final = 1 << 20
 DOUBTFUL_LOSS_MS: Final = 3_600_000

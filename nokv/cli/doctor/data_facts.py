@@ -20,7 +20,6 @@ from nokv.manifest.identity import UnknownFormatError
 from nokv.mvcc.records import decode_lock
 from nokv.proto.ids import WorkerId, physical_ms
 from nokv.proto.region import Region
-from nokv.runtime import clocks
 from nokv.storage import keys
 from nokv.storage.datadir import (
     DataDirRefusedError,
@@ -36,6 +35,7 @@ from nokv.storage.engine import ColumnFamily, CorruptionError, Reader, StorageEr
 from nokv.storage.lmdb_engine.reader import LmdbReader, reader_table
 from nokv.storage.wal.log import Wal
 from nokv.storage.wal.segments import segment_name, segment_number
+from nokv.system import clocks
 
 LOCKS_MAX: Final = 1_000
 """Maximum number of locks that are returned. Further locks are only counted."""

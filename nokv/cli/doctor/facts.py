@@ -73,7 +73,8 @@ class HostFacts(Struct, frozen=True):
     disks: tuple[DiskFacts, ...] = ()
     modules: str = "pure Python"
     """The installed variant of NoKV, see nokv/runtime/variant.py."""
-    has_slow_checksums: bool = False
+    slow_checksums_remedy: str = ""
+    """How to get fast checksums; "" if they are fast."""
 
 
 # ---- cluster --------------------------------------------------------------------------------------------------------

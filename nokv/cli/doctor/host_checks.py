@@ -4,7 +4,7 @@ from typing import Final
 
 from nokv.cli.doctor.facts import DiskFacts, HostFacts, ProcessFacts
 from nokv.cli.doctor.finding import Finding, fail, ok, unknown, warn
-from nokv.node.startup.preflight import SLOW_CHECKSUMS, SLOW_CHECKSUMS_REMEDY
+from nokv.node.startup.preflight import SLOW_CHECKSUMS
 from nokv.proto.vitals import Speed, speed_of
 
 PYTHON_MIN: Final = (3, 11)
@@ -40,8 +40,8 @@ def _interpreter(facts: HostFacts) -> list[Finding]:
     versions = ", ".join(f"{name} {version}" for name, version in sorted(facts.libraries.items()))
     where = f"; in {facts.container}" if facts.container else ""
     found = [ok("python", f"python {facts.python}, all libraries load ({versions}), modules: {facts.modules}{where}")]
-    if facts.has_slow_checksums:
-        found.append(warn("libraries", SLOW_CHECKSUMS, SLOW_CHECKSUMS_REMEDY))
+    if facts.slow_checksums_remedy:
+        found.append(warn("libraries", SLOW_CHECKSUMS, facts.slow_checksums_remedy))
     return found
 
 

@@ -3,10 +3,8 @@
 Nothing is changed, except that `probe` writes and removes a small file. A fact that cannot be read is None.
 """
 
-import ctypes
 import os
 import platform
-import re
 import resource
 import tempfile
 import threading
@@ -24,15 +22,16 @@ import psutil
 from nokv.cli.doctor.facts import ClusterFacts, DiskFacts, HostFacts, ProcessFacts
 from nokv.config import ConfigError, from_json, parse_cpu_list
 from nokv.node import pinning
-from nokv.node.cgroups import read_kernel_file
 from nokv.node.local_nodes import LocalNodeProcess, find_local, run_dir_of, silent_local
 from nokv.node.rundir import EFFECTIVE_NAME
 from nokv.node.settings import Settings
-from nokv.node.startup.preflight import warn_of_slow_checksums
+from nokv.node.startup.preflight import slow_checksums_remedy, warn_of_slow_checksums
 from nokv.proto.settings import SettingsReply
 from nokv.runtime.variant import variant
 from nokv.settings.dependent_defaults import Values
 from nokv.settings.values import flatten
+from nokv.system import files, host
+from nokv.system.processes import open_files_max
 
 LIBRARIES: Final = {"lmdb": "lmdb", "pyzmq": "zmq", "msgspec": "msgspec", "uvloop": "uvloop", "psutil": "psutil",
                     "google-crc32c": "google_crc32c"}  # fmt: skip
@@ -43,8 +42,6 @@ PROBES: Final = 20
 PROBE_S: Final = 10.0
 """Timeout for all test writes to a disk together, because the disk may hang."""
 PROBE_BYTES: Final = 4096
-_TIME_ERROR: Final = 5
-"""Return value of adjtimex(2): the clock is not synchronised."""
 
 
 def host_facts(own: Settings, cluster: ClusterFacts | None, data_dirs: Sequence[Path], *, probe: bool) -> HostFacts:
@@ -78,17 +75,17 @@ def host_facts(own: Settings, cluster: ClusterFacts | None, data_dirs: Sequence[
         usable_cpus=cpus.usable,
         quota_cpus=cpus.quota,
         workers=workers or own.config.node.workers,
-        governor=read_kernel_file(f"/sys/devices/system/cpu/cpu{cpus.numbers[0]}/cpufreq/scaling_governor"),
+        governor=host.read_kernel_file(host.SYSFS / f"cpu/cpu{cpus.numbers[0]}/cpufreq/scaling_governor"),
         steal_share=_steal_share(),
         swap_used_bytes=psutil.swap_memory().used,
-        numa_nodes=len(list(Path("/sys/devices/system/node").glob("node[0-9]*"))),
-        container=_container(),
-        clock_synchronised=_clock_synchronised(),
+        numa_nodes=len(list((host.SYSFS / "node").glob("node[0-9]*"))),
+        container=host.container(),
+        clock_synchronised=host.is_clock_synchronised(),
         open_files_max=resource.getrlimit(resource.RLIMIT_NOFILE)[0],
         processes=processes,
         disks=tuple(disks),
         modules=variant(),
-        has_slow_checksums=bool(warn_of_slow_checksums()),
+        slow_checksums_remedy=slow_checksums_remedy() if warn_of_slow_checksums() else "",
     )
 
 
@@ -131,15 +128,11 @@ def _processes(node: LocalNodeProcess, settings: Values | None) -> Iterator[Proc
     plan = plan_of(node, settings)
     others = [("manifest", 0, node.manifest), *(("router", at, one) for at, one in enumerate(node.routers))]
     for kind, index, process in (*others, *(("worker", at, one) for at, one in node.workers.items())):
-        if process is None:
-            continue
-        # Read the limit from /proc, because prlimit(2) is refused for the processes of other accounts.
-        if not (files := re.search(r"open files +(\w+)", read_kernel_file(f"/proc/{process.pid}/limits"))):
+        if process is None or (files_max := open_files_max(process.pid)) is None:
             continue
         # Each thread has its own affinity, so collect the CPUs of all threads.
         cpus = tuple(sorted({cpu for allowed in pinning.read_affinity(process.pid).values() for cpu in allowed}))
         cpu = plan.cpu_of[index] if plan is not None and kind == "worker" else None
-        files_max = int(files[1]) if files[1].isdigit() else 1 << 30
         yield ProcessFacts(
             store_id=node.store_id,
             kind=kind,
@@ -169,35 +162,12 @@ def _cpus(nodes: Sequence[LocalNodeProcess]) -> pinning.Cpus:
 def _steal_share() -> float | None:
     """The share of CPU time that the hypervisor takes. It is sampled now, because the total since boot does not show
     the current state."""
-    try:
-        before = _cpu_times()
-        time.sleep(STEAL_S)
-        passed = [now - was for now, was in zip(_cpu_times(), before, strict=True)]
-        return passed[7] / sum(passed) if sum(passed) else None
-    except (OSError, ValueError, IndexError):
+    before = host.cpu_ticks()
+    if len(before) < 8:
         return None
-
-
-def _cpu_times() -> list[int]:
-    """The first line of /proc/stat, see proc(5). The eighth value is the time that a hypervisor has taken."""
-    return [int(text) for text in Path("/proc/stat").read_text().splitlines()[0].split()[1:9]]
-
-
-def _container() -> str:
-    if Path("/.dockerenv").exists():
-        return "a Docker container"
-    if os.environ.get("KUBERNETES_SERVICE_HOST"):
-        return "a Kubernetes pod"
-    name = read_kernel_file("/run/systemd/container")
-    return f"a {name} container" if name else ""
-
-
-def _clock_synchronised() -> bool | None:
-    """The result of adjtimex(2) with modes 0, which changes nothing."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    timex = ctypes.create_string_buffer(512)  # larger than struct timex; only its field modes, which is 0, is read
-    state = libc.adjtimex(timex)
-    return None if state < 0 else state != _TIME_ERROR
+    time.sleep(STEAL_S)
+    passed = [now - was for now, was in zip(host.cpu_ticks(), before, strict=False)]
+    return passed[7] / sum(passed) if sum(passed) else None
 
 
 # ---- disks ----------------------------------------------------------------------------------------------------------
@@ -257,8 +227,8 @@ def _disk(path: Path, settings: Values, *, probe: bool, must_exist: bool = False
 
 def filesystem_of(path: Path) -> str:
     """The type of the file system that contains a path; "" if it is unknown."""
-    kinds = {Path(partition.mountpoint): partition.fstype for partition in psutil.disk_partitions(all=True)}
-    return next((kinds[directory] for directory in (path, *path.parents) if directory in kinds), "")
+    found = host.mount_of(path, host.mounts())
+    return "" if found is None else found[1]
 
 
 def _probe(place: Path) -> tuple[tuple[int, ...], str]:
@@ -272,7 +242,7 @@ def _probe(place: Path) -> tuple[tuple[int, ...], str]:
                 marks[0] = time.perf_counter()
                 for _ in range(PROBES):
                     file.write(bytes(PROBE_BYTES))
-                    os.fdatasync(file.fileno())
+                    files.sync_data(file.fileno())
                     marks.append(time.perf_counter())
         except OSError as error:
             errors.append(f"no file can be written in {place}: {error.strerror}")

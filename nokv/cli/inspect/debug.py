@@ -31,6 +31,7 @@ from nokv.node.local_nodes import LocalNodeProcess, find_local, silent_local
 from nokv.node.settings import load
 from nokv.proto.region import printable
 from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_DEGRADED, EXIT_FINE, EXIT_UNEXPECTED, EXIT_UNREACHABLE
+from nokv.system.processes import stderr_path
 from nokv.version import __version__
 
 STACKS_WAIT_S = 2.0
@@ -49,7 +50,7 @@ def stacks(url: str, topology: str, timeout: float) -> None:
     """Print the stacks of all processes of the nodes on this machine, even if they hang."""
     found = locals_of(url, topology, timeout_ms=int(timeout * 1000))
     for node in found:
-        log = log_of(node)
+        log = stderr_path(node.supervisor.pid)
         before = log.stat().st_size if log is not None else 0
         send_signal(node, signal.SIGUSR1)
         if log is None:
@@ -89,15 +90,6 @@ def locals_of(url: str, topology: str, *, timeout_ms: int, needs_all: bool = Fal
     if needs_all and (silent := silent_local(answers)):
         raise CommandError(f"the node at {silent[0]} does not answer, so it cannot be checked", EXIT_UNREACHABLE)
     return found
-
-
-def log_of(node: LocalNodeProcess) -> Path | None:
-    """The file that receives a node's stderr; None if stderr is not a file."""
-    try:
-        target = Path(os.readlink(f"/proc/{node.supervisor.pid}/fd/2"))
-    except OSError:
-        return None
-    return target if target.is_file() else None
 
 
 # ---- a stopped node -------------------------------------------------------------------------------------------------
@@ -201,7 +193,7 @@ def bundle(file: Path, url: str, topology: str, timeout: float) -> None:
         "findings.json": msgspec.json.encode(basic_findings(defaults, facts, (), probe=False)),
     }
     for node in find_local(facts.answers):
-        log_path = log_of(node)
+        log_path = stderr_path(node.supervisor.pid)
         if log_path is not None:
             content[f"node-{node.store_id}.log"] = tail(log_path)
     with tarfile.open(file, "w:gz") as archive:

@@ -25,11 +25,11 @@ from nokv.node.http_queries import TOKEN_FILE_VARIABLE, token_headers
 from nokv.node.local_nodes import LocalNodeProcess, find_local, run_dir_of
 from nokv.proto.control import StatusReply
 from nokv.proto.stats import Histogram
-from nokv.runtime import clocks
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_UNREACHABLE, EXIT_USAGE
 from nokv.status.buckets import mean_us, percentile_us
 from nokv.status.server.tokens import TokenFileError
 from nokv.status.status_file import StatusFileReader, names
+from nokv.system import clocks
 
 VARS_PATH = "/debug/vars"
 ANSWER_BYTES_MAX = 1 << 20

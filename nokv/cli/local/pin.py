@@ -25,6 +25,7 @@ from nokv.node import pinning
 from nokv.node.local_nodes import LocalNodeProcess
 from nokv.node.pinning import CpuInfo, choose_on_one_numa_node, read_cpu_infos
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DEGRADED, EXIT_FINE, EXIT_UNEXPECTED
+from nokv.system.processes import CAN_PIN
 
 
 class Pinned(Struct, frozen=True):
@@ -64,6 +65,8 @@ class Pinned(Struct, frozen=True):
 @click.group("pin")
 def pin() -> None:
     """Plan, show, check and change the CPUs of the workers."""
+    if not CAN_PIN:
+        raise CommandError("only Linux can pin workers to CPUs: run the node unpinned, or on Linux", EXIT_CONFIG)
 
 
 @pin.command("plan")

@@ -8,8 +8,8 @@ import click
 from nokv.cli.common.options import config_options
 from nokv.node.settings import Settings, load
 from nokv.node.start import start as start_node
-from nokv.node.supervision.children import die_with_parent
 from nokv.proto.labels import LEVELS
+from nokv.system.children import die_with_parent
 
 FLAGS = {
     "workers": "node.workers",

@@ -17,7 +17,7 @@ from contextlib import suppress
 from importlib.util import find_spec
 from math import inf
 from pathlib import Path
-from time import clock_gettime, monotonic
+from time import monotonic
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -27,6 +27,7 @@ from nokv.gateway.arguments import CommandError
 from nokv.gateway.fairness.share import Share
 from nokv.gateway.lua.cache import Script, sha_of
 from nokv.gateway.resp import ErrorReply, Members, Reply, Status, Text, encode_parts
+from nokv.system.processes import cpu_s
 
 PROCESSES_MAX: Final = 16
 """Maximum number of Lua processes of a gateway.
@@ -116,9 +117,7 @@ class _Process:
         self.child.wait()
 
     def _cpu_s(self) -> float:
-        with suppress(OSError):  # the child has ended
-            return clock_gettime(~self.child.pid << 3 | 2)  # clock_getcpuclockid(3), which Python lacks
-        return 0.0
+        return cpu_s(self.child.pid)
 
     async def run(
         self, script: Script, task: Reply, answer: Answerer | None, share: Share, wait_s: float, keys: Callable[[], int]

@@ -24,11 +24,12 @@ from nokv.events.writer import log_event
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.node.gateway.service import GatewayService
 from nokv.router.curve import NODE_KEY, node_keys
-from nokv.runtime import clocks, process
+from nokv.runtime import process
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_FINE
 from nokv.runtime.key_files import KeyFileError
 from nokv.status.process_status import GATEWAY_NAME, ProcessStatus, RedisMetrics
 from nokv.status.status_file import StatusFileError, StatusFileWriter
+from nokv.system import clocks
 
 log = logging.getLogger("nokv.gateway")
 

@@ -33,12 +33,13 @@ from nokv.gateway.security.users import Users
 from nokv.gateway.server import Server
 from nokv.gateway.sweeping.sweeper import sweep_for_ever
 from nokv.proto.access import AccessReply
-from nokv.runtime import clocks
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_PORT, EXIT_UNREACHABLE, EXIT_USAGE
-from nokv.runtime.process import ProcessRefused, raise_descriptor_limit
+from nokv.runtime.process import ProcessRefused
 from nokv.status.server.api import Response
 from nokv.status.server.http import HttpServer
 from nokv.status.server.tokens import TokenFileError, Tokens, read_tokens
+from nokv.system import clocks, tcp
+from nokv.system.processes import raise_descriptor_limit
 
 log = logging.getLogger("nokv.gateway")
 
@@ -61,10 +62,16 @@ class GatewayService:
     settings instead of flags.
 
     Raises:
-        ProcessRefused: a setting or a file is invalid, or an address lacks protection.
+        ProcessRefused: a setting or a file is invalid, an address lacks protection, or the system is not Linux.
     """
 
     def __init__(self, addr: str, settings: RedisSection, *, insecure_bind: bool, in_node: bool = False) -> None:
+        if not tcp.REPORTS_STATE:
+            raise ProcessRefused(
+                "the Redis gateway needs Linux: use the Python client, or run the gateway in a container or a virtual "
+                "machine",
+                EXIT_CONFIG,
+            )
         self._in_node: Final = in_node
         self._host, self._port = _place(addr)
         self._tls: Final = self._load_tls(TlsFiles(settings.tls_cert, settings.tls_key, settings.tls_client_ca))

@@ -8,6 +8,7 @@
 """
 
 import errno
+import sysconfig
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -28,7 +29,7 @@ from nokv.config import (
     router_count,
 )
 from nokv.node.supervision.children import ChildSpec
-from nokv.runtime import clocks, ports
+from nokv.runtime import ports
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_PORT, EXIT_UNREACHABLE
 from nokv.runtime.key_files import read_key_file
 from nokv.runtime.process import ProcessRefused
@@ -45,13 +46,14 @@ from nokv.storage.datadir import (
     start_obstacle,
 )
 from nokv.storage.engine import StorageError
+from nokv.system import clocks, host
 
 ADDRESS_TIMEOUT_S: Final = 60.0
 """Time that a machine that has just booted may need to get its addresses and to resolve host names."""
 RETRY_S: Final = 1.0
 NETWORK_FILE_SYSTEMS: Final = frozenset(
     {"9p", "afs", "beegfs", "ceph", "cifs", "glusterfs", "gpfs", "lustre", "ncpfs", "nfs", "nfs4", "orangefs", "pvfs2"}
-    | {"smb3", "smbfs", "virtiofs"}
+    | {"afpfs", "smb3", "smbfs", "virtiofs", "webdav"}
     | {
         f"fuse.{name}"
         for name in (
@@ -63,7 +65,6 @@ NETWORK_FILE_SYSTEMS: Final = frozenset(
 )
 """File system types whose files are on another machine, or shared with the host of a virtual machine."""
 SLOW_CHECKSUMS: Final = "google_crc32c runs in pure Python, so checksums are about 500 times slower"
-SLOW_CHECKSUMS_REMEDY: Final = "python -m pip install --force-reinstall --only-binary=:all: google-crc32c"
 _PERMANENT: Final = frozenset({errno.EADDRINUSE, errno.EACCES})
 """Errors that do not go away without an operator."""
 
@@ -184,8 +185,17 @@ def _port_refusal(path: str, host: str, port: int, error: OSError) -> ProcessRef
 def warn_of_slow_checksums() -> list[str]:
     """A warning if the library for checksums lacks its C extension."""
     if google_crc32c.implementation == "python":
-        return [f"{SLOW_CHECKSUMS}; install its C extension: {SLOW_CHECKSUMS_REMEDY}"]
+        return [f"{SLOW_CHECKSUMS}; install its C extension: {slow_checksums_remedy()}"]
     return []
+
+
+def slow_checksums_remedy() -> str:
+    """How to get the C extension of the library for checksums. It has no wheel for some builds of Python."""
+    if sysconfig.get_config_var("Py_GIL_DISABLED"):
+        return "install NoKV for a Python with the GIL, because google-crc32c has no wheel for free-threaded Python"
+    if "musl" in (sysconfig.get_config_var("HOST_GNU_TYPE") or ""):
+        return "install NoKV on a system with glibc, such as Debian, because google-crc32c has no wheel for musl"
+    return "python -m pip install --force-reinstall --only-binary=:all: google-crc32c"
 
 
 def warn_of_network_file_systems(
@@ -195,20 +205,17 @@ def warn_of_network_file_systems(
 
     `mounts` has the mount point and type of the mounted file systems; by default those of this machine.
     """
-    if mounts is None:
-        mounts = [(mount.mountpoint, mount.fstype) for mount in psutil.disk_partitions(all=True)]
-    kinds = {Path(point): kind for point, kind in mounts}  # the last mount at a mount point is the visible one
-    found: dict[Path, Path] = {}
+    mounted = host.mounts() if mounts is None else list(mounts)
+    found: dict[tuple[Path, str], Path] = {}
     for directory in directories:
-        real = directory.resolve()
-        point = next((parent for parent in (real, *real.parents) if parent in kinds), None)
-        if point is not None and kinds[point] in NETWORK_FILE_SYSTEMS:
-            found.setdefault(point, directory)
+        mount = host.mount_of(directory.resolve(), mounted)
+        if mount is not None and mount[1] in NETWORK_FILE_SYSTEMS:
+            found.setdefault(mount, directory)
     return [
-        f"{directory} is on a network file system ({kinds[point]} at {point}): every write waits for its server, the "
+        f"{directory} is on a network file system ({kind} at {point}): every write waits for its server, the "
         "node hangs while the server does not answer, and locks or memory maps may not protect the data. Use a local "
         "disk"
-        for point, directory in found.items()
+        for (point, kind), directory in found.items()
     ]
 
 

@@ -23,8 +23,8 @@ from nokv.node.supervision.signals import SignalInbox
 from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.stores import ReadmitReply, ReadmitRequest
-from nokv.runtime import clocks
 from nokv.storage.datadir import read_join_record
+from nokv.system import clocks
 
 RETRY_S: Final = 1.0
 """Time between two requests to the control plane."""

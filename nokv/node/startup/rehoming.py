@@ -18,14 +18,15 @@ from msgspec import Struct
 from nokv.config import NodeConfig
 from nokv.manifest.catalog import read_offline
 from nokv.manifest.moves.placement import Progress, needs_rehoming
-from nokv.node.supervision.children import before_exec, module_command
-from nokv.runtime import clocks
+from nokv.node.supervision.children import module_command
 from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_INTERRUPTED, EXIT_UNEXPECTED
 from nokv.runtime.process import ProcessRefused
 from nokv.storage.datadir import ENDING_S, DataDir, DirectoryKind
 from nokv.storage.lmdb_engine.engine import DATA_FILE
 from nokv.storage.lmdb_engine.head import restore_head
 from nokv.storage.lmdb_engine.reader import LmdbReader
+from nokv.system import clocks
+from nokv.system.children import child_options
 
 POLL_S: Final = 1.0
 """Longest time without a call of `on_wait`: a service manager must hear regularly that the start makes progress."""
@@ -90,13 +91,9 @@ def run(
         ProcessRefused: not all regions could be moved; the reason was logged. The moved ones stay moved.
     """
     began = time.monotonic()
-    mover = subprocess.Popen(
-        module_command("nokv.manifest.moves.rehoming_main", "--config", str(effective)),
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        process_group=0,
-        preexec_fn=before_exec(),
-    )
+    command = module_command("nokv.manifest.moves.rehoming_main", "--config", str(effective))
+    with child_options(os.environ) as options:
+        mover = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, process_group=0, **options)
     assert mover.stdout is not None
     last = Progress()
     try:

@@ -6,12 +6,11 @@ and unfinished log line when it is restarted. `Children` has all slots of the no
 - Children are started as new programs, never as forks: an LMDB environment or a ZeroMQ context must not be used after
   a fork.
 - Each child has its own process group, so Ctrl-C reaches only the supervisor, which then drains the node.
-- The kernel kills the children when the supervisor dies, however that happens.
-- A child ignores SIGHUP and SIGUSR1 until it installs its handlers for them.
+- The children end when the supervisor dies, however that happens (nokv.system.children).
+- SIGHUP and SIGUSR1 do not end a child that has not installed its handlers yet.
 - The last lines of a child are forwarded before its end is reported.
 """
 
-import ctypes
 import os
 import selectors
 import signal
@@ -29,12 +28,11 @@ from nokv.proto.ids import WorkerId
 from nokv.runtime.process import FAULT_SITE
 from nokv.status.process_status import GATEWAY_NAME, router_name
 from nokv.storage.datadir import MANIFEST_PART, worker_directory
+from nokv.system.children import child_options
+from nokv.system.processes import set_affinity
 
 READ_BYTES: Final = 1 << 16
 """Bytes read from a child's stderr at once: the size of a pipe."""
-
-_PR_SET_PDEATHSIG: Final = 1
-_libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
 class ChildSpec(Struct, frozen=True):
@@ -62,16 +60,17 @@ class Child:
             OSError: the program cannot be run.
         """
         self.spec = spec
-        self._process = subprocess.Popen(
-            spec.command,
-            stdin=subprocess.DEVNULL,
-            stdout=None,
-            stderr=subprocess.PIPE,
-            bufsize=0,
-            env={name: value for name, value in os.environ.items() if not (is_restart and name == FAULT_SITE)},
-            process_group=0,
-            preexec_fn=before_exec(),
-        )
+        environ = {name: value for name, value in os.environ.items() if not (is_restart and name == FAULT_SITE)}
+        with child_options(environ) as options:
+            self._process = subprocess.Popen(
+                spec.command,
+                stdin=subprocess.DEVNULL,
+                stdout=None,
+                stderr=subprocess.PIPE,
+                bufsize=0,
+                process_group=0,
+                **options,
+            )
         assert self._process.stderr is not None
         self._stderr: IO[bytes] = self._process.stderr
         os.set_blocking(self.fileno(), False)
@@ -107,7 +106,7 @@ class Child:
     def pin(self, cpu: int) -> str | None:
         """Pin the process to a CPU. Returns a warning if the system refuses."""
         try:
-            os.sched_setaffinity(self.pid, {cpu})
+            set_affinity(self.pid, {cpu})
         except OSError as error:
             return f"cannot pin {self.spec.name} to CPU {cpu}: {error.strerror}"
         return None
@@ -142,31 +141,6 @@ def node_children(config_path: str, cpu_of: Sequence[int | None], routers: int) 
 def gateway_child(config_path: str) -> ChildSpec:
     """The Redis gateway of a node."""
     return ChildSpec("gateway", GATEWAY_NAME, module_command("nokv.node.gateway", "--config", config_path))
-
-
-def die_with_parent(parent_pid: int) -> None:
-    """Have the kernel kill this process when the thread that started it ends. Exit now if `parent_pid` has already
-    ended."""
-    _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != parent_pid:  # the parent ended before the call above took effect
-        os._exit(1)
-
-
-def ignore_requests() -> None:
-    """Ignore SIGHUP and SIGUSR1, which would end a new program before it has installed its handlers."""
-    for number in (signal.SIGHUP, signal.SIGUSR1):
-        signal.signal(number, signal.SIG_IGN)
-
-
-def before_exec() -> Callable[[], None]:
-    """The function that a child runs between fork and exec. It makes only system calls."""
-    supervisor_pid = os.getpid()
-
-    def run() -> None:
-        ignore_requests()
-        die_with_parent(supervisor_pid)
-
-    return run
 
 
 READS_MAX: Final = 16

@@ -22,11 +22,12 @@ import msgspec
 
 from nokv.events.journal import LogEvent
 from nokv.events.processes import CODE_UNUSABLE
-from nokv.node.supervision.children import Child, ChildSpec, ignore_requests, module_command
+from nokv.node.supervision.children import Child, ChildSpec, module_command
 from nokv.runtime import installation
 from nokv.runtime.exit_codes import CHILD_OTHER_CODE
 from nokv.runtime.installation import CODE_NAME, TRIAL_MS_MAX, RunningCode
 from nokv.runtime.process import FAULT_SITE, ProcessRefused
+from nokv.system.children import ignore_requests
 
 RETRY_MS: Final = 10_000
 """Time between two trials of the same code. A failed trial is repeated, because its cause may lie outside that code,

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Final
 
 from nokv.node import memory
-from nokv.node.cgroups import PROC_SELF
 from nokv.status.process_status import MemoryMetrics
+from nokv.system.cgroups import PROC_SELF
 
 LIMIT_EVERY_MS: Final = 10_000
 """Time between two reads of the limit, which an operator can change while the node runs."""

@@ -18,8 +18,8 @@ import time
 from collections.abc import Container, Mapping, Sequence
 from typing import Final
 
-from nokv.runtime import clocks
 from nokv.status.status_file import StatusFileReader
+from nokv.system import clocks
 
 EXTEND_EVERY_MS: Final = 5_000
 EXTEND_BY_US: Final = 30_000_000
@@ -102,7 +102,7 @@ class ServiceManager:
         if not self._address:
             return
         address = "\0" + self._address[1:] if self._address.startswith("@") else self._address
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sender:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
             try:
                 sender.sendto(lines.encode(), socket.MSG_DONTWAIT, address)
             except OSError:

@@ -34,7 +34,6 @@ from nokv.node.supervision.hanging_routers import HangingRouters
 from nokv.node.supervision.service_manager import ServiceManager
 from nokv.node.supervision.signals import SignalInbox
 from nokv.node.supervision.supervisor_status import SupervisorStatus
-from nokv.runtime import clocks
 from nokv.runtime.exit_codes import (
     CHILD_OTHER_CODE,
     CHILD_OUTDATED,
@@ -44,6 +43,7 @@ from nokv.runtime.exit_codes import (
     EXIT_UNEXPECTED,
 )
 from nokv.status.memory import MEMORY_REMEDY
+from nokv.system import clocks
 
 READY_POLL_MS: Final = 50
 """Time between two readiness checks of a starting node."""

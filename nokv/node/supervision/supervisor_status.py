@@ -12,14 +12,14 @@ import time
 from collections import deque
 from typing import Final
 
-from nokv.node.memory import PAGE_BYTES
 from nokv.node.supervision.children import ChildSlot
 from nokv.node.supervision.memory_watch import MemoryWatch
 from nokv.proto.ids import StoreId
 from nokv.proto.stats import ChildStatus, Event
-from nokv.runtime import clocks
 from nokv.status.process_status import ProcessStatus, SupervisorMetrics
 from nokv.status.status_file import StatusFileError, StatusFileWriter, clear
+from nokv.system import clocks
+from nokv.system.processes import resident_bytes
 
 STATUS_MS: Final = 1000
 EVENTS_MAX: Final = 64
@@ -93,8 +93,7 @@ class SupervisorStatus:
         self._next_ms = now_ms + STATUS_MS
         if self._writer is None:
             return
-        with open("/proc/self/statm", "rb") as statm:
-            rss_bytes = int(statm.read().split()[1]) * PAGE_BYTES
+        rss_bytes = resident_bytes()
         pids = [os.getpid(), *(child.pid for child in self._children.values() if child.pid)]
         memory = self.memory.metrics(pids, clocks.boot_ms())
         self._writer.write(

@@ -13,7 +13,6 @@ import logging
 import shutil
 import threading
 from contextlib import suppress
-from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -23,7 +22,6 @@ from nokv.events import processes, serving
 from nokv.events.writer import EventWriter, log_event
 from nokv.proto.ids import StoreId
 from nokv.proto.stats import Event
-from nokv.runtime import clocks
 from nokv.status.cluster_state import ClusterState, StatusExchange
 from nokv.status.events import EventDetector
 from nokv.status.health import CachedUnhealthyCount
@@ -34,6 +32,8 @@ from nokv.status.server.http import HttpServer
 from nokv.status.server.tokens import Tokens
 from nokv.status.status_file import StatusFileReader
 from nokv.status.view import ClusterView, view_of
+from nokv.system import clocks
+from nokv.system.processes import state as state_of
 
 log = logging.getLogger("nokv.status")
 
@@ -146,7 +146,7 @@ class StatusService:
         was_paused = 0 < monitor.now_ms <= now_ms - PAUSE_MS
         if was_paused:
             log_event(log, processes.NODE_PAUSED, duration_ms=now_ms - monitor.now_ms)
-        kernel = {pid: _kernel_state(pid) for pid in monitor.silent_pids()}
+        kernel = {pid: state_of(pid) for pid in monitor.silent_pids()}
         monitor.update({name: reader.read() for name, reader in self._readers.items()}, now_ms, wall_ms, kernel)
         cluster = self._exchange.cluster
         # After a pause, the state of the cluster is old, and all other nodes would seem silent.
@@ -189,15 +189,6 @@ class StatusService:
             return
         rows = api.heat.newest_rows()
         self._server.publish(api.stream_message(column=api.heat.columns[-1], rows=rows, events=events))
-
-
-def _kernel_state(pid: int) -> str:
-    """The state of a process in /proc, as one letter; "" if it has ended."""
-    try:
-        text = Path(f"/proc/{pid}/stat").read_text()
-    except OSError:
-        return ""
-    return text.rpartition(")")[2].split()[0]
 
 
 def _disk_bytes(data_dir: str) -> int:

@@ -5,8 +5,6 @@ Branch pages stay in the cache, because they are few. Nothing here changes a res
 read reports damage. See pages.py for the format.
 """
 
-import ctypes
-import mmap
 import os
 import struct
 from bisect import bisect_left
@@ -15,9 +13,9 @@ from contextlib import suppress
 from typing import Final
 
 from nokv.storage.lmdb_engine.pages import IN_OVERFLOW, NODE, PAGE, TREE
+from nokv.system import files, mappings
 
-_LIBC: Final = ctypes.CDLL(None)
-_ADVICE_BYTES: Final = 128 << 10  # bytes for each posix_fadvise call; the kernel may shorten a longer request
+_ADVICE_BYTES: Final = 128 << 10  # bytes for each piece of advice; the kernel may shorten a longer request
 
 
 class BorrowedPages:
@@ -65,9 +63,7 @@ class BorrowedPages:
         size_bytes += -size_bytes % self._page_bytes
         if offset + size_bytes > self._map_bytes:
             raise IndexError(f"page {number} is outside the map")
-        state = ctypes.c_ubyte(1)
-        _LIBC.mincore(ctypes.c_void_p(self._address + offset), ctypes.c_size_t(1), ctypes.byref(state))
-        if not state.value & 1:
+        if not mappings.is_in_memory(self._address + offset):
             self._borrowed.append((offset, size_bytes))
             self._request(offset, size_bytes)
 
@@ -78,11 +74,11 @@ class BorrowedPages:
         """
         end = offset + size_bytes
         for at in range(offset, end, _ADVICE_BYTES):
-            os.posix_fadvise(self._fd, at, min(end - at, _ADVICE_BYTES), os.POSIX_FADV_WILLNEED)
+            files.advise(self._fd, at, min(end - at, _ADVICE_BYTES), files.WILL_NEED)
 
     def release(self) -> None:
-        """Drop the borrowed pages. The kernel drops only pages that are not mapped, so `madvise` unmaps them first."""
+        """Drop the borrowed pages. The kernel drops only pages that are not mapped, so they are unmapped first."""
         for offset, size_bytes in self._borrowed:
-            _LIBC.madvise(ctypes.c_void_p(self._address + offset), ctypes.c_size_t(size_bytes), mmap.MADV_DONTNEED)
+            mappings.release(self._address + offset, size_bytes)
             with suppress(OSError):
-                os.posix_fadvise(self._fd, offset, size_bytes, os.POSIX_FADV_DONTNEED)
+                files.advise(self._fd, offset, size_bytes, files.DONT_NEED)

@@ -36,6 +36,7 @@ from nokv.storage.engine import ColumnFamily, OutOfSpaceError, StorageError
 from nokv.storage.keys import ABOVE_ALL_KEYS
 from nokv.storage.lmdb_engine.head import LOCK_FILE
 from nokv.storage.lmdb_engine.page_bound import PageBound, bound_of
+from nokv.system import files
 
 MIB: Final = 1 << 20
 COPY_PREFIX: Final = "compaction-"
@@ -189,7 +190,7 @@ class FileCopy:
                 site("compaction.copying")
             wants_sync = begins_last_sync or (self._unsynced_bytes >= SYNC_BYTES and not self._is_last_sync)
             if wants_sync and self._sync is None:
-                self._sync = self._thread.submit(os.fdatasync, self.fd)
+                self._sync = self._thread.submit(files.sync_data, self.fd)
                 self._unsynced_bytes = 0
                 self._is_last_sync = begins_last_sync
         except (OSError, lmdb.Error, StorageError) as error:
@@ -230,7 +231,7 @@ class FileCopy:
             if free_bytes(self.path.parent) - (needed_bytes - self.file_bytes) < self._keep_free_bytes:
                 raise OutOfSpaceError(f"no space left for {needed_bytes // MIB:,} MiB of the new file")
             try:
-                os.posix_fallocate(self.fd, self.file_bytes, needed_bytes - self.file_bytes)
+                files.allocate(self.fd, self.file_bytes, needed_bytes - self.file_bytes)
             except OSError as error:
                 raise_os_error(error, f"allocating {needed_bytes // MIB:,} MiB for the new file")
             self.file_bytes = needed_bytes
@@ -339,7 +340,7 @@ def _shrink(fd: int, hurry: Event) -> None:
             return
         began = monotonic()
         os.ftruncate(fd, size_bytes)
-        os.fsync(fd)
+        files.sync_file(fd)
         site("compaction.freeing")
         hurry.wait(monotonic() - began)
 

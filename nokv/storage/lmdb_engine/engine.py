@@ -4,7 +4,7 @@ properties of LMDB determine its design:
 1. The writer mutex belongs to the thread that began the transaction, but any thread may use the transaction's pages. So
    a thread of the engine begins and commits transactions, and the owner's thread reads and writes in between. The two
    never overlap, because the owner makes no calls until a commit is written.
-2. A commit on a full disk loses the transaction. So the file's space is allocated in advance (posix_fallocate), for the
+2. A commit on a full disk loses the transaction. So the file's space is allocated in advance, for the
    most that the commit can write. A full disk is then detected before the commit.
 3. The map may grow only while the process has no open transaction. So it grows between two transactions, early enough
    that a bounded transaction always fits. While snapshots are open, a reserve of address space is used instead. Only
@@ -68,6 +68,7 @@ from nokv.storage.lmdb_engine.read_ahead import LONG_VALUE_BYTES, ReadAhead
 from nokv.storage.lmdb_engine.reads import CHECKSUM_BYTES, Closed, LmdbReads, database_name, seal, seal_all, translate
 from nokv.storage.lmdb_engine.tree_check import check_at_rest, check_in_use
 from nokv.storage.lmdb_engine.tree_sample import PAGE_FILL, prefetch_value, sample_tree
+from nokv.system import files
 
 MIB: Final = 1 << 20
 MAP_BYTES_INITIAL: Final = 256 * MIB
@@ -682,7 +683,11 @@ class LmdbEngine(LmdbReads):
         )
         if copy.page_bytes != self._page_bytes:
             self.cancel_compaction()
-            raise StorageError(f"the file has pages of {self._page_bytes} bytes, and this machine {copy.page_bytes}")
+            raise StorageError(
+                f"the file has pages of {self._page_bytes} bytes and this machine of {copy.page_bytes}, so it cannot "
+                "be compacted here. To get new files, add a node with an empty data directory and decommission this "
+                "one, or restore a backup into a new cluster"
+            )
         site("compaction.begun")
         return copy
 
@@ -783,7 +788,7 @@ class LmdbEngine(LmdbReads):
             on_written()
         site("compaction.written")
         try:
-            os.fdatasync(self._data_fd)
+            files.sync_data(self._data_fd)
             site("compaction.synced")
             forget_head(self._path, self._page_bytes)
         except (OSError, OutOfSpaceError) as error:
@@ -916,7 +921,7 @@ class LmdbEngine(LmdbReads):
     def _sync(self) -> None:
         """Make the committed state durable."""
         try:
-            os.fdatasync(self._data_fd)
+            files.sync_data(self._data_fd)
             keep_head(self._path, self._data_fd, self._page_bytes)
         except (OSError, OutOfSpaceError) as error:
             # Both files are preallocated. If the disk is full anyway, the commit is already written and cannot be
@@ -948,7 +953,7 @@ class LmdbEngine(LmdbReads):
         before = os.fstat(self._data_fd).st_size
         try:
             for start in range(self._file_bytes, target, CHUNK_BYTES):
-                os.posix_fallocate(self._data_fd, start, min(CHUNK_BYTES, target - start))
+                files.allocate(self._data_fd, start, min(CHUNK_BYTES, target - start))
         except OSError as error:
             os.ftruncate(self._data_fd, before)
             raise_os_error(error, f"allocating {target} bytes for {self._path / DATA_FILE}")

@@ -26,6 +26,7 @@ from google_crc32c import extend
 from nokv.storage.disk import raise_os_error, replace_file
 from nokv.storage.engine import REJOIN_REMEDY, CorruptionError, StorageError
 from nokv.storage.lmdb_engine.file_check import ACCESS_REMEDY, check_file
+from nokv.system import files
 
 HEAD_FILE: Final = "head"
 LOCK_FILE: Final = "lock.mdb"
@@ -68,7 +69,7 @@ def restore_head(directory: Path, data_file: Path) -> None:
         lock_file.unlink(missing_ok=True)
         with open(data_file, "r+b", buffering=0) as file:
             file.write(head)
-            os.fdatasync(file.fileno())
+            files.sync_data(file.fileno())
         lock_file.unlink(missing_ok=True)
     except OSError as error:
         raise StorageError(f"returning {data_file} to its last durable state: {error.strerror}") from error
@@ -117,6 +118,6 @@ def _write(directory: Path, copy: bytes, page_bytes: int) -> None:
                 written = os.pwrite(file.fileno(), copy, at)
                 if written != len(copy):
                     raise StorageError(f"writing {path}: only {written} of {len(copy)} bytes were written")
-                os.fdatasync(file.fileno())
+                files.sync_data(file.fileno())
     except OSError as error:
         raise_os_error(error, f"writing {path}")

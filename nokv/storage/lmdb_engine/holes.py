@@ -21,10 +21,10 @@ from threading import Event
 from time import monotonic
 from typing import Final
 
-from nokv.storage.disk import fallocate
 from nokv.storage.engine import StorageError
 from nokv.storage.lmdb_engine.file_check import MAGIC
 from nokv.storage.lmdb_engine.pages import BRANCH, IN_OVERFLOW, LEAF, OVERFLOW, PAGE
+from nokv.system import files
 
 STEP_S: Final = 0.001
 """Time after which a step ends."""
@@ -35,7 +35,7 @@ if the range is already allocated."""
 _META: Final = struct.Struct("<16xII16x6xH32xQ48xQQ")
 """Magic, version, depth and root of the list of free pages, last page, transaction."""
 _NODE: Final = struct.Struct("<IHHQ")
-_KEEP_SIZE_AND_PUNCH: Final = 3
+_PUNCH: Final = files.PUNCH_HOLE | files.KEEP_SIZE
 _END: Final = 1 << 64
 
 Run = tuple[int, int, int]
@@ -133,7 +133,7 @@ class HolePuncher:
                 self._runs = self._runs_of(FreePages(self._fd, self._page_bytes, transaction), oldest)
             for key, first, count in self._runs:
                 if (key, first) < self._done:
-                    fallocate(self._fd, _KEEP_SIZE_AND_PUNCH, first * self._page_bytes, count * self._page_bytes)
+                    files.fallocate(self._fd, _PUNCH, first * self._page_bytes, count * self._page_bytes)
                     self._done = (key, first)
                     self.has_punched = True
                     if monotonic() >= until:
@@ -159,7 +159,7 @@ def fill_holes(fd: int, file_bytes: int, stop: Event) -> bool:
         if stop.is_set():
             return False
         try:
-            fallocate(fd, 0, start, min(CHUNK_BYTES, file_bytes - start))
+            files.fallocate(fd, 0, start, min(CHUNK_BYTES, file_bytes - start))
         except OSError:
             return False
     return True

@@ -13,7 +13,6 @@ free pages (holes.py), and the main database, whose values are the trees of the 
 """
 
 import errno
-import mmap
 import os
 import struct
 from collections.abc import Iterable
@@ -25,6 +24,8 @@ from typing import Final, NamedTuple
 from nokv.storage.disk import raise_os_error
 from nokv.storage.engine import REJOIN_REMEDY, CorruptionError
 from nokv.storage.lmdb_engine.file_check import MAGIC
+from nokv.system import files
+from nokv.system.files import BLOCK_BYTES
 
 PAGE: Final = struct.Struct("<Q2xHH2x")
 NODE: Final = struct.Struct("<IHH")
@@ -39,7 +40,6 @@ META: Final = struct.Struct(f"<16xII16x{TREE.size}s{TREE.size}sQQ")
 """Magic, version, the trees of free pages and of the main database, the last page, and the transaction."""
 
 _OVERFLOW: Final = struct.Struct("<Q2xHI")
-_BLOCK_BYTES: Final = 4096
 AHEAD_PAGES_MAX: Final = 32
 """Most pages of one read of `PageFile.read_ahead`, which takes little longer than the read of a single page."""
 
@@ -78,7 +78,7 @@ class Pages:
 
     def has_known_layout(self) -> bool:
         """Whether the file has the format of LMDB 0.9. The other methods require this format."""
-        return META.unpack_from(self._read(0, _BLOCK_BYTES))[:2] == (MAGIC, 1)
+        return META.unpack_from(self._read(0, BLOCK_BYTES))[:2] == (MAGIC, 1)
 
     def damage(self, finding: str) -> CorruptionError:
         """The error for a finding in this file."""
@@ -165,17 +165,17 @@ class PageFile(Pages):
     """
 
     def __init__(self, path: Path, fd: int) -> None:
-        super().__init__(path, _reopen_uncached(fd), 0, 0)
+        super().__init__(path, files.reopen_uncached(fd), 0, 0)
         self._ahead = b""
         self._ahead_offset = 0
         try:
             if not self.has_known_layout():
                 raise OtherLayoutError
-            first = META.unpack_from(self._read(0, _BLOCK_BYTES))
+            first = META.unpack_from(self._read(0, BLOCK_BYTES))
             self.page_bytes = int.from_bytes(first[2][:4], "little")
-            if not self.page_bytes or self.page_bytes % _BLOCK_BYTES:
+            if not self.page_bytes or self.page_bytes % BLOCK_BYTES:
                 raise self.damage("the meta pages are wrong")
-            second = META.unpack_from(self._read(self.page_bytes, _BLOCK_BYTES))
+            second = META.unpack_from(self._read(self.page_bytes, BLOCK_BYTES))
             _magic, _version, free, main, self.last_page, _transaction = max(first, second, key=lambda meta: meta[-1])
             if second[0] != MAGIC or self.last_page * self.page_bytes >= os.fstat(fd).st_size:
                 raise self.damage("the meta pages are wrong")
@@ -210,20 +210,4 @@ class PageFile(Pages):
         at = offset - self._ahead_offset
         if 0 <= at <= len(self._ahead) - size_bytes:
             return self._ahead[at : at + size_bytes]
-        with mmap.mmap(-1, size_bytes, mmap.MAP_PRIVATE) as aligned:
-            return aligned[: os.preadv(self._fd, [aligned], offset)]
-
-
-def _reopen_uncached(fd: int) -> int:
-    """Another descriptor of a file, with O_DIRECT if the file system can read single pages with it."""
-    try:
-        direct = os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_DIRECT)
-    except OSError:
-        return os.dup(fd)
-    try:
-        with mmap.mmap(-1, _BLOCK_BYTES, mmap.MAP_PRIVATE) as aligned:
-            os.preadv(direct, [aligned], _BLOCK_BYTES)
-    except OSError:
-        os.close(direct)
-        return os.dup(fd)
-    return direct
+        return files.read_uncached(self._fd, size_bytes, offset)

@@ -9,15 +9,12 @@ adjacent pages. This read-ahead makes scans several times as fast, but lets poin
 - Read-ahead never changes a result, so its failures are ignored.
 """
 
-import ctypes
-import mmap
-import os
-import resource
 import sys
-from contextlib import suppress
 from typing import Final
 
 from nokv.storage.keys import TS_BYTES
+from nokv.system import mappings
+from nokv.system.processes import thread_usage
 
 RUN_BYTES: Final = 16 << 10
 """Read-ahead is decided anew whenever a run has used this many more bytes. A shorter run covers only a few pages, and
@@ -38,7 +35,6 @@ LONG_VALUE_BYTES: Final = 16 << 10
 QUIET_CHECKS: Final = 64
 """After this many calls of `check` without a read from the disk, the engine assumes that values are in memory, and
 stops prefetching them."""
-_LIBC: Final = ctypes.CDLL(None)
 
 
 class ReadAhead:
@@ -56,14 +52,8 @@ class ReadAhead:
         self._used_bytes = self._read_bytes = self._run_blocks = 0
         self.cold_checks = QUIET_CHECKS
         self._blocks = 0
-        self._ranges: list[tuple[int, int]] = []
-        if fd < 0:
-            return
-        with suppress(OSError), open("/proc/self/maps", "rb") as maps:  # LMDB does not tell the address
-            inode = os.fstat(fd).st_ino
-            for low, high in [row[0].split(b"-") for row in map(bytes.split, maps) if int(row[4]) == inode]:
-                if 0 <= int(high, 16) - int(low, 16) - map_bytes < mmap.PAGESIZE:
-                    self._ranges.append((int(low, 16), map_bytes))
+        addresses = mappings.addresses_of(fd, map_bytes) if fd >= 0 else []  # LMDB does not tell the address
+        self._ranges: Final = [(address, map_bytes) for address in addresses]
 
     @property
     def mapping(self) -> tuple[int, int]:
@@ -104,7 +94,7 @@ class ReadAhead:
 
     def _count(self) -> None:
         """Add what was used and read since the last step. The reads before the first step are not known."""
-        blocks = resource.getrusage(resource.RUSAGE_THREAD).ru_inblock
+        blocks = thread_usage().ru_inblock
         if self.is_running:
             self._read_bytes += (blocks - self._run_blocks) * 512
         self._used_bytes += self._step_bytes - self.bytes_left
@@ -117,12 +107,10 @@ class ReadAhead:
         self.is_on = on
         if on != was_on:
             for start, size in self._ranges:
-                _LIBC.madvise(
-                    ctypes.c_void_p(start), ctypes.c_size_t(size), mmap.MADV_NORMAL if on else mmap.MADV_RANDOM
-                )
+                mappings.set_read_ahead(start, size, on=on)
 
     def check(self) -> None:
         """Update `cold_checks`, which is above 0 if the thread has lately read from the disk."""
-        blocks = resource.getrusage(resource.RUSAGE_THREAD).ru_inblock
+        blocks = thread_usage().ru_inblock
         self.cold_checks = QUIET_CHECKS if blocks != self._blocks else max(self.cold_checks - 1, 0)
         self._blocks = blocks

@@ -18,7 +18,7 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import IO, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import lmdb
 
@@ -30,6 +30,7 @@ from nokv.storage.lmdb_engine.head import head_to_restore
 from nokv.storage.lmdb_engine.read_ahead import ReadAhead
 from nokv.storage.lmdb_engine.reads import LmdbReads, database_name, translate
 from nokv.storage.lmdb_engine.tree_check import check_at_rest
+from nokv.system import files
 
 _SLOT: Final = re.compile(r"^\s*(\d+)\s+[0-9a-f]+\s+(-|\d+)\s*$")
 
@@ -78,8 +79,7 @@ class LmdbReader(LmdbReads):
             try:
                 self._file_bytes = data_file.stat().st_size
                 if head:
-                    copy = stack.enter_context(_copy_with_head(data_file, head, used_bytes))
-                    data_file = Path(f"/proc/self/fd/{copy.fileno()}")
+                    data_file = stack.enter_context(_copy_with_head(data_file, head, used_bytes))
                 self.warnings = check_at_rest(where / DATA_FILE, check, source=data_file) if check else []
                 self._env: Any = lmdb.open(
                     os.fsencode(data_file),
@@ -123,10 +123,8 @@ class LmdbReader(LmdbReads):
 
 
 @contextmanager
-def _copy_with_head(data_file: Path, head: bytes, used_bytes: int) -> Iterator[IO[bytes]]:
-    """Copy the used pages of a file, with `head` in place of its meta pages.
-
-    The copy has no name, so a killed tool leaves no file behind.
+def _copy_with_head(data_file: Path, head: bytes, used_bytes: int) -> Iterator[Path]:
+    """Copy the used pages of a file, with `head` in place of its meta pages, and yield the path of the copy.
 
     Raises:
         UnfinishedError: the copy cannot be made.
@@ -136,12 +134,14 @@ def _copy_with_head(data_file: Path, head: bytes, used_bytes: int) -> Iterator[I
             directory = Path(tempfile.gettempdir())
             if free_bytes(directory) < used_bytes:  # do not fill a disk that others use
                 raise OSError(errno.ENOSPC, f"{directory} does not have {used_bytes:,} free bytes")
-            copy = stack.enter_context(tempfile.TemporaryFile(dir=directory))
+            copy, path = stack.enter_context(files.scratch_file(directory))
             copy.write(head)
             copy.flush()
             with open(data_file, "rb") as source:
                 at = len(head)
-                while at < used_bytes and (sent := os.sendfile(copy.fileno(), source.fileno(), at, used_bytes - at)):
+                while at < used_bytes and (
+                    sent := files.send_file(copy.fileno(), source.fileno(), at, used_bytes - at)
+                ):
                     at += sent
         except OSError as error:
             raise UnfinishedError(
@@ -149,7 +149,7 @@ def _copy_with_head(data_file: Path, head: bytes, used_bytes: int) -> Iterator[I
                 f"({error.strerror}): set TMPDIR to a directory with enough space, or start the node, which rolls the "
                 "commit back"
             ) from error
-        yield copy
+        yield path
 
 
 def reader_table(path: str | os.PathLike[str]) -> list[ReaderSlot]:

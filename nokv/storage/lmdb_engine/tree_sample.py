@@ -19,11 +19,12 @@ from nokv.storage.keys import TS_BYTES
 from nokv.storage.lmdb_engine.file_check import MAGIC
 from nokv.storage.lmdb_engine.pages import BRANCH, IN_OVERFLOW, LEAF, NODE, PAGE, TREE
 from nokv.storage.lmdb_engine.reads import CHECKSUM_BYTES
+from nokv.system import files
 
 PAGE_FILL: Final = 0.6
 """Typical share of a page that keys and values take."""
 
-_ADVICE_BYTES: Final = 128 << 10  # bytes for each posix_fadvise call; the kernel may shorten a longer request
+_ADVICE_BYTES: Final = 128 << 10  # bytes for each piece of advice; the kernel may shorten a longer request
 
 
 class _Node(NamedTuple):
@@ -70,7 +71,7 @@ def prefetch_value(fd: int, tree: bytes, page_bytes: int, key: bytes) -> None:
             if height == 1 and high & IN_OVERFLOW and key_at(offset) == key:
                 start = struct.unpack_from("<Q", page, offset + NODE.size + key_bytes)[0] * page_bytes
                 for at in range(start, end := start + PAGE.size + low, _ADVICE_BYTES):
-                    os.posix_fadvise(fd, at, min(end - at, _ADVICE_BYTES), os.POSIX_FADV_WILLNEED)
+                    files.advise(fd, at, min(end - at, _ADVICE_BYTES), files.WILL_NEED)
 
 
 class _Tree:

@@ -14,11 +14,11 @@ from nokv.events import maintenance
 from nokv.events.writer import log_event
 from nokv.proto.ids import Incarnation, WorkerId
 from nokv.proto.placement.repairs import Action, DamageReport
-from nokv.runtime.clocks import boot_ms, wall_ms
 from nokv.storage import datadir
 from nokv.storage.damage import forget_damage
 from nokv.storage.engine import REJOIN_REMEDY
 from nokv.storage.worker_files import ASIDE, aside_bytes, delete_aside, discard_files, replace_files
+from nokv.system.clocks import boot_ms, wall_ms
 from nokv.workers.damage.findings import Findings
 from nokv.workers.damage.quarantine import REPORT_MS, Quarantine
 from nokv.workers.transport.process_links import ProcessLinks

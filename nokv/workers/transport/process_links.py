@@ -8,18 +8,18 @@ router.
 - Each link has its own queue, so a process that is down or does not read delays no message for another process.
 """
 
-import select
 from collections.abc import Sequence
 from typing import Final
 
 from nokv.config import NodeConfig, link_path, oracle_link_path, router_count
 from nokv.proto.replication.link import MANIFEST, by_link, oracle_address, router_link, worker_identity
 from nokv.router.link import Links
+from nokv.system.polling import READABLE, new_poller
 
 RETRY_MS: Final = 20
 """Time between two attempts to connect to a process that starts."""
 READY_MAX: Final = 32
-"""Maximum number of ready descriptors in one pass. epoll reports the other descriptors first in the next pass."""
+"""Maximum number of ready descriptors in one pass. The other descriptors come first in the next pass."""
 
 
 class ProcessLinks:
@@ -29,9 +29,9 @@ class ProcessLinks:
         """`worker_id` is None for the manifest."""
         self._routers: Final = router_count(config)
         self._linger_ms: Final = config.router.linger_ms
-        self._poll: Final = select.epoll()
-        self.fd: Final = self._poll.fileno()
-        """Stands for all links in the result of `wait`."""
+        self._poll: Final = new_poller()
+        self.fd: Final = -1
+        """Stands for all links in the result of `wait`. No real descriptor has this number."""
         self._watched: Final[set[int]] = set()
         self.has_unsent = False
         """Whether a link may have messages that the other process has not accepted yet."""
@@ -52,7 +52,7 @@ class ProcessLinks:
         if fd not in self._watched:
             self._watched.add(fd)
             self._poll.register(fd, 0)
-        self._poll.modify(fd, select.EPOLLIN if wakes else 0)
+        self._poll.modify(fd, READABLE if wakes else 0)
 
     def wait(self, timeout_ms: int) -> dict[int, int]:
         """Connect if necessary, and wait for a message or a watched descriptor. Returns descriptor -> events."""
@@ -62,7 +62,7 @@ class ProcessLinks:
             timeout_ms = min(timeout_ms, RETRY_MS)
         ready = self._ready = dict(self._poll.poll(0 if links.behind else timeout_ms / 1000, READY_MAX))
         if links.behind or not self._watched.issuperset(ready):
-            ready[self.fd] = select.EPOLLIN
+            ready[self.fd] = READABLE
         return ready
 
     def receive(self, most: int) -> list[list[bytes]]:

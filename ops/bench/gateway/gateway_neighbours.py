@@ -26,7 +26,7 @@ from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Mutation, MutationOp, PrewriteRequest
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE
-from nokv.runtime.process import raise_descriptor_limit
+from nokv.system.processes import raise_descriptor_limit
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.ports import PortLease
 

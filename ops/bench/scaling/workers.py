@@ -45,8 +45,8 @@ from zlib import crc32
 
 import nokv
 from nokv.config import ScheduleSection
-from nokv.node import cgroups
 from nokv.recipes import AsyncQueue
+from nokv.system import cgroups
 from nokv.testing.cluster import LocalCluster
 from ops.bench.comparison.cpu_time import cpu_seconds
 

@@ -29,7 +29,7 @@ from nokv.backup.source import open_source
 from nokv.client import tail
 from nokv.proto.ids import LATEST, Ts
 from nokv.proto.kv import KeyChange
-from nokv.runtime.clocks import wall_ms
+from nokv.system.clocks import wall_ms
 from nokv.testing import AsyncMemoryClient, ManualClock
 from ops.cluster_tests.program import Skipped
 from ops.cluster_tests.s3_server import BUCKET, s3_server

@@ -29,7 +29,7 @@ from nokv.backup.selection import Selection
 from nokv.cli.cluster.continuous_backup import show
 from nokv.client import tail
 from nokv.proto.ids import TS_STEP, Ts, physical_ms, ts_of
-from nokv.runtime.clocks import wall_ms
+from nokv.system.clocks import wall_ms
 from nokv.testing import AsyncMemoryClient, ManualClock
 from tests.cli.backup.following import (
     assert_sound,
@@ -231,7 +231,7 @@ async def test_a_follower_continues_after_any_sync_has_failed(
         fsync(handle)
 
     await db.put_many({b"k%02d" % at: os.urandom(20) for at in range(20)})
-    monkeypatch.setattr(os, "fsync", full_disk)
+    monkeypatch.setattr("nokv.system.files.sync_file", full_disk)
     assert_sound(tmp_path, await history(db, tmp_path, 3))
 
 
@@ -485,7 +485,7 @@ async def test_pruning_keeps_all_later_moments_after_a_crash_at_any_step(
         if continues_ordinary_backup:
             await back_up(db, tmp_path / "whole")
         moments = await history(db, tmp_path / "whole", 4)
-    monkeypatch.setattr(os, "fsync", lambda _handle: None)
+    monkeypatch.setattr("nokv.system.files.sync_file", lambda _handle: None)
     for step in count():
         path, is_done = shutil.copytree(tmp_path / "whole", tmp_path / str(step)), False
         with monkeypatch.context() as patch, suppress(Crash):

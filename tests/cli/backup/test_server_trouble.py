@@ -33,7 +33,7 @@ from nokv.backup.locations.location import ABSENT, Location
 from nokv.client import tail
 from nokv.proto.ids import LATEST, Ts
 from nokv.proto.kv import KeyChange
-from nokv.runtime.clocks import wall_ms
+from nokv.system.clocks import wall_ms
 from nokv.testing import AsyncMemoryClient
 from tests.cli.backup.following import Following, following, history, moment_of, restored, state_of
 from tests.cli.backup.http_bucket import HttpBucket, RandomFaults, Reply, Request, http_bucket, refusal

@@ -77,7 +77,7 @@ def test_a_healthy_host_has_no_findings() -> None:
     [
         ({"python": "3.10.2"}, "python", Level.FAIL, "too old"),
         ({"libraries": {"lmdb": "", "pyzmq": "27"}}, "libraries", Level.FAIL, "cannot load lmdb"),
-        ({"has_slow_checksums": True}, "libraries", Level.WARN, "google_crc32c runs in pure Python"),
+        ({"slow_checksums_remedy": "pip install"}, "libraries", Level.WARN, "google_crc32c runs in pure Python"),
         ({"modules": "compiled"}, "python", Level.OK, "modules: compiled"),
         ({"open_files_max": 1024}, "open-files", Level.FAIL, "1024 < 4096"),
         ({"processes": (process(0, 0, 1, 2, 3, files=1024),)}, "open-files", Level.FAIL, "worker 0 of node 1 1024"),

@@ -62,7 +62,7 @@ def test_the_disk_and_the_cpus_are_those_of_the_node(cluster):
 def test_a_sync_that_does_not_end_counts_with_its_time_so_far(cluster, monkeypatch):
     released = threading.Event()
     monkeypatch.setattr(host_facts, "PROBE_S", 0.1)
-    monkeypatch.setattr(os, "fdatasync", lambda _file: released.wait())
+    monkeypatch.setattr("nokv.system.files.sync_data", lambda _file: released.wait())
 
     _code, found = findings(cluster, "--probe-disk")
 

@@ -15,6 +15,7 @@ from packaging.requirements import Requirement
 
 from nokv.cli.common.entry import is_closed_pipe
 from nokv.testing import LocalCluster
+from nokv.system.support import NODE_MODULES
 from tests.client.fakes.fake_nodes import FakeNodes
 from tests.client.package.imports import client_imports
 
@@ -181,6 +182,17 @@ def test_pip_on_linux_downloads_the_client_for_other_systems(wheels: Path, tmp_p
     assert names == {"nokv", *packages("win32")}
 
 
+@pytest.mark.soak
+@pytest.mark.xdist_group("wheels")
+@pytest.mark.parametrize("platform", ["macosx_12_0_arm64", "macosx_12_0_x86_64"])
+def test_each_package_of_a_node_has_a_wheel_for_macos(wheels: Path, tmp_path: Path, platform: str) -> None:
+    command = [sys.executable, "-m", "pip", "download", "--quiet", "--find-links", wheels, "--dest", tmp_path]
+    options = ["--platform", platform, "--python-version", "3.12", "--only-binary=:all:", "nokv[node]"]
+    done = subprocess.run([*command, *options], capture_output=True, text=True, check=False, timeout=120)
+    assert done.returncode == 0, done.stderr
+    assert {path.name.partition("-")[0] for path in tmp_path.iterdir()} >= {"nokv", *NODE_MODULES}
+
+
 @pytest.mark.parametrize("system", ["win32", "linux"])
 def test_an_invalid_argument_means_a_closed_pipe_only_on_windows(system: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "platform", system)
@@ -188,11 +200,24 @@ def test_an_invalid_argument_means_a_closed_pipe_only_on_windows(system: str, mo
     assert closed == [True, system == "win32", False]
 
 
-def test_nokv_node_names_the_alternatives_where_it_cannot_run() -> None:
-    code = "import sys; sys.platform = 'darwin'; from nokv.cli.linux_only import main; main()"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False, timeout=60)
+@pytest.mark.parametrize("system", ["win32", "darwin"])
+def test_nokv_node_names_the_alternatives_where_it_cannot_run(system: str) -> None:
+    code = f"import sys; sys.platform = {system!r}; sys.modules['lmdb'] = None; from nokv.cli.linux_only import main"
+    done = subprocess.run([sys.executable, "-c", f"{code}; main()"], capture_output=True, text=True, timeout=60)
     assert done.returncode == 2
     assert "needs Linux" in done.stderr and "container" in done.stderr
+    assert ("nokv[node]" in done.stderr) == (system == "darwin")
+
+
+def test_the_extra_for_macos_has_the_packages_that_linux_installs_for_nodes() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    extra = [Requirement(text) for text in project["optional-dependencies"]["node"]]
+    of_linux = [one for one in map(Requirement, project["dependencies"]) if one.marker is not None]
+
+    assert [(one.name, one.specifier) for one in extra] == [(one.name, one.specifier) for one in of_linux]
+    assert tuple(one.name.replace("-", "_") for one in extra) == NODE_MODULES
+    assert all(one.marker.evaluate({"sys_platform": "darwin"}) for one in extra)
+    assert not any(one.marker.evaluate({"sys_platform": "win32"}) for one in extra)
 
 
 @pytest.mark.parametrize("name", ["LocalCluster", "LocalNode", "Harness"])
@@ -202,3 +227,4 @@ def test_real_test_clusters_name_the_alternatives_where_they_cannot_run(name: st
     command = [sys.executable, "-c", f"{code}; nokv.testing.{name}"]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
     assert "need Linux: use MemoryClient" in done.stderr.splitlines()[-1]
+    assert "nokv[node]" in done.stderr.splitlines()[-1]

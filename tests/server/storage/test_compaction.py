@@ -20,6 +20,7 @@ from nokv.storage.lmdb_engine.engine import DATA_FILE, MIB, LmdbEngine, LmdbSnap
 from nokv.storage.lmdb_engine.holes import FreePages
 from nokv.storage.lmdb_engine.reader import LmdbReader
 from nokv.storage.sizes.buckets import buckets_of
+from nokv.system import files
 
 WRITE, META = ColumnFamily.WRITE, ColumnFamily.META
 KEYS = 6000
@@ -219,18 +220,18 @@ def test_a_symbolic_link_to_the_data_file_is_not_replaced(engine: LmdbEngine, tm
     assert file.is_symlink() and set(os.listdir(tmp_path / "db")) == FILES
 
 
-@pytest.mark.parametrize("call", ["posix_fallocate", "fdatasync", "ftruncate"])
+@pytest.mark.parametrize(("module", "call"), [(files, "allocate"), (files, "sync_data"), (os, "ftruncate")])
 def test_a_failure_of_the_copy_leaves_the_engine_on_its_old_file(
-    engine: LmdbEngine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
+    engine: LmdbEngine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, module: object, call: str
 ) -> None:
-    real = getattr(os, call)
+    real = getattr(module, call)
 
     def fail_for_copy(fd: int, *arguments: int) -> None:
         if "compaction-" in os.readlink(f"/proc/self/fd/{fd}"):
             raise OSError(errno.ENOSPC, "No space left on device")
         real(fd, *arguments)
 
-    monkeypatch.setattr(os, call, fail_for_copy)
+    monkeypatch.setattr(module, call, fail_for_copy)
     copy = copy_all(engine)
     engine.put(META, b"later", b"")
     expected = content(engine)
@@ -333,8 +334,8 @@ def test_a_file_system_without_fallocate_gets_no_holes_and_no_zeros(
         raise OSError(errno.EOPNOTSUPP, "Operation not supported")
 
     emulated: list[object] = []
-    monkeypatch.setattr("nokv.storage.lmdb_engine.holes.fallocate", refuse)
-    monkeypatch.setattr(os, "posix_fallocate", lambda *arguments: emulated.append(arguments))
+    monkeypatch.setattr(files, "fallocate", refuse)
+    monkeypatch.setattr(files, "allocate", lambda *arguments: emulated.append(arguments))
     with pytest.raises(StorageError, match="not supported"):
         punch_all(engine)
     assert not engine.has_holes

@@ -152,7 +152,9 @@ def test_a_log_whose_end_cannot_be_read_is_damaged_and_not_torn(
     assert contents(RealDisk(tmp_path)) == before
 
 
-@pytest.mark.parametrize(("call", "code"), [("pread", errno.ENOMEM), ("fdatasync", errno.EIO), ("open", errno.EIO)])
+@pytest.mark.parametrize(
+    ("call", "code"), [("os.pread", errno.ENOMEM), ("nokv.system.files.sync_data", errno.EIO), ("os.open", errno.EIO)]
+)
 def test_no_other_failure_counts_as_damage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, code: int
 ) -> None:
@@ -162,7 +164,7 @@ def test_no_other_failure_counts_as_damage(
         raise OSError(code, os.strerror(code))
 
     with monkeypatch.context() as patch:
-        patch.setattr(os, call, fail)
+        patch.setattr(call, fail)
         with pytest.raises(StorageError) as caught:
             Wal(RealDisk(tmp_path))
     assert not isinstance(caught.value, CorruptionError)
@@ -184,7 +186,7 @@ def test_other_failures_are_not_a_full_disk(tmp_path: Path, monkeypatch: pytest.
             disk.append("a", b"1")
         assert not isinstance(caught.value, OutOfSpaceError)
     with monkeypatch.context() as patch:
-        patch.setattr("os.fdatasync", fail(errno.ENOSPC))
+        patch.setattr("nokv.system.files.sync_data", fail(errno.ENOSPC))
         with pytest.raises(StorageError) as caught:
             disk.sync("a")
         # A sync that fails may lose data that was already accepted, so this is not a full disk.
@@ -205,7 +207,7 @@ def test_a_handle_stays_open_until_its_sync_has_ended(
         getattr(disk, change[0])(*change[1:])
         synced.append((handle, os.fstat(handle).st_size))
 
-    monkeypatch.setattr("os.fdatasync", sync_during_the_change)
+    monkeypatch.setattr("nokv.system.files.sync_data", sync_during_the_change)
     disk.sync("a")
 
     [(handle, size)] = synced

@@ -290,7 +290,7 @@ def test_after_a_failed_sync_the_engine_refuses_further_work(tmp_path: Path, mon
 
     written = threading.Event()
     with monkeypatch.context() as patches:
-        patches.setattr(os, "fdatasync", broken)
+        patches.setattr("nokv.system.files.sync_data", broken)
         engine.begin_checkpoint(lambda: None, written.set)
         assert written.wait(10)
         engine.resume()
@@ -456,7 +456,7 @@ def test_a_full_disk_refuses_the_checkpoint_and_keeps_the_transaction(
     for key in range(100):
         engine.put(CF.WRITE, b"%d" % key, b"v" * 2500)
     with monkeypatch.context() as patch:
-        patch.setattr("os.posix_fallocate", full)
+        patch.setattr("nokv.system.files.allocate", full)
         for _ in range(3):
             with pytest.raises(OutOfSpaceError):
                 engine.checkpoint()
@@ -481,7 +481,7 @@ def test_an_allocated_file_opens_although_the_file_system_refuses_to_allocate_it
     engine.put(CF.WRITE, b"before", b"1")
     engine.checkpoint()
     engine.close()
-    monkeypatch.setattr("os.posix_fallocate", full)
+    monkeypatch.setattr("nokv.system.files.allocate", full)
 
     again = small_engine(tmp_path / "db")
     assert again.get(CF.WRITE, b"before") == b"1"
@@ -590,7 +590,7 @@ def test_a_failed_commit_closes_the_engine_for_good(tmp_path: Path, monkeypatch:
     engine = small_engine(tmp_path / "db")
     engine.put(CF.WRITE, b"a", b"1")
     with monkeypatch.context() as patch:
-        patch.setattr("os.posix_fallocate", broken)
+        patch.setattr("nokv.system.files.allocate", broken)
         for key in range(100):
             engine.put(CF.WRITE, b"%d" % key, b"v" * 2500)
         with pytest.raises(StorageError) as caught:

@@ -3,35 +3,25 @@
 Some machines use both cgroup v1 and cgroup v2.
 """
 
-import re
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 from typing import Final
 
-PROC_SELF: Final = Path("/proc/self")
-_ESCAPED: Final = re.compile(r"\\([0-7]{3})")
+from nokv.system.host import PROC, read_kernel_file, unescape_path
 
-
-def read_kernel_file(path: str | Path) -> str:
-    """The stripped text of a file such as those in /proc and /sys; "" if it cannot be read."""
-    try:
-        return Path(path).read_text().strip()
-    except OSError:
-        return ""
+PROC_SELF: Final = PROC / "self"
 
 
 def directories(process: Path, controller: str) -> Iterator[Path]:
     """The directories of the process's cgroup and of all its visible parents, for cgroup v1 and v2."""
-    try:
-        memberships = (process / "cgroup").read_text().splitlines()
-        mounts = (process / "mountinfo").read_text().splitlines()
-    except OSError:
-        return
-    for mount in mounts:
+    # Names may contain any character but the separators, so `splitlines` and `split()` would cut some of them.
+    memberships = [line for line in read_kernel_file(process / "cgroup").split("\n") if line]
+    for mount in filter(None, read_kernel_file(process / "mountinfo").split("\n")):
         # 36 27 0:32 ROOT MOUNT_POINT rw,relatime shared:1 - TYPE SOURCE OPTIONS, see proc(5)
         place, _, kind = mount.partition(" - ")
-        root, point = (_ESCAPED.sub(lambda code: chr(int(code[1], 8)), text) for text in place.split()[3:5])
-        version, _source, options = kind.split(" ", 2)
+        root, point = map(unescape_path, place.split(" ")[3:5])
+        version = kind.partition(" ")[0]
+        options = kind.rpartition(" ")[2]
         for membership in memberships:
             _number, controllers, path = membership.split(":", 2)
             if version == "cgroup2":

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.client.package.imports import client_imports
+
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[1]
@@ -46,3 +48,9 @@ def test_the_released_interface_is_still_complete() -> None:
 )
 def test_the_sources_pass_lint_and_type_checks(command: str) -> None:
     check(sys.executable, "-m", *command.split())
+
+
+def test_the_client_and_its_command_pass_the_type_checks_of_windows() -> None:
+    """Modules that only a type checker reaches, such as LocalCluster, need Linux, so their errors are not reported."""
+    options = "--platform=win32", "--follow-imports=silent", "--no-warn-unreachable", "--cache-dir=.mypy_cache/win32"
+    check(sys.executable, "-m", "mypy", *options, *client_imports(), "ops/windows/app.py", "ops/windows/checks.py")

@@ -38,6 +38,8 @@ def copy_owner_to_tree(model: os.stat_result, path: Path) -> None:
 
 
 def _copy_to_entry(model: os.stat_result, name: str, directory: int | None) -> None:
+    if sys.platform == "win32":
+        raise NotImplementedError("only nodes need this")
     try:
         handle = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=directory)
     except OSError:  # a symbolic link, a file of another user, or one that was removed meanwhile
@@ -77,6 +79,8 @@ def replace_file(path: Path, content: bytes | mmap, *, fresh: Path | None = None
 
 def sync_directory(path: str | os.PathLike[str]) -> None:
     """Make the names in a directory durable. Raises OSError."""
+    if sys.platform == "win32":
+        raise NotImplementedError("only nodes need this")
     handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         files.sync_file(handle)

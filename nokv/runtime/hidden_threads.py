@@ -31,7 +31,7 @@ def pause(seconds: float) -> None:
 
 
 def _run(work: Callable[[], None]) -> None:
-    if hasattr(signal, "pthread_sigmask"):  # not on Windows
+    if sys.platform != "win32":
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     work()
 

@@ -9,6 +9,7 @@
 
 import os
 import stat
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -102,6 +103,8 @@ def read_key_file(path: Path) -> KeyPair:
 
 def write_new(path: Path, data: bytes) -> None:
     """Create a durable file of mode 0600. Raises KeyFileError if it exists, and OSError."""
+    if sys.platform == "win32":
+        raise NotImplementedError("only nodes need this")
     try:
         fd = os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_NOFOLLOW, 0o600)
     except FileExistsError:
@@ -132,7 +135,7 @@ def _access_fault(path: Path, found: os.stat_result, forbidden_mode: int) -> str
 
     A file that this user does not own may be group-readable, because this user can read it only through its group.
     """
-    if os.name == "nt":
+    if sys.platform == "win32":
         return ""  # Windows has a different permission model
     mode = stat.S_IMODE(found.st_mode)
     is_ours = found.st_uid == os.geteuid()

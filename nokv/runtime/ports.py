@@ -15,6 +15,7 @@ a node with several routers first claims the port:
 
 import errno
 import socket
+import sys
 from _socket import getaddrinfo  # gevent replaces the function in `socket`
 from contextlib import suppress
 
@@ -72,6 +73,8 @@ def bind(address: tuple[str, int], *, shared: bool = False) -> socket.socket:
     try:
         bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if shared:
+            if sys.platform == "win32":
+                raise NotImplementedError("only nodes need this")
             bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         if bound.family == socket.AF_INET6:
             bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
@@ -104,6 +107,8 @@ def claim(address: tuple[str, int]) -> socket.socket:
     Raises:
         OSError: the address is in use or cannot be bound.
     """
+    if sys.platform == "win32":
+        raise NotImplementedError("only nodes need this")
     holder = listen(address, backlog=0, shared=False)
     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)

@@ -58,6 +58,7 @@ from nokv.settings.values import (
     hint,
     schema,
 )
+from nokv.system.files import SYSTEM_ENTRIES
 
 ENV_PREFIX: Final = "NOKV_"
 ENV_RESERVED: Final = frozenset({"NOKV_URL", "NOKV_CONFIG", "NOKV_STATUS_TOKEN_FILE"})
@@ -177,7 +178,7 @@ def _with_existing_data_dir(config: NodeConfig, layers: Sequence[Layer], cwd: Pa
 
 def _has_data(config: NodeConfig, cwd: Path) -> bool:
     data_dir = cwd / config.node.data_dir
-    return data_dir.is_dir() and any(path.name != "lost+found" for path in data_dir.iterdir())
+    return data_dir.is_dir() and any(path.name not in SYSTEM_ENTRIES for path in data_dir.iterdir())
 
 
 def join_target(join: str) -> ClientConfig:

@@ -54,7 +54,7 @@ def keep_copy(data_dir: Path, target: Path) -> None:
 def _entries(directory: Path) -> list[Path]:
     """The entries to copy. Links are followed, because the directory of a worker may be on another disk."""
     entries = (one for one in sorted(directory.iterdir()) if one.is_dir() or one.is_file())
-    return [one for one in entries if not one.name.startswith(PREFIX) and one.name != "lost+found"]
+    return [one for one in entries if not one.name.startswith(PREFIX) and one.name not in files.SYSTEM_ENTRIES]
 
 
 def _used_bytes(path: Path) -> int:

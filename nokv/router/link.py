@@ -304,7 +304,8 @@ class Links:
                 self._spares.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))
 
     def _accept(self, listener: socket.socket) -> None:
-        """Accept a connection. If accepting fails, the connection stays in the queue, and the next pass tries again."""
+        """Accept a connection. If accepting fails, Linux keeps the connection in the queue, and the next pass tries
+        again. macOS closes it, and the other process connects again."""
         while True:
             try:
                 self._add(Link(b"", self._poll, self._waiting_max, self._waiting_bytes_max), listener.accept()[0])

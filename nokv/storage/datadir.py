@@ -85,9 +85,9 @@ ENDING_S: Final = 5.0
 """How long a killed process, or one that only inspects the directory, may still hold its lock."""
 LOCK_AGAIN_S: Final = 0.05
 BRING_BACK: Final = "mount or restore its volume; a node that is restarted without its data may found a new store"
-_WORTHLESS: Final = frozenset({LOCK_FILE, STAMP_FILE_NEW, "lost+found"})
-"""Names that an unused directory may contain. They are left by a crash before the stamp was written, or exist at the
-root of a new file system."""
+_WORTHLESS: Final = files.SYSTEM_ENTRIES | {LOCK_FILE, STAMP_FILE_NEW}
+"""Names that an unused directory may contain. They are left by a crash before the stamp was written, or by the
+operating system."""
 
 T = TypeVar("T")
 

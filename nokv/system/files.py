@@ -29,6 +29,12 @@ from nokv.system import IS_LINUX
 BLOCK_BYTES: Final = 4096
 """The offset and the size of an uncached read are multiples of this."""
 
+SYSTEM_ENTRIES: Final = frozenset(
+    {"lost+found", ".DS_Store", ".fseventsd", ".Spotlight-V100", ".TemporaryItems", ".Trashes"}
+)
+"""Names that a system puts into the root of a new volume, or that the Finder of macOS leaves in a directory. A
+directory with only these counts as empty."""
+
 KEEP_SIZE: Final = 1
 PUNCH_HOLE: Final = 2
 """Flags for the mode of `fallocate`."""

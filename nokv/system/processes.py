@@ -73,7 +73,7 @@ if sys.platform == "linux" and IS_LINUX:
         return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
 
     def start_time(pid: int) -> int:
-        """When a process has started, in a unit of the system. Raises OSError if the process has ended."""
+        """When a process has started, in clock ticks; 0 if that is unknown. Raises OSError."""
         return int(_stat_fields(pid)[19])
 
     def state(pid: int) -> str:
@@ -150,10 +150,7 @@ else:
             return 0.0
 
     def start_time(pid: int) -> int:
-        try:
-            return int(psutil.Process(pid).create_time() * 100)
-        except psutil.Error as error:
-            raise OSError(errno.ESRCH, str(error)) from error
+        return 0  # psutil shifts this time after a step of the clock, so two processes could disagree
 
     def state(pid: int) -> str:
         try:

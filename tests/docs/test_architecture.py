@@ -9,7 +9,7 @@ from nokv.config import NodeConfig
 from nokv.proto.frame import Kind
 from nokv.settings.values import flatten
 from tests.docs.pages import NAMES, REFERENCE, ROOT, prose, read
-from tests.test_layers import ALLOWED, LEAVES
+from tests.test_layers import ALLOWED
 
 PAGES = [name for name in NAMES if name.startswith(("docs/architecture/", "docs/contributing/", "CONTRIBUTING"))]
 TOOLS = {"node", "cli", "testing"}
@@ -57,7 +57,7 @@ def test_every_message_is_explained() -> None:
 def test_packages_are_listed_above_those_that_import_them() -> None:
     section = read("docs/architecture/overview.md").partition("\n## Packages\n")[2].partition("\n## ")[0]
     packages = [name for row in re.findall(r"^\| (`.*?) \|", section, re.M) for name in re.findall(r"`(\w+)`", row)]
-    assert set(packages) == {name.partition(".")[0] for name in ALLOWED} - LEAVES
+    assert set(packages) == {name.partition(".")[0] for name in ALLOWED} - {"version"}
     for place, package in enumerate(packages):
         rules = [allowed for name, allowed in ALLOWED.items() if name.partition(".")[0] == package]
         imported = {name.partition(".")[0] for allowed in rules for name in allowed} - {package}

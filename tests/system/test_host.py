@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from nokv.node.startup.preflight import slow_checksums_remedy, warn_of_network_file_systems
-from nokv.storage.datadir import begin_start
+from nokv.storage.datadir import DirectoryKind, begin_start, inspect
 from nokv.system import cgroups, host
 
 ODD_NAMES = [b"Donn\xe9es", "a\u2028b\u00a0c".encode(), b"a\x1cb\rc"]
@@ -46,6 +46,12 @@ def test_only_the_same_boot_id_proves_that_the_previous_run_has_ended(
 
     assert (first.previous, second.count) == (b"", 2)
     assert second.previous == (first.token if has_ended else b"")
+
+
+def test_a_directory_that_the_finder_has_shown_counts_as_empty(tmp_path: Path) -> None:
+    (tmp_path / ".DS_Store").touch()
+
+    assert inspect(tmp_path, DirectoryKind.NODE) is None
 
 
 def test_facts_are_unknown_without_the_files_of_the_kernel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

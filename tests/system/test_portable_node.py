@@ -60,6 +60,8 @@ def test_an_operator_checks_compacts_and_restores_a_node(cluster: LocalCluster, 
     nokv_node("top", "--once", *url)
     assert "Thread" in nokv_node("debug", "stacks", *url)
     findings = json.loads(nokv_node("doctor", "--json", "--probe-disk", *url))["findings"]
+    (tmp_path / "backup").mkdir()
+    (tmp_path / "backup/.DS_Store").touch()
     nokv_node("backup", tmp_path / "backup", *url)
     with LocalCluster(nodes=1, workers=1, regions=1) as other:
         nokv_node("restore", tmp_path / "backup", "--url", other.url)
@@ -68,6 +70,17 @@ def test_an_operator_checks_compacts_and_restores_a_node(cluster: LocalCluster, 
     assert restored == content(cluster) == RECORDS
     assert any(one["check"] == "python" for one in findings)
     assert "for development only" in "\n".join(cluster.nodes[0].log_path.read_text().splitlines()[:8])
+
+
+def test_doctor_accepts_the_low_limit_of_open_files_of_a_shell(cluster: LocalCluster) -> None:
+    code = """
+        import resource, sys
+        resource.setrlimit(resource.RLIMIT_NOFILE, (256, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+        from nokv.cli.node import main
+        main()
+    """
+
+    assert "open files limits are high enough" in run_python(code, "doctor", "--verbose", "--url", cluster.url)
 
 
 def test_a_data_directory_moves_between_both_forms(cluster: LocalCluster) -> None:

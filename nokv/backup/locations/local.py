@@ -10,9 +10,10 @@ from typing import Final, final
 from nokv.backup.locations.cipher import Cipher
 from nokv.backup.locations.location import Content, Listing, Location, Read
 from nokv.runtime.files import replace_file, sync_directory
+from nokv.system.files import SYSTEM_ENTRIES
 
-VOLUME_ENTRIES: Final = frozenset({"lost+found", ".snapshot", ".snapshots", ".zfs"})
-"""File systems put these directories into the root of an empty volume. Listings leave them out."""
+VOLUME_ENTRIES: Final = SYSTEM_ENTRIES | {".snapshot", ".snapshots", ".zfs"}
+"""Systems put these into an empty volume or directory. Listings leave them out."""
 _PRESENT: Final = "present"
 
 

@@ -64,7 +64,7 @@ class HostFacts(Struct, frozen=True):
     workers: int
     governor: str
     steal_share: float | None
-    swap_used_bytes: int
+    swap_used_bytes: int | None
     numa_nodes: int
     container: str
     clock_synchronised: bool | None

@@ -139,6 +139,8 @@ def _cpu_time(facts: HostFacts) -> list[Finding]:
 
 
 def _memory(facts: HostFacts) -> list[Finding]:
+    if facts.swap_used_bytes is None:
+        return []
     if facts.swap_used_bytes > SWAP_USED_MAX:
         text = f"{facts.swap_used_bytes // MIB} MiB are swapped out: a worker that waits for swapped memory seems dead"
         return [warn("swap", text, "swapoff -a   # or: sysctl vm.swappiness=1")]

@@ -31,7 +31,7 @@ from nokv.runtime.variant import variant
 from nokv.settings.dependent_defaults import Values
 from nokv.settings.values import flatten
 from nokv.system import files, host
-from nokv.system.processes import open_files_max
+from nokv.system.processes import open_files_max, raise_descriptor_limit
 
 LIBRARIES: Final = {"lmdb": "lmdb", "pyzmq": "zmq", "msgspec": "msgspec", "uvloop": "uvloop", "psutil": "psutil",
                     "google-crc32c": "google_crc32c"}  # fmt: skip
@@ -68,6 +68,9 @@ def host_facts(own: Settings, cluster: ClusterFacts | None, data_dirs: Sequence[
             disks.append(_own_disk(own, probe=probe))
         disks = disks or _disks_without_node(own, probe=probe)
 
+    if not IS_LINUX:  # the limits of running processes are unknown there, so report the limit that a node gets
+        raise_descriptor_limit()
+
     return HostFacts(
         python=platform.python_version(),
         libraries={name: _library(name, module) for name, module in LIBRARIES.items()},
@@ -77,7 +80,7 @@ def host_facts(own: Settings, cluster: ClusterFacts | None, data_dirs: Sequence[
         workers=workers or own.config.node.workers,
         governor=host.read_kernel_file(host.SYSFS / f"cpu/cpu{cpus.numbers[0]}/cpufreq/scaling_governor"),
         steal_share=_steal_share(),
-        swap_used_bytes=psutil.swap_memory().used,
+        swap_used_bytes=psutil.swap_memory().used if IS_LINUX else None,  # macOS swaps routinely
         numa_nodes=len(list((host.SYSFS / "node").glob("node[0-9]*"))),
         container=host.container(),
         clock_synchronised=host.is_clock_synchronised(),

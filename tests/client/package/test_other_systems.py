@@ -14,8 +14,8 @@ import pytest
 from packaging.requirements import Requirement
 
 from nokv.cli.common.entry import is_closed_pipe
-from nokv.testing import LocalCluster
 from nokv.system.support import NODE_MODULES
+from nokv.testing import LocalCluster
 from tests.client.fakes.fake_nodes import FakeNodes
 from tests.client.package.imports import client_imports
 

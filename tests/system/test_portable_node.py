@@ -80,7 +80,7 @@ def test_doctor_accepts_the_low_limit_of_open_files_of_a_shell(cluster: LocalClu
         main()
     """
 
-    assert "open files limits are high enough" in run_python(code, "doctor", "--verbose", "--url", cluster.url)
+    assert "open files limits are high enough" in run_python(code, "doctor", "--json", "--url", cluster.url)
 
 
 def test_a_data_directory_moves_between_both_forms(cluster: LocalCluster) -> None:

@@ -30,7 +30,7 @@ from nokv.proto.settings import SettingsReply
 from nokv.runtime.variant import variant
 from nokv.settings.dependent_defaults import Values
 from nokv.settings.values import flatten
-from nokv.system import files, host
+from nokv.system import IS_LINUX, files, host
 from nokv.system.processes import open_files_max, raise_descriptor_limit
 
 LIBRARIES: Final = {"lmdb": "lmdb", "pyzmq": "zmq", "msgspec": "msgspec", "uvloop": "uvloop", "psutil": "psutil",

@@ -10,8 +10,9 @@ block then describes the whole call:
 A *resumable* call continues its work when it is repeated, and programs repeat it after "not_applied". So its errors
 keep their outcome, and only their message says that a part may be done.
 
-A callback or iterator of the program may commit, too. It runs inside `program_code`, so that `resolve` of its error
-still describes the program's own commit.
+A callback or iterator of the program may commit, too. A loader runs it inside `program_code`, so that `resolve` of its
+error still describes the program's own commit. The `update` of a selection must not do so: programs repeat that call if
+`resolve` returns None, which would change records twice.
 """
 
 from collections.abc import Iterator

@@ -75,8 +75,7 @@ class Steps(CompoundCall):
         async def attempt(tx: AsyncTxn) -> tuple[R, AsyncTxn]:
             nonlocal part
             part = Part()  # for the error of a write that a function of the program makes outside `tx`
-            with self.program_code():  # a step commits nothing itself, but it calls functions of the program
-                result = await step(tx, *args, **kwargs)
+            result = await step(tx, *args, **kwargs)
             part = part_of(result)
             return result, tx
 
@@ -145,8 +144,7 @@ class BatchJob(ABC, Generic[C]):
                     raise
             else:
                 unknown_commits = timeouts = 0
-                with steps.program_code():
-                    self.committed(cursor, is_last=is_last)
+                self.committed(cursor, is_last=is_last)
                 if is_last:
                     break
         return cursor

@@ -78,8 +78,7 @@ class Steps(CompoundCall):
         def attempt(tx: Txn) -> tuple[R, Txn]:
             nonlocal part
             part = Part()  # for the error of a write that a function of the program makes outside `tx`
-            with self.program_code():  # a step commits nothing itself, but it calls functions of the program
-                result = step(tx, *args, **kwargs)
+            result = step(tx, *args, **kwargs)
             part = part_of(result)
             return result, tx
 
@@ -148,8 +147,7 @@ class BatchJob(ABC, Generic[C]):
                     raise
             else:
                 unknown_commits = timeouts = 0
-                with steps.program_code():
-                    self.committed(cursor, is_last=is_last)
+                self.committed(cursor, is_last=is_last)
                 if is_last:
                     break
         return cursor

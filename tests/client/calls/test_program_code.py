@@ -5,7 +5,6 @@ import pytest
 
 import nokv
 from nokv.client._sync import loader
-from nokv.client.compound import PART_MAY_BE_DONE
 from nokv.testing import AsyncMemoryClient, MemoryClient
 
 PAIRS = [(b"a", b""), (b"b", b"")]
@@ -51,10 +50,12 @@ CALLS = {
     "put_many's source": lambda db, action: db.put_many(pairs_then(action)),
     "transaction": lambda db, action: db.run(lambda _tx: action()),
 }
+SELECTIONS = {"update's progress", "update's function", "delete's progress"}
+"""A program repeats these calls if `resolve` returns None."""
 
 
 @pytest.mark.parametrize("commits", [True, False])
-@pytest.mark.parametrize("call", CALLS)
+@pytest.mark.parametrize("call", sorted(CALLS.keys() - SELECTIONS))
 def test_an_unanswered_commit_of_the_program_can_be_resolved(db, call, commits):
     with db.begin() as tx:
         if commits:
@@ -67,7 +68,21 @@ def test_an_unanswered_commit_of_the_program_can_be_resolved(db, call, commits):
         CALLS[call](db, save)
 
     assert caught.value.resolve() == db.resolve(caught.value) == (tx.commit_ts if commits else None)
-    assert PART_MAY_BE_DONE not in str(caught.value)
+
+
+@pytest.mark.parametrize("call", ["update's progress", "delete's progress"])
+def test_a_lost_commit_of_the_program_does_not_hide_the_work_of_a_selection(db, call):
+    with db.begin() as tx:
+        pass
+
+    def save():
+        raise nokv.CommitUnknownError("no answer", start_ts=tx.start_ts, primary=b"position", client=db)
+
+    with pytest.raises(nokv.CommitUnknownError) as caught:
+        CALLS[call](db, save)
+
+    with pytest.raises(nokv.UsageError, match="partly"):
+        caught.value.resolve()
 
 
 async def test_an_asynchronous_loader_keeps_the_error_of_a_write_of_the_program():

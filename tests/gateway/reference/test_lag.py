@@ -76,9 +76,9 @@ async def test_the_lag_is_the_number_of_unread_entries_or_unknown(gateway, monke
         monkeypatch.setattr(stream, "COUNTED_ENTRIES_MAX", 0)
     random = Random(seed)
     await gateway("XADD s 0-1 f v", "XTRIM s MAXLEN 0")
-    for command in random_commands(random, sets_counters=True):
+    for command in random_commands(random, sets_counters=may_count):
         await gateway(command)
-        if random.random() < 0.05:
+        if may_count and random.random() < 0.05:
             await store_as_version_0_9(gateway)
 
         for lag, unread in await lags(gateway):
@@ -92,6 +92,16 @@ async def test_a_group_of_version_0_9_that_has_read_on_after_a_trim_gets_its_lag
     await store_as_version_0_9(gateway)
 
     assert await lags(gateway) == [(4, 4), (15, 15)]
+
+
+async def test_a_long_group_of_version_0_9_keeps_its_lag_after_a_trim_of_read_entries(gateway, monkeypatch):
+    monkeypatch.setattr(stream, "COUNTED_ENTRIES_MAX", 0)
+    await gateway(*(f"XADD s {number} f v" for number in range(1, 21)), "XREADGROUP GROUP a c COUNT 10 STREAMS s >")
+    await gateway("XTRIM s MAXLEN 15")
+
+    await store_as_version_0_9(gateway)
+
+    assert await lags(gateway) == [(10, 10), (15, 15)]
 
 
 async def test_a_long_stream_that_was_trimmed_past_a_group_needs_no_count(gateway, monkeypatch):

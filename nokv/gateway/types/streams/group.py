@@ -21,7 +21,7 @@ from nokv.gateway.data.collection import PAGE_PAIRS_MAX, READ_AHEAD_FACTOR
 from nokv.gateway.data.layout import END, encode, shortened
 from nokv.gateway.types.bounds import Bounds
 from nokv.gateway.types.streams.ids import ID_BYTES, ID_MAX, id_at
-from nokv.gateway.types.streams.stream import UNKNOWN, Stream
+from nokv.gateway.types.streams.stream import COUNTED_ENTRIES_MAX, UNKNOWN, Stream
 from nokv.proto.gateway_keys import GROUPS
 
 
@@ -153,12 +153,16 @@ class Group:
         if not is_counted and stream.added_until(self.state.last) == UNKNOWN:  # Redis does not know the number either
             return None if await stream.scan(1, self.state.last + 1) else 0
 
-        if (lag := self._known_lag()) is None:
-            lag = await stream.count_above(self.state.last)
-        # `read` misses no entry if the stream has never lost one.
-        if lag is None and stream.state.added == stream.length and 0 <= self.state.read <= stream.length:
-            return stream.length - self.state.read
-        return lag
+        if (lag := self._known_lag()) is not None:
+            return lag
+        # `read` gives the right number unless entries were trimmed before the group has read them.
+        by_read = stream.state.added - self.state.read
+        is_possible = is_counted and 0 <= by_read <= stream.length
+        if is_possible and stream.state.added == stream.length > COUNTED_ENTRIES_MAX:
+            return by_read
+        if (lag := await stream.count_above(self.state.last)) is not None:
+            return lag
+        return by_read if is_possible else None
 
     def _known_lag(self) -> int | None:
         """The number of unread entries, if it is known without a read."""

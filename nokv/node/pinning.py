@@ -26,7 +26,7 @@ from msgspec import Struct
 from nokv.config import ConfigError, parse_cpu_list
 from nokv.system import processes
 from nokv.system.cgroups import PROC_SELF, directories
-from nokv.system.host import PROC, SYSFS, read_kernel_file
+from nokv.system.host import PROC, SYSFS, numa_nodes, read_kernel_file
 
 # ---- pinning the workers of a node ----------------------------------------------------------------------------------
 
@@ -235,7 +235,7 @@ def read_cpus(pid: int = 0) -> Cpus:
 def read_cpu_infos(cpus: Sequence[int], sysfs: Path = SYSFS) -> tuple[CpuInfo, ...]:
     """Read the topology of these CPUs from sysfs, in order of their numbers."""
     nodes: dict[int, int] = {}
-    for directory in sorted((sysfs / "node").glob("node[0-9]*")):
+    for directory in numa_nodes(sysfs):
         for cpu in _read_cpu_list(directory / "cpulist"):
             nodes[cpu] = int(directory.name.removeprefix("node"))
     found = []

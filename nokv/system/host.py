@@ -82,6 +82,11 @@ def mount_of(path: Path, mounted: list[tuple[str, str]]) -> tuple[Path, str] | N
     return next(((parent, kinds[parent]) for parent in (path, *path.parents) if parent in kinds), None)
 
 
+def numa_nodes(sysfs: Path = SYSFS) -> list[Path]:
+    """The directory of each NUMA node."""
+    return sorted((sysfs / "node").glob("node[0-9]*")) if IS_LINUX else []
+
+
 def cpu_ticks() -> list[int]:
     """How all CPUs have spent their time since boot, see /proc/stat in proc(5). The eighth value is the time that a
     hypervisor has taken. Empty if it is unknown."""

@@ -81,7 +81,7 @@ def host_facts(own: Settings, cluster: ClusterFacts | None, data_dirs: Sequence[
         governor=host.read_kernel_file(host.SYSFS / f"cpu/cpu{cpus.numbers[0]}/cpufreq/scaling_governor"),
         steal_share=_steal_share(),
         swap_used_bytes=psutil.swap_memory().used if IS_LINUX else None,  # macOS swaps routinely
-        numa_nodes=len(list((host.SYSFS / "node").glob("node[0-9]*"))),
+        numa_nodes=len(host.numa_nodes()),
         container=host.container(),
         clock_synchronised=host.is_clock_synchronised(),
         open_files_max=resource.getrlimit(resource.RLIMIT_NOFILE)[0],

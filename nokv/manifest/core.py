@@ -375,7 +375,7 @@ class ManifestCore:
     def wants_checkpoint(self) -> bool:
         """Whether a received snapshot, a move between workers, a repair or the founding of the cluster waits for a
         checkpoint."""
-        if self.repairs.wants_checkpoint:
+        if self.host.checkpoint.is_wanted or self.repairs.wants_checkpoint:
             return True
         return self.host.jobs.wants_checkpoint or self.moves.wants_checkpoint or self.founders.wants_checkpoint
 

@@ -122,8 +122,8 @@ class Core(Protocol):
     def checkpoint_blocks_engine(self) -> bool:
         """Whether the engine must not be used until the coming checkpoint is durable.
 
-        For example, a new replica needs the checkpoint to contain exactly the state from when the checkpoint began. If
-        no replica needs that, the engine is used again as soon as the checkpoint is written.
+        For example, a shutdown needs a checkpoint that contains all applied entries when it ends. Otherwise the engine
+        is used again as soon as the checkpoint is written.
         """
         ...
 

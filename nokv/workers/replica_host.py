@@ -11,6 +11,7 @@ A pass handles many regions together: the records of all regions are written to 
 """
 
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from random import Random
 from typing import Final
 
@@ -192,9 +193,16 @@ class ReplicaHost:
             first_leader=first_leader,
             activity=activity,
         )
+        if activity is Activity.NEW:
+            self.checkpoint.when_durable(partial(self._new_replica_durable, replica))
         self.snapshot_receiver.resume(replica, self._clock_ms())
         self.touch(replica)
         return replica
+
+    def _new_replica_durable(self, replica: Replica) -> None:
+        if self.replicas.get(replica.region_id) is replica:
+            replica.set_activity(Activity.AWAKE)
+            self.tracker.note(Change.CHECKPOINTED, {replica.region_id: replica})
 
     def occupies(self, region: Region) -> bool:
         """Whether a replica of this process has keys in a region's range, or is receiving such keys. While a range is
@@ -424,7 +432,9 @@ class ReplicaHost:
         bytes_max = TRANSACTION_BYTES_MAX // (1 if checkpoint.lacks_space else checkpoint.divisor)
         # Check whether the transaction is full. The loop below checks again after it has applied entries.
         if checkpoint.transaction_full or has_ticked or self.jobs.active:
-            checkpoint.set_full(full=self._engine.dirty_bytes() >= bytes_max)
+            dirty_bytes = self._engine.dirty_bytes()
+            checkpoint.set_full(full=dirty_bytes >= bytes_max)
+            checkpoint.transaction_half_full = 2 * dirty_bytes >= bytes_max
         late: list[Replica] = []
         logged = False
         reads_until_ms = 0
@@ -508,7 +518,7 @@ class ReplicaHost:
 
     @property
     def new_replicas(self) -> dict[RegionId, Replica]:
-        """The replicas that no checkpoint contains."""
+        """The replicas that no durable checkpoint contains."""
         return {region_id: one for region_id, one in self.replicas.items() if one.activity is Activity.NEW}
 
     def begin_checkpoint(self) -> None:
@@ -541,12 +551,7 @@ class ReplicaHost:
                 replica.checkpoint_done(applied)
                 self.tracker.note(Change.CHECKPOINTED, {replica.region_id: replica})
         if complete:
-            new = self.new_replicas
-            for replica in new.values():
-                replica.set_activity(Activity.AWAKE)
-            self.tracker.note(Change.CHECKPOINTED, new)
             self.snapshot_sender.checkpoint_written()
-            self.snapshot_receiver.checkpointed()
         return complete
 
     def _visit_deferred(self) -> None:

@@ -5,7 +5,7 @@ The core makes all decisions and opens no file or socket. It waits for the disk 
 data directory and prepares its replicas (`_assign`).
 
 - A worker serves no region before the manifest has assigned its regions.
-- A worker reports a new replica as durable only after a checkpoint contains the replica.
+- A worker reports a new replica as durable only after a durable checkpoint contains the replica.
 - A *drain* prepares the worker for the shutdown of its node. In regions that have other replicas, the worker refuses
   new writes and transfers its leaderships.
 """
@@ -256,22 +256,15 @@ class Worker:
 
     @property
     def wants_checkpoint(self) -> bool:
-        """Whether a checkpoint must begin now, because a drain or a job waits for it."""
-        if self.state.is_shutting_down and self._drain_wants_checkpoint:
+        """Whether a checkpoint must begin now, because a drain, a change or a job waits for it."""
+        if self.host.checkpoint.is_wanted or (self.state.is_shutting_down and self._drain_wants_checkpoint):
             return True
         return bool(self.host.jobs.active) and self.host.jobs.wants_checkpoint
 
     @property
     def checkpoint_blocks_engine(self) -> bool:
-        """See Core. A replica that is new or was removed relies on the state of the checkpoint."""
-        return (
-            self._drain_wants_checkpoint
-            or self.host.snapshot_receiver.wants_checkpoint
-            or self._changes.moves.wants_checkpoint
-            or self._changes.moves.awaits_checkpoint
-            or self._changes.merges.awaits_checkpoint
-            or bool(self.host.new_replicas)
-        )
+        """See Core. Only a drain needs a complete checkpoint."""
+        return self._drain_wants_checkpoint
 
     @property
     def idle_ticks(self) -> int:
@@ -462,12 +455,11 @@ class Worker:
         return host.take_effects()
 
     def end_checkpoint(self, *, committed: bool) -> None:
-        """End a checkpoint. If it is complete (base/checkpoint.py), continue the work that has waited for it."""
-        if self.host.end_checkpoint(committed=committed):
-            self._reports.removed(self._changes.merges.checkpointed())
-            self._changes.moves.checkpointed(self.host.effects)
-            if self._drain_wants_checkpoint:
-                self._report_drained()
+        """End a checkpoint, and continue the work that has waited for it (base/checkpoint.py)."""
+        is_complete = self.host.end_checkpoint(committed=committed)
+        self._reports.removed(self._changes.merges.take_tombstones())
+        if is_complete and self._drain_wants_checkpoint:
+            self._report_drained()
 
     # ---- clients -----------------------------------------------------------------------------------------------------
 
@@ -715,6 +707,8 @@ class Worker:
                 or region.id in self.host.replicas
             ):
                 continue
+            if self._changes.merges.keeps_log(region.id):
+                continue  # the coming deletion of an ended replica's log would hit the log of the new replica
             known = stored_region(self.engine, region.id)
             if known is not None and region.epoch <= known.epoch:
                 continue  # a replica that was merged or removed does not return

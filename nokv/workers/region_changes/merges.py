@@ -37,6 +37,7 @@ request a timestamp anyway.
 """
 
 from collections.abc import Container, Sequence
+from functools import partial
 from typing import Final
 
 from nokv.config import MIB, NodeConfig
@@ -96,7 +97,8 @@ class Merges(Job):
         self._frozen: dict[RegionId, int] = {}  # frozen region -> ticks until the next proposal for it
         self._waiting: dict[RegionId, int] = {}  # target whose next entry waits for the source -> ticks it has waited
         self._supplied: dict[RegionId, int] = {}  # target -> tick at which the source last got missing entries
-        self._ended: list[tuple[RaftLog, Region, str]] = []  # log to delete after a checkpoint, tombstone and cause
+        self._ended: Final[set[RegionId]] = set()  # ended replicas whose logs wait for a checkpoint
+        self._tombstones: list[Region] = []  # durable tombstones that the worker has not taken yet
         self._merged: dict[RegionId, RegionId] = {}  # merged region -> region that has its keys
 
     # ---- questions from the rest of the worker ---------------------------------------------------------------------
@@ -144,32 +146,35 @@ class Merges(Job):
 
     def end_replica(self, region_id: RegionId, detail: errors.ErrorDetail) -> None:
         """Stop serving a replica that has only a tombstone in the open transaction. Waiting clients get `detail`. The
-        log is deleted after the next checkpoint. A crash before that brings the replica back, and it needs its log."""
+        log is deleted when the tombstone is durable. An earlier crash brings the replica back, and it needs its log."""
         replica = self._host.stop(region_id, detail)
         tombstone = stored_region(self._reader, region_id)
         assert tombstone is not None and not tombstone.state.is_here, "the caller has written a tombstone"
-        self._ended.append((replica.log, tombstone, _end_cause(region_id, detail)))
+        self._ended.add(region_id)
+        cause = _end_cause(region_id, detail)
+        self._host.checkpoint.when_durable(partial(self._delete_log, replica.log, tombstone, cause))
 
-    @property
-    def awaits_checkpoint(self) -> bool:
-        """Whether the log of an ended replica waits for a checkpoint."""
-        return bool(self._ended)
+    def _delete_log(self, log: RaftLog, tombstone: Region, cause: str) -> None:
+        site("merge.log")
+        log.destroy()
+        self._ended.remove(tombstone.id)
+        self._tombstones.append(tombstone)
+        # Logged only now, because a restart before the checkpoint ends the replica a second time.
+        self._host.journal.add(REPLICA_DELETED, region=tombstone.id, cause=cause)
 
-    def checkpointed(self) -> list[Region]:
-        """Delete the logs of ended replicas after a checkpoint that contains their end. Returns the tombstones of the
-        ended replicas."""
-        ended = self._ended
-        self._ended = []
-        for log, tombstone, cause in ended:
-            site("merge.log")
-            log.destroy()
-            # Logged only now, because a restart before the checkpoint ends the replica a second time.
-            self._host.journal.add(REPLICA_DELETED, region=tombstone.id, cause=cause)
-        return [tombstone for _log, tombstone, _cause in ended]
+    def keeps_log(self, region_id: RegionId) -> bool:
+        """Whether the log of a region's ended replica waits for a checkpoint."""
+        return region_id in self._ended
+
+    def take_tombstones(self) -> list[Region]:
+        """The tombstones that have become durable since the last call."""
+        tombstones = self._tombstones
+        self._tombstones = []
+        return tombstones
 
     def delete_old_logs(self, wal: Wal, assigned: Container[RegionId]) -> list[Region]:
-        """Delete the logs of ended replicas when the worker starts. Such logs remain if the worker crashed before
-        `checkpointed` was called.
+        """Delete the logs of ended replicas when the worker starts. Such logs remain if the worker crashed between
+        the checkpoint and their deletion.
 
         Returns tombstones for the manifest: those of all regions that the manifest has assigned to this worker, and at
         most TOMBSTONES_MAX others.

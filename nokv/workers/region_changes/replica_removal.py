@@ -12,7 +12,7 @@ replicas at all.
 The steps, each in one transaction with its effect::
 
     tombstone instead of the description, no applied index, move record for the range      one transaction
-    the log is deleted              after a checkpoint that contains this; a crash before it brings the replica back
+    the log is deleted              when a durable checkpoint contains this; an earlier crash brings the replica back
     the data is deleted             a limited number of records in each pass; continues after a restart
     the move record is deleted      when the range is empty and the deletion of the log is durable
 
@@ -114,6 +114,6 @@ class ReplicaRemovals(Job):
         tombstone = tombstone_of(known, newer, self._store_id, RegionState.TOMBSTONE)
         write_region(self._engine, tombstone)
         self._engine.delete(ColumnFamily.META, keys.apply_state_key(known.id))
-        self._delete_range(known)
         site("removal.written")
         self._end_replica(known.id, errors.EpochNotMatch(known.id, (newer,) if newer.peers else ()))
+        self._delete_range(known)

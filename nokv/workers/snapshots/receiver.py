@@ -10,9 +10,10 @@ nokv.storage.snapshot describes how a crash at any step leaves the old state or 
   this store will no longer apply the merge itself.
 - From its first chunk on, a snapshot reserves its range. No other replica gets keys of this range. A replica of a
   merged region stays until the snapshot ends it.
-- The receiver acknowledges the last chunk and offers the snapshot to Raft only after a checkpoint contains the complete
-  snapshot. The last chunk is not even staged while a replica that the snapshot replaces or ends can still apply
-  entries. So the checkpoint with the complete snapshot also contains the regions that these entries have split off.
+- The receiver acknowledges the last chunk and offers the snapshot to Raft only after a durable checkpoint contains the
+  complete snapshot. The last chunk is not even staged while a replica that the snapshot replaces or ends can still
+  apply entries. So the checkpoint also contains the regions that these entries have split off. If such a replica
+  changes its region later, for example during the sync, the offer waits for another checkpoint.
 - A replica that has never had a state installs each chunk at once, if the snapshot stays within the replica's range.
 - One pass writes at most one chunk. Until then chunks wait in memory: at most one window for each region. A chunk
   is acknowledged when it is written, so the receiver's pace also holds for the sender.
@@ -23,6 +24,7 @@ nokv.storage.snapshot describes how a crash at any step leaves the old state or 
 
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Final, Protocol
 
 import msgspec
@@ -121,7 +123,9 @@ class IncomingSnapshot:
         self.stepped = 0
         """Number of the receiver's last step for this snapshot."""
         self.durable = False
-        """Whether a checkpoint contains the whole snapshot."""
+        """Whether a durable checkpoint contains the whole snapshot and `replaced`."""
+        self.replaced: list[Region] = []
+        """The regions of the replicas that the complete snapshot replaces or ends, when it began to wait."""
         self.offered = False
         """Whether the snapshot was offered to Raft."""
         self.installer: SnapshotInstaller | None = None
@@ -201,9 +205,13 @@ class SnapshotReceiver(Job):
             return NOTHING_DUE_MS
         if self._obsolete or self._acks:
             return 0
-        if not incoming or self._state.is_full_or_damaged or not self._pacer.may_write:
+        if not incoming or not self._may_write:
             return NOTHING_DUE_MS
         return min(self._step_due_ms(snapshot) for snapshot in incoming.values())
+
+    @property
+    def _may_write(self) -> bool:
+        return self._pacer.may_write and not (self._state.is_full_or_damaged or self._checkpoint.pauses_bulk_writes)
 
     def _step_due_ms(self, snapshot: IncomingSnapshot) -> int:
         if snapshot.is_accepted or (snapshot.waiting and snapshot.staged.in_place):
@@ -229,11 +237,6 @@ class SnapshotReceiver(Job):
         """Whether the incoming snapshot of another region reserves keys of this region."""
         return any(id != region.id and region.overlaps(snapshot.range) for id, snapshot in self._incoming.items())
 
-    @property
-    def wants_checkpoint(self) -> bool:
-        """Whether a complete snapshot waits for a checkpoint."""
-        return any(snapshot.staged.complete and not snapshot.durable for snapshot in self._incoming.values())
-
     def resume(self, replica: Replica, now_ms: int) -> None:
         """Resume the transfer to a starting replica with the first chunk that is not staged yet.
 
@@ -242,7 +245,9 @@ class SnapshotReceiver(Job):
         """
         staged = read_staged(self._engine, replica.region_id)
         if staged is not None:
-            self._begin(replica, staged, "the replica has restarted during the transfer", now_ms)
+            snapshot = self._begin(replica, staged, "the replica has restarted during the transfer", now_ms)
+            if staged.complete:
+                self._await_checkpoint(snapshot)
             self._jobs.add(self)
 
     def _begin(self, replica: Replica, staged: Staged, cause: str, now_ms: int) -> IncomingSnapshot:
@@ -350,7 +355,7 @@ class SnapshotReceiver(Job):
 
     def _next_due(self, now_ms: int) -> IncomingSnapshot | None:
         """The snapshot that has waited longest, if it may continue now."""
-        if self._obsolete or self._state.is_full_or_damaged or not self._pacer.may_write:
+        if self._obsolete or not self._may_write:
             return None
         due = [snapshot for snapshot in self._incoming.values() if self._step_due_ms(snapshot) <= now_ms]
         return min(due, key=lambda one: one.stepped, default=None)
@@ -420,6 +425,7 @@ class SnapshotReceiver(Job):
             snapshot.written_bytes += len(chunk.data)
             if chunk.last:
                 snapshot.waiting.clear()
+                self._await_checkpoint(snapshot)
         write_staged(self._engine, region_id, snapshot.staged)
         self._ack_staged(snapshot)
 
@@ -433,8 +439,12 @@ class SnapshotReceiver(Job):
 
     def _can_catch_up(self, snapshot: IncomingSnapshot) -> bool:
         """Whether a replica that the snapshot replaces or ends can still apply entries."""
+        return any(replica.can_catch_up for replica in self._replaced(snapshot))
+
+    def _replaced(self, snapshot: IncomingSnapshot) -> list[Replica]:
+        """The replicas that a snapshot replaces or ends."""
         region_ids = (snapshot.replica.region_id, *absorbed_of(snapshot.staged.head))
-        return any(self._replicas[id].can_catch_up for id in region_ids if id in self._replicas)
+        return [self._replicas[id] for id in region_ids if id in self._replicas]
 
     def _end_absorbed(self, snapshot: IncomingSnapshot, installer: SnapshotInstaller) -> None:
         """End the replicas whose regions were merged into the snapshot's region, before the keys in its range are
@@ -471,23 +481,36 @@ class SnapshotReceiver(Job):
 
     # ---- checkpoints and timeouts ----------------------------------------------------------------------------------
 
-    def checkpointed(self) -> None:
-        """Acknowledge complete snapshots after a checkpoint that contains all staged chunks."""
-        for snapshot in self._incoming.values():
-            if snapshot.staged.complete and not snapshot.durable:
-                snapshot.durable = True
-                self._ack_staged(snapshot)
+    def _await_checkpoint(self, snapshot: IncomingSnapshot) -> None:
+        """Let a complete snapshot wait until the open transaction is durable."""
+        snapshot.durable = False
+        snapshot.replaced = [replica.region for replica in self._replaced(snapshot)]
+        self._checkpoint.when_durable(partial(self._snapshot_durable, snapshot))
+        self._checkpoint.request()
+
+    def _snapshot_durable(self, snapshot: IncomingSnapshot) -> None:
+        """Acknowledge the last chunk, unless the snapshot was dropped or replaced during its checkpoint."""
+        if self._incoming.get(snapshot.replica.region_id) is snapshot:
+            snapshot.durable = True
+            self._ack_staged(snapshot)
 
     def propose(self, effects: Effects, now_ms: int) -> None:
         """Offer durable snapshots to Raft, and send acknowledgements."""
         for snapshot in self._incoming.values():
             if snapshot.durable and not snapshot.offered and not self._can_catch_up(snapshot):
-                snapshot.offered = True
-                site("snapshot.durable")
-                with suppress(StepError):  # the snapshot is outdated, which the sender will notice
-                    snapshot.replica.node.step(decode_message(snapshot.staged.head.message))
-                self._touch(snapshot.replica)
+                self._offer(snapshot)
         self._send_acks(effects)
+
+    def _offer(self, snapshot: IncomingSnapshot) -> None:
+        if snapshot.replaced != [replica.region for replica in self._replaced(snapshot)]:
+            # The snapshot discards the log, which could then not repeat a split that a crash has undone.
+            self._await_checkpoint(snapshot)
+            return
+        snapshot.offered = True
+        site("snapshot.durable")
+        with suppress(StepError):  # the snapshot is outdated, which the sender will notice
+            snapshot.replica.node.step(decode_message(snapshot.staged.head.message))
+        self._touch(snapshot.replica)
 
     def tick(self, now_ms: int) -> None:
         """Repeat acknowledgements, and drop refused and stalled snapshots."""

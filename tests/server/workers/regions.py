@@ -20,6 +20,7 @@ from nokv.proto.replication.region_changes import (
     decode_admin,
 )
 from nokv.region.route_table import tiling_fault
+from nokv.storage.memory_engine import MemoryEngine
 from nokv.storage.snapshot import FAMILIES as FAMILIES
 from nokv.workers.replica.proposals import Proposals, Waiter
 from nokv.workers.replica.replica import Replica
@@ -116,6 +117,48 @@ def transfer_leadership(cluster: Cluster, region_id: int, to: int) -> None:
     replica.transfer_leader(StoreId(to))
     cluster.core(cluster.leader(region_id)).host.touch(replica)
     cluster.until(lambda: cluster.leader(region_id) == to)
+
+
+# ---- checkpoints ----------------------------------------------------------------------------------------------------
+
+
+class SlowSyncs:
+    """Lets a test begin the checkpoints of a store, and decide when their syncs end."""
+
+    def __init__(self, cluster: Cluster, store_id: int) -> None:
+        self._cluster = cluster
+        self._core = cluster.core(store_id)
+        self._checkpoint = cluster.checkpoint
+
+        def unless_slow(other_id: int) -> None:
+            if cluster.core(other_id) is not self._core:
+                self._checkpoint(other_id)
+
+        cluster.checkpoint = unless_slow  # type: ignore[method-assign,assignment]
+
+    def begin(self) -> None:
+        """Write a checkpoint, which must leave the engine usable during its sync."""
+        core = self._core
+        assert isinstance(core.engine, MemoryEngine) and not core.checkpoint_blocks_engine
+        core.host.begin_checkpoint()
+        core.engine.manual_checkpoints = True
+        core.engine.begin_checkpoint(lambda: None, lambda: None)
+        core.engine.write_checkpoint()
+        core.engine.manual_checkpoints = False
+        core.engine.resume()
+        core.host.checkpoint_written()
+
+    def end(self) -> None:
+        """End the sync."""
+        self._core.engine.finish_checkpoint()
+        self._core.end_checkpoint(committed=True)
+        self._core.wal.flush()
+        self._core.host.synced(self._core.wal.sync())
+
+    def stop(self) -> None:
+        """End the sync, and let the cluster take the checkpoints again."""
+        self.end()
+        self._cluster.checkpoint = self._checkpoint  # type: ignore[method-assign]
 
 
 # ---- splits ---------------------------------------------------------------------------------------------------------

@@ -36,6 +36,39 @@ def test_space_is_lacking_until_a_repeated_checkpoint_is_written() -> None:
     assert checkpoint.phase is Phase.IDLE and not checkpoint.transaction_full
 
 
+def test_a_checkpoint_releases_only_the_work_that_has_waited_since_before_its_beginning() -> None:
+    checkpoint = Checkpoint()
+    released: list[str] = []
+    checkpoint.when_durable(lambda: released.append("before"))
+    checkpoint.advance(CheckpointEvent.BEGUN)
+    checkpoint.advance(CheckpointEvent.WRITTEN)
+    checkpoint.when_durable(lambda: released.append("during"))
+    assert not released
+
+    checkpoint.advance(CheckpointEvent.DURABLE)
+    assert released == ["before"]
+
+    checkpoint.advance(CheckpointEvent.BEGUN)
+    checkpoint.advance(CheckpointEvent.DURABLE)
+    assert released == ["before", "during"]
+
+
+def test_work_keeps_its_order_and_its_request_if_a_checkpoint_fails() -> None:
+    checkpoint = Checkpoint()
+    released: list[str] = []
+    checkpoint.when_durable(lambda: released.append("first"))
+    checkpoint.request()
+    checkpoint.advance(CheckpointEvent.BEGUN)
+    checkpoint.when_durable(lambda: released.append("second"))
+
+    checkpoint.advance(CheckpointEvent.DISK_FULL)
+    assert checkpoint.is_wanted and not released
+
+    checkpoint.advance(CheckpointEvent.BEGUN)
+    checkpoint.advance(CheckpointEvent.DURABLE)
+    assert released == ["first", "second"]
+
+
 @pytest.mark.parametrize("progress", [CheckpointEvent.BEGUN, CheckpointEvent.DISK_FULL])
 def test_a_written_checkpoint_can_only_become_durable(progress: CheckpointEvent) -> None:
     with pytest.raises(AssertionError, match="SYNCING"):

@@ -12,6 +12,7 @@ from nokv.proto.replication.region_changes import CommitMerge
 from nokv.region.merge import merged
 from nokv.storage.engine import Engine
 from nokv.workers import region_host
+from nokv.workers.base.checkpoint import Checkpoint
 from nokv.workers.region_changes import merges
 from nokv.workers.replica.replica import Replica
 from nokv.workers.state import merge_entries, state_machine
@@ -91,7 +92,7 @@ def source_log_dropped_before_the_checkpoint() -> Patches:
     end_replica = merges.Merges.end_replica
 
     def patched(self: Any, region_id: Any, detail: Any) -> None:
-        end_replica(self, region_id, detail)
-        self.checkpointed()
+        with patch.object(Checkpoint, "when_durable", lambda _checkpoint, then: then()):
+            end_replica(self, region_id, detail)
 
     return [patch.object(merges.Merges, "end_replica", patched)]

@@ -7,6 +7,7 @@ from unittest.mock import patch
 from nokv.manifest.moves import rehoming
 from nokv.proto.placement.moves import CopyChunk
 from nokv.proto.raft import HardState
+from nokv.workers.base.checkpoint import Checkpoint
 from nokv.workers.region_changes.moves.source import OutgoingCopy
 from nokv.workers.region_changes.moves.target import IncomingCopy
 from nokv.workers.replica import startup
@@ -40,7 +41,7 @@ def decided_before_the_copy_is_durable() -> Patches:
     return [
         patch.object(IncomingCopy, "ready", property(lambda copy: bool(copy._tail_position))),
         patch.object(IncomingCopy, "durable", property(lambda copy: copy.complete, lambda *_: None), create=True),
-        patch.object(IncomingCopy, "wants_checkpoint", property(lambda _copy: False)),
+        patch.object(Checkpoint, "request", lambda _checkpoint: None),
     ]
 
 

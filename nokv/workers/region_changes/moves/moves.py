@@ -11,6 +11,7 @@
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from nokv.config import NodeConfig
@@ -76,7 +77,7 @@ SNAPSHOT_WAIT_EXPIRY_MS: Final = 600_000
 """Time after which a further request to move the same replica counts as a new move, which waits again."""
 
 NOT_LOGGED: Final = 1 << 62
-"""Placeholder for `_Deletion.log_position` until the region's log is deleted, after the next checkpoint."""
+"""Placeholder for `_Deletion.log_position` until the region's log is deleted, which waits for a checkpoint."""
 
 
 @dataclass
@@ -132,8 +133,6 @@ class WorkerMoves(Job):
         self._outgoing: OutgoingCopy | None = None
         self._for_merge = False
         """Whether the outgoing replica moves because a merge needs it in the other worker."""
-        self._awaits_new_replica = False
-        """Whether a move was refused because no checkpoint contains the replica yet."""
         self._snapshot_waits: dict[RegionId, int] = {}
         """Region -> time at which its move was first refused because of a snapshot."""
         self._refusal: MoveFailed | None = None
@@ -160,7 +159,7 @@ class WorkerMoves(Job):
     @property
     def has_work(self) -> bool:
         """See Job."""
-        return self.under_way or self._awaits_new_replica or bool(self._chunks or self._decisions or self._start_move)
+        return self.under_way or bool(self._chunks or self._decisions or self._start_move)
 
     @property
     def due_ms(self) -> int:
@@ -184,7 +183,12 @@ class WorkerMoves(Job):
     @property
     def _can_delete(self) -> bool:
         logged = any(deletion.log_position <= self._host.durable_position for deletion in self._deletions.values())
-        return logged and not self._host.checkpoint.lacks_space
+        return logged and self._has_space_to_delete
+
+    @property
+    def _has_space_to_delete(self) -> bool:
+        checkpoint = self._host.checkpoint
+        return not (checkpoint.lacks_space or checkpoint.pauses_bulk_writes)
 
     @property
     def under_way(self) -> bool:
@@ -198,23 +202,9 @@ class WorkerMoves(Job):
         return outgoing.replica if outgoing is not None and outgoing.led_term else None
 
     @property
-    def awaits_checkpoint(self) -> bool:
-        """Whether the log of a removed replica waits for the next checkpoint."""
-        return any(deletion.log_position == NOT_LOGGED for deletion in self._deletions.values())
-
-    @property
     def wants_sync(self) -> bool:
         """Whether a region that is paused for a move waits for a log sync."""
         return any(copy.wants_sync for copy in self._incoming.values())
-
-    @property
-    def wants_checkpoint(self) -> bool:
-        """Whether a move waits for a checkpoint."""
-        outgoing = self._outgoing
-        incoming = self._incoming
-        if self._awaits_new_replica or (outgoing is not None and outgoing.wants_checkpoint):
-            return True
-        return any(copy.wants_checkpoint for copy in incoming.values())
 
     def occupies(self, region: Region) -> bool:
         """Whether a copy or the data of a former replica prevents a new replica of a region here.
@@ -285,20 +275,12 @@ class WorkerMoves(Job):
                 site("move.ready")
                 self._acknowledge(copy, effects, self._now_ms)
 
-    def checkpointed(self, effects: Effects) -> None:
-        """Handle a checkpoint that has become durable."""
-        self._awaits_new_replica = False
-        if self._outgoing is not None:
-            self._outgoing.wants_checkpoint = False
-        for region_id, deletion in self._deletions.items():
-            if deletion.log_position == NOT_LOGGED and is_log_empty(self._wal, region_id):
-                deletion.log_position = self._wal.position
-        for copy in self._incoming.values():
-            was_durable = copy.durable
-            copy.checkpointed()
-            if copy.durable and not was_durable:
-                site("move.durable")
-                self._acknowledge(copy, effects, self._now_ms)
+    def _copy_durable(self, copy: IncomingCopy) -> None:
+        """Acknowledge the records of a copy, unless the copy was dropped during their checkpoint."""
+        if self._incoming.get(copy.region_id) is copy:
+            copy.durable = True
+            site("move.durable")
+            self._acknowledge(copy, self._host.effects, self._now_ms)
 
     def tick(self, effects: Effects, now_ms: int) -> None:
         """Send progress reports, and repeat acknowledgements that may have been lost."""
@@ -354,7 +336,7 @@ class WorkerMoves(Job):
         if outgoing is not None and not outgoing.stopped:
             self._advance(outgoing, effects, now_ms)
         logged |= self._write_chunks(effects, now_ms)
-        if self._deletions and now_ms >= self._delete_pace.due_ms and not self._host.checkpoint.lacks_space:
+        if self._deletions and now_ms >= self._delete_pace.due_ms and self._has_space_to_delete:
             self._delete_pace.begin_step()
             while self._delete_data() and self._may_delete_more():
                 pass
@@ -382,7 +364,8 @@ class WorkerMoves(Job):
         if not fault and not message.for_merge and self._waits_for_snapshot(message.region_id, now_ms):
             fault = SENDS_SNAPSHOT
         if replica is None or fault or self._state.is_shutting_down:
-            self._awaits_new_replica |= replica is not None and replica.activity is Activity.NEW
+            if replica is not None and replica.activity is Activity.NEW:
+                self._host.checkpoint.request()
             failure = MoveFailed(STOPPING) if self._state.is_shutting_down else MoveFailed(fault, temporary=True)
             self._report_failure(message.id, message.region_id, failure, effects)
             return
@@ -460,13 +443,22 @@ class WorkerMoves(Job):
             elif chunk.number == copy.next_chunk and (copy.durable or not self._state.is_full_or_damaged):
                 # A durable copy continues even on a full disk, because the source may already have stopped the replica.
                 # Little data is left then, and the region is paused until this data is written.
-                logged |= copy.write(chunk)
-                self._host.pacer.wrote(len(chunk.data))
+                logged |= self._write_chunk(copy, chunk)
                 has_time = self._write_pace.has_time_left()
             acknowledged[copy.region_id] = copy
         self._write_pace.end_step()
         for copy in acknowledged.values():
             self._acknowledge(copy, effects, now_ms)
+        return logged
+
+    def _write_chunk(self, copy: IncomingCopy, chunk: CopyChunk) -> bool:
+        """Write the next chunk of a copy. Returns whether the log has new records."""
+        was_complete = copy.complete
+        logged = copy.write(chunk)
+        self._host.pacer.wrote(len(chunk.data))
+        if copy.complete and not was_complete:
+            self._host.checkpoint.when_durable(partial(self._copy_durable, copy))
+            self._host.checkpoint.request()
         return logged
 
     def _arrival_fault(self, region: Region) -> MoveFailed | None:
@@ -541,10 +533,15 @@ class WorkerMoves(Job):
     # ---- deletion of data ------------------------------------------------------------------------------------------
 
     def delete_removed(self, region: Region) -> None:
-        """Delete the data of a replica that was removed from its region. The log of the replica is deleted after the
-        next checkpoint."""
+        """Delete the data of a replica that was removed from its region. REQUIRES: `Merges.end_replica` has ended the
+        replica, and so deletes its log after the same checkpoint."""
         write_move_record(self._engine, region.id, MoveRecord(region.start, region.end))
         self._begin_deletion(region, NOT_LOGGED)
+        self._host.checkpoint.when_durable(partial(self._log_deleted, region.id))
+
+    def _log_deleted(self, region_id: RegionId) -> None:
+        assert is_log_empty(self._wal, region_id)
+        self._deletions[region_id].log_position = self._wal.position
 
     def resume_deletions(self) -> None:
         """Delete the data that `recover_moves` has left at the start. The deletions of their logs are durable."""

@@ -13,6 +13,8 @@ and the move does not depend on another replica that is able to lead.
 - Only the manifest's decision starts a stopped replica again, or deletes it.
 - Until the stop, entries are sent only after they are applied, and only while the region is unchanged.
 - The log is not truncated during the move.
+- The copy may read a checkpoint that is still being synced, but the replica stops only when this checkpoint is durable.
+  Otherwise a crash could undo a split or a merge of the region, after the log that repeats it has left this worker.
 """
 
 from collections import deque
@@ -131,7 +133,7 @@ class OutgoingCopy:
 
         self.durable = False
         """Whether the target has all records in a checkpoint."""
-        self.wants_checkpoint = False
+        self._is_view_durable = False
         self._stop_until_ms = 0
         self.stopped = False
         self.stop_position = 0
@@ -197,9 +199,13 @@ class OutgoingCopy:
         current = stored_region(view, self.region_id) == self.region
         if not current or stored_applied(view, self.region_id)[0] < self.replica.log.first_index() - 1:
             view.close()
-            self.wants_checkpoint = True
+            self._host.checkpoint.request()
             return
         self._view = view
+        self._host.checkpoint.when_synced(self._view_durable)
+
+    def _view_durable(self) -> None:
+        self._is_view_durable = True
 
     def chunks(self, now_ms: int) -> list[CopyChunk]:
         """The chunks to send now: either the next chunks, or chunks that may have been lost.
@@ -331,7 +337,7 @@ class OutgoingCopy:
 
         if self._catch_up is not None:
             self._catch_up.target_wrote(self._written_index, now_ms)
-        elif self.durable and self._written_index >= self._copied_index:
+        elif self.durable and self._is_view_durable and self._written_index >= self._copied_index:
             self._catch_up = CatchUp(self.replica, self._credit, self._written_index, now_ms)
 
     # ---- stopping --------------------------------------------------------------------------------------------------

@@ -50,7 +50,7 @@ class IncomingCopy:
         self._term = head.term
         self._machine: RegionStateMachine | None = None
         self.durable = False
-        """Whether a checkpoint contains all records."""
+        """Whether a durable checkpoint contains all records."""
         self._tail_position = 0
         """Position of the last copied entries in the log. 0 until the last entries have arrived."""
         self._synced = 0
@@ -71,11 +71,6 @@ class IncomingCopy:
     def complete(self) -> bool:
         """Whether all records have arrived."""
         return self._machine is not None
-
-    @property
-    def wants_checkpoint(self) -> bool:
-        """Whether the source waits for a checkpoint."""
-        return self.complete and not self.durable
 
     @property
     def wants_sync(self) -> bool:
@@ -119,10 +114,6 @@ class IncomingCopy:
         assert self._machine.region == self.region, "the source has sent an entry that changes the region"
         self._applied = LogIndex(entry.index)
         self._term = entry.term
-
-    def checkpointed(self) -> None:
-        """Handle a durable checkpoint, which contains everything that was written before the checkpoint began."""
-        self.durable |= self.complete
 
     def synced(self, position: int) -> None:
         """Handle the end of a sync: the log is durable up to `position`."""

@@ -23,6 +23,7 @@ from nokv.proto.placement.moves import (
 from nokv.proto.replication.link import worker_address
 from nokv.storage.engine import ColumnFamily, SnapshotExpiredError
 from nokv.storage.keys import encode_key
+from nokv.workers import replica_host
 from nokv.workers.region_changes.moves import source
 from nokv.workers.region_changes.moves.moves import DELETED_RECORDS_MAX, DISK_FULL, WorkerMoves
 from nokv.workers.region_changes.moves.target import IncomingCopy
@@ -30,7 +31,7 @@ from nokv.workers.replica.replica import Replica
 from nokv.workers.state.move_record import MoveRecord, RangeDeletion, read_move_records
 from tests.server.storage.read_engine import ReadEngine
 from tests.server.workers.cluster import Cluster, Store, region
-from tests.server.workers.regions import put, request_split, split_regions, undo_split_on_one_store
+from tests.server.workers.regions import SlowSyncs, put, request_split, split_regions, undo_split_on_one_store
 
 CONFIG = NodeConfig(raft=RaftSection(snapshot_piece_bytes=512))
 """Chunks contain few records, so that little data leads to many chunks."""
@@ -123,6 +124,71 @@ class Node:
         assert self.source.reports[-1].reason == DISK_FULL
         assert MOVED in self.source.core(1).host.replicas
         self.target.receive_from_manifest(MoveDecision(MOVE, MOVED, moved=False))
+
+
+def test_a_copy_that_arrives_during_a_sync_is_acknowledged_after_the_next_checkpoint() -> None:
+    node = Node()
+    target = node.target
+    syncs = SlowSyncs(target, 1)
+    syncs.begin()
+    node.until(lambda: target.copy is not None and target.copy.complete)
+
+    syncs.end()
+    syncs.begin()
+    put(target, b"other", b"v")
+    assert target.copy is not None and not target.copy.durable
+
+    syncs.end()
+    node.until(lambda: target.stage() is MoveStage.READY)
+
+
+def test_a_copy_that_is_dropped_during_its_sync_is_not_acknowledged() -> None:
+    node = Node()
+    target = node.target
+    syncs = SlowSyncs(target, 1)
+    node.until(lambda: target.copy is not None and target.copy.complete)
+    copy = target.copy
+    syncs.begin()
+    target.receive_from_manifest(MoveDecision(MOVE, MOVED, moved=False))
+    target.until(lambda: target.copy is None)
+
+    syncs.end()
+
+    assert copy is not None and not copy.durable
+
+
+def test_the_source_serves_until_the_checkpoint_that_it_has_copied_is_durable() -> None:
+    """A crash could undo a split in this checkpoint, which only the log of the moving replica can repeat."""
+    node = Node()
+    syncs = SlowSyncs(node.source, 1)
+    syncs.begin()
+    node.until(lambda: node.target.copy is not None and node.target.copy.durable)
+
+    until_ms = node.source.now_ms + 1000
+    node.until(lambda: node.source.now_ms >= until_ms)
+    assert node.source.stage() is MoveStage.COPYING
+    put(node.source, b"k", b"v")
+
+    syncs.end()
+    node.until(lambda: node.target.stage() is MoveStage.READY)
+
+
+def test_a_deletion_leaves_half_of_the_transaction_to_entries_during_a_sync(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Node()
+    worker = node.source
+    node.until(lambda: node.target.stage() is MoveStage.READY)
+    syncs = SlowSyncs(worker, 1)
+    syncs.begin()
+    engine = worker.core(1).engine
+    engine.put(ColumnFamily.META, b"\xff", bytes(100_000))
+    monkeypatch.setattr(replica_host, "TRANSACTION_BYTES_MAX", 2 * engine.dirty_bytes())
+
+    worker.receive_from_manifest(MoveDecision(MOVE, MOVED, moved=True))
+    worker.run(1000)
+    assert MOVED in read_move_records(engine) and list(engine.scan(ColumnFamily.WRITE, b"", b""))
+
+    syncs.stop()
+    worker.until(lambda: not worker.moves.under_way)
 
 
 def test_a_worker_with_a_full_disk_refuses_a_copy() -> None:

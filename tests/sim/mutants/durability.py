@@ -1,5 +1,6 @@
 """Planted bugs of durability: after a crash, a store has lost data that it had acknowledged."""
 
+from collections.abc import Callable
 from unittest.mock import patch
 
 from nokv.proto.raft import HardState, MessageType
@@ -8,6 +9,7 @@ from nokv.storage.engine import ColumnFamily
 from nokv.storage.memory_engine import MemoryEngine
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.reclaimer import LogReclaimer
+from nokv.workers.base.checkpoint import Checkpoint
 from nokv.workers.base.effects import Effects
 from nokv.workers.loop import Loop
 from nokv.workers.replica.replica import Replica
@@ -94,6 +96,16 @@ def written_counts_as_durable() -> Patches:
 
     slow = patch.object(DiskPace, "checkpoint_takes_us", lambda _self: 800_000)  # no bug: more crashes hit a sync
     return [patch.object(ReplicaHost, "checkpoint_written", patched), slow]
+
+
+@mutant(faults="crash-after-sync", workload="registers")
+def changes_during_a_sync_count_as_durable() -> Patches:
+    """The end of a checkpoint also releases the work that waits for changes which arose during its sync."""
+
+    def patched(self: Checkpoint, then: Callable[[], None]) -> None:
+        (self._in_checkpoint if self.is_running else self._in_transaction).append(then)
+
+    return [patch.object(Checkpoint, "when_durable", patched)]
 
 
 @mutant(faults="process", workload="registers", seed=41, seconds=9)

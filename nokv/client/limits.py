@@ -8,7 +8,7 @@ import math
 import sys
 from collections.abc import Mapping
 from datetime import timedelta
-from typing import Any, Final, Literal, get_args
+from typing import Any, Final, Literal, TypeGuard, get_args
 
 from msgspec import Struct
 
@@ -104,6 +104,20 @@ def checked_value(value: BytesLike, limits: Limits) -> bytes:
     if len(value) > limits.value_bytes_max:
         raise LimitError("value_bytes_max", limits.value_bytes_max, len(value))
     return value
+
+
+def are_valid_pairs(pairs: object, limits: Limits) -> TypeGuard[dict[bytes, bytes]]:
+    """Whether `pairs` is a dict of bytes that fits the limits, even with all values together counted as one value.
+
+    Such pairs need no conversion and no newer limits. The check has no loop in Python.
+    """
+    return (
+        type(pairs) is dict
+        and {*map(type, pairs), *map(type, pairs.values())} == {bytes}
+        and b"" not in pairs
+        and max(map(len, pairs)) <= limits.key_bytes_max
+        and sum(map(len, pairs.values())) <= min(limits.value_bytes_max, limits.txn_bytes_max)
+    )
 
 
 def checked_pair(key: BytesLike, value: BytesLike, limits: Limits) -> tuple[bytes, bytes]:

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
+from itertools import repeat
 from os import PathLike
 from random import Random
 from types import TracebackType
@@ -52,6 +53,7 @@ from nokv.client.limits import (
     Isolation,
     Limits,
     ReadModeName,
+    are_valid_pairs,
     as_bytes,
     checked_integer,
     checked_isolation,
@@ -491,13 +493,19 @@ class Client:
             CommitUnknownError: the keys may have been set.
             NokvError: as for `put`.
         """
+        checked = pairs if are_valid_pairs(pairs, self._session.limits) else self._checked_pairs(pairs)
+        ttls = repeat(checked_ttl(ttl))
+        self._write_many("put_many", list(map(Mutation, repeat(MutationOp.PUT), checked, checked.values(), ttls)))
+
+    def _checked_pairs(
+        self, pairs: Mapping[bytes, BytesLike] | Iterable[tuple[BytesLike, BytesLike]]
+    ) -> dict[bytes, bytes]:
+        """Convert pairs to bytes, and check them against the cluster's current limits."""
         source = pairs.items() if isinstance(pairs, Mapping) else pairs
         given = [(frozen(key), frozen(value)) for key, value in source]
         self._learn_limits((key for key, _value in given), [value for _key, value in given])
         limits = self._session.limits
-        checked = {checked_key(key, limits.key_bytes_max): checked_value(value, limits) for key, value in given}
-        ttl_ms = checked_ttl(ttl)
-        self._write_many("put_many", [Mutation(MutationOp.PUT, key, checked[key], ttl_ms) for key in checked])
+        return {checked_key(key, limits.key_bytes_max): checked_value(value, limits) for key, value in given}
 
     def delete_many(self, keys: Iterable[BytesLike]) -> None:
         """Remove the values of several keys, all or none. The limits are those of `put_many`.

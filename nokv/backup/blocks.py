@@ -16,7 +16,9 @@ twice in a row. The count in `end` then includes both copies. A reader returns s
 
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import accumulate
 from mmap import mmap
+from operator import add, itemgetter, lt
 from struct import Struct as Layout
 from typing import Final, NamedTuple, TypeVar
 
@@ -41,6 +43,13 @@ T = TypeVar("T")
 
 Change = tuple[bytes, bytes | None, int]
 """Key, value (None: deleted) and expiry time (0: never)."""
+Pair = tuple[bytes, bytes, int]
+"""Key, value and expiry time (0: never)."""
+
+KEY: Final = itemgetter(0)
+VALUE: Final = itemgetter(1)
+EXPIRY: Final = itemgetter(2)
+"""The fields of a change. With `map`, they read a whole block without a loop in Python."""
 
 _U32: Final = Layout("<I")
 _HEAD: Final = Layout("<II")
@@ -51,6 +60,26 @@ END_BYTES: Final = _END.size
 
 _encoder: Final = msgspec.msgpack.Encoder()
 _decoder: Final = msgspec.msgpack.Decoder(list[tuple[bytes, bytes | None, int]])
+
+
+def size_of(change: Change) -> int:
+    """The bytes of the key and the value."""
+    return len(change[0]) + len(change[1] or b"")
+
+
+def sizes_of(pairs: Sequence[Pair]) -> Iterator[int]:
+    """`size_of` for each pair."""
+    return map(add, map(len, map(KEY, pairs)), map(len, map(VALUE, pairs)))
+
+
+def offsets_of(sizes: Iterable[int]) -> list[int]:
+    """The sum of the sizes before each position, and then the total."""
+    return list(accumulate(sizes, initial=0))
+
+
+def may_have(block: Sequence[Change], prefix: bytes) -> bool:
+    """Whether keys with a prefix could lie between the first and the last key of a block."""
+    return block[0][0][: len(prefix)] <= prefix <= block[-1][0]
 
 
 def in_blocks(changes: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
@@ -146,15 +175,27 @@ class Scan:
             changes = _decoder.decode(zlib.decompress(body))
         except (zlib.error, msgspec.DecodeError) as error:
             raise self._damaged(at, f"a block passes its checksum but cannot be decoded: {error}") from error
-        distinct: list[Change] = []
-        for change in changes:
-            if self.last_key is None or change[0] > self.last_key:
-                distinct.append(change)
-                self.last_key = change[0]
-                self._last = change
-            elif change != self._last:
-                raise self._damaged(at, f"keys are out of order at {change[0]!r:.80}")
         self.changes += len(changes)
+        keys = list(map(KEY, changes))
+        if self.last_key is not None:
+            keys.insert(0, self.last_key)
+        if not all(map(lt, keys, keys[1:])):
+            changes = self._without_repetitions(at, changes)
+        if changes:
+            self._last = changes[-1]
+            self.last_key = self._last[0]
+        return changes
+
+    def _without_repetitions(self, at: int, changes: list[Change]) -> list[Change]:
+        """Remove each change that equals the previous change. Any other key that does not ascend is damage."""
+        distinct: list[Change] = []
+        last = self._last
+        for change in changes:
+            if last is None or change[0] > last[0]:
+                distinct.append(change)
+                last = change
+            elif change != last:
+                raise self._damaged(at, f"keys are out of order at {change[0]!r:.80}")
         return distinct
 
     def _read_end(self, at: int) -> None:

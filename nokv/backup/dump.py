@@ -1,12 +1,14 @@
 """Creates a backup: it takes one timestamp and scans all ranges at this timestamp, several at once.
 
 Clients continue to write, and the backup does not contain their later writes. All parts are read at the same timestamp,
-including those that a resumed backup adds. At most `jobs` scan pages are in memory. An incremental backup also holds
-the same number of blocks of its parents.
+including those that a resumed backup adds. Each job holds one block and two scan pages in memory. An incremental
+backup also holds one block of each parent for each job.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator
+from bisect import bisect_left
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
+from contextlib import aclosing
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -15,7 +17,7 @@ import msgspec
 
 import nokv
 from nokv.access.rights import KeySet
-from nokv.backup.blocks import Change
+from nokv.backup.blocks import Change, Pair, in_blocks, offsets_of, size_of, sizes_of
 from nokv.backup.clocks import ClusterTime, cluster_time
 from nokv.backup.errors import BackupRefusedError
 from nokv.backup.files import Chain, Directory, PartWriter, chain, state_in, verify_chain
@@ -36,12 +38,15 @@ from nokv.backup.locations.location import Location
 from nokv.backup.locations.threads import in_thread
 from nokv.backup.selection import ALL, Selection, Warn, first_key_in
 from nokv.backup.setup import Setup, setup_of
+from nokv.client._async.scan import next_page
 from nokv.client.key_range import successor
 
 PAGE: Final = 1_000
 """The number of pairs in a scan page, and the maximum number of changes in a block."""
 BLOCK_BYTES: Final = 4 << 20
 """Maximum size of a block, which limits the memory for values of a megabyte."""
+TURNS_TO_SEND: Final = 2
+"""Turns of the event loop until a new task has sent its request: one runs the task, and one flushes the connection."""
 
 Progress = Callable[[str, int, int], None]
 """Receives the file name of a part, the number of changes written, and the bytes read from the cluster."""
@@ -201,51 +206,91 @@ async def _dump_part(
     try:
         if writer.last_key is not None:
             start = successor(writer.last_key)
-        seen_bytes = 0
-        block: list[Change] = []
-        block_bytes = 0
+        blocks = _Blocks(writer, partial(report, part.file))
         if not end or start < end:
-            old = state_in(parents, start, end) if parents else iter(())
-            async for change in _changes(_pairs(snapshot, start, end), old):
-                block.append(change)
-                size = len(change[0]) + len(change[1] or b"")
-                block_bytes += size
-                seen_bytes += size
-                if len(block) >= PAGE or block_bytes >= BLOCK_BYTES:
-                    writer.add(block)
-                    block = []
-                    block_bytes = 0
-                    report(part.file, writer.changes, seen_bytes)
-        writer.add(block)
+            differences = _Differences(state_in(parents, start, end))
+            async with aclosing(_pages(snapshot.scan(start, end or None, page=PAGE))) as pages:
+                async for page in pages:
+                    if parents:
+                        blocks.add_each(differences.up_to(page))
+                    else:
+                        blocks.add(page, sizes_of(page))
+            blocks.add_each(differences.rest())
+        writer.add(blocks.pending)
         finished = await in_thread(writer.finish)
-        report(part.file, finished.changes, seen_bytes)
+        report(part.file, finished.changes, blocks.seen_bytes)
         return finished
     finally:
         writer.close()
 
 
-Pair = tuple[bytes, bytes, int]
-"""Key, value and expiry time (0: never)."""
+async def _pages(scan: "nokv.AsyncScan") -> AsyncGenerator[list[Pair], None]:
+    """The pages of a scan. The node reads the next page while the caller compresses the current page."""
+    reading = asyncio.create_task(next_page(scan))
+    try:
+        while (page := await reading) is not None:
+            reading = asyncio.create_task(next_page(scan))
+            for _ in range(TURNS_TO_SEND):
+                await asyncio.sleep(0)
+            yield page
+    finally:
+        reading.cancel()
+        await asyncio.gather(reading, return_exceptions=True)
 
 
-async def _pairs(snapshot: "nokv.AsyncSnapshot", start: bytes, end: bytes) -> AsyncIterator[Pair]:
-    async for pair in snapshot.scan(start, end or None, page=PAGE):
-        yield pair.key, pair.value, pair.expire_ms
+class _Blocks:
+    """Collects changes, and writes a block whenever they reach PAGE changes or BLOCK_BYTES."""
+
+    def __init__(self, writer: PartWriter, report: Callable[[int, int], None]) -> None:
+        self._writer: Final = writer
+        self._report: Final = report
+        self.pending: list[Change] = []
+        self._pending_bytes = 0
+        self.seen_bytes = 0
+
+    def add(self, changes: Sequence[Change], sizes: Iterable[int]) -> None:
+        """Add changes with their sizes. Raises OSError."""
+        offsets = offsets_of(sizes)
+        at = 0
+        while at < len(changes):
+            full = bisect_left(offsets, offsets[at] + BLOCK_BYTES - self._pending_bytes, at)
+            stop = min(len(changes), at + PAGE - len(self.pending), full)
+            self.pending += changes[at:stop]
+            self._pending_bytes += offsets[stop] - offsets[at]
+            self.seen_bytes += offsets[stop] - offsets[at]
+            at = stop
+            if len(self.pending) >= PAGE or self._pending_bytes >= BLOCK_BYTES:
+                self._writer.add(self.pending)
+                self.pending = []
+                self._pending_bytes = 0
+                self._report(self._writer.changes, self.seen_bytes)
+
+    def add_each(self, changes: Iterable[Change]) -> None:
+        """Add changes of which there may be more than fit into memory. Raises OSError."""
+        for block in in_blocks(changes, size_of):
+            self.add(block, map(size_of, block))
 
 
-async def _changes(pairs: AsyncIterator[Pair], old: Iterator[Pair]) -> AsyncIterator[Change]:
-    """The changes from `old` to `pairs` in key order."""
-    known = next(old, None)
-    async for pair in pairs:
-        while known is not None and known[0] < pair[0]:
-            yield known[0], None, 0
-            known = next(old, None)
-        if known is not None and known[0] == pair[0]:
-            same = known == pair
-            known = next(old, None)
-            if same:
-                continue
-        yield pair
-    while known is not None:
-        yield known[0], None, 0
-        known = next(old, None)
+class _Differences:
+    """Finds the changes from the pairs of the parents to the pages of a scan, in key order."""
+
+    def __init__(self, old: Iterator[Pair]) -> None:
+        self._old: Final = old
+        self._known = next(old, None)
+
+    def up_to(self, page: list[Pair]) -> Iterator[Change]:
+        """The changes up to the last key of the next page."""
+        for pair in page:
+            while self._known is not None and self._known[0] < pair[0]:
+                yield self._known[0], None, 0
+                self._known = next(self._old, None)
+            if self._known != pair:
+                yield pair
+            if self._known is not None and self._known[0] == pair[0]:
+                self._known = next(self._old, None)
+
+    def rest(self) -> Iterator[Change]:
+        """The deletions after the last page."""
+        while self._known is not None:
+            yield self._known[0], None, 0
+            self._known = next(self._old, None)

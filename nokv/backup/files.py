@@ -14,24 +14,28 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from hashlib import sha256
+from itertools import chain as concatenated
 from itertools import groupby, zip_longest
 from mmap import ACCESS_READ, ALLOCATIONGRANULARITY, mmap
-from operator import itemgetter
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import IO, Final
+from typing import IO, Final, cast
 
 import msgspec
 
 from nokv.access.rights import KeySet
 from nokv.backup.blocks import (
     FILE_HEAD,
+    KEY,
+    VALUE,
     Change,
+    Pair,
     Position,
     Scan,
     encode_block,
     encode_end,
     in_blocks,
+    size_of,
 )
 from nokv.backup.errors import BackupDamagedError, BackupRefusedError, WriteConflictError
 from nokv.backup.index import ALL_KEYS, BOOK_NAME, CHAIN_MAX, BackupIndex, Part, decode, encode, ranges_in
@@ -261,7 +265,7 @@ class PartWriter:
 def write_part(directory: Directory, part: Part, changes: Iterable[Change]) -> Part:
     """Write a new part from changes in key order. Returns its entry for the index. Raises OSError."""
     with closing(PartWriter(directory, part)) as writer:
-        for block in in_blocks(changes, lambda change: len(change[0]) + len(change[1] or b"")):
+        for block in in_blocks(changes, size_of):
             writer.add(block)
         return writer.finish()
 
@@ -314,31 +318,45 @@ def check_sizes(backups: Chain) -> None:
                 raise BackupDamagedError(f"{directory.path / part.file} {fault}")
 
 
-def changes_in(directory: Directory, index: BackupIndex, start: bytes, end: bytes) -> Iterator[Change]:
-    """The changes of one backup in a key range, in key order. Raises BackupDamagedError."""
+def _blocks_in(directory: Directory, index: BackupIndex, start: bytes, end: bytes) -> Iterator[list[Change]]:
+    """The changes of one backup in a key range, in key order. A block may be empty. Raises BackupDamagedError."""
     for part in index.parts:
         low, high = part.bounds()
         if (high and high <= start) or (end and low >= end):
             continue
-        for changes in directory.blocks(part, start):
-            for change in changes:
-                if end and change[0] >= end:
-                    return
-                if change[0] >= start:
-                    yield change
+        for block in directory.blocks(part, start):
+            last = bisect_left(block, end, key=KEY) if end else len(block)
+            yield block[bisect_left(block, start, key=KEY) : last]
+            if last < len(block):
+                return
 
 
-def state_in(
-    indexes: Sequence[tuple[Directory, BackupIndex]], start: bytes, end: bytes
-) -> Iterator[tuple[bytes, bytes, int]]:
-    """Keys, values and expiry times of a chain of backups in a key range, in key order, without deleted keys."""
-    merged = overlay(*(changes_in(directory, index, start, end) for directory, index in indexes))
-    return ((key, value, expire_ms) for key, value, expire_ms in merged if value is not None)
+def changes_in(directory: Directory, index: BackupIndex, start: bytes, end: bytes) -> Iterator[Change]:
+    """The changes of one backup in a key range, in key order. Raises BackupDamagedError."""
+    return concatenated.from_iterable(_blocks_in(directory, index, start, end))
+
+
+def state_blocks(indexes: Sequence[tuple[Directory, BackupIndex]], start: bytes, end: bytes) -> Iterator[list[Pair]]:
+    """The pairs of a chain of backups in a key range, in key order, without deleted keys. No block is empty."""
+    if len(indexes) == 1:
+        blocks = _blocks_in(*indexes[0], start, end)
+    else:
+        levels = [changes_in(directory, index, start, end) for directory, index in indexes]
+        blocks = in_blocks(overlay(*levels), size_of)
+    for block in blocks:
+        pairs = block if all(map(VALUE, block)) else [change for change in block if change[1] is not None]
+        if pairs:
+            yield cast("list[Pair]", pairs)
+
+
+def state_in(indexes: Sequence[tuple[Directory, BackupIndex]], start: bytes, end: bytes) -> Iterator[Pair]:
+    """The pairs of `state_blocks`, one by one."""
+    return concatenated.from_iterable(state_blocks(indexes, start, end))
 
 
 def overlay(*levels: Iterable[Change]) -> Iterator[Change]:
     """Merge sorted sequences. If several have a key, the change in the last of them wins."""
     if len(levels) == 1:
         return iter(levels[0])
-    by_key = groupby(heapq.merge(*reversed(levels), key=itemgetter(0)), key=itemgetter(0))
+    by_key = groupby(heapq.merge(*reversed(levels), key=KEY), key=KEY)
     return (next(changes) for _key, changes in by_key)

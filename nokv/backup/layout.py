@@ -6,7 +6,7 @@ preparation is only an optimisation: after an error, the restore uses the existi
 """
 
 import asyncio
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -15,7 +15,7 @@ from math import ceil
 from typing import Final
 
 import nokv
-from nokv.backup.dump import Pair
+from nokv.backup.blocks import KEY, Pair, offsets_of, sizes_of
 from nokv.proto.placement.scheduling import LOAD_HOLD_MS, LOAD_STARTS_MAX, PrepareLoadReply
 from nokv.region.structures import StructureKind, structures_cut_by
 
@@ -35,14 +35,14 @@ Sample = tuple[bytes, float]
 
 
 @asynccontextmanager
-async def prepared_regions(db: "nokv.AsyncClient", pairs: Iterable[Pair]) -> AsyncIterator[None]:
-    """Prepare the regions for `pairs`, which are in key order, and keep them from being merged during the block."""
+async def prepared_regions(db: "nokv.AsyncClient", blocks: Iterable[Sequence[Pair]]) -> AsyncIterator[None]:
+    """Prepare the regions for `blocks`, which are in key order, and keep them from being merged until the exit."""
     starts: list[bytes] = []
     with suppress(nokv.NokvError):
         sizes = await db.cluster.prepare_load()
         if sizes.region_bytes:
             boundaries = [route.region.start for route in await db.cluster.regions()]
-            starts = await asyncio.to_thread(region_starts, pairs, boundaries, sizes)
+            starts = await asyncio.to_thread(region_starts, blocks, boundaries, sizes)
         if starts:
             await db.cluster.prepare_load(*starts, patience=PATIENCE_S)
     renewal = asyncio.create_task(_renew(db, starts))
@@ -60,11 +60,13 @@ async def _renew(db: "nokv.AsyncClient", starts: Sequence[bytes]) -> None:
             await db.cluster.prepare_load(*starts)
 
 
-def region_starts(pairs: Iterable[Pair], boundaries: Sequence[bytes], sizes: PrepareLoadReply) -> list[bytes]:
-    """The start keys of the regions that `pairs` will fill. `boundaries` has the start keys of the existing regions, in
-    key order."""
+def region_starts(
+    blocks: Iterable[Sequence[Pair]], boundaries: Sequence[bytes], sizes: PrepareLoadReply
+) -> list[bytes]:
+    """The start keys of the regions that `blocks` will fill. `boundaries` has the start keys of the existing regions,
+    in key order."""
     starts: list[bytes] = []
-    samples = _samples(pairs, boundaries, sizes)
+    samples = _samples(blocks, boundaries, sizes)
     for after, inside in groupby(samples, key=lambda sample: bisect_right(boundaries, sample[0])):
         starts += _between_structures(_divide(boundaries[after - 1], list(inside)), sizes.structure_regions)
     return starts[:: ceil(len(starts) / LOAD_STARTS_MAX) or 1]
@@ -79,28 +81,44 @@ def _between_structures(starts: Sequence[bytes], structure_regions: int) -> list
     return sorted({next((one.start for one in structures_cut_by(key) if one in whole), key) for key in starts})
 
 
-def _samples(pairs: Iterable[Pair], boundaries: Sequence[bytes], sizes: PrepareLoadReply) -> Iterator[Sample]:
-    """Samples of the pairs. The pairs of one sample are in one region."""
+def region_end(boundaries: Sequence[bytes], key: bytes) -> bytes:
+    """The end of the region that contains a key; b"" for the last region."""
+    after = bisect_right(boundaries, key)
+    return boundaries[after] if after < len(boundaries) else b""
+
+
+def _samples(
+    blocks: Iterable[Sequence[Pair]], boundaries: Sequence[bytes], sizes: PrepareLoadReply
+) -> Iterator[Sample]:
+    """Samples of the pairs. A sample ends with its region, or with the pair that reaches a limit."""
     keys_max = sizes.region_keys // SAMPLES_PER_REGION
     bytes_max = sizes.region_bytes // SAMPLES_PER_REGION
     first = b""
-    end = b""
     keys = 0
     key_bytes = 0
-    value_bytes = 0
-    for key, value, _expire_ms in pairs:
-        if keys and (keys >= keys_max or key_bytes + value_bytes >= bytes_max or b"" < end <= key):
-            yield first, sizes.share_of(keys, key_bytes, value_bytes)
-            keys = key_bytes = value_bytes = 0
-        if not keys:
-            after = bisect_right(boundaries, key)
-            first = key
-            end = boundaries[after] if after < len(boundaries) else b""
-        keys += 1
-        key_bytes += len(key)
-        value_bytes += len(value)
+    size_bytes = 0
+    for block in blocks:
+        offsets = offsets_of(sizes_of(block))
+        at = 0
+        while at < len(block):
+            if not keys:
+                first = block[at][0]
+            end = region_end(boundaries, first)
+            stop = min(
+                bisect_left(block, end, at, key=KEY) if end else len(block),
+                bisect_left(offsets, offsets[at] + bytes_max - size_bytes, at),
+                at + keys_max - keys,
+            )
+            stop = max(stop, at if keys else at + 1)
+            keys += stop - at
+            key_bytes += sum(map(len, map(KEY, block[at:stop])))
+            size_bytes += offsets[stop] - offsets[at]
+            if stop < len(block):
+                yield first, sizes.share_of(keys, key_bytes, size_bytes - key_bytes)
+                keys = key_bytes = size_bytes = 0
+            at = stop
     if keys:
-        yield first, sizes.share_of(keys, key_bytes, value_bytes)
+        yield first, sizes.share_of(keys, key_bytes, size_bytes - key_bytes)
 
 
 def _divide(start: bytes, samples: Sequence[Sample]) -> list[bytes]:

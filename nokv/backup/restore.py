@@ -17,21 +17,23 @@ the restored values.
 """
 
 import asyncio
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
+from operator import add
 from typing import Final
 
 from msgspec import structs
 
 import nokv
-from nokv.backup.dump import Pair, Progress
+from nokv.backup.blocks import EXPIRY, KEY, Pair, may_have, offsets_of, sizes_of
+from nokv.backup.dump import Progress
 from nokv.backup.errors import BackupRefusedError
 from nokv.backup.files import Chain, Directory, chain, verify_chain
-from nokv.backup.layout import prepared_regions
+from nokv.backup.layout import prepared_regions, region_end
 from nokv.backup.renaming import UNCHANGED, Renaming
-from nokv.backup.restore_order import early_heads, fence_of
+from nokv.backup.restore_order import early_heads, fence_of, may_have_collections
 from nokv.backup.restore_plan import (
     LivePairs,
     Restored,
@@ -133,18 +135,22 @@ async def carry_out(
     report = progress or (lambda _file, _changes, _bytes: None)
     report("restore", 0, 0)
 
-    async with prepared_regions(db, live.between()):
+    async with prepared_regions(db, live.blocks()):
         boundaries = [route.region.start for route in await db.cluster.regions()]
         writer = _BatchWriter(db, plan, boundaries, shift_ms, jobs, report)
         limits = db.limits  # read once, because both calls of `_data_batches` must give the same batches
-        for heads in await asyncio.to_thread(early_heads, _data_batches(live, boundaries, limits, jobs)):
-            await writer.write(batches(iter(heads), boundaries, limits), counts=False)
+        if plan.heads is None:
+            steps = await asyncio.to_thread(early_heads, _data_batches(live, boundaries, limits, jobs))
+        else:
+            steps = live.unexpired(plan.heads), []
+        for heads in steps:
+            await writer.write(batches([heads], boundaries, limits), counts=False)
         live.expired = 0  # the passes above have counted the expired pairs, and the next pass counts them again
         await writer.write(_data_batches(live, boundaries, limits, jobs))
     expired = live.expired + writer.expired
     with nokv.low_priority():
         deleted = await _delete_lacking(db, live, set(plan.stale)) if plan.expected.deleted else 0
-    await writer.write(batches(live.between(SWEEPS, prefix_end(SWEEPS)), boundaries, limits))
+    await writer.write(batches(live.blocks(SWEEPS, prefix_end(SWEEPS)), boundaries, limits))
     await change_policy(db, plan.setup.after)
     return structs.replace(
         plan.expected,
@@ -193,21 +199,26 @@ class _BatchWriter:
 
     async def _run_job(self, source: Iterator[list[Pair]], *, counts: bool) -> None:
         for stored in source:
-            batch = [(key, self._merged.get(key, value), expire_ms) for key, value, expire_ms in stored]
+            batch = self._with_merged(stored)
             written, late = await self._write_in_turn(batch)
             if counts:
                 self.delayed += late
                 self.keys += written
                 self.expired += len(batch) - written
-                self.value_bytes += sum(len(key) + len(value) for key, value, _expire_ms in batch)
+                self.value_bytes += sum(sizes_of(batch))
                 self._report("restore", self.keys, self.value_bytes)
+
+    def _with_merged(self, batch: list[Pair]) -> list[Pair]:
+        if not self._merged:
+            return batch
+        return [(key, self._merged.get(key, value), expire_ms) for key, value, expire_ms in batch]
 
     async def _write_in_turn(self, batch: Sequence[Pair]) -> tuple[int, int]:
         """Like `_write_batch`, but a batch whose expiry times could become inexact keeps other batches of its region
         from beginning until it is written."""
         db = self._db
         lock = self._region_locks[bisect_right(self._boundaries, batch[0][0])]
-        may_be_late = db.limits.data_format < EXPIRY_FORMAT and any(expire_ms for _key, _value, expire_ms in batch)
+        may_be_late = db.limits.data_format < EXPIRY_FORMAT and any(map(EXPIRY, batch))
         if may_be_late:
             async with lock:
                 return await _write_batch(db, batch, self._shift_ms, compares=self._compares)
@@ -238,8 +249,8 @@ async def _write_batch(
 
     Returns the number of values that had not expired, and how many of them now expire too late.
     """
-    fences = [fence for key, _value, _expire_ms in batch if (fence := fence_of(key))]
-    if not (fences or compares or any(expire_ms for _key, _value, expire_ms in batch)):
+    fences = list(filter(None, _fences_of(batch)))
+    if not (fences or compares or any(map(EXPIRY, batch))):
         await db.put_many({key: value for key, value, _expire_ms in batch})
         return len(batch), 0
 
@@ -300,9 +311,17 @@ def _data_batches(live: LivePairs, boundaries: Sequence[bytes], limits: Limits, 
     inside = [boundary for boundary in boundaries if any(wanted.has(boundary) for wanted in live.ranges)]
     starts = sorted({live.ranges[0].start if live.ranges else b"", *inside})
     return in_turn(
-        batches((pair for pair in live.between(start, end) if not pair[0].startswith(SWEEPS)), boundaries, limits)
-        for start, end in lanes(starts, jobs)
+        batches(map(_without_sweeps, live.blocks(start, end)), boundaries, limits) for start, end in lanes(starts, jobs)
     )
+
+
+def _without_sweeps(block: list[Pair]) -> list[Pair]:
+    return [pair for pair in block if not pair[0].startswith(SWEEPS)] if may_have(block, SWEEPS) else block
+
+
+def _fences_of(block: Sequence[Pair]) -> list[bytes]:
+    """`fence_of` for each pair, or an empty list if no pair belongs to a Redis collection."""
+    return [fence_of(pair[0]) for pair in block] if may_have_collections(block) else []
 
 
 def lanes(boundaries: Sequence[bytes], count: int) -> list[tuple[bytes, bytes]]:
@@ -321,29 +340,40 @@ def in_turn(sources: Iterable[Iterator[list[Pair]]]) -> Iterator[list[Pair]]:
             yield batch
 
 
-def batches(pairs: Iterator[Pair], boundaries: Sequence[bytes], limits: Limits) -> Iterator[list[Pair]]:
-    """Divide pairs in key order into batches. A batch ends at a region boundary or at a size limit. The commit of a
+def batches(blocks: Iterable[list[Pair]], boundaries: Sequence[bytes], limits: Limits) -> Iterator[list[Pair]]:
+    """Regroup blocks in key order into batches. A batch ends at a region boundary or at a size limit. The commit of a
     batch also deletes the fence keys of its Redis collections (see restore_order.py), and these deletions count towards
     the limits."""
     batch: list[Pair] = []
     batch_keys = 0
     batch_bytes = 0
-    region = -1
     keys_max = min(BATCH_KEYS, limits.txn_keys_max)
     bytes_max = min(BATCH_BYTES, limits.txn_bytes_max)
-    for pair in pairs:
-        home = bisect_right(boundaries, pair[0])
-        fence = fence_of(pair[0])
-        keys = 2 if fence else 1
-        size = len(pair[0]) + len(pair[1]) + len(fence)
-        if batch and (home != region or batch_keys + keys > keys_max or batch_bytes + size > bytes_max):
-            yield batch
-            batch = []
-            batch_keys = 0
-            batch_bytes = 0
-        region = home
-        batch.append(pair)
-        batch_keys += keys
-        batch_bytes += size
+    for block in blocks:
+        counts: Sequence[int] = range(len(block) + 1)
+        sizes = sizes_of(block)
+        if fences := _fences_of(block):
+            counts = offsets_of(2 if fence else 1 for fence in fences)
+            sizes = map(add, sizes, map(len, fences))
+        offsets = offsets_of(sizes)
+
+        at = 0
+        while at < len(block):
+            end = region_end(boundaries, batch[0][0] if batch else block[at][0])
+            stop = min(
+                bisect_left(block, end, at, key=KEY) if end else len(block),
+                bisect_right(counts, counts[at] + keys_max - batch_keys) - 1,
+                bisect_right(offsets, offsets[at] + bytes_max - batch_bytes) - 1,
+            )
+            stop = max(stop, at if batch else at + 1)  # a pair above the limits is a batch of its own
+            batch += block[at:stop]
+            batch_keys += counts[stop] - counts[at]
+            batch_bytes += offsets[stop] - offsets[at]
+            if stop < len(block):
+                yield batch
+                batch = []
+                batch_keys = 0
+                batch_bytes = 0
+            at = stop
     if batch:
         yield batch

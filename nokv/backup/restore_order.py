@@ -16,7 +16,7 @@ groups and definitions) are called *heads*.
 
 from collections.abc import Iterable, Sequence
 
-from nokv.backup.dump import Pair
+from nokv.backup.blocks import KEY, Pair, may_have
 from nokv.proto.gateway_keys import FENCE, GENERATION_BYTES, GROUPS, MARK
 from nokv.tables.definition import TABLES
 
@@ -27,9 +27,24 @@ def fence_of(key: bytes) -> bytes:
     return name + FENCE if mark and (not rest or rest.startswith(GROUPS, GENERATION_BYTES)) else b""
 
 
+def may_have_collections(block: Sequence[Pair]) -> bool:
+    """False if no key of a block belongs to a Redis collection."""
+    return MARK in b"".join(map(KEY, block))
+
+
 def is_definition(key: bytes) -> bool:
     """Whether the key holds the definition of a table."""
     return key.startswith(TABLES) and key.find(b"/", len(TABLES)) == len(key) - 1
+
+
+def definitions_in(block: Sequence[Pair]) -> list[Pair]:
+    """The definitions of tables among pairs in key order."""
+    # A definition is the prefix of all keys of its table, so no key after the first can be a definition in this case.
+    first = block[0][0]
+    table = first[: first.find(b"/", len(TABLES)) + 1]
+    is_one_table = is_definition(table) and block[-1][0].startswith(table)
+    candidates = block[:1] if is_one_table or not may_have(block, TABLES) else block
+    return [pair for pair in candidates if is_definition(pair[0])]
 
 
 def early_heads(batches: Iterable[Sequence[Pair]]) -> tuple[list[Pair], list[Pair]]:
@@ -39,6 +54,9 @@ def early_heads(batches: Iterable[Sequence[Pair]]) -> tuple[list[Pair], list[Pai
     first: list[Pair] = []
     groups: list[Pair] = []
     for batch in batches:
+        if not may_have_collections(batch):
+            first += definitions_in(batch)
+            continue
         at_ends = tuple(pair[0].partition(MARK)[0] + MARK for pair in (batch[0], batch[-1]))
         for pair in batch:
             key = pair[0]

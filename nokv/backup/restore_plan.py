@@ -16,21 +16,22 @@ from msgspec import Struct
 
 import nokv
 from nokv.access.rights import KeySet, own_rights
+from nokv.backup.blocks import EXPIRY, KEY, VALUE, Pair, may_have
 from nokv.backup.clocks import cluster_time, source_time_ms
-from nokv.backup.dump import PAGE, Pair
+from nokv.backup.dump import PAGE
 from nokv.backup.errors import BackupDamagedError, BackupRefusedError
-from nokv.backup.files import Chain, Directory, state_in
+from nokv.backup.files import Chain, Directory, state_blocks, state_in
 from nokv.backup.index import LOSSES_NAME, SALVAGE_FORMAT, outside, ranges_in
 from nokv.backup.locations.threads import in_thread
 from nokv.backup.renaming import UNCHANGED, Renaming
-from nokv.backup.restore_order import is_definition
+from nokv.backup.restore_order import definitions_in, is_definition, may_have_collections
 from nokv.backup.restore_space import NeededSpace
 from nokv.backup.restore_tables import TableMerge
 from nokv.backup.selection import ALL, Selection, Warn, first_key_in
 from nokv.backup.setup import Setup, read_setup, restore_warnings, setup_of
 from nokv.backup.setup_restore import SetupPlan, plan_setup
 from nokv.backup.source import Source, open_source
-from nokv.client.key_range import EVERYTHING, KeyRange
+from nokv.client.key_range import EVERYTHING, KeyRange, successor
 from nokv.client.limits import Limits
 from nokv.client.tail import history_of
 from nokv.proto.gateway_keys import MARK, MESSAGES, NAME_BYTES_MAX, STEM, STEM_DIGEST_BYTES
@@ -84,6 +85,8 @@ class RestorePlan(NamedTuple):
     first_deleted: list[bytes]
     renaming: Renaming
     setup: SetupPlan
+    heads: list[Pair] | None
+    """The keys to write early (restore_order.py). None if they depend on the batches, because of Redis collections."""
     unchanged: int = 0
     """The number of overwritten keys that have the value and the expiry of the backup."""
     # Keys of tables, such as outdated index entries, that are deleted even without `replace` (restore_tables.py).
@@ -107,6 +110,8 @@ class _Writes(NamedTuple):
     size_bytes: int
     collections: set[bytes]
     """The names of the Redis collections among the pairs."""
+    heads: list[Pair] | None
+    """See RestorePlan."""
 
 
 class _Changes(Struct):
@@ -134,23 +139,27 @@ class LivePairs:
         self._now_ms: Final = now_ms
         self._renaming: Final = renaming
 
-    def between(self, start: bytes = b"", end: bytes = b"") -> Iterator[Pair]:
-        """The pairs between two bounds, in key order."""
+    def blocks(self, start: bytes = b"", end: bytes = b"") -> Iterator[list[Pair]]:
+        """The pairs between two bounds, in key order. No block is empty."""
         for inside in (keys.within(start, end) for keys in self.ranges):
             if not inside.is_empty:
-                for pair in self._renamed(inside):
-                    if 0 < pair[2] <= self._now_ms or pair[0].startswith(MESSAGES):
-                        self.expired += 1
-                    else:
-                        yield pair
+                yield from filter(None, map(self.unexpired, self._renamed(inside)))
 
-    def _renamed(self, keys: KeyRange) -> Iterator[Pair]:
+    def unexpired(self, block: list[Pair]) -> list[Pair]:
+        """Remove and count the expired pairs of a block."""
+        if not block or not (any(map(EXPIRY, block)) or may_have(block, MESSAGES)):
+            return block
+        live = [pair for pair in block if not (0 < pair[2] <= self._now_ms or pair[0].startswith(MESSAGES))]
+        self.expired += len(block) - len(live)
+        return live
+
+    def _renamed(self, keys: KeyRange) -> Iterator[list[Pair]]:
         renaming = self._renaming
         stored = self._renaming.inverse.range(keys)
-        pairs = state_in(self._chain, stored.start, stored.end)
+        blocks = state_blocks(self._chain, stored.start, stored.end)
         if renaming.old == renaming.new:
-            return pairs
-        return ((renaming.checked_key(key), value, expire_ms) for key, value, expire_ms in pairs)
+            return blocks
+        return ([(renaming.checked_key(key), value, expire_ms) for key, value, expire_ms in block] for block in blocks)
 
 
 async def plan_restore(
@@ -217,7 +226,7 @@ async def plan_restore(
 
     live = LivePairs(source.chain, ranges, timing.source_ms, renaming)
     limits = setup.limits(db.limits)
-    writes = await asyncio.to_thread(_check_pairs, space.counting(live.between()), rights.write, limits)
+    writes = await asyncio.to_thread(_check_pairs, space.counting(live.blocks()), rights.write, limits)
     expired = live.expired  # read now, because the comparison below counts expired pairs again
     _check_gap(source, writes, warn)
 
@@ -247,6 +256,7 @@ async def plan_restore(
         first_deleted=changes.first_deleted,
         renaming=renaming,
         setup=setup,
+        heads=writes.heads,
         unchanged=changes.unchanged,
         stale=changes.stale,
         merged=changes.merged,
@@ -272,7 +282,7 @@ async def cluster_keys(
 ) -> AsyncIterator[tuple["nokv.KV", Pair | None]]:
     """The keys of the cluster in the ranges of `live`, each with its pair in the backup, or None if the backup lacks
     the key."""
-    pairs = live.between()
+    pairs = (pair for block in live.blocks() for pair in block)
     known = no_pair = (b"", b"", 0)  # lower than every key
     for keys in live.ranges:
         async for found in _keys_in(db, keys, keys_only=keys_only):
@@ -406,7 +416,7 @@ async def _compare_with_cluster(
             changes.overwritten += 1
             if is_unchanged(pair, timing.shift_ms, found.value, found.expire_ms):
                 changes.unchanged += 1
-                space.count(pair, -1)
+                space.subtract(pair)
             continue
         lacking += 1
         if not replace:
@@ -443,37 +453,54 @@ async def _check_life_outside(db: "nokv.AsyncClient", ranges: Sequence[KeyRange]
 # ---- rights and limits ----------------------------------------------------------------------------------------------
 
 
-def _check_pairs(pairs: Iterator[Pair], writable: KeySet, limits: Limits) -> _Writes:
+def _check_pairs(blocks: Iterator[list[Pair]], writable: KeySet, limits: Limits) -> _Writes:
     """Check the pairs against the user's rights and the cluster's limits.
 
     A LimitError reports the largest size of all pairs, so the operator needs to raise the limit only once.
     """
     collections: set[bytes] = set()
+    definitions: list[Pair] = []
+    has_marks = False
     count = size_bytes = key_bytes_max = value_bytes_max = 0
-    for key, value, _expire_ms in pairs:
-        if not writable.has(key):
-            raise _denied("write", key)
-        name = key.removesuffix(MARK)
-        bytes_max = KEY_BYTES_MAX
-        if name != key:
-            collections.add(name)
-            is_stem = name[:-STEM_DIGEST_BYTES].endswith(STEM)
-            bytes_max = NAME_BYTES_MAX + is_stem
-            if is_stem and len(name) != bytes_max:
-                text = f"the Redis key {escaped(name):.80} has a long name, whose stored form depends on its length"
-                raise BackupRefusedError(f"{text}: restore under a prefix of the same length")
-        if len(name) > bytes_max:
-            text = f"the key {escaped(name):.80} would have {len(name)} bytes, and cannot exceed {bytes_max}"
-            raise BackupRefusedError(f"{text}: restore under a shorter prefix")
-        count += 1
-        size_bytes += len(key) + len(value)
-        key_bytes_max = max(key_bytes_max, len(key))
-        value_bytes_max = max(value_bytes_max, len(value))
+    for block in blocks:
+        key_sizes = list(map(len, map(KEY, block)))
+        value_sizes = list(map(len, map(VALUE, block)))
+        count += len(block)
+        size_bytes += sum(key_sizes) + sum(value_sizes)
+        key_bytes_max = max(key_bytes_max, *key_sizes)
+        value_bytes_max = max(value_bytes_max, *value_sizes)
+        definitions += definitions_in(block)
+
+        is_marked = may_have_collections(block)
+        has_marks |= is_marked
+        if is_marked or key_bytes_max > KEY_BYTES_MAX or not writable.has_range(block[0][0], successor(block[-1][0])):
+            for key, _value, _expire_ms in block:
+                _check_key(key, writable)
+                if key.endswith(MARK):
+                    collections.add(key.removesuffix(MARK))
+
     if key_bytes_max > limits.key_bytes_max:
         raise nokv.LimitError("key_bytes_max", limits.key_bytes_max, key_bytes_max)
     if value_bytes_max > limits.value_bytes_max:
         raise nokv.LimitError("value_bytes_max", limits.value_bytes_max, value_bytes_max)
-    return _Writes(keys=count, size_bytes=size_bytes, collections=collections)
+    return _Writes(keys=count, size_bytes=size_bytes, collections=collections, heads=None if has_marks else definitions)
+
+
+def _check_key(key: bytes, writable: KeySet) -> None:
+    """Refuse a key that the user may not write, or that no cluster can store."""
+    if not writable.has(key):
+        raise _denied("write", key)
+    name = key.removesuffix(MARK)
+    bytes_max = KEY_BYTES_MAX
+    if name != key:
+        is_stem = name[:-STEM_DIGEST_BYTES].endswith(STEM)
+        bytes_max = NAME_BYTES_MAX + is_stem
+        if is_stem and len(name) != bytes_max:
+            text = f"the Redis key {escaped(name):.80} has a long name, whose stored form depends on its length"
+            raise BackupRefusedError(f"{text}: restore under a prefix of the same length")
+    if len(name) > bytes_max:
+        text = f"the key {escaped(name):.80} would have {len(name)} bytes, and cannot exceed {bytes_max}"
+        raise BackupRefusedError(f"{text}: restore under a shorter prefix")
 
 
 def _denied(verb: str, key: bytes) -> "nokv.PermissionDeniedError":

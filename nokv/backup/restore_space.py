@@ -7,7 +7,8 @@ from typing import Final
 
 import nokv
 from nokv.access.rights import KeySet, own_rights
-from nokv.backup.dump import Pair
+from nokv.backup.blocks import KEY, VALUE, Pair
+from nokv.client.key_range import successor
 from nokv.proto.access import AccessReply, RoleUsage
 from nokv.proto.placement.scheduling import stored_bytes
 from nokv.proto.stats import WorkerStats
@@ -27,19 +28,25 @@ class NeededSpace:
         self._role_bytes: Final = Counter[str]()
         self._bytes = 0
 
-    def counting(self, pairs: Iterable[Pair]) -> Iterator[Pair]:
-        """Yield pairs, and count them."""
-        for pair in pairs:
-            self.count(pair, 1)
-            yield pair
+    def counting(self, blocks: Iterable[list[Pair]]) -> Iterator[list[Pair]]:
+        """Yield blocks, and count their pairs."""
+        for block in blocks:
+            size_bytes = _stored_bytes_of(block)
+            self._bytes += size_bytes
+            for role, keys in self._roles:
+                if keys.has_range(block[0][0], successor(block[-1][0])):
+                    self._role_bytes[role.name] += size_bytes
+                else:
+                    self._role_bytes[role.name] += _stored_bytes_of([pair for pair in block if keys.has(pair[0])])
+            yield block
 
-    def count(self, pair: Pair, times: int) -> None:
-        """Count a pair. Pass `times` -1 if a pair that was counted will not be written after all."""
-        size_bytes = times * stored_bytes(1, len(pair[0]), len(pair[1]))
-        self._bytes += size_bytes
+    def subtract(self, pair: Pair) -> None:
+        """Subtract a pair that was counted, but will not be written."""
+        size_bytes = stored_bytes(1, len(pair[0]), len(pair[1]))
+        self._bytes -= size_bytes
         for role, keys in self._roles:
             if keys.has(pair[0]):
-                self._role_bytes[role.name] += size_bytes
+                self._role_bytes[role.name] -= size_bytes
 
     async def check(self, db: "nokv.AsyncClient") -> None:
         """Raise QuotaExceededError if a quota is too small, or UnavailableError if the disks are. The disks are checked
@@ -55,6 +62,12 @@ class NeededSpace:
             nodes = (await db.cluster.status()).nodes
             workers = [[one.stats for one in node.status.workers] if node.status else [] for node in nodes]
             check_disks(self._bytes, workers, min(len(route.region.peers) for route in await db.cluster.regions()))
+
+
+def _stored_bytes_of(pairs: Sequence[Pair]) -> int:
+    """The sum of the pairs' estimates. `stored_bytes` of their total would be wrong if only some values are long."""
+    lengths = Counter(zip(map(len, map(KEY, pairs)), map(len, map(VALUE, pairs)), strict=True))
+    return sum(count * stored_bytes(1, key_bytes, value_bytes) for (key_bytes, value_bytes), count in lengths.items())
 
 
 def check_disks(needed: int, nodes: Iterable[Sequence[WorkerStats]], replicas: int) -> None:

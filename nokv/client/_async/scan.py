@@ -26,7 +26,7 @@ from nokv.client.results import KV, pairs_of
 from nokv.client.transactions.read_set import ReadSet, ScannedRange
 from nokv.client.transactions.write_buffer import WriteBuffer
 from nokv.proto.ids import Ts
-from nokv.proto.kv import Mutation
+from nokv.proto.kv import Mutation, ScanReply
 from nokv.proto.table_keys import local_index_of
 
 COUNT_PAGE: Final = 10_000
@@ -92,9 +92,7 @@ class AsyncScan(AsyncIterator[KV]):
         limit = self._page if self._left is None else min(self._page, self._left)
         before = copy(self._cursor), self._left
         try:
-            with self._begin("scan") as ctx:
-                ts = await self._page_ts(ctx)
-                reply = await self._reads.scan_page(ctx, self._cursor, limit=limit, ts=ts, keys_only=self._keys_only)
+            reply = await self._read_page(limit)
             if self._left is not None:
                 self._left -= len(reply.pairs)
             self._buffer.extend(pairs_of(reply))
@@ -106,6 +104,12 @@ class AsyncScan(AsyncIterator[KV]):
             raise
         if self._protected is not None and (self._cursor.done or self._left == 0):
             self._protected.release(self)
+
+    async def _read_page(self, limit: int) -> ScanReply:
+        """Read the next page, and advance the cursor."""
+        with self._begin("scan") as ctx:
+            ts = await self._page_ts(ctx)
+            return await self._reads.scan_page(ctx, self._cursor, limit=limit, ts=ts, keys_only=self._keys_only)
 
     async def _page_ts(self, ctx: CallContext) -> Ts:
         """The timestamp at which the next page may be read."""
@@ -252,6 +256,21 @@ class AsyncTxnScan(AsyncIterator[KV]):
 def take_fetched(pairs: AsyncIterator[KV]) -> list[KV]:
     """Remove the next pairs of a scan that need no request. This is much faster than iterating over them."""
     return pairs._take_fetched() if isinstance(pairs, AsyncScan | AsyncTxnScan) else []
+
+
+async def next_page(scan: AsyncScan) -> list[tuple[bytes, bytes, int]] | None:
+    """Key, value and expiry time (0: never) of the pairs of the next page, or None after the last page.
+
+    REQUIRES: the scan belongs to a snapshot, has no limit, and is not iterated.
+    """
+    if scan._cursor.done:
+        return None
+    reply = await scan._read_page(scan._page)
+    page = [(key, value or b"", 0) for key, value in reply.pairs]
+    for at, expire_ms in reply.expiries:
+        if 0 <= at < len(page):
+            page[at] = page[at][0], page[at][1], expire_ms
+    return page
 
 
 async def count_pairs(pairs: AsyncIterator[KV], records: bytes = b"") -> int:

@@ -29,7 +29,7 @@ from nokv.client.results import KV, pairs_of
 from nokv.client.transactions.read_set import ReadSet, ScannedRange
 from nokv.client.transactions.write_buffer import WriteBuffer
 from nokv.proto.ids import Ts
-from nokv.proto.kv import Mutation
+from nokv.proto.kv import Mutation, ScanReply
 from nokv.proto.table_keys import local_index_of
 
 COUNT_PAGE: Final = 10_000
@@ -95,9 +95,7 @@ class Scan(Iterator[KV]):
         limit = self._page if self._left is None else min(self._page, self._left)
         before = copy(self._cursor), self._left
         try:
-            with self._begin("scan") as ctx:
-                ts = self._page_ts(ctx)
-                reply = self._reads.scan_page(ctx, self._cursor, limit=limit, ts=ts, keys_only=self._keys_only)
+            reply = self._read_page(limit)
             if self._left is not None:
                 self._left -= len(reply.pairs)
             self._buffer.extend(pairs_of(reply))
@@ -109,6 +107,12 @@ class Scan(Iterator[KV]):
             raise
         if self._protected is not None and (self._cursor.done or self._left == 0):
             self._protected.release(self)
+
+    def _read_page(self, limit: int) -> ScanReply:
+        """Read the next page, and advance the cursor."""
+        with self._begin("scan") as ctx:
+            ts = self._page_ts(ctx)
+            return self._reads.scan_page(ctx, self._cursor, limit=limit, ts=ts, keys_only=self._keys_only)
 
     def _page_ts(self, ctx: CallContext) -> Ts:
         """The timestamp at which the next page may be read."""
@@ -255,6 +259,21 @@ class TxnScan(Iterator[KV]):
 def take_fetched(pairs: Iterator[KV]) -> list[KV]:
     """Remove the next pairs of a scan that need no request. This is much faster than iterating over them."""
     return pairs._take_fetched() if isinstance(pairs, Scan | TxnScan) else []
+
+
+def next_page(scan: Scan) -> list[tuple[bytes, bytes, int]] | None:
+    """Key, value and expiry time (0: never) of the pairs of the next page, or None after the last page.
+
+    REQUIRES: the scan belongs to a snapshot, has no limit, and is not iterated.
+    """
+    if scan._cursor.done:
+        return None
+    reply = scan._read_page(scan._page)
+    page = [(key, value or b"", 0) for key, value in reply.pairs]
+    for at, expire_ms in reply.expiries:
+        if 0 <= at < len(page):
+            page[at] = page[at][0], page[at][1], expire_ms
+    return page
 
 
 def count_pairs(pairs: Iterator[KV], records: bytes = b"") -> int:

@@ -7,7 +7,8 @@ from random import Random
 
 import pytest
 
-from nokv.backup.dump import PAGE, Pair, back_up
+from nokv.backup.blocks import Pair
+from nokv.backup.dump import PAGE, back_up
 from nokv.backup.files import POSITION_BYTES, Directory, state_in
 from nokv.backup.layout import region_starts
 from nokv.backup.restore import in_turn, lanes, restore, verify
@@ -37,7 +38,7 @@ def pairs(count: int) -> list[Pair]:
 @pytest.mark.parametrize("sizes", [BY_KEYS, BY_BYTES])
 @pytest.mark.parametrize(("count", "regions"), [(0, 0), (400, 0), (1200, 1), (1400, 2), (2900, 3), (7100, 8)])
 def test_the_pairs_fill_as_few_regions_as_possible_equally(sizes: PrepareLoadReply, count: int, regions: int) -> None:
-    starts = region_starts(pairs(count), [b""], sizes)
+    starts = region_starts([pairs(count)], [b""], sizes)
     assert len(starts) == regions
     if starts:
         filled = Counter(bisect_right(starts, found) for found, _value, _expire_ms in pairs(count))
@@ -56,7 +57,7 @@ def test_the_estimated_size_of_a_pair_is_close_to_that_of_its_records(key_bytes:
 
 def test_existing_boundaries_are_used() -> None:
     boundaries = [b"", key(100), key(1000), key(2800), b"z"]
-    assert region_starts(pairs(2900), boundaries, BY_KEYS) == [key(100), key(1000), key(1900)]
+    assert region_starts([pairs(2900)], boundaries, BY_KEYS) == [key(100), key(1000), key(1900)]
 
 
 @pytest.mark.parametrize(
@@ -72,12 +73,12 @@ def test_boundaries_lie_inside_a_partition_only_if_it_is_too_large(
     shops: int, orders: int, inner_starts: int, regions: int
 ) -> None:
     keys = [b"_table/t/r/" + encode((shop, number)) for shop in range(shops) for number in range(orders)]
-    starts = region_starts([(one, b"", 0) for one in keys], [b""], PrepareLoadReply(1 << 30, 1000, 0, 5))
+    starts = region_starts([[(one, b"", 0) for one in keys]], [b""], PrepareLoadReply(1 << 30, 1000, 0, 5))
     assert (sum(len(structures_cut_by(start)) == 2 for start in starts), len(starts)) == (inner_starts, regions)
 
 
 def test_the_number_of_announced_regions_is_limited() -> None:
-    starts = region_starts(pairs(3 * LOAD_STARTS_MAX), [b""], PrepareLoadReply(region_bytes=1, region_keys=1))
+    starts = region_starts([pairs(3 * LOAD_STARTS_MAX)], [b""], PrepareLoadReply(region_bytes=1, region_keys=1))
     assert LOAD_STARTS_MAX // 2 <= len(starts) <= LOAD_STARTS_MAX
 
 

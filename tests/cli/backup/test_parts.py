@@ -229,12 +229,12 @@ async def test_a_backup_with_too_many_parents_is_refused_before_it_begins(tmp_pa
 
 def test_each_batch_belongs_to_one_region_and_respects_the_limits() -> None:
     pairs = [(b"%04d" % at, b"v", 0) for at in range(2000)]
-    found = list(batches(iter(pairs), [b"", b"0700", b"1300"], Limits()))
+    found = list(batches([pairs], [b"", b"0700", b"1300"], Limits()))
     assert [pair for batch in found for pair in batch] == pairs
     assert all(len(batch) <= BATCH_KEYS for batch in found)
     for boundary in (b"0700", b"1300"):
         assert not any(batch[0][0] < boundary <= batch[-1][0] for batch in found)
-    big = list(batches(iter([(b"a", bytes(400 << 10), 0), (b"b", bytes(400 << 10), 0)]), [b""], Limits()))
+    big = list(batches([[(b"a", bytes(400 << 10), 0), (b"b", bytes(400 << 10), 0)]], [b""], Limits()))
     assert [len(batch) for batch in big] == [1, 1]
 
 

@@ -13,8 +13,8 @@ evaluated as a ConditionalWriteRequest.
   blind or has a condition or an update. So the final refusal of such a request leaves a rollback record.
 - Three refusals are not final: KeyIsLocked; CommitTsTooLow, after which the request needs a new timestamp; and
   LimitExceeded for REFRESH_LIMIT, after which the client commits in two phases.
-- Deletes and puts of short values take a shorter path if their keys have no conflicts, and many such keys take one pass
-  (runs.py). Both write the same bytes as the general path. The shorter path saves a fifth of the time for each key
+- Deletes and puts that do not expire take a shorter path if their keys have no conflicts, and many such keys take one
+  pass (runs.py). Both write the same bytes as the general path. The shorter path saves a fifth of the time for each key
   (`nokv-node bench`).
 
 nokv.workers.replica.proposals chooses commit_ts and ts_limit on the leader. The documentation of the package
@@ -42,7 +42,7 @@ from nokv.mvcc.records import (
 from nokv.mvcc.refresh import RefreshRefusal, refresh
 from nokv.mvcc.runs import RUN_KEYS_MIN, Run, commit_run, free_run
 from nokv.mvcc.two_phase.commit import expiry_ms
-from nokv.mvcc.two_phase.prewrite import KIND_OF, NEEDS_ABSENCE, are_short
+from nokv.mvcc.two_phase.prewrite import KIND_OF, NEEDS_ABSENCE
 from nokv.mvcc.two_phase.rollback import write_rollback_record
 from nokv.proto.errors import (
     AlreadyExists,
@@ -74,6 +74,7 @@ _PUT: Final = WriteKind.PUT
 _DELETE: Final = WriteKind.DELETE
 _LOCK: Final = WriteKind.LOCK
 _PUT_OP: Final = MutationOp.PUT
+_DELETE_OP: Final = MutationOp.DELETE
 _UPDATE: Final = MutationOp.UPDATE
 _key: Final = attrgetter("key")
 
@@ -104,7 +105,7 @@ def one_phase(
     assert commit_ts > request.start_ts
     start_ts = request.start_ts
     commit_ts = max(commit_ts, request.min_commit_ts)
-    if are_short(request.mutations) and start_ts >= safe_point and commit_short(engine, request, commit_ts, limits):
+    if are_plain(request.mutations) and start_ts >= safe_point and commit_short(engine, request, commit_ts, limits):
         return OnePhaseReply(commit_ts)
 
     write = request if isinstance(request, ConditionalWriteRequest) else ConditionalWriteRequest(*astuple(request))
@@ -270,13 +271,21 @@ def write_commit(
         engine.put(_DEFAULT, state.encoded + encode_ts(start_ts), encode_value_record(long_value))
 
 
-# ---- short puts and deletes -----------------------------------------------------------------------------------------
+# ---- plain puts and deletes -----------------------------------------------------------------------------------------
+
+
+def are_plain(mutations: Sequence[Mutation]) -> bool:
+    """Whether all mutations are deletes, or puts of values that do not expire."""
+    for mutation in mutations:  # a generator would be slower for the usual single mutation
+        if (mutation.op is not _PUT_OP and mutation.op is not _DELETE_OP) or mutation.ttl_ms:
+            return False
+    return True
 
 
 def commit_short(engine: Engine, request: OnePhaseRequest, commit_ts: Ts, limits: ApplyLimits) -> bool:
     """Commit at `commit_ts`. Returns False if nothing was changed and the general path must check the keys.
 
-    REQUIRES: the mutations `are_short`, and the keys are distinct.
+    REQUIRES: the mutations `are_plain`, and the keys are distinct.
     """
     start_ts = request.start_ts
     is_run = len(request.mutations) >= RUN_KEYS_MIN
@@ -302,19 +311,48 @@ def commit_short(engine: Engine, request: OnePhaseRequest, commit_ts: Ts, limits
             return False
 
     if run is not None and True not in newer.values():
-        put = encode_put(start_ts, b"")
-        deletion = encode_without_value(_DELETE, start_ts, NO_TS, raised=False)
-        commit_run(engine, run, commit_ts, [put + one.value if one.op is _PUT_OP else deletion for one in mutations])
+        _write_run(engine, run, mutations, start_ts, commit_ts)
         return True
 
     committed = encode_ts(commit_ts)
     for at, key in enumerate(keys):
         raised = newer.get(key, False)
-        if mutations[at].op is _PUT_OP:
-            record = encode_put(start_ts, mutations[at].value, raised=raised)
-        else:
+        value = mutations[at].value
+        long_value: bytes | None = None
+        if mutations[at].op is not _PUT_OP:
             record = encode_without_value(_DELETE, start_ts, NO_TS, raised=raised)
+        elif len(value) <= SHORT_VALUE_BYTES_MAX:
+            record = encode_put(start_ts, value, raised=raised)
+        else:
+            record = encode_put(start_ts, None, raised=raised)
+            long_value = value
         engine.put(_WRITE, key + committed, record)
         if raised:
-            engine.put(_DEFAULT, key + encode_ts(start_ts), encode_raised_record(commit_ts, None))
+            engine.put(_DEFAULT, key + encode_ts(start_ts), encode_raised_record(commit_ts, long_value))
+        elif long_value is not None:
+            engine.put(_DEFAULT, key + encode_ts(start_ts), encode_value_record(long_value))
     return True
+
+
+def _write_run(engine: Engine, run: Run, mutations: Sequence[Mutation], start_ts: Ts, commit_ts: Ts) -> None:
+    """Write the mutations of a run's keys. REQUIRES: no key has a commit above `start_ts`."""
+    short_put = encode_put(start_ts, b"")
+    long_put = encode_put(start_ts, None)
+    deletion = encode_without_value(_DELETE, start_ts, NO_TS, raised=False)
+    started = encode_ts(start_ts)
+    records: list[bytes] = []
+    value_keys: list[bytes] = []
+    value_records: list[bytes] = []
+    for key, mutation in zip(run.keys, mutations, strict=True):
+        if mutation.op is not _PUT_OP:
+            records.append(deletion)
+        elif len(mutation.value) <= SHORT_VALUE_BYTES_MAX:
+            records.append(short_put + mutation.value)
+        else:
+            records.append(long_put)
+            value_keys.append(key + started)
+            value_records.append(encode_value_record(mutation.value))
+
+    commit_run(engine, run, commit_ts, records)
+    if value_keys:
+        engine.put_run(_DEFAULT, value_keys, value_records)

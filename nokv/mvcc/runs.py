@@ -16,6 +16,7 @@ from nokv.mvcc.key_state import StoredCommit, first_commit_above
 from nokv.proto.ids import Ts
 from nokv.storage.engine import ColumnFamily, Engine, Reader
 from nokv.storage.keys import ABOVE_ALL_KEYS, decode_ts, encode_ts
+from nokv.storage.sizes.size_map import cut_before_run
 
 RUN_KEYS_MIN: Final = 32
 """With fewer keys, sorting them and building the lists costs more than it saves."""
@@ -45,6 +46,9 @@ def read_run(reader: Reader, cf: ColumnFamily, keys: Sequence[bytes]) -> Run:
     steps: Iterator[tuple[bytes, bytes]] = reader.scan(cf, keys[0], b"")
     near = next(steps, _END)
     previous = keys[0]
+    if near[0] > keys[-1] and not near[0].startswith(keys[-1]):  # no record lies among the keys, as in a load
+        return Run(keys, [None] * len(keys), is_adjacent=True)
+
     is_adjacent = True
     searches = 0
     for key in keys:
@@ -89,6 +93,8 @@ def free_run(
         return None
     run = read_run(reader, _WRITE, keys)
     newer: dict[bytes, bool] = {}
+    if not any(run.records):
+        return run, newer
     for key, newest in zip(keys, run.records, strict=True):
         if newest is not None:
             is_newer = newer[key] = newest[0] < key + started  # newer timestamps sort first
@@ -102,4 +108,6 @@ def commit_run(engine: Engine, run: Run, commit_ts: Ts, records: Sequence[bytes]
     committed = encode_ts(commit_ts)
     stored = [key + committed for key in run.keys]
     are_first = [newest is None for newest in run.records]
+    if run.is_adjacent and all(are_first):
+        cut_before_run(engine, run.keys[0])
     engine.add_commits(stored, records, are_first, is_adjacent=run.is_adjacent)

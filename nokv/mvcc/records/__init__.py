@@ -2,6 +2,7 @@
 
 from nokv.mvcc.records.encoding import (
     ROLLBACK_RECORD,
+    are_permanent_puts,
     decode_commit,
     decode_lock,
     decode_txn_record,
@@ -45,6 +46,7 @@ __all__ = [
     "TxnRecord",
     "TxnRecordTag",
     "WriteKind",
+    "are_permanent_puts",
     "decode_commit",
     "decode_lock",
     "decode_txn_record",

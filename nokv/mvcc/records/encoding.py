@@ -30,6 +30,7 @@ CorruptionError.
 
 import struct
 from collections.abc import Iterable, Mapping
+from operator import itemgetter
 from typing import Final
 
 from nokv.mvcc.records.types import NO_TS, CommitRecord, LockRecord, TxnRecord, TxnRecordTag, WriteKind
@@ -199,6 +200,11 @@ def decode_commit(raw: bytes) -> CommitRecord:
 def is_permanent_put(raw: bytes) -> bool:
     """Whether a commit record is a PUT of a value that does not expire."""
     return not raw[0] & (_KIND_MASK | EXPIRES)
+
+
+def are_permanent_puts(raws: Iterable[bytes]) -> bool:
+    """`is_permanent_put` for all of many commit records, which have only a few different first bytes."""
+    return not any(head & (_KIND_MASK | EXPIRES) for head in set(map(itemgetter(0), raws)))
 
 
 def permanent_short_value(raw: bytes) -> bytes | None:

@@ -32,7 +32,15 @@ from contextlib import contextmanager
 from typing import Final, NamedTuple
 
 from nokv.mvcc.key_state import newest_version
-from nokv.mvcc.records import NO_TS, WriteKind, decode_commit, is_deletion, is_lock, is_permanent_put
+from nokv.mvcc.records import (
+    NO_TS,
+    WriteKind,
+    are_permanent_puts,
+    decode_commit,
+    is_deletion,
+    is_lock,
+    is_permanent_put,
+)
 from nokv.mvcc.scan_index.empty_ranges import PAGE_RANGES_MAX, RANGES_MAX, EmptyRange, EmptyRanges, Page, decode_page
 from nokv.proto.ids import LATEST, Ts, ts_of
 from nokv.proto.region import KEY_BYTES_MAX
@@ -204,7 +212,7 @@ class RangeIndex:
 
     def written_run(self, keys: Sequence[bytes], values: Sequence[bytes], *, is_adjacent: bool) -> None:
         """See Watcher. Adjacent deletions become ranges without being read again."""
-        if not self.ranges.pages and all(map(is_permanent_put, values)):
+        if not self.ranges.pages and are_permanent_puts(values):
             return
         if is_adjacent and all(map(is_deletion, set(values))) and self._add_deleted(keys):
             return

@@ -157,6 +157,7 @@ class _RecordingEngine:
 
     __slots__ = (
         "_add_commits",
+        "_engine",
         "_put",
         "_put_run",
         "_record",
@@ -164,13 +165,16 @@ class _RecordingEngine:
         "delete_run",
         "first_keys",
         "get",
+        "record_sizes",
         "scan",
         "seek",
         "seek_back",
         "seek_key",
+        "tally",
     )
 
     def __init__(self, engine: Engine, record: Callable[[Entry], None]) -> None:
+        self._engine: Final = engine
         self._put: Final = engine.put
         self._put_run: Final = engine.put_run
         self._add_commits: Final = engine.add_commits
@@ -179,10 +183,17 @@ class _RecordingEngine:
         self.delete_run: Final = engine.delete_run
         self.first_keys: Final = engine.first_keys
         self.get: Final = engine.get
+        self.record_sizes: Final = engine.record_sizes
         self.scan: Final = engine.scan
         self.seek: Final = engine.seek
         self.seek_back: Final = engine.seek_back
         self.seek_key: Final = engine.seek_key
+        self.tally: Final = engine.tally
+
+    @property
+    def is_guarded(self) -> bool:
+        """See Engine."""
+        return self._engine.is_guarded
 
     def put(self, cf: ColumnFamily, key: bytes, value: bytes) -> None:
         """See Engine."""

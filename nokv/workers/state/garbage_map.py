@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from nokv.mvcc.garbage import NEVER, dead_run, due_after_write, due_of, survey
-from nokv.mvcc.records import is_permanent_put
+from nokv.mvcc.records import are_permanent_puts, is_permanent_put
 from nokv.proto.ids import Ts
 from nokv.storage.engine import (
     COUNTED_FAMILIES,
@@ -151,6 +151,8 @@ class GarbageMap:
         self, cf: ColumnFamily, keys: Sequence[bytes], values: Sequence[bytes], are_first: Sequence[bool]
     ) -> None:
         """See Tracker."""
+        if all(are_first) and all(values) and are_permanent_puts(values):  # a load of new keys
+            return
         # Once a section's `rest` is as low as the due timestamp of a commit, its further keys change nothing.
         suffix = covered_end = b""
         for key, value, is_first in zip(keys, values, are_first, strict=True):

@@ -53,7 +53,10 @@ def some_mutations(random: Random) -> tuple[Mutation, ...]:
         (MutationOp.LOCK, b"", 0),
         (MutationOp.CHECK_NOT_EXISTS, b"", 0),
     ]
-    kinds = random.choice([plain[:1], plain[:1], plain[1:], plain, plain, [*plain, random.choice(rare)]])
+    long = [(MutationOp.PUT, b"v" * size, 0) for size in (255, 256, 3000)]
+    kinds = random.choice(
+        [plain[:1], plain[:1], plain[1:], plain, plain, [*plain, random.choice(rare)], long[1:], plain + long]
+    )
     return tuple(
         Mutation(op, key, value, ttl) for key in some_keys(random) for op, value, ttl in [random.choice(kinds)]
     )
@@ -161,7 +164,7 @@ def with_runs(keys_min: int = 2) -> Iterator[None]:
 @contextmanager
 def general_paths() -> Iterator[None]:
     with (
-        patch.object(one_phase, "are_short", lambda *_given: False),
+        patch.object(one_phase, "are_plain", lambda *_given: False),
         patch.object(prewrite, "_lock_free_keys", lambda *_given: False),
         patch.object(commit, "commit_locks", lambda *_given: 0),
         patch.object(resolve, "commit_locks", lambda *_given: 0),

@@ -8,10 +8,12 @@ from random import Random
 
 import pytest
 
+from nokv.mvcc.records import encode_put
+from nokv.mvcc.runs import commit_run, read_run
 from nokv.proto.ids import Ts
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES
 from nokv.storage.engine import COUNTED_FAMILIES, ColumnFamily, Engine
-from nokv.storage.keys import BUCKETS_KEY, encode_bounds, prefix_bounds, versioned_key
+from nokv.storage.keys import BUCKETS_KEY, decode_key, encode_bounds, encode_key, prefix_bounds, versioned_key
 from nokv.storage.lmdb_engine.engine import DATA_FILE, LONG_READ_BYTES_MAX, LmdbEngine
 from nokv.storage.lmdb_engine.tree_sample import sample_tree
 from nokv.storage.memory_engine import MemoryEngine
@@ -171,6 +173,26 @@ def test_a_range_can_be_halved_again_and_again(lmdb_store: Store, shape: str) ->
         assert size[:2] == true_size(store.engine, start)
         assert store.share_below(size.middle_key, start) == pytest.approx(0.5, abs=0.05)
         start = size.middle_key
+
+
+@pytest.mark.parametrize(("following", "needs_scans"), [(0, False), (5, False), (200, True)])
+def test_an_ascending_load_gets_exact_buckets_without_being_read_again(
+    store: Store, following: int, needs_scans: bool
+) -> None:
+    sizes = SizeMap(store.engine)
+    for number in range(following):
+        store.put(b"z%d" % (number // 2), 1 + number, 300 if number % 3 else 10)
+
+    for first in range(0, 2 * BUCKET_RECORDS_MAX, 1024):
+        keys = [encode_key(number.to_bytes(8)) for number in range(first, first + 1024)]
+        run = read_run(store.engine, ColumnFamily.WRITE, keys)
+        commit_run(store.engine, run, Ts(2), [encode_put(Ts(1), b"v")] * len(keys))
+
+    assert sizes.has_large == needs_scans
+    buckets = buckets_of(store.engine)
+    for at, bucket in enumerate(buckets.items):
+        bounds = [decode_key(key) if key else b"" for key in (bucket.start, buckets.end(at))]
+        assert (bucket.size_bytes, bucket.keys) == true_size(store.engine, *bounds)
 
 
 def test_a_large_range_is_halved_with_short_scans(lmdb_store: Store) -> None:

@@ -504,7 +504,8 @@ class GcSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Time in which a worker collects `keys_per_turn` keys, in four steps."""
     keys_per_turn: Annotated[int, Traits(is_changeable=True)] = 256
     """Keys with garbage that a worker collects in one turn, and old versions in one step. A worker collects more while
-    the node is idle, and as much as it takes to keep up with writes."""
+    the node is idle, and as much as it takes to keep up with writes. With the default value, it collects adjacent
+    deleted keys at least four times as fast."""
     locks_per_turn: Annotated[int, Traits(is_changeable=True)] = 1024
     """Locks that one step looks at to find those of clients that have died."""
     hold_ttl_ms_max: Annotated[int, Traits(useful=("10s", "90d"))] = 3_600_000

@@ -6,6 +6,7 @@ steps, as far as group 0 allows.
 - While garbage is due, it is removed at least CATCH_UP_FACTOR times as fast as writes produce new garbage. For this,
   writes earn *credit*, a number of records that collection may remove. A step exceeds the size in the settings only as
   far as the credit allows.
+- With the default `gc.keys_per_turn`, a step takes more keys from a run of deleted keys, which is cheaper to remove.
 - No records are read while a checkpoint is written.
 """
 
@@ -50,6 +51,10 @@ RUN_SPEEDUP: Final = 16
 So within a run, a step begins early only when writes have earned this many times the usual credit (the number of
 records that may be removed). Such a step removes more records, but takes no longer than other steps.
 """
+RUN_FACTOR_SERVING: Final = 4
+RUN_FACTOR_IDLE: Final = 16
+"""Factors by which a step is larger within a run, while the node serves requests and while it is idle."""
+DEFAULT_KEYS_PER_TURN: Final = GcSection().keys_per_turn
 CATCH_UP_FACTOR: Final = 2
 CREDIT_MAX: Final = 16_384
 """Maximum credit: the most records that one step may remove to keep up with writes.
@@ -265,7 +270,7 @@ class GarbageCollector(Job):
             if host.checkpoint.transaction_full or self._waits_for_snapshots(now_ms):
                 pause_ms = self._config.turn_ms
             elif (replica := self._next_turn(now_ms)) is not None:
-                records = self._step(replica, credit, now_ms)
+                records = self._step(replica, self._limits(credit, serves=serves), now_ms)
                 self._paid = min(self._paid + records, earned + self._config.keys_per_turn)
             self._next_step_ms = now_ms + max(pause_ms, 1)
 
@@ -287,15 +292,23 @@ class GarbageCollector(Job):
         low, high = encode_bounds(replica.region.start, replica.region.end)
         return self._garbage.first_due(low, high, self.safe_points.collect_ts) is not None
 
-    def _step(self, replica: Replica, credit: int, now_ms: int) -> int:
-        """Plan and propose a step. Returns its cost in records."""
+    def _limits(self, credit: int, *, serves: bool) -> StepLimits:
+        """The size of the next step."""
         host = self._host
-        progress = self._progress_of(replica)
         per_turn = self._config.keys_per_turn
         keys = max(per_turn // STEPS_PER_TURN, credit, 1)
-        if host.checkpoint.divisor > 1:
-            keys = min(keys, max(host.meter.free_bytes // FREE_BYTES_PER_KEY, FULL_DISK_KEYS_MIN))
         limits = StepLimits(keys, max(per_turn, credit), max(host.config.limits.proposals_max // 2, 1))
+        if host.checkpoint.divisor > 1:
+            keys_max = max(host.meter.free_bytes // FREE_BYTES_PER_KEY, FULL_DISK_KEYS_MIN)
+            return limits._replace(keys=min(keys, keys_max))
+        if per_turn != DEFAULT_KEYS_PER_TURN:  # the operator has chosen the pace
+            return limits
+        run_records = per_turn * (RUN_FACTOR_SERVING if serves else RUN_FACTOR_IDLE)
+        return limits._replace(run_keys=run_records // STEPS_PER_TURN, run_records=run_records)
+
+    def _step(self, replica: Replica, limits: StepLimits, now_ms: int) -> int:
+        """Plan and propose a step. Returns its cost in records."""
+        progress = self._progress_of(replica)
         region = replica.region
         safe_points = self.safe_points
         step = plan_step(self._engine, self._garbage, region, progress.cursor, safe_points.collect_ts, limits)

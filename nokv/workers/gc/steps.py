@@ -28,11 +28,14 @@ DISTANCE_MAX: Final = 4
 
 
 class StepLimits(NamedTuple):
-    """The size of a step. All values are positive."""
+    """The size of a step. A run of deleted keys may fill the step up to `run_keys` and `run_records`, if these are
+    higher than `keys` and `records`. The first three values are positive."""
 
     keys: int
     records: int
     requests: int
+    run_keys: int = 0
+    run_records: int = 0
 
 
 class Step(NamedTuple):
@@ -71,7 +74,9 @@ def plan_step(
             cursor = work.start
             waiting = work.keys[::-1]
         if not waiting:
-            if run := _old_run(engine, cursor, high, collect_ts, limits.keys - keys, limits.records - records):
+            keys_left = max(limits.keys, limits.run_keys) - keys
+            records_left = max(limits.records, limits.run_records) - records
+            if run := _old_run(engine, cursor, high, collect_ts, keys_left, records_left):
                 count = len(set(run))
                 last = run[-1]
                 is_run = True

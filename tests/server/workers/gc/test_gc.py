@@ -513,6 +513,32 @@ def test_collection_keeps_up_with_writes_that_are_faster_than_its_settings() -> 
     assert 50 <= count(cluster, 1, ColumnFamily.WRITE) <= 10 * 50
 
 
+@pytest.mark.parametrize(
+    ("keys_per_turn", "is_deleted", "serves", "step_keys"),
+    [(256, True, False, 1024), (256, True, True, 256), (256, False, False, 64), (400, True, False, 100)],
+)
+def test_steps_are_larger_only_in_deleted_keys_and_with_the_default_setting(
+    keys_per_turn: int, is_deleted: bool, serves: bool, step_keys: int
+) -> None:
+    cluster = Cluster(region(1, stores=1), stores=1, config=NodeConfig(gc=GcSection(keys_per_turn=keys_per_turn)))
+    keys = [b"%04d" % number for number in range(3000)]
+    for op in (kv.MutationOp.PUT, kv.MutationOp.DELETE if is_deleted else kv.MutationOp.PUT):
+        mutations = tuple(kv.Mutation(op, key) for key in keys)
+        ask(cluster, Kind.KV_ONE_PHASE, kv.OnePhaseRequest(FIRST_EPOCH, mutations, cluster.timestamp()), b"0")
+    cluster.run(3000)
+    safe_point = cluster.timestamp()
+    cluster.push_safe_points(safe_point, Ts(0))
+    for _ in range(100 if serves else 0):
+        get(cluster, b"a")
+        cluster.run(10)
+
+    cluster.push_safe_points(safe_point, safe_point)
+    cluster.until(lambda: count(cluster, 1, ColumnFamily.WRITE) < 2 * len(keys))
+
+    removed = 2 * len(keys) - count(cluster, 1, ColumnFamily.WRITE)
+    assert removed == 2 * step_keys if is_deleted else removed <= step_keys
+
+
 def test_regions_with_garbage_take_turns() -> None:
     """So the load of garbage collection does not grow with the number of regions."""
     parts = (region(1, end=b"m", stores=1), region(2, start=b"m", stores=1))

@@ -37,7 +37,7 @@ class _IgnoredLocks(Locks):
         self.encoded, self.raw = next(self._records, (b"", b""))
 
 
-@mutant(workload="watch", seed=1, seconds=4)
+@mutant(workload="watch", seed=2, seconds=4)
 def watch_above_an_open_lock() -> Patches:
     """A region reports its changes up to a timestamp at which a locked key may still be committed."""
     return [patch.object(changes, "Locks", _IgnoredLocks)]

@@ -12,10 +12,10 @@ checkpoints. After a crash the Raft log replays what the transaction has lost.
   while the checkpoint is being synced.
 """
 
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from enum import IntEnum
-from typing import Final, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol, TypeVar
 
 from msgspec import DecodeError, Struct, msgpack
 
@@ -153,6 +153,41 @@ class Reader(Protocol):
         ...
 
 
+class Block(NamedTuple):
+    """Adjacent records of one column family."""
+
+    keys: list[bytes]
+    values: list[bytes]
+    following: bytes
+    """The next key of the range that was read, or b"" at its end."""
+
+
+class BlockReader(Reader, Protocol):
+    """A Reader for work that passes through whole regions."""
+
+    def read_block(self, cf: ColumnFamily, start: bytes, end: bytes, records_max: int, bytes_max: int) -> Block:
+        """The first records with start <= key < end (b"" as end: no bound).
+
+        The block ends with the record that reaches `records_max`, or `bytes_max` in keys and values. Both are above 0.
+        The pages are checked too, so a lost record raises CorruptionError instead of being omitted.
+        """
+        ...
+
+
+def first_block(pairs: Iterable[tuple[bytes, bytes]], records_max: int, bytes_max: int) -> Block:
+    """The block of `BlockReader.read_block`, from a scan of its range."""
+    keys: list[bytes] = []
+    values: list[bytes] = []
+    size_bytes = 0
+    for key, value in pairs:
+        if len(keys) >= records_max or size_bytes >= bytes_max:
+            return Block(keys, values, key)
+        keys.append(key)
+        values.append(value)
+        size_bytes += len(key) + len(value)
+    return Block(keys, values, b"")
+
+
 class EngineStatistics(Struct, frozen=True):
     """The sizes and counters of an engine.
 
@@ -284,7 +319,7 @@ class Tracker(Protocol):
         ...
 
 
-class Engine(Reader, Protocol):
+class Engine(BlockReader, Protocol):
     """A Reader of the newest state that can also be written."""
 
     def watch(self, cf: ColumnFamily, watcher: Watcher) -> None:
@@ -411,8 +446,10 @@ class Engine(Reader, Protocol):
         may not be durable yet."""
         ...
 
-    def scan_uncached(self, cf: ColumnFamily, start: bytes, end: bytes) -> Generator[tuple[bytes, bytes]]:
-        """Like `scan`, but leaves the page cache as it was. Close the generator before any other call on the engine."""
+    def read_block_uncached(
+        self, cf: ColumnFamily, start: bytes, end: bytes, records_max: int, bytes_max: int
+    ) -> Block:
+        """Like `read_block`, but leaves the page cache as it was."""
         ...
 
     def checking_scans(self) -> AbstractContextManager[None]:
@@ -454,7 +491,7 @@ class Engine(Reader, Protocol):
         ...
 
 
-class Snapshot(Reader, Protocol):
+class Snapshot(BlockReader, Protocol):
     """A Reader of one checkpoint. After a later checkpoint every read may raise SnapshotExpiredError."""
 
     def close(self) -> None:

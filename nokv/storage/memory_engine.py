@@ -16,6 +16,7 @@ from nokv.storage.engine import (
     COUNTED_FAMILIES,
     ESTIMATE_BUCKETS_MAX,
     SCAN_COST_BYTES,
+    Block,
     Bucket,
     ColumnFamily,
     EngineStatistics,
@@ -24,6 +25,7 @@ from nokv.storage.engine import (
     Tally,
     Tracker,
     Watcher,
+    first_block,
 )
 from nokv.storage.keys import ENGINE_KEY_BYTES_MAX, TS_BYTES
 
@@ -82,6 +84,10 @@ class _Tables:
         table = self.tables[cf]
         keys: Iterator[bytes] = table.irange(start, end or None, inclusive=(True, False), reverse=reverse)
         return ((key, table[key]) for key in keys)
+
+    def read_block(self, cf: ColumnFamily, start: bytes, end: bytes, records_max: int, bytes_max: int) -> Block:
+        """See BlockReader."""
+        return first_block(self.scan(cf, start, end), records_max, bytes_max)
 
 
 class MemorySnapshot(_Tables):
@@ -438,9 +444,11 @@ class MemoryEngine(_Tables):
                 tables[cf][key] = value
         return MemorySnapshot(tables)
 
-    def scan_uncached(self, cf: ColumnFamily, start: bytes, end: bytes) -> Generator[tuple[bytes, bytes]]:
-        """The same as `scan`, because this engine has no page cache."""
-        yield from self.scan(cf, start, end)
+    def read_block_uncached(
+        self, cf: ColumnFamily, start: bytes, end: bytes, records_max: int, bytes_max: int
+    ) -> Block:
+        """The same as `read_block`, because this engine has no page cache."""
+        return self.read_block(cf, start, end, records_max, bytes_max)
 
     def checking_scans(self) -> AbstractContextManager[None]:
         """Do nothing, because this engine has no pages to check."""

@@ -25,7 +25,8 @@ or the removal of the replica deletes its range.
 - Nothing outside the given range is changed.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
 from operator import lt
 from struct import Struct as Layout
 from typing import Final, NamedTuple
@@ -39,7 +40,7 @@ from nokv.proto.raft import SnapshotHead
 from nokv.proto.region import Region
 from nokv.runtime.fault_sites import site
 from nokv.storage import keys
-from nokv.storage.engine import ColumnFamily, Engine, InconsistentDataError, Reader, decode_stored
+from nokv.storage.engine import Block, BlockReader, ColumnFamily, Engine, InconsistentDataError, Reader, decode_stored
 
 FAMILIES: Final = (ColumnFamily.DEFAULT, ColumnFamily.LOCK, ColumnFamily.WRITE)
 """Column families with a region's records, in the order in which they are sent."""
@@ -87,22 +88,37 @@ def extent_of(region: Region) -> Extent:
     return tuple((family, low, high) for family in FAMILIES)
 
 
-def read_chunk(reader: Reader, extent: Extent, at: Position, chunk_bytes: int) -> tuple[bytes, Position]:
+def read_chunk(reader: BlockReader, extent: Extent, at: Position, chunk_bytes: int) -> tuple[bytes, Position]:
     """Records from `at` on, at least one, and the start of the next chunk.
 
-    A chunk ends with the record that reaches `chunk_bytes` or CHUNK_RECORDS_MAX.
+    A chunk ends with the record that reaches CHUNK_RECORDS_MAX, or `chunk_bytes` in keys and values.
     """
     parts: list[bytes] = []
-    size = 0
+    records_left = CHUNK_RECORDS_MAX
+    bytes_left = chunk_bytes
     for index in range(at.part, len(extent)):
         family, low, high = extent[index]
         start = at.key if index == at.part and at.key else low
-        for key, value in reader.scan(family, start, high):
-            if size >= chunk_bytes or len(parts) >= 3 * CHUNK_RECORDS_MAX:
-                return b"".join(parts), Position(index, key)
-            parts += (RECORD.pack(family, len(key), len(value)), key, value)
-            size += RECORD.size + len(key) + len(value)
+        if records_left <= 0 or bytes_left <= 0:
+            if found := reader.read_block(family, start, high, 1, 1).keys:
+                return b"".join(parts), Position(index, found[0])
+            continue
+        block = reader.read_block(family, start, high, records_left, bytes_left)
+        parts.append(encode_records(block, partial(RECORD.pack, int(family))))
+        if block.following:
+            return b"".join(parts), Position(index, block.following)
+        records_left -= len(block.keys)
+        bytes_left -= len(parts[-1])
     return b"".join(parts), END
+
+
+def encode_records(block: Block, head_of: Callable[[int, int], bytes]) -> bytes:
+    """The records of a block, each as a head, its key and its value. `head_of` gets the lengths of key and value."""
+    parts = block.keys * 3
+    parts[0::3] = map(head_of, map(len, block.keys), map(len, block.values))
+    parts[1::3] = block.keys
+    parts[2::3] = block.values
+    return b"".join(parts)
 
 
 def checksum_of(data: bytes, before: int) -> int:

@@ -1,4 +1,4 @@
-"""Finds the control groups of a process, which limit its CPU time and memory.
+"""Finds the control groups of a process, which limit its CPU time and memory, and reads its CPU quota.
 
 Some machines use both cgroup v1 and cgroup v2.
 """
@@ -42,3 +42,32 @@ def _upwards(root: PurePosixPath, point: Path, path: PurePosixPath) -> Iterator[
     yield point / inside
     for parent in inside.parents:
         yield point / parent
+
+
+def read_quota(process: Path = PROC_SELF) -> float | None:
+    """The CPU quota of a process, in CPUs.
+
+    Returns None if there is no limit or it cannot be read. `process` is the directory of the process in /proc.
+
+    A quota is the time that the process may use, whatever CPUs it runs on. It can be set for the cgroup of the process
+    and for each of its parents: a container, its pod, a systemd slice. The lowest quota applies. Both versions of
+    cgroups are read, because some machines use both.
+    """
+    found = [quota for directory in directories(process, "cpu") if (quota := _quota_of(directory)) is not None]
+    return min(found, default=None)
+
+
+def parse_quota(text: str) -> float | None:
+    """The quota in a cgroup v2 file cpu.max, such as "200000 100000", in CPUs; None: no limit."""
+    quota, _, period = text.strip().partition(" ")
+    if not quota.isdigit() or not period.isdigit() or int(period) == 0:
+        return None
+    return int(quota) / int(period)
+
+
+def _quota_of(directory: Path) -> float | None:
+    """The quota of one cgroup, from cpu.max (cgroup v2) or from the two files of cgroup v1."""
+    if text := read_kernel_file(directory / "cpu.max"):
+        return parse_quota(text)
+    quota, period = (read_kernel_file(directory / name) for name in ("cpu.cfs_quota_us", "cpu.cfs_period_us"))
+    return parse_quota(f"{quota} {period}")

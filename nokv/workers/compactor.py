@@ -112,7 +112,7 @@ class Compactor(Job):
         self._free_bytes: Final = free_bytes
         self._policy: Final = CompactionPolicy(worker.host.config.storage.preallocate_bytes)
         self._logs: Final = IdleLogs(worker.host, worker.wal)
-        self._pace: Final = Pace(worker.host.pacer, worker.host.pacer.copy_share)
+        self._pace: Final = Pace(worker.host.pacer, worker.host.pacer.upkeep_share)
 
         self._run: _Run | None = None
         self._next_check_ms = self._next_sum_ms = self._swept_ms = self._next_fill_ms = self._next_warning_ms = 0

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import Final, Protocol
 
 from nokv.storage.wal.log import Wal
-from nokv.system import polling, processes
+from nokv.system import cgroups, polling, processes
 from nokv.system.clocks import boot_ms, wall_ms
 
 
@@ -151,6 +151,10 @@ class Environment(Protocol):
         """Microseconds in which the calling thread ran, and in which it waited for a CPU. Zeros if they are unknown."""
         ...
 
+    def cpu_quota(self) -> float | None:
+        """The quota of this process's control groups in CPUs, or None. The call reads several files."""
+        ...
+
 
 class RealEnvironment:
     """The machine on which the process runs."""
@@ -160,6 +164,7 @@ class RealEnvironment:
         self.wall_ms: Final = wall_ms
         self.stopwatch_ns: Final = time.monotonic_ns
         self.cpu_times: Final = processes.thread_times_us
+        self.cpu_quota: Final = cgroups.read_quota
 
     def wake_up(self) -> WakeUp:
         """A new `WakeUp`, which signal handlers and other threads may set."""

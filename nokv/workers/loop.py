@@ -524,6 +524,8 @@ class Loop:
         meter.note_usage(self._boot_ms(), blocked_us - self._blocked_us, read_bytes)
         self._blocked_us = blocked_us
         host.pacer.note_cpu(running_us, waiting_us)
+        if host.pacer.wants_quota:
+            host.pacer.note_quota(self._environment.cpu_quota(), self._config.node.workers)
         busy_us = meter.loop_busy_us_total - meter.disk_wait_us
         self._input_wait.update(meter.now_us, busy_us=busy_us, cpu_us=meter.cpu_us_total)
         lags = self._lag_tracker.update(host.awake.values(), self._boot_ms())

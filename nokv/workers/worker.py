@@ -179,7 +179,7 @@ class Worker:
         self.sizes: Final = SizeWatch(host, engine, clock_ms)
         self._loads: Final = LoadWatch(worker_id, host, self.sizes, Random(incarnation), host.changes.copied_bytes)
         self._large: Final = LargeRequests(
-            self._backpressure.offer, queue_of, self._refuse, clock_ms, self._loads.note_long_page
+            self._backpressure.offer, queue_of, self._refuse, host.pacer, self._loads.note_long_page
         )
 
         self.compactions: Final = CompactionCommands(worker_id)

@@ -7,14 +7,17 @@ The open transaction has copied its changed pages from the pages of the last com
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from nokv.storage.keys import ABOVE_ALL_KEYS
-from nokv.storage.lmdb_engine.pages import IN_OVERFLOW, NODE, Pages, Tree
+from nokv.storage.lmdb_engine.pages import IN_OVERFLOW, LEAF, Pages, Record, Tree
 
 SCAN_PAGES_MAX: Final = 8
 """Number of checked pages of each kind that a tree remembers for a scan, which needs only its present path."""
+AHEAD_LEAVES: Final = 64
+AHEAD_RECORDS_MIN: Final = 64
+"""A read of at least AHEAD_RECORDS_MIN records requests the next AHEAD_LEAVES leaves from the disk in advance."""
 
 
 class Leaf(NamedTuple):
@@ -22,14 +25,14 @@ class Leaf(NamedTuple):
 
     low: bytes
     high: bytes
-    first_key: bytes
-    last_key: bytes
+    keys: list[bytes]
     used_bytes: int
+    """A lower limit of the size of its nodes."""
     long_values: dict[bytes, tuple[int, int]]
     """Key -> first page and length of its value."""
 
 
-_EMPTY_TREE: Final = Leaf(b"", ABOVE_ALL_KEYS, b"", b"", 0, {})
+_EMPTY_TREE: Final = Leaf(b"", ABOVE_ALL_KEYS, [], 0, {})
 
 
 class CheckedTree:
@@ -39,11 +42,14 @@ class CheckedTree:
         if bool(tree.depth) != bool(tree.records):
             raise pages.damage(f"a tree with {tree.depth} levels has {tree.records:,} records")
         self.pages: Final = pages
+        self.overflow_pages: Final = tree.overflow_pages
         self._tree: Final = tree
         self._kept_pages_max: Final = kept_pages_max
         self._branches: Final[dict[tuple[int, bytes], tuple[list[bytes], list[int]]]] = {}
         self._leaves: Final[dict[tuple[int, bytes], Leaf]] = {}
         """The checked pages by their number and lower bound. A wrong reference may lead to a page twice."""
+        self._expected: list[int] = []
+        """The leaves that were last requested ahead."""
 
     def leaf_of(self, key: bytes) -> Leaf:
         """The leaf that is responsible for a key."""
@@ -57,22 +63,70 @@ class CheckedTree:
         """The following leaf, or None for the last."""
         return self.leaf_of(leaf.high) if leaf.high != ABOVE_ALL_KEYS else None
 
-    def passing(self, pairs: Iterator[tuple[bytes, bytes]], start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the pairs of an ascending scan, and check all pages up to each pair first."""
-        unchecked = start
-        for pair in pairs:
-            while unchecked <= pair[0]:
-                unchecked = self.leaf_of(unchecked).high
-            yield pair
-        while unchecked < min(end or ABOVE_ALL_KEYS, ABOVE_ALL_KEYS):
-            unchecked = self.leaf_of(unchecked).high
+    def forget_leaves(self) -> None:
+        """Read each leaf again when it is next needed."""
+        self._leaves.clear()
 
-    def _descend(self, key: bytes, choose_child: Callable[[list[bytes], bytes], int]) -> Leaf:
+    # ---- the pages that LMDB may touch ----
+
+    def check_search(self, key: bytes) -> None:
+        """Check the pages for a search, which may end in the next leaf."""
+        leaf = self.leaf_of(key)
+        if leaf.keys and key > leaf.keys[-1]:
+            self.leaf_after(leaf)
+
+    def check_step_back(self, key: bytes) -> None:
+        """Check the pages for a step to the last record below a key."""
+        leaf = self.leaf_of(key)
+        if leaf.keys and key <= leaf.keys[0]:
+            self.leaf_before(leaf)
+
+    def check_neighbours(self, key: bytes) -> None:
+        """Check the further pages for a deletion: on each side, the leaves with half a page of records (guard.py)."""
+        for neighbour_of in (self.leaf_before, self.leaf_after):
+            leaf = neighbour_of(self.leaf_of(key))
+            kept_bytes = 0
+            while leaf is not None and (kept_bytes := kept_bytes + leaf.used_bytes) < self.pages.page_bytes // 2:
+                leaf = neighbour_of(leaf)
+
+    def check_range(self, start: bytes, end: bytes) -> None:
+        """Check the leaves that are responsible for start <= key < end."""
+        while start < min(end, ABOVE_ALL_KEYS):
+            start = self.leaf_of(start).high
+
+    def check_ahead(self, start: bytes, end: bytes, count: int, beyond: int) -> tuple[int, bytes]:
+        """Check the leaves of the next `count` records from `start` on.
+
+        Returns how many records may be read now, and the first key whose leaf is not checked. The number is lower than
+        `count` if it ends with a long value, or with `beyond` records at or above `end`.
+        """
+        reads_ahead = count >= AHEAD_RECORDS_MIN
+        leaf = self._descend(start, bisect_right, reads_ahead=reads_ahead)
+        before = -bisect_left(leaf.keys, start)  # the number of records from `start` to the beginning of the leaf
+        while True:
+            if leaf.keys and leaf.keys[-1] >= end:
+                count = min(count, max(before + bisect_left(leaf.keys, end), 0) + beyond)
+            for key, long_value in leaf.long_values.items():
+                if 0 <= (at := before + bisect_left(leaf.keys, key)) < count:
+                    self.pages.expect_long_value(*long_value)
+                    return at + 1, leaf.high
+            before += len(leaf.keys)
+            if before >= count or leaf.high == ABOVE_ALL_KEYS:
+                return count, leaf.high
+            leaf = self._descend(leaf.high, bisect_right, reads_ahead=reads_ahead)
+
+    # ---- single pages ----
+
+    def _descend(
+        self, key: bytes, choose_child: Callable[[list[bytes], bytes], int], *, reads_ahead: bool = False
+    ) -> Leaf:
         if not self._tree.depth:
             return _EMPTY_TREE
         number = self._tree.root
         low = b""
         high = ABOVE_ALL_KEYS
+        children = [number]
+        at = 0
         for _ in range(self._tree.depth - 1):
             separators, children = self._branches.get((number, low)) or self._check_branch(number, low, high)
             at = choose_child(separators, key)
@@ -81,6 +135,10 @@ class CheckedTree:
                 low = separators[at - 1]
             if at < len(separators):
                 high = separators[at]
+
+        if reads_ahead and number not in self._expected:
+            self.pages.expect_leaves(children[at : at + AHEAD_LEAVES])
+            self._expected = children[at : at + AHEAD_LEAVES // 2]
         return self._leaves.get((number, low)) or self._check_leaf(number, low, high)
 
     def _check_branch(self, number: int, low: bytes, high: bytes) -> tuple[list[bytes], list[int]]:
@@ -94,22 +152,24 @@ class CheckedTree:
         return branch
 
     def _check_leaf(self, number: int, low: bytes, high: bytes) -> Leaf:
-        pages = self.pages
-        records = pages.leaf(number)
-        keys = [record[0] for record in records]
-        pages.check_order(number, low, keys, high)
-
-        long_values = {}
-        for key, flags, value_bytes, value in records:
-            if flags == IN_OVERFLOW:
-                long_values[key] = (int.from_bytes(value, "little"), value_bytes)
-            elif flags:
-                raise pages.damage(f"a record of page {number} has wrong flags")
-        if any(first + size_bytes // pages.page_bytes > pages.last_page for first, size_bytes in long_values.values()):
-            raise pages.damage(f"page {number} refers to a long value beyond the end of the file")
+        nodes = self.pages.nodes(number, LEAF)
+        self.pages.check_order(number, low, nodes.keys, high)
+        long_values = self._long_values(number, nodes.records()) if any(nodes.highs) else {}
 
         if len(self._leaves) >= self._kept_pages_max:
             self._leaves.clear()
-        used_bytes = sum([NODE.size + len(key) + len(value) for key, _flags, _bytes, value in records])
-        leaf = self._leaves[number, low] = Leaf(low, high, keys[0], keys[-1], used_bytes, long_values)
+        used_bytes = self.pages.page_bytes - nodes.start - len(nodes.keys)  # without a byte of padding for each node
+        leaf = self._leaves[number, low] = Leaf(low, high, nodes.keys, used_bytes, long_values)
         return leaf
+
+    def _long_values(self, number: int, records: list[Record]) -> dict[bytes, tuple[int, int]]:
+        pages = self.pages
+        found = {}
+        for key, flags, value_bytes, value in records:
+            if flags == IN_OVERFLOW:
+                found[key] = (int.from_bytes(value, "little"), value_bytes)
+            elif flags:
+                raise pages.damage(f"a record of page {number} has wrong flags")
+        if any(first + size_bytes // pages.page_bytes > pages.last_page for first, size_bytes in found.values()):
+            raise pages.damage(f"page {number} refers to a long value beyond the end of the file")
+        return found

@@ -10,7 +10,7 @@ properties of LMDB determine its design:
    that a bounded transaction always fits. While snapshots are open, a reserve of address space is used instead. Only
    when the reserve is used up are the snapshots ended.
 4. LMDB does not notice flipped bits in data. So every value ends with a checksum, and reads verify their results
-   (reads.py).
+   (checksums.py, reads.py).
 5. A commit that LMDB syncs takes ten times as long as one that it only writes. So LMDB only writes, and the engine's
    thread syncs, while the owner may already use the next transaction. head.py undoes a commit that a crash has left
    incomplete.
@@ -44,6 +44,7 @@ from nokv.storage.disk import free_bytes, raise_os_error
 from nokv.storage.engine import (
     COUNTED_FAMILIES,
     SCAN_COST_BYTES,
+    Block,
     Bucket,
     ColumnFamily,
     CorruptionError,
@@ -55,17 +56,20 @@ from nokv.storage.engine import (
     Tally,
     Tracker,
     Watcher,
+    first_block,
 )
 from nokv.storage.keys import ENGINE_KEY_BYTES_MAX, STAMP_KEYS, TS_BYTES
 from nokv.storage.lmdb_engine.borrowed_pages import BorrowedPages
+from nokv.storage.lmdb_engine.checksums import CHECKSUM_BYTES, misplaced, seal, seal_all
 from nokv.storage.lmdb_engine.compaction import FileCopy, free_file, readers_of, remove_copies
 from nokv.storage.lmdb_engine.guard import GuardedTransaction
 from nokv.storage.lmdb_engine.head import forget_head, keep_head, restore_head
 from nokv.storage.lmdb_engine.holes import CHUNK_BYTES, HolePuncher, fill_holes
 from nokv.storage.lmdb_engine.page_bound import FREE_LIST_SHARE, PageBound, bound_of
+from nokv.storage.lmdb_engine.page_filling import LIFTED_PAGES_MAX, parts_of, records_to_lift
 from nokv.storage.lmdb_engine.pages import Pages
 from nokv.storage.lmdb_engine.read_ahead import LONG_VALUE_BYTES, ReadAhead
-from nokv.storage.lmdb_engine.reads import CHECKSUM_BYTES, Closed, LmdbReads, database_name, seal, seal_all, translate
+from nokv.storage.lmdb_engine.reads import Closed, LmdbReads, database_name, translate
 from nokv.storage.lmdb_engine.tree_check import check_at_rest, check_in_use
 from nokv.storage.lmdb_engine.tree_sample import PAGE_FILL, prefetch_value, sample_tree
 from nokv.system import files
@@ -182,9 +186,11 @@ class LmdbEngine(LmdbReads):
     """
 
     __slots__ = (
+        "_borrowed",
         "_bound",
         "_checkpoints",
         "_closing",
+        "_committed",
         "_compaction_thread",
         "_data_fd",
         "_env",
@@ -254,6 +260,9 @@ class LmdbEngine(LmdbReads):
         self._tracker: Tracker | None = None
         self._tallies: list[Tally | None] = [None for _ in ColumnFamily]
         self._long_read_bytes = 0
+        self._committed: Pages | None = None
+        self._borrowed: BorrowedPages | None = None
+        """Both have the pages of the last commit. They are created when the open transaction first needs them."""
         self.is_guarded = False
         """See Engine."""
         # The state of a compaction.
@@ -293,6 +302,7 @@ class LmdbEngine(LmdbReads):
         self._use(self._take(AssertionError("not open")))
 
     def _use(self, txn: Any) -> None:
+        self._committed = self._borrowed = None
         if self.is_guarded and (pages := self._committed_pages()) is not None:
             txn = GuardedTransaction(txn, pages, {self._dbs[cf]: database_name(cf) for cf in ColumnFamily})
         super()._use(txn)
@@ -398,7 +408,7 @@ class LmdbEngine(LmdbReads):
                 self.put(cf, key, value)
             return
         are_first = self._only_versions(cf, keys) if self._tallies[cf] is not None else []
-        self._bound.note_new_run(cf, self._put_new(cf, keys, values, are_first))
+        self._put_new(cf, keys, values, are_first, self._bound.note_new_run)
         if cf is self._watched and self._watcher is not None:
             self._watcher.written_run(keys, values, is_adjacent=False)
 
@@ -406,19 +416,32 @@ class LmdbEngine(LmdbReads):
         self, keys: Sequence[bytes], values: Sequence[bytes], are_first: Sequence[bool], *, is_adjacent: bool
     ) -> None:
         """See Engine."""
-        self._bound.note_all(_WRITE, self._put_new(_WRITE, keys, values, are_first))
+        self._put_new(_WRITE, keys, values, are_first, self._bound.note_all)
         if self._watched is _WRITE and self._watcher is not None:
             self._watcher.written_run(keys, values, is_adjacent=is_adjacent)
 
     def _put_new(
-        self, cf: ColumnFamily, keys: Sequence[bytes], values: Sequence[bytes], are_first: Sequence[bool]
-    ) -> list[int]:
-        """Store and count ascending keys that do not exist. Returns the size of each key with its value."""
+        self,
+        cf: ColumnFamily,
+        keys: Sequence[bytes],
+        values: Sequence[bytes],
+        are_first: Sequence[bool],
+        note: Callable[[int, Sequence[int]], None],
+    ) -> None:
+        """Store and count ascending keys that do not exist. `note` counts their changes for the PageBound."""
         sizes = list(map(add, map(len, keys), map(len, values)))
         self._empty[cf] = False
         pairs = seal_all(cf, keys, values)
+        cursor = self._cursors[cf]
         try:
-            self._cursors[cf].putmulti(pairs)
+            fills = cf in COUNTED_FAMILIES and not self.is_guarded
+            for part, is_gap in parts_of(cursor, keys, sizes, self._page_bytes) if fills else [(slice(None), False)]:
+                if is_gap:
+                    self._fill_gap(cf, pairs[part])
+                    self._bound.note_new_run(cf, sizes[part])
+                else:
+                    cursor.putmulti(pairs[part])
+                    note(cf, sizes[part])
         except lmdb.Error as error:
             raise self._failed(translate(error, "writing")) from error
 
@@ -429,7 +452,36 @@ class LmdbEngine(LmdbReads):
         if self.copy is not None:
             for key, stored in pairs:
                 self.copy.put(cf, key, stored)
-        return sizes
+
+    def _fill_gap(self, cf: ColumnFamily, pairs: list[tuple[bytes, bytes]]) -> None:
+        """Store adjacent new records so that their pages are full (page_filling.py)."""
+        cursor = self._cursors[cf]
+        first_key = pairs[0][0]
+        if not cursor.set_range(first_key):
+            if cursor.putmulti(pairs, append=True)[1] != len(pairs):  # LMDB skips a key that is not the last
+                self._abort("an append has failed")
+                raise self._failed(misplaced(cf, first_key))
+            return
+
+        lifted: list[tuple[bytes, bytes]] = []
+        if (pages := self._committed_pages()) is not None:
+            with suppress(CorruptionError):
+                lifted = records_to_lift(cursor, cf, self._checked_tree(pages, cf), first_key)
+        if not lifted:
+            cursor.putmulti(pairs)
+            return
+
+        try:
+            for key, _stored in lifted:
+                if not self._txn.delete(key, b"", self._dbs[cf]):
+                    raise self._failed(misplaced(cf, key))
+            cursor.putmulti(pairs)
+            cursor.putmulti(lifted)
+        except BaseException:
+            self._abort("lifted records could not be stored again")  # no checkpoint may save their deletion
+            raise
+        self._bound.note_deleted_run(cf, LIFTED_PAGES_MAX)
+        self._bound.note_new_run(cf, [len(key) + len(stored) for key, stored in lifted])
 
     def delete_run(self, cf: ColumnFamily, start: bytes, end: bytes, records_max: int) -> int:
         """Remove the first keys of a range, and return their number."""
@@ -988,39 +1040,48 @@ class LmdbEngine(LmdbReads):
         else:
             self._snapshots.remove(snapshot)
 
-    def scan_uncached(self, cf: ColumnFamily, start: bytes, end: bytes) -> Generator[tuple[bytes, bytes]]:
+    # ---- checked reads ----
+
+    def read_block(self, cf: ColumnFamily, start: bytes, end: bytes, records_max: int, bytes_max: int) -> Block:
+        """See BlockReader."""
+        if self.is_guarded:
+            return first_block(self.scan(cf, start, end), records_max, bytes_max)
+        self._ahead.begin_bulk()
+        return self._read_block(self._committed_pages(), cf, start, end, (records_max, bytes_max))
+
+    def read_block_uncached(
+        self, cf: ColumnFamily, start: bytes, end: bytes, records_max: int, bytes_max: int
+    ) -> Block:
         """See Engine."""
-        ahead = self._ahead
-        pages = BorrowedPages(self._data_fd, self._page_bytes, ahead.mapping)
+        if self.is_guarded or self._committed_pages() is None:
+            return self.read_block(cf, start, end, records_max, bytes_max)
+        if self._ahead.is_running:
+            self._ahead.end_run()
+        if self._borrowed is None:
+            file = self._path / DATA_FILE
+            self._borrowed = BorrowedPages(file, self._data_fd, self._page_bytes, self._last_page, self._ahead.mapping)
         try:
-            loading = pages.load(self._txn.get(database_name(cf), b""), start)
-        except lmdb.Error as error:
-            raise self._failed(error) from None
-        if ahead.is_running:
-            ahead.end_run()
-        self._ahead = ReadAhead()  # this stand-in has no mapping, so the scan cannot switch read-ahead on
-        try:
-            loaded = next((key for key in loading if key >= start), None)
-            for pair in self.scan(cf, start, end):
-                yield pair
-                while loaded is not None and loaded <= pair[0]:
-                    loaded = next(loading, None)
+            return self._read_block(self._borrowed, cf, start, end, (records_max, bytes_max))
         finally:
-            self._ahead = ahead
-            pages.release()
+            self._borrowed.release()
+            if cf in self._checked_trees:
+                self._checked_trees[cf].forget_leaves()  # so that the next block borrows its first leaf again
 
     @contextmanager
     def checking_scans(self) -> Iterator[None]:
-        """See Engine."""
-        self._pages = self._committed_pages()
+        """See Engine. A guarded transaction checks all pages anyway."""
+        self._pages = None if self.is_guarded else self._committed_pages()
         try:
             yield
         finally:
             self._pages = None
 
     def _committed_pages(self) -> Pages | None:
-        pages = Pages(self._path / DATA_FILE, self._data_fd, self._page_bytes, self._last_page)
-        return pages if pages.has_known_layout() else None
+        """The pages of the last commit, or None if the file has an unknown layout."""
+        if self._committed is None:
+            pages = Pages(self._path / DATA_FILE, self._data_fd, self._page_bytes, self._last_page)
+            self._committed = pages if pages.has_known_layout() else None
+        return self._committed
 
     def check_file(self) -> Generator[None]:
         """Check the file in short steps (tree_check.py)."""

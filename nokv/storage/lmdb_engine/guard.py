@@ -128,14 +128,10 @@ class _Guard:
         self._tree: Final = CheckedTree(pages, tree, KEPT_PAGES_MAX)
 
     def before_search(self, key: bytes) -> None:
-        leaf = self._tree.leaf_of(key)
-        if key > leaf.last_key:
-            self._tree.leaf_after(leaf)
+        self._tree.check_search(key)
 
     def before_step_back(self, key: bytes) -> None:
-        leaf = self._tree.leaf_of(key)
-        if key <= leaf.first_key:
-            self._tree.leaf_before(leaf)
+        self._tree.check_step_back(key)
 
     def before_write(self, key: bytes) -> None:
         self.before_search(key)
@@ -146,9 +142,4 @@ class _Guard:
 
     def before_deletion(self, key: bytes) -> None:
         self.before_write(key)
-        tree = self._tree
-        for neighbour_of in (tree.leaf_before, tree.leaf_after):
-            leaf = neighbour_of(tree.leaf_of(key))
-            kept_bytes = 0
-            while leaf is not None and (kept_bytes := kept_bytes + leaf.used_bytes) < tree.pages.page_bytes // 2:
-                leaf = neighbour_of(leaf)
+        self._tree.check_neighbours(key)

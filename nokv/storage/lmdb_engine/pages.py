@@ -15,8 +15,9 @@ free pages (holes.py), and the main database, whose values are the trees of the 
 import errno
 import os
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from itertools import repeat
 from operator import ge
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -40,6 +41,7 @@ META: Final = struct.Struct(f"<16xII16x{TREE.size}s{TREE.size}sQQ")
 """Magic, version, the trees of free pages and of the main database, the last page, and the transaction."""
 
 _OVERFLOW: Final = struct.Struct("<Q2xHI")
+_ADVICE_BYTES: Final = 128 << 10  # bytes for each piece of advice; the kernel may shorten a longer request
 AHEAD_PAGES_MAX: Final = 32
 """Most pages of one read of `PageFile.read_ahead`, which takes little longer than the read of a single page."""
 
@@ -58,6 +60,33 @@ class Tree(NamedTuple):
 
 Record = tuple[bytes, int, int, bytes]
 """A node of a leaf: its key, its flags, the length of its value, and the value or its page."""
+
+
+class Nodes(NamedTuple):
+    """The nodes of a well-formed page, as columns."""
+
+    page: bytes
+    start: int
+    """The offset at which the nodes begin."""
+    keys: list[bytes]
+    key_ends: list[int]
+    """The offset in the page at which each key ends, and its value begins."""
+    lows: Sequence[int]
+    highs: Sequence[int]
+    """In a leaf, the length of each value and the flags of each node. In a branch, the parts of each child's page."""
+
+    def short_values(self) -> list[bytes]:
+        """The values of a leaf. REQUIRES: no node has flags."""
+        page = self.page
+        return [page[at : at + size] for at, size in zip(self.key_ends, self.lows, strict=True)]
+
+    def records(self) -> list[Record]:
+        """The records of a leaf."""
+        page = self.page
+        return [
+            (key, flags, size, page[at : at + (8 if flags & IN_OVERFLOW else size)])
+            for key, flags, size, at in zip(self.keys, self.highs, self.lows, self.key_ends, strict=True)
+        ]
 
 
 class OtherLayoutError(Exception):
@@ -86,11 +115,12 @@ class Pages:
 
     def branch(self, number: int) -> list[tuple[bytes, int]]:
         """The lowest key and the page of each child."""
-        return [(key, high << 32 | low) for key, high, low, _value in self._nodes(number, BRANCH)]
+        nodes = self.nodes(number, BRANCH)
+        return [(key, high << 32 | low) for key, high, low in zip(nodes.keys, nodes.highs, nodes.lows, strict=True)]
 
     def leaf(self, number: int) -> list[Record]:
         """The records of a leaf."""
-        return self._nodes(number, LEAF)
+        return self.nodes(number, LEAF).records()
 
     def overflow_pages(self, number: int, value_bytes: int) -> range:
         """The pages of the long value that begins in a page."""
@@ -116,26 +146,53 @@ class Pages:
         if keys and (keys[0] < low or any(map(ge, keys, [*keys[1:], high]))):
             raise self.damage(f"the keys of page {number} are out of order, or do not belong there")
 
-    def _nodes(self, number: int, kind: int) -> list[Record]:
+    def nodes(self, number: int, kind: int) -> Nodes:
+        """The nodes of a branch or a leaf. They must fill the end of the page without gaps."""
         page = self._page(number, kind)
         offsets_end, nodes_start = struct.unpack_from("<HH", page, PAGE.size - 4)
         if not PAGE.size < offsets_end <= nodes_start or offsets_end % 2:
             raise self.damage(f"page {number} has a wrong number of keys")
-        nodes = []
-        ends = [nodes_start]
         try:
             offsets = struct.unpack_from(f"<{(offsets_end - PAGE.size) // 2}H", page, PAGE.size)
-            for offset in offsets:
-                low, high, key_bytes = NODE.unpack_from(page, offset)
-                key_end = offset + NODE.size + key_bytes
-                end = key_end if kind == BRANCH else key_end + (8 if high & IN_OVERFLOW else low)
-                nodes.append((page[offset + NODE.size : key_end], high, low, page[key_end:end]))
-                ends.append(end + end % 2)
+            lows, highs, key_sizes = zip(*map(NODE.unpack_from, repeat(page), offsets), strict=True)
         except struct.error:
             raise self.damage(f"page {number} has a key beyond its end") from None
-        if sorted(ends) != [*sorted(offsets), self.page_bytes]:
+
+        key_ends = [offset + 8 + size for offset, size in zip(offsets, key_sizes, strict=True)]
+        value_sizes: Sequence[int] = lows
+        if kind == BRANCH:
+            value_sizes = bytes(len(offsets))
+        elif any(highs):
+            value_sizes = [8 if flags & IN_OVERFLOW else size for size, flags in zip(lows, highs, strict=True)]
+        ends = [(at + size + 1) & -2 for at, size in zip(key_ends, value_sizes, strict=True)]
+        ends.append(nodes_start)
+        ends.sort()
+        if ends.pop() != self.page_bytes or ends != sorted(offsets):
             raise self.damage(f"the keys of page {number} overlap, or some are missing")
-        return nodes
+        keys = [page[offset + 8 : end] for offset, end in zip(offsets, key_ends, strict=True)]
+        return Nodes(page, nodes_start, keys, key_ends, lows, highs)
+
+    def expect_leaves(self, numbers: Sequence[int]) -> None:
+        """Let the kernel begin to read pages that will be needed soon."""
+        first = count = 0
+        for number in [*sorted(numbers), -1]:
+            if number == first + count:
+                count += 1
+                continue
+            if first + count <= self.last_page + 1:
+                self._request(first * self.page_bytes, count * self.page_bytes)
+            first = number
+            count = 1
+
+    def expect_long_value(self, number: int, value_bytes: int) -> None:
+        """Called before LMDB reads a long value. The kernel's read-ahead is enough for that."""
+
+    def _request(self, offset: int, size_bytes: int) -> None:
+        """Ask the kernel to read exactly these bytes."""
+        end = offset + size_bytes
+        with suppress(OSError):  # the read itself reports a failure
+            for at in range(offset, end, _ADVICE_BYTES):
+                files.advise(self._fd, at, min(end - at, _ADVICE_BYTES), files.WILL_NEED)
 
     def _page(self, number: int, kind: int) -> bytes:
         if not META_PAGES <= number <= self.last_page:

@@ -1,74 +1,42 @@
-"""Reads of one LMDB transaction, and the stored format of values. The engine, its snapshots and tools use them.
+"""Reads of one LMDB transaction. The engine, its snapshots and tools use them.
 
-Every value is checked against its checksum. But LMDB's pages have no checksums, and a damaged key sends a search to the
+Every value is checked (checksums.py). But LMDB's pages have no checksums, and a damaged key sends a search to the
 wrong place. So a read that does not find its key verifies that the key is really absent: the records on both sides of
 that place must match their checksums, and the wanted key must lie between them. Values in DEFAULT can be long, so `get`
 and `seek_key` check only the order of the keys in that column family.
 
 After `_take` has removed the transaction, every read raises an error.
-
-Stored value = value u32(crc32c of u8(column family) u16(length of key) key value), integers little-endian.
 """
 
-from collections.abc import Iterator, Sequence
-from struct import Struct as Layout
+from collections.abc import Iterator
 from typing import Any, ClassVar, Final, NoReturn
 
 import lmdb
 from google_crc32c import extend
 
-from nokv.storage.engine import REJOIN_REMEDY, ColumnFamily, CorruptionError, StorageError
+from nokv.storage.engine import Block, ColumnFamily, CorruptionError, StorageError
 from nokv.storage.keys import ABOVE_ALL_KEYS, ENGINE_KEY_BYTES_MAX, TS_BYTES
+from nokv.storage.lmdb_engine.blocks import read_block
 from nokv.storage.lmdb_engine.checked_tree import CheckedTree
+from nokv.storage.lmdb_engine.checksums import CHECKSUM_BYTES, RESIDUE, SEEDS, misplaced, unseal
 from nokv.storage.lmdb_engine.pages import TREE, Pages, Tree
 from nokv.storage.lmdb_engine.read_ahead import LONG_VALUE_BYTES, RUN_BYTES, ReadAhead
 
-CHECKSUM_BYTES: Final = 4
 UNREAD_RECORD_BYTES: Final = 512
 """A record counts as this many bytes in a run of reads (read_ahead.py) if only its key is read."""
+SCAN_BLOCK_RECORDS_MIN: Final = 16
+SCAN_BLOCK_RECORDS_MAX: Final = 256
+SCAN_BLOCK_BYTES: Final = 256 << 10
+"""Limits of the blocks that a checked scan reads ahead of its caller."""
 
 _DEFAULT: Final = ColumnFamily.DEFAULT
 _LOCK: Final = ColumnFamily.LOCK
-_SEEDS: Final = tuple(
-    tuple(extend(0, bytes([cf]) + length.to_bytes(2, "little")) for length in range(ENGINE_KEY_BYTES_MAX + 1))
-    for cf in ColumnFamily
-)
-"""Precomputed CRCs for each column family and key length. The checksum of a record starts from one of these values."""
-_RESIDUE: Final = extend(0, bytes(CHECKSUM_BYTES))
-"""Any bytes followed by their own CRC have this constant CRC. So a read verifies a stored value without splitting off
-its checksum."""
-_PACK_CHECKSUM: Final = Layout("<I").pack
 _CORRUPTION: Final = (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.InvalidError, lmdb.PanicError)
 
 
 def database_name(cf: ColumnFamily) -> bytes:
     """The name of a column family in LMDB's main database."""
     return cf.name.lower().encode()
-
-
-def seal(cf: ColumnFamily, key: bytes, value: bytes) -> bytes:
-    """The stored form of a value."""
-    return value + _PACK_CHECKSUM(extend(extend(_SEEDS[cf][len(key)], key), value))
-
-
-def seal_all(cf: ColumnFamily, keys: Sequence[bytes], values: Sequence[bytes]) -> list[tuple[bytes, bytes]]:
-    """Each key with the stored form of its value."""
-    seeds = _SEEDS[cf]
-    return [
-        (key, value + _PACK_CHECKSUM(extend(extend(seeds[len(key)], key), value)))
-        for key, value in zip(keys, values, strict=True)
-    ]
-
-
-def unseal(cf: ColumnFamily, key: bytes, stored: bytes) -> bytes:
-    """Extract the value from its stored form. Raises CorruptionError if the checksum does not match this key and
-    value."""
-    try:
-        if extend(extend(_SEEDS[cf][len(key)], key), stored) == _RESIDUE and len(stored) >= CHECKSUM_BYTES:
-            return stored[:-CHECKSUM_BYTES]
-    except IndexError:
-        raise CorruptionError(f"a key of {cf.name} is damaged: it has {len(key):,} bytes; {REJOIN_REMEDY}") from None
-    raise CorruptionError(f"value of {cf.name} key {key.hex()} fails its checksum; {REJOIN_REMEDY}", key=key)
 
 
 def translate(error: lmdb.Error, doing: str) -> StorageError:
@@ -155,7 +123,7 @@ class LmdbReads:
             stored = self._txn.get(key, None, self._dbs[cf])
             if stored is None:
                 if _find_key(cf, self._cursors[cf], key) == key:
-                    raise _misplaced(cf, key)
+                    raise misplaced(cf, key)
                 return None
             ahead.bytes_left -= (size_bytes := len(stored))
             if size_bytes >= LONG_VALUE_BYTES:
@@ -205,24 +173,51 @@ class LmdbReads:
         except (lmdb.Error, CorruptionError) as error:
             raise self._failed(error) from None
 
+    def read_block(self, cf: ColumnFamily, start: bytes, end: bytes, records_max: int, bytes_max: int) -> Block:
+        """See BlockReader."""
+        self._ahead.begin_bulk()
+        return self._read_block(self._pages, cf, start, end, (records_max, bytes_max))
+
+    def _read_block(
+        self, pages: Pages | None, cf: ColumnFamily, start: bytes, end: bytes, limits: tuple[int, int]
+    ) -> Block:
+        if self._empty[cf]:
+            return Block([], [], b"")
+        try:
+            tree = None if pages is None else self._checked_tree(pages, cf)
+            return read_block(self._txn, self._dbs[cf], cf, tree, start, end, limits)
+        except (lmdb.Error, CorruptionError) as error:
+            raise self._failed(error) from None
+
+    def _checked_tree(self, pages: Pages, cf: ColumnFamily) -> CheckedTree:
+        """The tree of the last commit, with the pages that this transaction has checked."""
+        tree = self._checked_trees.get(cf)
+        if tree is None or tree.pages is not pages:
+            tree = self._checked_trees[cf] = CheckedTree(pages, Tree(*TREE.unpack(self._txn.get(database_name(cf)))))
+        return tree
+
+    def _checked_scan(self, pages: Pages, cf: ColumnFamily, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """The blocks grow, because many scans end after a few records."""
+        ahead = self._ahead
+        records = SCAN_BLOCK_RECORDS_MIN
+        while True:
+            keys, values, start = self._read_block(pages, cf, start, end, (records, SCAN_BLOCK_BYTES))
+            record_bytes = (sum(map(len, keys)) + sum(map(len, values))) // max(len(keys), 1)
+            for pair in zip(keys, values, strict=True):
+                ahead.last_key = pair[0]
+                ahead.bytes_left -= record_bytes
+                if ahead.bytes_left < 0:
+                    ahead.step()
+                yield pair
+            self._txn.id()  # raises if the transaction has ended meanwhile, as any other scan does
+            if not start:
+                return
+            records = min(4 * records, SCAN_BLOCK_RECORDS_MAX)
+
     def scan(
         self, cf: ColumnFamily, start: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """Pairs with start <= key < end (b"" as end: no bound), in key order or its reverse."""
-        if self._pages is None or reverse:
-            return self._scan(cf, start, end, reverse)
-        return self._checked_scan(self._pages, cf, start, end)
-
-    def _checked_scan(self, pages: Pages, cf: ColumnFamily, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        try:
-            tree = Tree(*TREE.unpack(self._txn.get(database_name(cf))))
-            if cf not in self._checked_trees:
-                self._checked_trees[cf] = CheckedTree(pages, tree)
-            yield from self._checked_trees[cf].passing(self._scan(cf, start, end, False), start, end)
-        except (lmdb.Error, CorruptionError) as error:
-            raise self._failed(error) from None
-
-    def _scan(self, cf: ColumnFamily, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
         ahead = self._ahead
         # A read of LOCK begins a new request, and garbage collection scans scattered keys in reverse. So neither
         # continues the current run of reads (read_ahead.py).
@@ -236,21 +231,27 @@ class LmdbReads:
             ahead.begin_bulk()
         elif start in ahead.paused:
             ahead.resume(start)
+        if self._pages is None or reverse:
+            return self._scan(cf, start, end, reverse)
+        return self._checked_scan(self._pages, cf, start, end)
+
+    def _scan(self, cf: ColumnFamily, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
         if self._empty[cf]:
             return
+        ahead = self._ahead
         try:
             cursor = self._txn.cursor(self._dbs[cf])
             if not (_place_before(cf, cursor, end) if reverse else _place_at(cf, cursor, start)):
                 return
-            seeds = _SEEDS[cf]
+            seeds = SEEDS[cf]
             last = ABOVE_ALL_KEYS if reverse else b""
             stored_pairs = cursor.iterprev() if reverse else cursor.iternext()
             for key, stored in stored_pairs:
                 key_bytes = len(key)  # `unseal` is inlined for speed (benchmark `scan`)
-                if key_bytes > ENGINE_KEY_BYTES_MAX or extend(seeds[key_bytes], key + stored) != _RESIDUE:
+                if key_bytes > ENGINE_KEY_BYTES_MAX or extend(seeds[key_bytes], key + stored) != RESIDUE:
                     _refuse(cf, key, stored)
                 if key >= last if reverse else key <= last:
-                    raise _misplaced(cf, key)
+                    raise misplaced(cf, key)
                 if key < start if reverse else end and key >= end:
                     return
                 ahead.last_key = last = key
@@ -268,11 +269,11 @@ def _find(cf: ColumnFamily, cursor: Any, key: bytes) -> tuple[bytes, bytes] | No
     Unless the key matches exactly, the preceding record is checked too, to verify that the search has ended at the
     right place. Every read of a key calls this function, so `unseal` is inlined.
     """
-    seeds = _SEEDS[cf]
+    seeds = SEEDS[cf]
     try:
         if cursor.set_range(key):
             near, stored = cursor.item()
-            if extend(seeds[len(near)], near + stored) != _RESIDUE or near < key:
+            if extend(seeds[len(near)], near + stored) != RESIDUE or near < key:
                 _refuse(cf, near, stored)
             found = near, stored[:-CHECKSUM_BYTES]
             if near == key or not cursor.prev():
@@ -282,7 +283,7 @@ def _find(cf: ColumnFamily, cursor: Any, key: bytes) -> tuple[bytes, bytes] | No
         else:
             return None
         near, stored = cursor.item()
-        if extend(seeds[len(near)], near + stored) != _RESIDUE or near >= key:
+        if extend(seeds[len(near)], near + stored) != RESIDUE or near >= key:
             _refuse(cf, near, stored)
     except IndexError:
         _refuse(cf, near, stored)
@@ -297,7 +298,7 @@ def _find_key(cf: ColumnFamily, cursor: Any, key: bytes) -> bytes | None:
     above: bytes | None = cursor.key() if cursor.set_range(key) else None
     has_below = cursor.last() if above is None else cursor.prev()
     if (above is not None and above < key) or (has_below and cursor.key() >= key):
-        raise _misplaced(cf, key)
+        raise misplaced(cf, key)
     return above
 
 
@@ -309,11 +310,11 @@ def _place_at(cf: ColumnFamily, cursor: Any, key: bytes) -> bool:
     """
     placed: bool = cursor.set_range(key)
     if placed and cursor.key() < key:
-        raise _misplaced(cf, key)
+        raise misplaced(cf, key)
     if not (cursor.prev() if placed else cursor.last()):
         return placed and cursor.set_range(key)
     below, stored = cursor.item()
-    if len(below) > ENGINE_KEY_BYTES_MAX or extend(_SEEDS[cf][len(below)], below + stored) != _RESIDUE or below >= key:
+    if len(below) > ENGINE_KEY_BYTES_MAX or extend(SEEDS[cf][len(below)], below + stored) != RESIDUE or below >= key:
         _refuse(cf, below, stored)
     return placed and cursor.next()
 
@@ -327,20 +328,16 @@ def _place_before(cf: ColumnFamily, cursor: Any, key: bytes) -> bool:
         above, stored = cursor.item()
         unseal(cf, above, stored)
         if above < key:
-            raise _misplaced(cf, key)
+            raise misplaced(cf, key)
         placed: bool = cursor.prev()
     else:
         placed = cursor.last()
     if placed and key and cursor.key() >= key:
-        raise _misplaced(cf, key)
+        raise misplaced(cf, key)
     return placed
 
 
 def _refuse(cf: ColumnFamily, key: bytes, stored: bytes) -> NoReturn:
     """Raise the error for a record that is damaged, or else in the wrong place."""
     unseal(cf, key, stored)
-    raise _misplaced(cf, key)
-
-
-def _misplaced(cf: ColumnFamily, key: bytes) -> CorruptionError:
-    return CorruptionError(f"the tree of {cf.name} is damaged: keys near {key.hex()} are out of order; {REJOIN_REMEDY}")
+    raise misplaced(cf, key)

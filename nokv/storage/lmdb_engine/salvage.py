@@ -19,11 +19,12 @@ from typing import Final, NamedTuple
 
 from nokv.storage.engine import ColumnFamily, CorruptionError, StorageError, without_remedy
 from nokv.storage.keys import ABOVE_ALL_KEYS
+from nokv.storage.lmdb_engine.checksums import unseal
 from nokv.storage.lmdb_engine.engine import DATA_FILE
 from nokv.storage.lmdb_engine.file_check import MAGIC
 from nokv.storage.lmdb_engine.head import head_to_restore
 from nokv.storage.lmdb_engine.pages import IN_OVERFLOW, META, META_PAGES, TREE, OtherLayoutError, Pages, Record, Tree
-from nokv.storage.lmdb_engine.reads import database_name, unseal
+from nokv.storage.lmdb_engine.reads import database_name
 from nokv.storage.lmdb_engine.tree_check import DEPTH_MAX
 
 PAGE_SIZES: Final = (4096, 8192, 16384, 32768, 65536)

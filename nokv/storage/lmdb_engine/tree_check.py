@@ -20,17 +20,20 @@ from typing import Final
 from nokv.storage.disk import raise_os_error
 from nokv.storage.engine import ColumnFamily
 from nokv.storage.keys import ABOVE_ALL_KEYS
+from nokv.storage.lmdb_engine.checksums import unseal, verify_all
 from nokv.storage.lmdb_engine.pages import (
     AHEAD_PAGES_MAX,
     IN_OVERFLOW,
+    LEAF,
     META_PAGES,
     TREE,
+    Nodes,
     OtherLayoutError,
     PageFile,
     Record,
     Tree,
 )
-from nokv.storage.lmdb_engine.reads import database_name, unseal
+from nokv.storage.lmdb_engine.reads import database_name
 
 STEP_S: Final = 0.0005
 """Time after which a step ends."""
@@ -135,12 +138,20 @@ class _Walk:
         leaves = 0
         checked = after
         for leaf in self._leaves(tree, after, has_numbers=cf is None):
-            records += len(leaf)
+            records += len(leaf.keys)
             leaves += 1
-            for record in leaf:
+            if cf is not None and not any(leaf.highs):  # the usual leaf, whose records are verified together
+                if leaf.keys[-1] > after:
+                    if checked > after:
+                        yield checked
+                    if self._checksums:
+                        verify_all(cf, leaf.keys, leaf.short_values())
+                    checked = leaf.keys[-1]
+                continue
+            for at, record in enumerate(leaf.records()):
                 key, flags, _value_bytes, _value = record
                 if key > after:
-                    if checked > after and (record is leaf[0] or (flags and cf is not None)):
+                    if checked > after and (not at or (flags and cf is not None)):
                         yield checked
                     self._check_record(cf, record)
                     checked = key
@@ -155,13 +166,13 @@ class _Walk:
         families = {database_name(cf): cf for cf in ColumnFamily}
         trees: dict[ColumnFamily | None, Tree] = {None: self._file.free}
         for leaf in self._leaves(self._file.main, b"", has_numbers=False):
-            for name, flags, value_bytes, value in leaf:
+            for name, flags, value_bytes, value in leaf.records():
                 if name not in families or (flags, value_bytes) != (_IS_TREE, TREE.size) or TREE.unpack(value)[0]:
                     raise self._file.damage(f"the description of the database {name!r} is wrong")
                 trees[families[name]] = Tree(*TREE.unpack(value))
         return trees
 
-    def _leaves(self, tree: Tree, after: bytes, *, has_numbers: bool) -> Iterator[list[Record]]:
+    def _leaves(self, tree: Tree, after: bytes, *, has_numbers: bool) -> Iterator[Nodes]:
         """The leaves that may have keys above `after`.
 
         `has_numbers` says that the keys are integers. Their bytes are then reversed, so that they compare like other
@@ -175,10 +186,10 @@ class _Walk:
             self._claim(number)
             if height == 1:
                 self._file.read_ahead(number, (page[0] for page in reversed(waiting[-AHEAD_PAGES_MAX:])))
-                leaf = self._file.leaf(number)
+                leaf = self._file.nodes(number, LEAF)
                 if has_numbers:
-                    leaf = [(key[::-1], flags, value_bytes, value) for key, flags, value_bytes, value in leaf]
-                self._file.check_order(number, low, [record[0] for record in leaf], high)
+                    leaf = leaf._replace(keys=[key[::-1] for key in leaf.keys])
+                self._file.check_order(number, low, leaf.keys, high)
                 yield leaf
             else:
                 children = self._file.branch(number)

@@ -16,8 +16,8 @@ Budget, no method uses the engine.
 """
 
 from bisect import bisect_left, bisect_right
-from contextlib import closing
 from itertools import accumulate
+from sys import maxsize
 from typing import Final, NamedTuple
 
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES
@@ -211,11 +211,12 @@ class SizeMap:
     def _bounds(self, low: bytes, high: bytes) -> tuple[int, int]:
         """The highest timestamp and the latest expiry among the commits of a range."""
         newest_ts = expire_ms = 0
-        engine = self._engine
-        with engine.checking_scans(), closing(engine.scan_uncached(ColumnFamily.WRITE, low, high)) as commits:
-            for stored, raw in commits:
-                newest_ts = max(newest_ts, decode_ts(stored))
-                expire_ms = max(expire_ms, expiry_of(raw))
+        while True:
+            keys, commits, low = self._engine.read_block_uncached(ColumnFamily.WRITE, low, high, SCAN_COST_MAX, maxsize)
+            newest_ts = max([newest_ts, *map(decode_ts, keys)])
+            expire_ms = max([expire_ms, *map(expiry_of, commits)])
+            if not low:
+                break
         return newest_ts, expire_ms
 
     def maintain(self, start: bytes, end: bytes, budget: Budget) -> None:

@@ -5,6 +5,7 @@ The work is done in steps of about a millisecond, between the requests. Each kin
 pause after each step, so that the steps take a share of the time:
 
     the node serves no requests     all of the time
+    the worker has few requests     SPARE_SHARE, divided among the kinds of work that somebody waits for
     the node serves requests        SHARE_MAX, less the longer the worker has to wait for a CPU, down to SHARE_MIN
     the worker itself is busy       at least a fixed part of the time that it spends on requests
 
@@ -26,6 +27,13 @@ from nokv.config import MIB
 NOTHING_DUE_MS: Final = 1 << 62
 """Due time if there is no work."""
 
+SPARE_SHARE: Final = 0.45
+"""Share of the time for copies, requested scrubs and requests with a low priority together, while the worker has time
+to spare. It is below one half, so that the median request waits for no step (`python -m ops.bench.movement`)."""
+SPARE_REQUEST_SHARE_MAX: Final = 0.1
+SPARE_CPU_AVAILABILITY_MIN: Final = 0.7
+"""A worker has time to spare while requests take less than SPARE_REQUEST_SHARE_MAX of its time, it gets at least this
+share of the CPU time that it asks for, and no CPU quota can throttle it."""
 SHARE_MAX: Final = 0.25
 """Share of the time for one kind of work, if the node serves requests and has CPUs to spare."""
 SHARE_MIN: Final = 0.1
@@ -98,6 +106,17 @@ class Pacer:
         self._window_ms = self._window_requests = self._window_busy_ms = self._window_loop_us = 0
         self._running_us = self._waiting_us = 0
         self._cpu_availability = 1.0
+        self._has_cpu_quota = False
+        """Whether a quota gives the node less than a CPU for each worker. A larger share would exhaust such a quota,
+        and the kernel would then stop all requests for the rest of its period."""
+        self.wants_quota = True
+        """Whether the quota should be read again, because work has asked for a share since the last time."""
+        self.low_priority_ms = 0
+        """Duration of all passes for large requests with a low priority."""
+        self._window_low_priority_ms = 0
+        self._has_few_requests = False
+        self._spare_users: Final[dict[object, int]] = {}
+        """The kinds of work that use SPARE_SHARE, each with the time of its last step."""
 
         self._unsaved_bytes = 0
         self._saving_since_ms: int | None = None
@@ -131,6 +150,9 @@ class Pacer:
             self.request_share = max(0, busy_ms - self._window_busy_ms) / (now_ms - self._window_ms)
             loop_share = (busy_us - self._window_loop_us) / 1000 / (now_ms - self._window_ms)
             self.is_saturated = loop_share >= SATURATED_SHARE and self.request_share >= SHARE_MAX
+            low_priority_share = (self.low_priority_ms - self._window_low_priority_ms) / (now_ms - self._window_ms)
+            self._has_few_requests = self.request_share - low_priority_share < SPARE_REQUEST_SHARE_MAX
+            self._window_low_priority_ms = self.low_priority_ms
             self._window_loop_us = busy_us
             self._window_ms = now_ms
             self._window_requests = requests
@@ -145,6 +167,11 @@ class Pacer:
         if ran_us > 0:
             self._cpu_availability = (self._cpu_availability + ran_us / (ran_us + waited_us)) / 2
 
+    def note_quota(self, cpus: float | None, workers: int) -> None:
+        """Record the CPU quota of this process. All workers of the node may share it."""
+        self._has_cpu_quota = cpus is not None and cpus < max(workers, 1)
+        self.wants_quota = False
+
     # ---- shares of the time ------------------------------------------------------------------------------------------
 
     @property
@@ -152,20 +179,55 @@ class Pacer:
         """Whether background work must pause between its steps, to leave time for requests."""
         return self.serving or self.node_serving
 
-    def copy_share(self) -> float:
-        """The share of the time for sending snapshots, for receiving them, and for deleting replicas."""
+    @property
+    def has_spare_time(self) -> bool:
+        """Whether work that somebody waits for gets SPARE_SHARE."""
+        has_cpu = self._cpu_availability >= SPARE_CPU_AVAILABILITY_MIN and not self._has_cpu_quota
+        return self._has_few_requests and has_cpu
+
+    def share_of(self, user: object, usual_share: float) -> float:
+        """The share of the time for a kind of work that has just taken a step, and that somebody waits for.
+
+        The kinds that have lately asked divide SPARE_SHARE equally. Without time to spare, each has its `usual_share`.
+        """
+        self.wants_quota = True
+        if not self.has_spare_time:
+            return usual_share
+        now_ms = self._spare_users[user] = self.clock_ms()
+        for other in [one for one, step_ms in self._spare_users.items() if now_ms - step_ms > PAUSE_MS_MAX]:
+            del self._spare_users[other]
+        return SPARE_SHARE / len(self._spare_users)
+
+    def upkeep_share(self) -> float:
+        """The share of the time for a compaction, and for deleting replicas."""
         if not self.yields:
             return 1.0
         guaranteed = min(self.request_share * COPY_PER_REQUEST_TIME, SHARE_MAX)
         return max(SHARE_MAX * self._cpu_availability, SHARE_MIN, guaranteed)
 
-    def scrub_share(self) -> float:
-        """The share of the time for checking files, and for comparing replicas."""
-        return SCRUB_SHARE if self.yields else SCRUB_SHARE_IDLE
+    def send_share(self) -> float:
+        """The share of the time for sending snapshots."""
+        return self.share_of("send", self.upkeep_share()) if self.yields else 1.0
+
+    def receive_share(self) -> float:
+        """The share of the time for receiving snapshots."""
+        return self.share_of("receive", self.upkeep_share()) if self.yields else 1.0
+
+    def scrub_share(self, kind: str, *, is_requested: bool) -> float:
+        """The share of the time for one kind of a scrub's work: checking files, or comparing replicas."""
+        if not self.yields:
+            return SCRUB_SHARE_IDLE
+        return self.share_of(kind, SCRUB_SHARE) if is_requested else SCRUB_SHARE
+
+    def low_priority_share(self) -> float:
+        """The share of the time for large requests with a low priority, while there are small requests too."""
+        return self.share_of("low priority", SHARE_MAX)
 
     def move_source_share(self) -> float:
         """The share of the time for sending a replica to another worker."""
-        return max(self.copy_share(), min(self.request_share, MOVE_SHARE))
+        if not self.yields:
+            return 1.0
+        return self.share_of("move", max(self.upkeep_share(), min(self.request_share, MOVE_SHARE)))
 
     def move_target_share(self) -> float:
         """The share of the time for receiving a replica from another worker. The source sets the pace, because it knows
@@ -205,6 +267,7 @@ class Pace:
         self._share: Final = share
         self._began_ms = self._ended_ms = 0
         self._parts = 0
+        self._owed_ms = 0.0  # what the rounding of the last pause has left
         self.due_ms = 0
         """Time at which the next step may begin."""
 
@@ -251,7 +314,9 @@ class Pace:
         now_ms = self._ended_ms = self._pacer.clock_ms()
         took_ms = now_ms - self._began_ms
         self._pacer.background_ms += took_ms
-        pause_ms = _pause_ms(took_ms, self._share())
+        owed_ms = min(self._owed_ms + took_ms / self._share() - took_ms, PAUSE_MS_MAX)
+        pause_ms = round(owed_ms)
+        self._owed_ms = owed_ms - pause_ms
         self.due_ms = now_ms + pause_ms if pause_ms else 0
 
 

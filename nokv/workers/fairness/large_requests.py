@@ -22,7 +22,7 @@ from nokv.mvcc.footprint import Footprint, footprint_of
 from nokv.proto.frame import HEADER, Frame, Kind
 from nokv.proto.kv import DeleteRangeRequest, ScanRequest
 from nokv.workers.base.effects import Effects
-from nokv.workers.base.pacing import NOTHING_DUE_MS, SHARE_MAX
+from nokv.workers.base.pacing import NOTHING_DUE_MS, Pacer
 from nokv.workers.fairness.costs import SMALL_COST_MAX, page_cost
 from nokv.workers.fairness.fair_queue import FORGET_MS, FairQueue, Queued, Refuse, UserOf
 
@@ -39,7 +39,6 @@ stop large requests for even longer than the stall.
 """
 
 LOW_PRIORITY_SMALL_COST_MAX: Final = 32
-LOW_PRIORITY_SHARE: Final = SHARE_MAX
 LOW_PRIORITY_WEIGHT: Final = 4
 """Requests with a low priority count as large above LOW_PRIORITY_SMALL_COST_MAX. They get the same share of the time as
 background work. Their cost counts LOW_PRIORITY_WEIGHT times in the queue, so they get a quarter as much work done as
@@ -114,7 +113,7 @@ def must_follow(queue: FairQueue[Held], address: bytes, footprint: Footprint) ->
 
 class _InFlight(NamedTuple):
     cost: int
-    share: float
+    has_low_priority: bool
     idle_until_ms: int  # on a clock that stands still while the worker is busy
 
 
@@ -126,12 +125,12 @@ class LargeRequests:
         admit: Admit,
         user_of: UserOf,
         refuse: Refuse,
-        clock_ms: Callable[[], int],
+        pacer: Pacer,
         note_long_page: NoteLongPage = lambda _frame, _footprint, _keys, _size_bytes: None,
     ) -> None:
         self._admit: Final = admit
         self._note_long_page: Final = note_long_page
-        self._clock_ms: Final = clock_ms
+        self._pacer: Final = pacer
         self.queue: Final[FairQueue[Held]] = FairQueue(user_of, refuse)
 
         self._in_flight: dict[tuple[bytes, int], _InFlight] = {}
@@ -140,7 +139,7 @@ class LargeRequests:
         self._yield_until_ms = 0
         self._pause_until_ms = 0
         self._busy_ms = 0  # duration of all passes with a request in flight
-        self._pass_share = 1.0  # lowest share of the requests that this pass has admitted or answered
+        self._pass_priorities: set[bool] = set()  # `has_low_priority` of the requests that this pass has served
 
     def holds(
         self, address: bytes, frame: Frame, footprint: Footprint, cost: int, arrived_ms: int, now_ms: int
@@ -188,8 +187,9 @@ class LargeRequests:
         if now_ms < self._yield_until_ms and isinstance(request, ScanRequest) and request.limit > YIELDING_PAGE_KEYS:
             footprint = footprint_of(replace(request, limit=YIELDING_PAGE_KEYS))
             cost = YIELDING_PAGE_KEYS
-        share = self._pass_share = LOW_PRIORITY_SHARE if frame.has_low_priority else SHARE
-        self._in_flight[held.address, frame.request_id] = _InFlight(cost, share, now_ms - self._busy_ms + IDLE_MS_MAX)
+        self._pass_priorities.add(frame.has_low_priority)
+        idle_until_ms = now_ms - self._busy_ms + IDLE_MS_MAX
+        self._in_flight[held.address, frame.request_id] = _InFlight(cost, frame.has_low_priority, idle_until_ms)
         if footprint.page:
             self._pages[held.address, frame.request_id] = frame, footprint
         self._admit(held.address, frame, footprint, held.arrived_ms, now_ms)
@@ -206,17 +206,20 @@ class LargeRequests:
             self._measure_pages(effects, began_ms)
         if not self._in_flight:
             return
-        now_ms = self._clock_ms()
+        now_ms = self._pacer.clock_ms()
         self._busy_ms += now_ms - began_ms
         for answered in [request for request in self._in_flight if request not in effects.pending]:
-            self._pass_share = min(self._pass_share, self._in_flight.pop(answered).share)
-        if self._pass_share < 1:
+            self._pass_priorities.add(self._in_flight.pop(answered).has_low_priority)
+        if self._pass_priorities:
+            share = self._pacer.low_priority_share() if True in self._pass_priorities else SHARE
+            if False not in self._pass_priorities:
+                self._pacer.low_priority_ms += now_ms - began_ms
             # While large requests yield, the pause for this pass is added to the rest of earlier pauses. Otherwise the
             # earlier pauses are dropped. The pause for this pass is recorded in both cases, because a small request may
             # have arrived during the pass.
             since_ms = max(self._pause_until_ms, began_ms) if began_ms < self._yield_until_ms else began_ms
-            self._pause_until_ms = min(since_ms + round((now_ms - began_ms) / self._pass_share), now_ms + PAUSE_MS_MAX)
-            self._pass_share = 1.0
+            self._pause_until_ms = min(since_ms + round((now_ms - began_ms) / share), now_ms + PAUSE_MS_MAX)
+            self._pass_priorities.clear()
 
     def _measure_pages(self, effects: Effects, now_ms: int) -> None:
         for address in {address for address, _ in self._pages}:

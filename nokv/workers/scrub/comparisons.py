@@ -15,9 +15,9 @@ from nokv.workers.replica.replica import Replica
 from nokv.workers.scrub.participant import Send
 from nokv.workers.scrub.replica_hash import PAGE_BYTES_MAX
 
-PAGE_RECORDS: Final = 256
+PAGE_RECORDS: Final = 512
 PAGE_BYTES: Final = 256 << 10
-"""Limits of a page. Hashing it delays requests by about half a millisecond."""
+"""Limits of a page. Hashing it delays requests by about a millisecond."""
 OUTRUN_FACTOR: Final = 2
 """The limits of a page grow by this multiple of the writes since the previous page.
 

@@ -1,15 +1,14 @@
 """The part of each replica in a comparison: it hashes pages at the requested log index, and keeps the result. The
 leader's own replica takes part like the others."""
 
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
+from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.region import RegionEpoch
 from nokv.proto.replication.scrub import ComparisonResult, Difference, PageReply, PageRequest, ScrubMessage
-from nokv.storage.engine import ColumnFamily, Engine
+from nokv.storage.engine import Engine
 from nokv.workers.base.pacing import Pace
 from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.replica import Replica
@@ -31,12 +30,12 @@ class Participation(NamedTuple):
 class Participant:
     """Answers for all replicas of one worker. Times are monotonic milliseconds."""
 
-    def __init__(self, store_id: StoreId, host: RegionHost, engine: Engine, send: Send) -> None:
+    def __init__(self, store_id: StoreId, host: RegionHost, engine: Engine, send: Send, pace: Pace) -> None:
         self._store_id: Final = store_id
         self._host: Final = host
         self._engine: Final = engine
         self._send: Final = send
-        self._pace: Final = Pace(host.pacer, host.pacer.scrub_share)
+        self._pace: Final = pace
         self._begun: Final[dict[RegionId, Participation]] = {}
         self.completed: Final[dict[RegionId, Participation]] = {}
         """The last comparison of each replica since the process started."""
@@ -80,12 +79,8 @@ class Participant:
         if not request.cursor:
             self._begun[region.id] = Participation(request.comparison, now_ms, region.epoch)
         self._pace.begin_step()
-        with ExitStack() as scans:
-
-            def scan(cf: ColumnFamily, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-                return scans.enter_context(closing(self._engine.scan_uncached(cf, start, end)))
-
-            page = hash_records(scan, region, request.index, request.cursor, request.records_max, request.bytes_max)
+        read_block = self._engine.read_block_uncached
+        page = hash_records(read_block, region, request.index, request.cursor, request.records_max, request.bytes_max)
         self._pace.end_step()
         self._host.meter.scrub_records += page.records
         self.later_pages += bool(request.cursor)

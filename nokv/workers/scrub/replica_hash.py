@@ -11,7 +11,8 @@ A request hashes one page, limited in records and bytes, so a large region does 
 depends only on the data, so equal replicas have equal pages.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from functools import lru_cache, partial
 from hashlib import sha256
 from typing import Final
 
@@ -26,8 +27,8 @@ from nokv.proto.ids import LogIndex, RegionId
 from nokv.proto.kv import ScanReply
 from nokv.proto.region import Region
 from nokv.storage import keys
-from nokv.storage.engine import ColumnFamily, Reader
-from nokv.storage.snapshot import FAMILIES
+from nokv.storage.engine import Block, BlockReader, ColumnFamily, Reader
+from nokv.storage.snapshot import FAMILIES, encode_records
 from nokv.workers.base.effects import Effects
 from nokv.workers.replica.reads import reply_frame
 from nokv.workers.replica.replica import Replica
@@ -41,12 +42,19 @@ PAGE_BYTES_MAX: Final = 4 * MIB
 SUM_BYTES: Final = 32
 """Size of the sum of the hashes of all pairs."""
 
-Scan = Callable[[ColumnFamily, bytes, bytes], Iterator[tuple[bytes, bytes]]]
+ReadBlock = Callable[[ColumnFamily, bytes, bytes, int, int], Block]
 
+
+def _head(cf: ColumnFamily, key_bytes: int, value_bytes: int) -> bytes:
+    """The bytes that a hash has before each record."""
+    return b"%d.%d.%d." % (cf, key_bytes, value_bytes)
+
+
+_HEADS: Final = {cf: lru_cache(4096)(partial(_head, cf)) for cf in FAMILIES}
 _decoder: Final = msgspec.msgpack.Decoder(ReplicaHashRequest)
 
 
-def answer_replica_hash(host: ReplicaHost, reader: Reader, address: bytes, frame: Frame, effects: Effects) -> None:
+def answer_replica_hash(host: ReplicaHost, reader: BlockReader, address: bytes, frame: Frame, effects: Effects) -> None:
     """Reply to a REPLICA_HASH request with the state of this worker's replica, whether the replica leads or not."""
     outcome: ReplicaHashReply | ErrorDetail
     replica = host.replicas.get(RegionId(frame.region_id))
@@ -64,7 +72,7 @@ def answer_replica_hash(host: ReplicaHost, reader: Reader, address: bytes, frame
     effects.reply_untracked(address, reply_frame(outcome, frame.request_id, RegionId(frame.region_id)))
 
 
-def _page(replica: Replica, reader: Reader, request: ReplicaHashRequest) -> ReplicaHashReply | ErrorDetail:
+def _page(replica: Replica, reader: BlockReader, request: ReplicaHashRequest) -> ReplicaHashReply | ErrorDetail:
     if not request.ts:
         return hash_page(reader, replica.region, replica.applied, request)
     if isinstance(replica.machine, RegionStateMachine) and request.ts >= replica.machine.gc_state.safe_point:
@@ -72,15 +80,15 @@ def _page(replica: Replica, reader: Reader, request: ReplicaHashRequest) -> Repl
     return InvalidArgument("ts", f"versions at timestamp {request.ts} may have been collected: use a newer timestamp")
 
 
-def hash_page(reader: Reader, region: Region, applied: LogIndex, request: ReplicaHashRequest) -> ReplicaHashReply:
+def hash_page(reader: BlockReader, region: Region, applied: LogIndex, request: ReplicaHashRequest) -> ReplicaHashReply:
     """Hash the raw records that a command asks for."""
     return hash_records(
-        reader.scan, region, applied, request.cursor, request.limit, PAGE_BYTES_MAX, with_pairs=request.with_pairs
+        reader.read_block, region, applied, request.cursor, request.limit, PAGE_BYTES_MAX, with_pairs=request.with_pairs
     )
 
 
 def hash_records(
-    records_in: Scan,
+    read_block: ReadBlock,
     region: Region,
     applied: LogIndex,
     cursor: bytes,
@@ -98,17 +106,20 @@ def hash_records(
     digest = sha256()
     records = 0
     size = 0
-    for cf in FAMILIES[family:]:
-        for key, value in records_in(cf, max(start, low), high):
-            if records == limit or size >= bytes_max:
-                return ReplicaHashReply(
-                    applied, records, digest.digest(), bytes([FAMILIES.index(cf)]) + key, tuple(pairs)
-                )
+    for part, cf in enumerate(FAMILIES[family:], family):
+        start = max(start, low)
+        if records == limit or size >= bytes_max:
+            following = next(iter(read_block(cf, start, high, 1, 1).keys), b"")
+        else:
+            block = read_block(cf, start, high, limit - records, bytes_max - size)
+            digest.update(encode_records(block, _HEADS[cf]))
+            records += len(block.keys)
+            size += sum(map(len, block.keys)) + sum(map(len, block.values))
+            following = block.following
             if with_pairs:
-                pairs.append((bytes([FAMILIES.index(cf)]) + key, value))
-            digest.update(b"%d.%d.%d." % (cf, len(key), len(value)) + key + value)
-            records += 1
-            size += len(key) + len(value)
+                pairs += zip([bytes([part]) + key for key in block.keys], block.values, strict=True)
+        if following:
+            return ReplicaHashReply(applied, records, digest.digest(), bytes([part]) + following, tuple(pairs))
         start = low
     return ReplicaHashReply(applied, records, digest.digest(), b"", tuple(pairs))
 

@@ -8,6 +8,7 @@ cannot leave keys unchecked.
 
 from collections import deque
 from collections.abc import Callable, Generator
+from functools import partial
 from typing import Final
 
 from msgspec import Struct
@@ -96,8 +97,9 @@ class Scrubber(Job):
         self._engine: Final = engine
         self._wal: Final = wal
         self._damage_found: Final = damage_found
-        self._pace: Final = Pace(host.pacer, host.pacer.scrub_share)
-        self._participant: Final = Participant(store_id, host, engine, self._send)
+        self._pace: Final = Pace(host.pacer, partial(self._share, "check"))
+        compare_pace = Pace(host.pacer, partial(self._share, "compare"))
+        self._participant: Final = Participant(store_id, host, engine, self._send, compare_pace)
         self._comparisons: Final = Comparisons(store_id, incarnation, host, self._send)
         self._changes: Final = host.tracker.subscribe(Change.STATUS, Change.STOPPED)
         self._started_ms: Final = host.pacer.clock_ms()
@@ -115,6 +117,9 @@ class Scrubber(Job):
         self._wishes: list[Replica] = []
         self._next_wish_ms = 0
         self._file_steps = 0
+
+    def _share(self, kind: str) -> float:
+        return self._host.pacer.scrub_share(kind, is_requested=bool(self._running))
 
     def status(self) -> ScrubStatus | None:
         """The state for the manifest, or None if the worker cannot be scrubbed yet and has nothing to report."""

@@ -171,7 +171,7 @@ class SnapshotReceiver(Job):
         self._meter: Final = meter
         self._attempts: Final = Attempts(journal, SNAPSHOT_RECEIVE)
         self._pacer: Final = pacer
-        self._pace: Final = Pace(pacer, pacer.copy_share)
+        self._pace: Final = Pace(pacer, pacer.receive_share)
 
         self.rate_limit: Final = TokenBucket(
             config.raft.snapshot_bytes_per_s, EVEN_BURST_MS, charge_ms_max=config.raft.tick_ms

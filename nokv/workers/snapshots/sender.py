@@ -132,7 +132,7 @@ class SnapshotSender(Job):
         self.rate_limit: Final = TokenBucket(
             config.raft.snapshot_bytes_per_s, EVEN_BURST_MS, charge_ms_max=config.raft.tick_ms
         )
-        self._pace: Final = Pace(pacer, pacer.copy_share)
+        self._pace: Final = Pace(pacer, pacer.send_share)
         self._engine: Final = engine
         self._incarnation: Final = incarnation
         self._meter: Final = meter

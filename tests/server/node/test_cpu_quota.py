@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from nokv.node.pinning import parse_quota, read_quota
+from nokv.system.cgroups import parse_quota, read_quota
 
 
 @pytest.mark.parametrize(

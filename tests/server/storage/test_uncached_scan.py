@@ -3,7 +3,6 @@
 import os
 import resource
 from contextlib import closing
-from itertools import islice
 from pathlib import Path
 
 import pytest
@@ -17,8 +16,8 @@ FAMILY = ColumnFamily.DEFAULT
 def blocks_to_scan(engine: LmdbEngine, expected: list[tuple[bytes, bytes]]) -> int:
     before = resource.getrusage(resource.RUSAGE_THREAD).ru_inblock
     for at in range(0, len(expected), 100):
-        with closing(engine.scan_uncached(FAMILY, expected[at][0], b"")) as pairs:
-            assert list(islice(pairs, 100)) == expected[at : at + 100]
+        keys, values, _following = engine.read_block_uncached(FAMILY, expected[at][0], b"", 100, 1 << 30)
+        assert list(zip(keys, values, strict=True)) == expected[at : at + 100]
     return resource.getrusage(resource.RUSAGE_THREAD).ru_inblock - before
 
 

@@ -56,6 +56,10 @@ class Still:
     def used(self) -> tuple[int, int, int]:
         return 0, 0, 0
 
+    def cpu_quota(self) -> float | None:
+        """See Environment."""
+        return None
+
     def cpu_times(self) -> tuple[int, int]:
         return 0, 0
 

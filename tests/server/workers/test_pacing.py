@@ -8,8 +8,10 @@ from nokv.workers.base.pacing import (
     MOVE_SHARE,
     NOTHING_DUE_MS,
     PAUSE_MS_MAX,
+    SCRUB_SHARE,
     SHARE_MAX,
     SHARE_MIN,
+    SPARE_SHARE,
     UNSAVED_BYTES_IDLE,
     UNSAVED_BYTES_SERVING,
     WINDOW_MS,
@@ -44,31 +46,68 @@ class Machine:
     [
         pytest.param(Machine(waiting_per_running=1), 1, 1, id="idle"),
         pytest.param(Machine(requests=1), 1, 1, id="health checks"),
-        pytest.param(Machine(requests=50, busy=0.05), SHARE_MAX, SHARE_MAX, id="light load"),
+        pytest.param(Machine(requests=50, busy=0.05), SPARE_SHARE, SPARE_SHARE, id="light load"),
+        pytest.param(Machine(requests=500, busy=0.15), SHARE_MAX, SHARE_MAX, id="busy"),
         pytest.param(Machine(requests=50, busy=0.05, waiting_per_running=5), SHARE_MIN, SHARE_MIN, id="contended"),
         pytest.param(Machine(requests=5000, busy=0.9, waiting_per_running=5), SHARE_MAX, MOVE_SHARE, id="saturated"),
     ],
 )
 def test_the_share_follows_the_load(machine: Machine, copy: float, move: float) -> None:
-    assert machine.share_of(machine.pacer.copy_share) == copy
+    assert machine.share_of(machine.pacer.send_share) == copy
+    machine.now_ms += 1000
     assert machine.share_of(machine.pacer.move_source_share) == move
+
+
+def test_all_work_that_somebody_waits_for_shares_the_spare_time() -> None:
+    machine = Machine(requests=50, busy=0.05)
+    pacer = machine.pacer
+    kinds = [pacer.send_share, pacer.low_priority_share, lambda: pacer.scrub_share("check", is_requested=True)]
+    for share in kinds:
+        share()
+
+    assert sum(share() for share in kinds) == pytest.approx(SPARE_SHARE)
+    machine.now_ms += 1000
+    assert pacer.receive_share() == SPARE_SHARE
+
+
+def test_periodic_scrubs_and_upkeep_get_no_spare_time() -> None:
+    pacer = Machine(requests=50, busy=0.05).pacer
+
+    assert (pacer.scrub_share("check", is_requested=False), pacer.upkeep_share()) == (SCRUB_SHARE, SHARE_MAX)
+
+
+@pytest.mark.parametrize(("quota", "share"), [(None, SPARE_SHARE), (4, SPARE_SHARE), (3.5, SHARE_MAX)])
+def test_a_quota_below_a_cpu_for_each_worker_leaves_no_spare_time(quota: float | None, share: float) -> None:
+    pacer = Machine(requests=50, busy=0.05).pacer
+    pacer.note_quota(quota, workers=4)
+
+    assert pacer.low_priority_share() == share
+
+
+@pytest.mark.parametrize(("low_priority_ms", "share"), [(0, SHARE_MAX), (WINDOW_MS * 45 // 100, SPARE_SHARE)])
+def test_requests_with_a_low_priority_do_not_make_their_worker_busy(low_priority_ms: int, share: float) -> None:
+    pacer = Pacer(lambda: WINDOW_MS)
+    pacer.low_priority_ms = low_priority_ms
+    pacer.tick(WINDOW_MS, requests=50, busy_us=WINDOW_MS * 500)
+
+    assert pacer.low_priority_share() == share
 
 
 def test_an_idle_worker_yields_to_the_requests_of_other_workers() -> None:
     machine = Machine()
     machine.pacer.node_serving = True
-    assert machine.share_of(machine.pacer.copy_share) == SHARE_MAX
+    assert machine.share_of(machine.pacer.send_share) == SPARE_SHARE
 
 
 def test_full_speed_returns_after_a_period_without_requests() -> None:
     pacer = Machine(requests=50).pacer
     pacer.tick(2 * WINDOW_MS, requests=50, busy_us=0)
-    assert pacer.copy_share() == 1
+    assert pacer.send_share() == 1
 
 
 def test_the_pause_after_a_step_that_was_held_up_is_limited() -> None:
     machine = Machine(requests=50)
-    pace = Pace(machine.pacer, machine.pacer.copy_share)
+    pace = Pace(machine.pacer, machine.pacer.send_share)
     pace.begin_step()
     machine.now_ms += 5000
     pace.end_step()
@@ -94,7 +133,7 @@ def test_a_slow_disk_slows_the_copy_down(requests: int, limit_bytes: int, pause_
 def test_a_step_deletes_fewer_records_if_they_are_slow_to_read(record_us: int, deleted: int) -> None:
     runs: list[int] = []
     pacer = Pacer(lambda: sum(runs) * record_us // 1000)
-    pace = Pace(pacer, pacer.copy_share)
+    pace = Pace(pacer, pacer.send_share)
     pace.begin_step()
     for records in pace.runs(1000):
         runs.append(records)  # noqa: PERF402 - each run advances the clock

@@ -237,6 +237,10 @@ class SimSurroundings:
         self._charged, self._read_us = work, now_us
         return self._cpu_us + self.busy_us, 0, 0
 
+    def cpu_quota(self) -> float | None:
+        """See Environment."""
+        return None
+
     def cpu_times(self) -> tuple[int, int]:
         """No process waits for a CPU."""
         return 0, 0

@@ -559,7 +559,7 @@ class WorkerMoves(Job):
     def _deletion_share(self) -> float:
         pacer = self._host.pacer
         awaited = any(deletion.awaited for deletion in self._deletions.values())
-        return pacer.move_target_share() if awaited else pacer.copy_share()
+        return pacer.move_target_share() if awaited else pacer.upkeep_share()
 
     def _delete_data(self) -> bool:
         """Delete up to DELETED_RECORDS_MAX records. Returns whether records may be left."""

@@ -1,9 +1,9 @@
 """An engine that counts its calls, for tests of the cost of requests."""
 
 from collections import Counter
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
 
-from nokv.storage.engine import ColumnFamily
+from nokv.storage.engine import Block, ColumnFamily, first_block
 from nokv.storage.memory_engine import MemoryEngine
 
 
@@ -44,9 +44,9 @@ class CountingEngine(MemoryEngine):
         self.calls["step"] = steps
         return found
 
-    def scan_uncached(self, cf: ColumnFamily, start: bytes, end: bytes) -> Generator[tuple[bytes, bytes]]:
+    def read_block_uncached(self, cf: ColumnFamily, start: bytes, end: bytes, *limits: int) -> Block:
         """Not counted: only the summaries of buckets and the scrub read this way, both in the background."""
-        yield from super().scan(cf, start, end)
+        return first_block(super().scan(cf, start, end), *limits)
 
     def put(self, cf: ColumnFamily, key: bytes, value: bytes) -> None:
         self.calls["put"] += 1

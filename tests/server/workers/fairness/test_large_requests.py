@@ -8,7 +8,8 @@ from nokv.mvcc.footprint import footprint_of
 from nokv.proto import kv
 from nokv.proto.frame import Kind, encode, encode_body, split
 from nokv.workers.base.effects import Effects
-from nokv.workers.fairness.large_requests import LOW_PRIORITY_SHARE, SHARE, LargeRequests
+from nokv.workers.base.pacing import SHARE_MAX, Pacer
+from nokv.workers.fairness.large_requests import SHARE, LargeRequests
 from tests.server.workers.cluster import FIRST_EPOCH
 
 LARGE_MS = 50
@@ -29,7 +30,7 @@ def share_of_large(*, small_every_ms, small_from=b"web", trace=1):
             address, frame, footprint_of(kv.BatchGetRequest(FIRST_EPOCH, (b"k",) * keys, 0)), keys, now_ms, now_ms
         )
 
-    large = LargeRequests(admit, bytes, lambda *refusal: pytest.fail(str(refusal)), lambda: now_ms)
+    large = LargeRequests(admit, bytes, lambda *refusal: pytest.fail(str(refusal)), Pacer(lambda: now_ms))
     while (began_ms := now_ms) < RUN_MS:
         assert large.queue.count or holds(b"batch", 5000, trace)
         if now_ms >= next_small_ms:
@@ -47,7 +48,7 @@ def test_large_requests_leave_most_of_the_time_to_small_ones(every_ms):
 
 
 def test_a_low_priority_has_a_smaller_share_but_only_beside_other_requests():
-    assert share_of_large(small_every_ms=1, trace=LOW_PRIORITY_TRACE) == LOW_PRIORITY_SHARE
+    assert share_of_large(small_every_ms=1, trace=LOW_PRIORITY_TRACE) == SHARE_MAX
     assert share_of_large(small_every_ms=RUN_MS, trace=LOW_PRIORITY_TRACE) == 1
 
 
@@ -60,7 +61,11 @@ def test_large_requests_yield_neither_to_rare_requests_nor_to_those_of_their_own
 def test_a_long_page_is_noted_with_its_keys(pairs, noted_keys):
     noted = []
     large = LargeRequests(
-        pytest.fail, bytes, pytest.fail, lambda: 0, lambda _frame, _footprint, keys, _size_bytes: noted.append(keys)
+        pytest.fail,
+        bytes,
+        pytest.fail,
+        Pacer(lambda: 0),
+        lambda _frame, _footprint, keys, _size_bytes: noted.append(keys),
     )
     frame = next(split(request_frame(7, Kind.KV_SCAN, 1, b"", 1.0, 1)))
     assert not large.holds(b"web", frame, footprint_of(kv.ScanRequest(FIRST_EPOCH, b"", b"", 1000, 0)), 32, 0, 0)

@@ -16,7 +16,7 @@ from nokv.mvcc.key_state import StoredCommit, first_commit_above
 from nokv.proto.ids import Ts
 from nokv.storage.engine import ColumnFamily, Engine, Reader
 from nokv.storage.keys import ABOVE_ALL_KEYS, decode_ts, encode_ts
-from nokv.storage.sizes.size_map import cut_before_run
+from nokv.storage.sizes.buckets import cut_before_run
 
 RUN_KEYS_MIN: Final = 32
 """With fewer keys, sorting them and building the lists costs more than it saves."""

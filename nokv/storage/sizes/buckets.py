@@ -23,9 +23,17 @@ from typing import Final
 import msgspec
 
 from nokv.proto.ids import Ts, physical_ms
-from nokv.storage.engine import COUNTED_FAMILIES, UNKNOWN_BOUND, Bucket, ColumnFamily, Engine, decode_stored
+from nokv.storage.engine import (
+    COUNTED_FAMILIES,
+    SCAN_COST_BYTES,
+    UNKNOWN_BOUND,
+    Bucket,
+    ColumnFamily,
+    Engine,
+    decode_stored,
+)
 from nokv.storage.expiry import EXPIRES, expiry_of
-from nokv.storage.keys import BUCKET_PAGE_PREFIX, BUCKETS_KEY, TS_BYTES, prefix_bounds
+from nokv.storage.keys import BUCKET_PAGE_PREFIX, BUCKETS_KEY, TS_BYTES, has_timestamp, prefix_bounds
 from nokv.storage.sizes.recent_keys import RecentKeys
 
 BUCKET_RECORDS_MAX: Final = 8192
@@ -40,6 +48,8 @@ NEW_COMMITS_MAX: Final = 4096
 this is much cheaper than entering each commit."""
 RUN_RECORDS_MIN: Final = 8
 """Fewer new records of a bucket are counted faster one by one."""
+TAIL_COST_MAX: Final = 64
+"""Limit of the scan of one column family in `cut_before_run`. The scan delays a write, and may be in vain."""
 
 _META: Final = ColumnFamily.META
 _STAMP: Final = b"1 %d"
@@ -57,6 +67,43 @@ def buckets_of(engine: Engine) -> "Buckets":
     """The buckets of an engine. The first call opens them, and should come before the first write."""
     tally = engine.tally()
     return tally if isinstance(tally, Buckets) else Buckets(engine)
+
+
+def cut_before_run(engine: Engine, key: bytes) -> None:
+    """Begin a new bucket at an encoded key, from which on the caller is about to write many new keys.
+
+    This counts only the few records above the key. Without it, `SizeMap.cut_large` would read every record of an
+    ascending load again, which takes a fifth of the worker's time in a restore.
+    """
+    buckets = engine.tally()
+    if not isinstance(buckets, Buckets) or engine.is_guarded:
+        return
+    at = buckets.index(key)
+    whole = buckets.items[at]
+    end = buckets.end(at)
+    is_small = whole.records + whole.size_bytes // SCAN_COST_BYTES <= BUCKET_RECORDS_MAX // 2
+    if is_small or whole.estimated or whole.start == key or has_timestamp(end):
+        return
+
+    commits, more_commits = engine.record_sizes(ColumnFamily.WRITE, key, end, TAIL_COST_MAX)
+    txn_records, more_txn_records = engine.record_sizes(ColumnFamily.DEFAULT, key, end, TAIL_COST_MAX)
+    if more_commits or more_txn_records:
+        return
+    records = commits + txn_records
+    keys = {stored[:-TS_BYTES] for stored, _size in commits}
+    upper = Bucket(key, sum([size for _key, size in records]), len(records), len(keys))
+    buckets.replace(at, remainder(whole, upper, whole.start), upper)
+
+
+def remainder(whole: Bucket, part: Bucket, start: bytes) -> Bucket:
+    """A bucket from `start` on, with the counts of `whole` that are not in `part`."""
+    return Bucket(
+        start,
+        max(whole.size_bytes - part.size_bytes, 0),
+        max(whole.records - part.records, 0),
+        max(whole.keys - part.keys, 0),
+        whole.estimated,
+    )
 
 
 def was_tracked(engine: Engine) -> bool:

@@ -8,7 +8,7 @@ A bucket is cut
 - at the ends of a measured range, so that the size of the range is exact,
 - near the middle of a measured range, if no bucket begins there, and at other keys that may divide the range,
 - when it is large, so that later cuts at the ends and the middle of a range are cheap,
-- before a run of a bulk load, if the bucket is half full and has only a few records above the run,
+- before a run of a bulk load, if the bucket is half full and has only a few records above the run (buckets.py),
 - while it is estimated, until all of it has been scanned.
 
 Each cut is complete in itself, so writes may come between any two calls. Reads are paid from a Budget. With an empty
@@ -24,7 +24,7 @@ from nokv.proto.placement.scheduling import UNKNOWN_BYTES
 from nokv.storage.engine import COUNTED_FAMILIES, SCAN_COST_BYTES, Bucket, ColumnFamily, Engine
 from nokv.storage.expiry import expiry_of
 from nokv.storage.keys import TS_BYTES, after_versions, decode_own_key, decode_ts, encode_bounds, has_timestamp
-from nokv.storage.sizes.buckets import BUCKET_RECORDS_MAX, Buckets, buckets_of, is_large, joined, lacks_summary
+from nokv.storage.sizes.buckets import BUCKET_RECORDS_MAX, buckets_of, is_large, joined, lacks_summary, remainder
 
 SCAN_COST_MAX: Final = 2000
 """Limit of one scan of one column family (see Engine.record_sizes), which takes 1 to 2 ms. It is just below half of
@@ -33,8 +33,6 @@ CALL_COST: Final = 32
 """Cost of a few seeks, in the unit of SCAN_COST_MAX."""
 JOINED_COST_MAX: Final = BUCKET_RECORDS_MAX // 2
 """Two buckets are joined only if a scan of both costs at most this much, so that they are not cut again soon."""
-TAIL_COST_MAX: Final = 64
-"""Limit of the scan of one column family in `cut_before_run`. The scan delays a write, and may be in vain."""
 MIDDLE_ERROR_MAX: Final = 0.05
 """Largest distance between the middle key and the true middle, as a share of the range's bytes. The distance can be
 greater if a single key near the middle has many bytes."""
@@ -344,7 +342,7 @@ class SizeMap:
 
     def _divide(self, at: int, key: bytes, lower: Bucket) -> None:
         """Replace a bucket by `lower`, and by a bucket from `key` on with the remaining counts."""
-        self._buckets.replace(at, lower, _rest(self._buckets.items[at], lower, key))
+        self._buckets.replace(at, lower, remainder(self._buckets.items[at], lower, key))
 
     def _ends_below(self, at: int, key: bytes, budget: Budget) -> bool:
         """Whether everything that a bucket counts is below `key`."""
@@ -359,43 +357,6 @@ class SizeMap:
         """The lowest stored key with low <= key < high, or b""."""
         found = [self._engine.seek_key(family, low) for family in COUNTED_FAMILIES]
         return min([key for key in found if key is not None and (not high or key < high)], default=b"")
-
-
-def cut_before_run(engine: Engine, key: bytes) -> None:
-    """Begin a new bucket at an encoded key, from which on the caller is about to write many new keys.
-
-    This counts only the few records above the key. Without it, `cut_large` would read every record of an ascending load
-    again, which takes a fifth of the worker's time in a restore.
-    """
-    buckets = engine.tally()
-    if not isinstance(buckets, Buckets) or engine.is_guarded:
-        return
-    at = buckets.index(key)
-    whole = buckets.items[at]
-    end = buckets.end(at)
-    is_small = whole.records + whole.size_bytes // SCAN_COST_BYTES <= JOINED_COST_MAX
-    if is_small or whole.estimated or whole.start == key or has_timestamp(end):
-        return
-
-    commits, more_commits = engine.record_sizes(ColumnFamily.WRITE, key, end, TAIL_COST_MAX)
-    txn_records, more_txn_records = engine.record_sizes(ColumnFamily.DEFAULT, key, end, TAIL_COST_MAX)
-    if more_commits or more_txn_records:
-        return
-    records = commits + txn_records
-    keys = {stored[:-TS_BYTES] for stored, _size in commits}
-    upper = Bucket(key, sum([size for _key, size in records]), len(records), len(keys))
-    buckets.replace(at, _rest(whole, upper, whole.start), upper)
-
-
-def _rest(whole: Bucket, part: Bucket, start: bytes) -> Bucket:
-    """A bucket from `start` on, with the counts of `whole` that are not in `part`."""
-    return Bucket(
-        start,
-        max(whole.size_bytes - part.size_bytes, 0),
-        max(whole.records - part.records, 0),
-        max(whole.keys - part.keys, 0),
-        whole.estimated,
-    )
 
 
 def _below(records: list[tuple[bytes, int]], end: bytes) -> list[tuple[bytes, int]]:

@@ -11,6 +11,7 @@ from msgspec.structs import astuple
 
 from nokv.proto.formats import NodeFormats
 from nokv.proto.ids import ClusterId, RegionId, StoreId, Ts, WorkerId
+from nokv.proto.placement.scheduling import Replication
 from nokv.proto.replication.scrub import Difference, ScrubStatus
 
 SERVING: Final = frozenset({"up", "disk_full"})
@@ -348,6 +349,8 @@ class NodeStatus(Struct, array_like=True, frozen=True):
     Only the leader of group 0 knows them."""
     joining: tuple[StoreId, ...] = ()
     """The stores that have just been registered, and whose processes are starting for the first time."""
+    replication: Replication | None = None
+    """The wanted voters. None if the node runs a version before 0.10."""
 
     @property
     def differences(self) -> list[Difference]:

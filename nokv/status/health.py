@@ -31,12 +31,14 @@ from nokv.proto.fixed_texts import RECOVER_REMEDY
 from nokv.proto.formats import is_being_raised
 from nokv.proto.ids import StoreId
 from nokv.proto.labels import NO_LABELS, Layout
+from nokv.proto.placement.scheduling import CopyProgress
 from nokv.proto.region import Region
 from nokv.proto.stats import AWAITS_FOUNDERS, NodeStatus, Problem, has_control_leader, repairing_stores
 from nokv.status.answers import KEY_REFUSED, NOT_ASKED, Answers, Unasked, heard_stores, reply_of
 from nokv.status.data_format import FormatState, format_state
 from nokv.status.holds import blocking_holds, described
 from nokv.status.problems import CAUSED_BY_NODE_DOWN, DISK_SLOW, PREVENTS_WRITES, REFUSES, UNHEARD, UNREACHABLE
+from nokv.status.replication import leader_report
 from nokv.status.scrub import LOGS_DIFFER, ScrubAge, scrub_age, scrub_problems
 from nokv.status.survival import Placements, Survival, assess_survival, placements_of
 
@@ -163,6 +165,8 @@ class ClusterHealth(Struct, frozen=True):
     scrub: ScrubAge | None = None
     repairs: tuple[RecentRepair, ...] = ()
     """The repairs within REPAIR_NOTED_MS. They do not affect `state`."""
+    copies: CopyProgress | None = None
+    """The progress of new replicas. None if no replica is copied, or if the control plane's leader does not report."""
 
 
 class UnhealthyRegions(Struct, frozen=True):
@@ -314,6 +318,7 @@ def assess_health(
         )
 
     state = _state(facts)
+    replication = leader_report(nodes)
     is_changing = bool(routes and (is_being_raised([node.formats for node in nodes]) or repairing_stores(nodes)))
     return ClusterHealth(
         state=state,
@@ -330,6 +335,7 @@ def assess_health(
         holds=tuple(map(described, blocking_holds(node.gc for node in nodes))),
         scrub=scrub_age(nodes),
         repairs=_recent_repairs(nodes),
+        copies=None if replication is None else replication.copies,
     )
 
 

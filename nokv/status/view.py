@@ -8,6 +8,7 @@ The health is assessed by the same function as in `nokv-node status`, so that pa
 """
 
 from collections import Counter
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
@@ -18,10 +19,12 @@ from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
 from nokv.proto.stats import Histogram, NodeStatus, NodeSummary, RegionTraffic, WorkerSummary
 from nokv.proto.vitals import SILENT_MS
+from nokv.status.answers import Answers
 from nokv.status.buckets import merge, percentile_us
 from nokv.status.cluster_state import ClusterState
 from nokv.status.health import ClusterHealth, Count, assess_health, count_unhealthy, has_quorum
 from nokv.status.node_monitor import DOWN, sum_txns
+from nokv.status.replication import progress_line
 
 NEVER_MS: Final = -1
 Json = dict[str, object]
@@ -99,6 +102,12 @@ def view_of(
     `now_ms` is the time on the boot clock.
     """
     nodes = tuple(_node(info, cluster, own, now_ms) for info in cluster.stores)
+    health = assess_health(cluster.stores, answers_of(nodes, cluster), cluster.routes, count)
+    return ClusterView(own.wall_ms, cluster, nodes, health)
+
+
+def answers_of(nodes: Iterable[NodeView], cluster: ClusterState) -> Answers:
+    """The heartbeats of the nodes in the form of replies to status requests."""
     answers: dict[str, StatusReply | str] = {}
     for node in nodes:
         heard = "no heartbeat so far" if node.age_ms == NEVER_MS else f"silent for {node.age_ms / 1000:.0f} s"
@@ -107,7 +116,7 @@ def view_of(
             if node.alive and node.node is not None
             else heard
         )
-    return ClusterView(own.wall_ms, cluster, nodes, assess_health(cluster.stores, answers, cluster.routes, count))
+    return answers
 
 
 def _node(info: StoreInfo, cluster: ClusterState, own: NodeSummary, now_ms: int) -> NodeView:
@@ -158,6 +167,8 @@ def status_document(view: ClusterView) -> Json:
         "survives_lines": [] if health.survives is None else health.survives.lines(),
         "data_format": msgspec.to_builtins(health.data_format),
         "data_format_line": "" if health.data_format is None else health.data_format.sentence,
+        "copies": msgspec.to_builtins(health.copies),
+        "copies_line": "" if health.copies is None else progress_line(health.copies),
         "reads_per_s": round(sum(worker.reads_per_s for node in view.nodes for worker in node.workers), 1),
         "writes_per_s": round(sum(worker.writes_per_s for node in view.nodes for worker in node.workers), 1),
         "read_p50_us": round(percentile_us(reads, 50)),

@@ -25,7 +25,9 @@ from nokv.node.admin import Address, AdminClient, AdminError, AdminRequest, Conn
 from nokv.proto.control import HelloReply, RegionRoute, RegionStatus, StatusReply, StoreInfo
 from nokv.proto.frame import VERSION, Frame, Kind
 from nokv.proto.ids import ClusterId, LogIndex, PeerId, StoreId, Term, WorkerId
+from nokv.proto.labels import Layout
 from nokv.proto.placement.moves import MoveWorkerReply
+from nokv.proto.placement.scheduling import Replication
 from nokv.proto.region import Peer, PeerRole, Region
 from nokv.proto.stats import NodeStatus, RouterStats, WorkerStats, WorkerStatus
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_UNREACHABLE
@@ -113,6 +115,40 @@ def test_wait_ready_waits_for_a_node_that_catches_up_only_on_request(
 
     assert run(node, "nokv-node", ["wait-ready", "--url", url, "--timeout", "0.1", *flags]) == code
     assert ("node 2 still applies the writes that it has missed" in capsys.readouterr().err) == bool(code)
+
+
+@pytest.mark.parametrize(
+    ("replicas", "wanted", "joining", "code", "warning"),
+    [
+        (3, 3, False, 0, ""),
+        (5, 3, False, 0, "regions cannot have 5 replicas (schedule.replicas) on 3 nodes"),
+        (5, 3, True, EXIT_UNREACHABLE, "--url names 4 nodes, but only 3 joined"),
+        (3, 4, False, EXIT_UNREACHABLE, "regions 1, 2, 3, 4, 5: 3 of 4 voters"),
+        (3, None, False, EXIT_UNREACHABLE, "the nodes run a version before 0.10"),
+    ],
+)
+def test_wait_ready_waits_for_the_wanted_voters_on_request(
+    nodes: list[FakeNode],
+    capsys: pytest.CaptureFixture[str],
+    replicas: int,
+    wanted: int | None,
+    joining: bool,
+    code: int,
+    warning: str,
+) -> None:
+    report = None if wanted is None else Replication((1, 2, 3), (), replicas, wanted, control_voters=3)
+    for fake in nodes:
+        role = "leader" if fake is nodes[0] else "follower"
+        own = msgspec.structs.replace(fake.status.node, control_role=role, replication=report)
+        fake.status = msgspec.structs.replace(fake.status, node=own, layout=Layout(fake.routes[0].region))
+    url = f"nokv://{','.join(fake.address for fake in nodes)}"
+
+    with socket.socket() as silent:
+        silent.bind(("127.0.0.1", 0))
+        if joining:
+            url += f",127.0.0.1:{silent.getsockname()[1]}"
+        assert run(node, "nokv-node", ["wait-ready", "--replicated", "--url", url, "--timeout", "0.1"]) == code
+    assert warning in capsys.readouterr().err
 
 
 def test_a_cluster_with_all_nodes_up_is_healthy(nodes: list[FakeNode], capsys: pytest.CaptureFixture[str]) -> None:

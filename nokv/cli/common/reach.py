@@ -130,21 +130,29 @@ class Reach:
         return known
 
     def statuses(
-        self, stores: tuple[StoreInfo, ...], *, regions: bool, timeout_ms: int, summary: bool = False
+        self,
+        stores: tuple[StoreInfo, ...],
+        *,
+        regions: bool,
+        timeout_ms: int,
+        summary: bool = False,
+        current: bool = False,
     ) -> dict[str, StatusReply | str]:
         """The status of every store by its client address, or the error. All are asked at the same time.
+
+        With `current`, only the client port is used, because a status page can be a few seconds old.
 
         Raises:
             CommandError: the key lacks the right to monitor.
         """
 
-        ask = partial(self._statuses, regions=regions, timeout_ms=timeout_ms, summary=summary)
+        ask = partial(self._statuses, regions=regions, timeout_ms=timeout_ms, summary=summary, current=current)
         return with_current_heartbeats(stores, ask)
 
     def _statuses(
-        self, stores: Sequence[StoreInfo], *, regions: bool, timeout_ms: int, summary: bool
+        self, stores: Sequence[StoreInfo], *, regions: bool, timeout_ms: int, summary: bool, current: bool
     ) -> dict[str, StatusReply | str]:
-        pages = self._read_pages(stores, timeout_ms=timeout_ms // 2)
+        pages = {} if current else self._read_pages(stores, timeout_ms=timeout_ms // 2)
         requests = {
             store.client_addr: status_request(address_of(store), regions=regions, summary=summary)
             for store in stores

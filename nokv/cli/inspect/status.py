@@ -1,6 +1,7 @@
 """`nokv-node status` and `nokv-node wait-ready`: the state of the cluster in one line and an exit code."""
 
 import time
+from typing import NamedTuple
 
 import click
 import msgspec
@@ -13,11 +14,13 @@ from nokv.cli.common.quantities import timeout_type
 from nokv.cli.common.questions import warn
 from nokv.cli.common.reach import Reach
 from nokv.cli.doctor.cluster_facts import connection_error
+from nokv.proto.control import StatusReply
 from nokv.proto.labels import labels_text
 from nokv.proto.stats import RECLAIMABLE_BYTES_NOTED
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_UNREACHABLE
 from nokv.status.answers import KEY_REFUSED
 from nokv.status.health import ClusterHealth, HealthState, NodeRow, assess_health, problem_lines
+from nokv.status.replication import progress_line, replication_faults
 
 EXIT_OF = {
     HealthState.HEALTHY: EXIT_FINE,
@@ -25,6 +28,8 @@ EXIT_OF = {
     HealthState.UNAVAILABLE: EXIT_UNREACHABLE,
 }
 WAIT_POLL_S = 0.1
+REPLICATED_POLL_S = 0.5
+"""A wait for copies can take hours, and each poll makes the nodes list their replicas."""
 REFUSED_S = 3.0
 """How long `wait-ready` asks a node that refuses its key. A node learns of a newly allowed key within a second."""
 
@@ -50,33 +55,83 @@ def status(url: str, topology: str, cluster: bool, watch: float | None, timeout:
 @reach_options
 @click.option("--cluster/--node", default=True, show_default=True, help="Ask all nodes, or only those of --url.")
 @click.option("--caught-up", is_flag=True, help="Also wait until restarted nodes have applied the writes they missed.")
+@click.option("--replicated", is_flag=True, help="Also wait until all regions and the control plane have their voters.")
 @timeout_option(30.0)
 @json_option
-def wait_ready(url: str, topology: str, cluster: bool, timeout: float, as_json: bool, caught_up: bool = False) -> int:
+def wait_ready(
+    url: str,
+    topology: str,
+    cluster: bool,
+    timeout: float,
+    as_json: bool,
+    caught_up: bool = False,
+    replicated: bool = False,
+) -> int:
     """Wait until all nodes acknowledge writes, and the control plane and every region have a leader.
 
     This includes the gateways of nodes with --redis, and the voters that a repair can add. Exit code 4 if that takes
     too long, or if a node refuses the key.
     """
+    if replicated and not cluster:
+        warn("--node is ignored, because --replicated must ask all nodes")
     deadline = time.monotonic() + timeout
     unrefused_at = time.monotonic()
     with Reach(url, topology) as reach:
         while True:
-            health = ask_health(reach, cluster=cluster, timeout_ms=1000)
+            health, faults, notes = _ask_replication(reach) if replicated else _ask_readiness(reach, cluster=cluster)
             if not any(problem.kind == KEY_REFUSED for problem in health.problems):
                 unrefused_at = time.monotonic()
-            awaited = [node for node in health.nodes if caught_up and not node.is_caught_up]
-            is_ready = health.ready and not awaited
+            if caught_up:
+                faults += _missed_writes(health)
+            is_ready = health.ready and not faults
             if is_ready or time.monotonic() >= min(deadline, unrefused_at + REFUSED_S):
                 break
-            time.sleep(WAIT_POLL_S)
+            time.sleep(REPLICATED_POLL_S if replicated else WAIT_POLL_S)
 
         show(msgspec.structs.replace(health, ready=is_ready), as_json=as_json)
-        for node in awaited:
-            warn(f"node {node.store_id} still applies the writes that it has missed: raise --timeout")
+        for text in faults or notes:
+            warn(text)
         if health.ready and not reach.listed:
             _warn_of_silent_seeds(reach, health)
         return EXIT_FINE if is_ready else EXIT_UNREACHABLE
+
+
+class _Poll(NamedTuple):
+    """The health, the further reasons to wait, and the warnings for a wait that ends without such reasons."""
+
+    health: ClusterHealth
+    faults: list[str]
+    notes: list[str]
+
+
+def _ask_readiness(reach: Reach, *, cluster: bool) -> _Poll:
+    return _Poll(ask_health(reach, cluster=cluster, timeout_ms=1000), [], [])
+
+
+def _ask_replication(reach: Reach) -> _Poll:
+    found = reach.find(timeout_ms=1000)
+    answers = reach.statuses(found.stores, regions=True, timeout_ms=3000, summary=True, current=True)
+    health = assess_health(found.stores, answers, found.routes)
+    faults = replication_faults(found.stores, answers, found.routes)
+
+    reports = [one.node.replication for one in answers.values() if isinstance(one, StatusReply)]
+    replicas = max((report.replicas for report in reports if report is not None), default=0)
+    nodes = len(found.stores)
+    if nodes >= replicas:
+        return _Poll(health, faults, [])
+    # A node that was started a moment ago has not joined yet. Only the URL shows that it is expected.
+    if nodes < len(reach.seeds):
+        faults.append(f"--url names {len(reach.seeds)} nodes, but only {nodes} joined the cluster")
+    note = f"regions cannot have {replicas} replicas (schedule.replicas) on {nodes} node{'s' if nodes > 1 else ''}"
+    return _Poll(health, faults, [f"{note}; to wait for nodes that have yet to join, name all nodes in --url"])
+
+
+def _missed_writes(health: ClusterHealth) -> list[str]:
+    return [
+        f"node {node.store_id} still applies the writes that it has missed: raise --timeout"
+        for node in health.nodes
+        if not node.is_caught_up
+    ]
 
 
 def _warn_of_silent_seeds(reach: Reach, health: ClusterHealth) -> None:
@@ -156,12 +211,14 @@ def show(health: ClusterHealth, *, as_json: bool) -> None:
     if has_labels:
         header.insert(2, "LABELS")
     survives = [] if health.survives is None else health.survives.lines()
+    copies = [] if health.copies is None else [progress_line(health.copies)]
     data_format = [] if health.data_format is None else [complete(health.data_format.sentence)]
     click.echo(
         "\n".join(
             [
                 table(header, rows),
                 *survives,
+                *copies,
                 *_scrub_lines(health),
                 *_repair_lines(health),
                 *data_format,

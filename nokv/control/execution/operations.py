@@ -101,8 +101,6 @@ class Operation:
         self.waiting = "a free slot"
         self.last_failure = ""
         """The reason of the last failed attempt of a step."""
-        self.logged_failure = ""
-        """The last reason that was logged."""
         self.step_began_ms = 0
         self.ended_ms = 0
         self.retry_ms = 0

@@ -179,6 +179,16 @@ def spread_voters(members: GroupZeroMembers, *, voters_max: int, gone_ms: int) -
     learners = [peer for peer in members.region.peers if peer.role is PeerRole.LEARNER]
     candidates = sorted(staying, key=lambda id_: (id_ != members.own, not members.is_alive(id_), id_))
     candidates += sorted(peer.store_id for peer in learners if members.can_vote(peer))
+    return _best_spread(spread, candidates, voters_max)
+
+
+def control_voters_wanted(staying: Sequence[StoreId], spread: Spread, voters_max: int) -> int:
+    """The number of voters that the rules reach when all `staying` stores are alive and have caught up."""
+    spread_count = len(_best_spread(spread, staying, voters_max)) if spread else 0
+    return spread_count or max(1, _odd(min(len(staying), voters_max)))
+
+
+def _best_spread(spread: Spread, candidates: Sequence[StoreId], voters_max: int) -> list[StoreId]:
     best = spread.choose((), candidates, voters_max)
     levels = spread.domains().values()
 

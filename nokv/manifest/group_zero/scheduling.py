@@ -10,7 +10,7 @@ Once a second, the leader makes a `ClusterView` of the directory and the store h
 - A store that has never sent a heartbeat to this leader counts as silent only since this leader was elected.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 import msgspec
@@ -40,13 +40,15 @@ from nokv.control.execution.steps import (
     describe,
     new_voters,
 )
+from nokv.control.leader.voters import control_voters_wanted
+from nokv.control.observations.copies import Copies
 from nokv.control.observations.disk_shares import Overflows, with_byte_weights
 from nokv.control.observations.load_history import LoadHistory
 from nokv.control.observations.split_trials import SplitTrials
 from nokv.control.observations.starvation import PAUSE_MS_MIN, Starvation, is_delayed
 from nokv.control.replicated.state import ControlState
 from nokv.control.schedulers import SCHEDULERS, configured_switches, needs_attention, with_switches
-from nokv.control.schedulers.common import has_replica, stores_to_vacate
+from nokv.control.schedulers.common import has_replica, stores_to_vacate, voters_wanted
 from nokv.control.schedulers.merges import unneeded_boundaries
 from nokv.control.schedulers.missing_replicas import explain_missing_replicas
 from nokv.control.schedulers.repair import impaired_regions, urgent_repairs
@@ -81,6 +83,7 @@ from nokv.proto.placement.scheduling import (
     PrepareLoadReply,
     PrepareLoadRequest,
     RegionLoad,
+    Replication,
     SchedulersReply,
     SchedulersRequest,
     SchedulerStatus,
@@ -93,6 +96,7 @@ from nokv.proto.replication.region_changes import ChangeRefusalReason
 from nokv.proto.stats import SERVING
 from nokv.proto.stores import StoreInfo, StoreState
 from nokv.proto.vitals import FRESH_MS
+from nokv.region.spread import Spread
 from nokv.version import __version__
 from nokv.workers.base.effects import Effects
 from nokv.workers.region_changes.causes import is_redirect, is_usual_wait, refusal_cause, shortened
@@ -116,6 +120,8 @@ SUCCESSION_MS: Final = 5_000
 INTERVAL_MS_PER_REGION: Final = 1
 """The interval between scheduler passes is at least this value times the number of regions. A pass takes some tens of
 microseconds per region."""
+REASONS_MAX: Final = 8
+"""Maximum number of reasons for missing replicas in the node's status, which every store heartbeat contains."""
 SLICE_US: Final = 2_000
 """Time after which a pass pauses at its next yield."""
 
@@ -140,6 +146,7 @@ class SchedulerDriver:
         """Can be replaced while the node runs."""
         self._store_id: Final = StoreId(config.node.store_id)
         self._heartbeat_ms: Final = config.manifest.heartbeat_ms
+        self._voters_max: Final = config.manifest.voters_max
         self._state: Final = state
         self._replica: Final = replica
         self._heartbeats: Final = heartbeats
@@ -168,6 +175,7 @@ class SchedulerDriver:
         which this leader first saw the epoch's `conf_ver`."""
         self._history = LoadHistory()
         self._starvation = Starvation()
+        self._copies = Copies()
         self._led_ms = 0
         """The last time at which this store led group 0."""
         self._last_move_ms: dict[StoreId, int] = {}
@@ -200,6 +208,21 @@ class SchedulerDriver:
     def starved(self) -> tuple[tuple[StoreId, WorkerId, float], ...]:
         """See NodeStatus.starved."""
         return tuple((worker.store, worker.id, share) for worker, share in self._starvation.starved.items())
+
+    def replication(self) -> Replication:
+        """See NodeStatus.replication."""
+        stores = self._state.stores()
+        staying = tuple(info.id for info in stores if self._is_up(info))
+        spread = Spread(self._labels.all(), self.settings.leader_zone)
+        return Replication(
+            staying=staying,
+            leaving=tuple(info.id for info in stores if info.id not in staying),
+            replicas=self.settings.replicas,
+            region_voters=voters_wanted(len(staying), self.settings.replicas),
+            control_voters=control_voters_wanted(staying, spread, self._voters_max),
+            missing=self.missing[:REASONS_MAX],
+            copies=None if self._queue is None else self._copies.progress,
+        )
 
     def in_leader_zone(self, wanted: StoreId | None, now_ms: int) -> StoreId | None:
         """The store that should lead group 0 instead of this store, if any. `wanted` is a store that would be closer to
@@ -309,6 +332,8 @@ class SchedulerDriver:
         for operation, request in queue.tick(view, now_ms):
             self._request_step(operation, request, now_ms)
         self.missing = yield from explain_missing_replicas(view, settings, self._enabled, queue.pending())
+        is_blocked = bool(self.missing) and all(one.remedy for one in self.missing)
+        yield from self._copies.measure(view, settings, queue.pending(), now_ms, is_blocked=is_blocked)
         self.stalled = yield from stalled_repairs(view, settings, self._enabled)
 
     def _limit_starved_workers(self, view: ClusterView, settings: ScheduleSection, now_ms: int) -> Work[ClusterView]:
@@ -374,7 +399,7 @@ class SchedulerDriver:
 
         is_unchanged = self._is_cluster_unchanged(fresh)
         new_loads = [report.loads for report in fresh if not self._changes.unchanged(report.store.id, report.loads)]
-        if not is_unchanged or now_ms >= self._skip_until_ms or queue.pending():
+        if not is_unchanged or now_ms >= self._skip_until_ms or queue.pending() or self._copies.are_running:
             return False
 
         are_stores_healthy = (
@@ -382,7 +407,7 @@ class SchedulerDriver:
         )
         if not are_stores_healthy:
             return False
-        return not (yield from select(new_loads, lambda loads: needs_attention(loads, settings)))
+        return not (yield from select(new_loads, lambda loads: _is_copying(loads) or needs_attention(loads, settings)))
 
     def _is_cluster_unchanged(self, fresh: list[StoreHeartbeat]) -> bool:
         """Whether regions, replicas, workers, labels and settings are the same as in the last call."""
@@ -423,6 +448,7 @@ class SchedulerDriver:
         self._bulk_loads.clear()
         self._history = LoadHistory()
         self._starvation = Starvation()
+        self._copies = Copies()
         for info in self._state.stores():
             seen = self._heartbeats.store(info.id)
             if seen is not None and now_ms - seen.seen_ms <= LEARNER_LIST_MS_MAX:
@@ -485,10 +511,10 @@ class SchedulerDriver:
 
     def _note_failure(self, operation: Operation, cause: str) -> None:
         """Remember why an attempt of the current step has failed, and log a new reason."""
-        if without_counts(cause) != without_counts(operation.logged_failure):
+        if without_counts(cause) != without_counts(operation.last_failure):
             step = shortened(describe(operation.plan.steps[operation.step_index]))
             self._log(OPERATION_STEP_FAILED, operation, step=step, cause=cause)
-        operation.last_failure = operation.logged_failure = cause
+        operation.last_failure = cause
 
     def _log_outcome(self, operation: Operation) -> None:
         if operation.state is OperationState.DONE:
@@ -646,11 +672,12 @@ class SchedulerDriver:
             return True  # the outcome belongs to an earlier step or an earlier leader
         if outcome.kind == Kind.ERROR:
             detail = errors.decode_error(outcome.body)
-            if is_usual_wait(detail) and not operation.is_stalled(now_ms):
-                operation.last_failure = refusal_cause(detail)
-            elif not is_final(detail) and not is_redirect(detail):
+            is_stalled = operation.is_stalled(now_ms) and not self._copies.are_advancing(now_ms)
+            is_waiting = is_usual_wait(detail) and not is_stalled
+            if not (is_waiting or is_final(detail) or is_redirect(detail)):
                 self._note_failure(operation, refusal_cause(detail))
-            queue.step_refused(id_, describe_refusal(detail), now_ms, final=is_final(detail))
+            why = _awaited(detail) if is_waiting else describe_refusal(detail)
+            queue.step_refused(id_, why, now_ms, final=is_final(detail))
         elif isinstance(operation.plan.steps[at], MoveToWorker):
             reply = _move_reply.decode(outcome.body)
             if failure := reply.last_failure or reply.failed:  # older nodes send only `failed`
@@ -738,6 +765,17 @@ def describe_refusal(detail: errors.ErrorDetail) -> str:
     reason = getattr(detail, "reason", "") or ""
     name = type(detail).__name__
     return f"{name}: {reason}" if reason else name
+
+
+def _awaited(usual_wait: errors.ErrorDetail) -> str:
+    """What a step waits for after a refusal for which `is_usual_wait` holds."""
+    if isinstance(usual_wait, errors.ChangeRefused) and usual_wait.code == ChangeRefusalReason.NOT_CAUGHT_UP:
+        return f"the copy of the data ({usual_wait.reason})"
+    return "the transfer of the leadership"
+
+
+def _is_copying(loads: Iterable[RegionLoad]) -> bool:
+    return any(load.copied_bytes for load in loads)
 
 
 def _needs_help(heartbeat: StoreHeartbeat) -> bool:

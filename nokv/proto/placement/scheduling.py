@@ -64,6 +64,8 @@ class RegionLoad(Struct, array_like=True, frozen=True, gc=False):
 
     Followers fill this field too.
     """
+    filled_learners: int = 0
+    """The number of learners that have received the region's data."""
 
 
 class OperationKind(IntEnum):
@@ -163,6 +165,32 @@ class MissingReplicas(Struct, array_like=True, frozen=True):
         more = self.regions - len(self.region_ids)
         listed = ", ".join(map(str, self.region_ids)) + (f" and {more} more" if more else "")
         return f"region{'s' if self.regions > 1 else ''} {listed}: {self.reason}"
+
+
+class CopyProgress(Struct, frozen=True):
+    """How far the copies of new replicas have come. The sizes are estimates."""
+
+    replicas: int
+    """The number of replicas that are being copied, or wait for their copy."""
+    done_bytes: int
+    left_bytes: int
+    left_ms: int | None
+    """An estimate of the remaining time. None while the copies make no progress."""
+
+
+class Replication(Struct, array_like=True, frozen=True):
+    """The voters that a node wants for the stores that it knows. Only the leader of group 0 fills `missing` and
+    `copies`."""
+
+    staying: tuple[StoreId, ...]
+    leaving: tuple[StoreId, ...]
+    replicas: int
+    """The node's `schedule.replicas`."""
+    region_voters: int
+    control_voters: int
+    """The numbers of voters that each region and group 0 should have on the staying stores."""
+    missing: tuple[MissingReplicas, ...] = ()
+    copies: CopyProgress | None = None
 
 
 class OperationsRequest(Struct, array_like=True, frozen=True):

@@ -4,9 +4,11 @@
 - /livez says whether the process should keep running. It depends neither on a quorum nor on disks.
 - /readyz says whether the node should receive requests. A node with a slow disk still serves reads. So a slow disk
   makes the node unready only if the other nodes can take over its requests. With `?cluster`, /readyz also says whether
-  a rolling restart may continue. `?caught-up` adds the writes that restarted nodes have missed.
+  a rolling restart may continue. `?caught-up` adds the writes that restarted nodes have missed, and `?replicated`
+  the wanted voters of every region and of the control plane.
 """
 
+import logging
 from collections.abc import Callable, Mapping
 from importlib.resources import files
 from typing import Final
@@ -15,6 +17,8 @@ from zlib import crc32
 import msgspec
 from msgspec import Struct
 
+from nokv.events.serving import PROBE_OPTION_IGNORED
+from nokv.events.writer import log_event
 from nokv.proto.control import STATUS_FRESH_MS, STATUS_PAGE_PATH, StatusPage
 from nokv.proto.stats import SERVING
 from nokv.status.buckets import trimmed
@@ -25,9 +29,11 @@ from nokv.status.history import METRICS, Column, HeatMap, Rows, Series
 from nokv.status.metrics import CONTENT_TYPE, render
 from nokv.status.node_monitor import NodeMonitor
 from nokv.status.problems import DISK_SLOW
+from nokv.status.replication import replication_faults
 from nokv.status.view import (
     ClusterView,
     Json,
+    answers_of,
     nodes_document,
     regions_document,
     status_document,
@@ -35,11 +41,18 @@ from nokv.status.view import (
     workers_document,
 )
 
+log = logging.getLogger("nokv.status")
+
 LOOP_HANGS_MS: Final = 10_000
 """If the manifest's loop has not updated its state for this long, the loop counts as hanging: /livez fails, and the
 process should be restarted."""
 STREAM_PATH: Final = "/api/v1/stream"
 PROBE_PATHS: Final = frozenset({"/livez", "/readyz"})
+READYZ_OPTIONS: Final = ("cluster", "caught-up", "replicated", "verbose")
+WARNED_OPTIONS_MAX: Final = 16
+"""Number of unknown options that a process logs, each once. Probes repeat their request, and need no token."""
+OPTION_CHARS_MAX: Final = 64
+"""A warning shows this many characters of an unknown option."""
 
 _JSON: Final = "application/json"
 _MSGPACK: Final = "application/msgpack"
@@ -82,6 +95,8 @@ class Api:
         self._config: Final = config
         self._boot_ms: Final = boot_ms
         self._assets: Final = load_assets()
+
+        self._warned_options: Final = set[str]()
 
         self.sample: Sample | None = None
         self.heat: Final = HeatMap()
@@ -194,14 +209,27 @@ class Api:
             )
         if "caught-up" in options:
             checks["caught-up"] = _missed_writes(sample, of_all_nodes="cluster" in options)
+        if "replicated" in options:
+            checks["replicated"] = _missing_voters(sample)
+        unknown = [option[:OPTION_CHARS_MAX] for option in options if option and option not in READYZ_OPTIONS]
+        self._warn_of(unknown)
+
         ready = all(fault == "" for fault in checks.values())
         if "verbose" in options:
             notes = dict.fromkeys(checks, "ok") | {"disk": _disk_note(sample)}
             lines = [f"[{'-' if fault else '+'}] {name}: {fault or notes[name]}" for name, fault in checks.items()]
+            lines += [f"warning: the unknown option {option!a} is ignored" for option in unknown]
             text = "\n".join([*lines, "ready" if ready else "not ready", *_cluster_lines(sample)])
         else:
             text = "ok" if ready else "; ".join(fault for fault in checks.values() if fault)
         return Response(200 if ready else 503, _TEXT, f"{text}\n".encode())
+
+    def _warn_of(self, unknown_options: list[str]) -> None:
+        for option in unknown_options:
+            name = option.partition("=")[0]  # the value may change with each request
+            if name not in self._warned_options and len(self._warned_options) < WARNED_OPTIONS_MAX:
+                self._warned_options.add(name)
+                log_event(log, PROBE_OPTION_IGNORED, option=ascii(option), known=", ".join(READYZ_OPTIONS))
 
     def _metrics(self, sample: Sample | None) -> Response:
         if sample is None:
@@ -242,6 +270,16 @@ def _missed_writes(sample: Sample | None, *, of_all_nodes: bool) -> str:
         for node in sample.view.health.nodes
         if not node.is_caught_up and (of_all_nodes or node.store_id == own_id)
     )
+
+
+def _missing_voters(sample: Sample | None) -> str:
+    """Say why regions or the control plane lack their wanted voters, or return ""."""
+    if sample is None or sample.view is None:
+        return "the voters are unknown"
+    cluster = sample.view.cluster
+    if len(cluster.routes) >= REGIONS_MAX:
+        return f"this probe knows only the first {REGIONS_MAX:,} regions: use nokv-node wait-ready --replicated"
+    return "; ".join(replication_faults(cluster.stores, answers_of(sample.view.nodes, cluster), cluster.routes))
 
 
 def _disk_note(sample: Sample | None) -> str:

@@ -29,6 +29,7 @@ function drawHealth(status) {
   document.getElementById("who").textContent = `${status.version} · seen from node ${status.store_id}`;
   document.getElementById("survives").textContent = status.survives_lines.join(" · ");
   document.getElementById("data-format").textContent = status.data_format_line;
+  drawCopies(status);
   document.getElementById("problems").hidden = status.problems.length === 0;
   replace("problems", ...status.problems.map((problem) => {
     const others = problem.told_by.filter((id) => id !== problem.store_id);
@@ -43,6 +44,13 @@ function drawHealth(status) {
     total("read-p99", status.read_p99_us, us(status.read_p99_us), "read p99"),
     total("write-p99", status.write_p99_us, us(status.write_p99_us), "write p99"),
     total("regions", status.regions, int(status.regions), "regions"));
+}
+
+function drawCopies({ copies, copies_line }) {
+  document.getElementById("copies").hidden = !copies;
+  if (!copies) return;
+  document.getElementById("copies-line").textContent = copies_line;
+  document.getElementById("copies-bar").value = copies.done_bytes / Math.max(1, copies.done_bytes + copies.left_bytes);
 }
 
 function nodeCard(node) {

@@ -23,7 +23,7 @@ from nokv.proto.frame import Frame
 from nokv.proto.ids import RegionId, WorkerId
 from nokv.proto.kv import READ_KINDS, LookupRequest, ScanRequest
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
-from nokv.proto.region import printable
+from nokv.proto.region import PeerRole, printable
 from nokv.proto.stats import HotKey, Skew
 from nokv.workers.base.change_tracker import Change
 from nokv.workers.fairness.costs import BYTES_PER_KEY
@@ -447,7 +447,16 @@ class LoadWatch:
             hot_partition=b"" if isclose(reads + writes, 1) else partition,
             live=size.live,
             copied_bytes=copied_bytes,
+            filled_learners=_filled_learners(replica),
         )
+
+
+def _filled_learners(leader: Replica) -> int:
+    learners = [peer.id for peer in leader.region.peers if peer.role is PeerRole.LEARNER]
+    if not learners:
+        return 0
+    matches = leader.node.match_indexes()
+    return sum(matches.get(peer_id, 0) > 0 for peer_id in learners)
 
 
 def _work_between(old: _Counts, new: _Counts, *, leads: bool) -> float:

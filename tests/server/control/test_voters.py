@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from nokv.control.leader.voters import (
     CAUGHT_UP_ENTRIES,
     GroupZeroMembers,
+    control_voters_wanted,
     next_steps,
     spread_voters,
     successor,
@@ -19,6 +20,7 @@ from nokv.proto.replication.region_changes import PeerChange, PeerChangeKind
 from nokv.proto.stores import StoreState
 from nokv.proto.vitals import ABSENT_MS
 from nokv.region.membership import with_changes
+from nokv.region.spread import Spread
 from tests.server.control.builders import labelled
 
 
@@ -250,3 +252,12 @@ def test_the_voters_come_to_rest_with_any_labels(labels: list[str], founders: in
     assert len(settled(replace(group, labels=stores, leader_zone=leader_zone)).voters) in (3, 5) or not any(
         stores.values()
     )
+
+
+@pytest.mark.parametrize(
+    ("zones", "wanted"), [("-", 1), ("- -", 1), ("- - - -", 3), ("- - - - - - -", 5), ("a a a a b c", 3), ("a b", 1)]
+)
+def test_the_wanted_number_of_voters_is_odd_and_follows_the_zones(zones: str, wanted: int) -> None:
+    labels = labelled(zones)
+
+    assert control_voters_wanted(list(labels), Spread(labels), voters_max=5) == wanted

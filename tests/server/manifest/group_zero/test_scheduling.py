@@ -509,5 +509,7 @@ def test_a_promotion_logs_its_wait_once_and_only_if_the_copy_stalls() -> None:
         return sum(record.type.name == "operation_step_failed" for record in manifest.journal.take())
 
     assert failures_within(STALL_MS // 1000 - 5) == 0
-    assert "it lacks 9 entries" in manifest.operations().operations[0].last_failure
+    waiting = manifest.operations().operations[0]
+    assert (waiting.waiting, waiting.last_failure) == ("the copy of the data (it lacks 9 entries)", "")
     assert failures_within(60) == 1
+    assert "it lacks 9 entries" in manifest.operations().operations[0].last_failure

@@ -7,10 +7,11 @@ from msgspec.structs import replace
 
 from nokv.proto.ids import StoreId
 from nokv.proto.labels import Layout
+from nokv.proto.placement.scheduling import Replication
 from nokv.proto.stats import NodeStatus, Problem, WorkerStats
 from nokv.status.node_monitor import NodeMonitor
 from nokv.status.problems import DISK_SLOW
-from nokv.status.server.api import Api, Sample
+from nokv.status.server.api import WARNED_OPTIONS_MAX, Api, Sample
 from nokv.status.view import view_of
 from tests.server.status.node_maker import cluster_state, healthy, region
 
@@ -72,3 +73,31 @@ def test_missed_writes_count_only_on_request(query: str, unready_for: list[int],
 
 def test_a_node_has_not_caught_up_before_its_first_status() -> None:
     assert Api({}).get("/readyz", "caught-up").status == 503
+
+
+@pytest.mark.parametrize(("wanted", "status"), [(3, 200), (5, 503)])
+def test_the_wanted_voters_count_only_on_request(wanted: int, status: int) -> None:
+    report = Replication((1, 2, 3), (), replicas=wanted, region_voters=wanted, control_voters=3)
+    api = api_with(lambda node: replace(node, replication=report))
+
+    response = api.get("/readyz", "cluster&replicated")
+
+    assert (response.status, response.body) == (status, b"ok\n" if status == 200 else b"regions 1, 2: 3 of 5 voters\n")
+    assert api.get("/readyz", "cluster").status == 200
+    assert Api({}).get("/readyz", "replicated").status == 503
+
+
+def test_an_unknown_option_keeps_the_reply_and_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    api = api_with_slow_disks(2)
+
+    replies = [api.get("/readyz", f"cluster={number}") for number in range(1, 4)]
+
+    assert {(one.status, one.body) for one in replies} == {(200, b"ok\n")}
+    assert ["'cluster=1'" in record.getMessage() for record in caplog.records] == [True]
+    assert b"warning: the unknown option '{a}\\x1b' is ignored" in api.get("/readyz", "verbose&{a}\x1b").body
+
+
+def test_many_unknown_options_do_not_flood_the_log(caplog: pytest.LogCaptureFixture) -> None:
+    Api({}).get("/readyz", "&".join(f"option{number}" for number in range(100)))
+
+    assert len(caplog.records) == WARNED_OPTIONS_MAX

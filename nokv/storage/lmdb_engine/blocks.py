@@ -1,5 +1,5 @@
 """Reads a block of adjacent records with all checks. Copies, moves, scrubs and backups read whole regions, and a few
-calls for a whole block cost a fraction of a Python call for each record (`python -m ops.bench.movement`).
+calls for a whole block cost a fraction of a Python call for each record (`python -m ops.bench.storage.movement`).
 
 - Each leaf is checked before LMDB touches it, because LMDB crashes on some damage.
 - The record before the block and the record after it are verified too, which proves that the block is in its place.

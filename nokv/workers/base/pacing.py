@@ -29,7 +29,7 @@ NOTHING_DUE_MS: Final = 1 << 62
 
 SPARE_SHARE: Final = 0.45
 """Share of the time for copies, requested scrubs and requests with a low priority together, while the worker has time
-to spare. It is below one half, so that the median request waits for no step (`python -m ops.bench.movement`)."""
+to spare. It is below one half, so that the median request waits for no step (ops/bench/storage/movement.py)."""
 SPARE_REQUEST_SHARE_MAX: Final = 0.1
 SPARE_CPU_AVAILABILITY_MIN: Final = 0.7
 """A worker has time to spare while requests take less than SPARE_REQUEST_SHARE_MAX of its time, it gets at least this

@@ -39,6 +39,7 @@ from nokv.proto.kv import (
     BatchGetRequest,
     BatchRollbackRequest,
     ChangesRequest,
+    CheckedScan,
     CheckTxnStatusRequest,
     CommitRequest,
     ConditionalWriteRequest,
@@ -190,6 +191,7 @@ def evaluate_read(
                 expiring_only=request.expiring_only,
                 index=index,
                 search=search,
+                in_blocks=type(request) is CheckedScan,
             )
         case LookupRequest():
             return lookup(reader, request, region_start, region_end, limits, index, leaders, NO_TS, newest)

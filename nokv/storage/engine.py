@@ -124,6 +124,15 @@ def decode_stored(raw: bytes, kind: type[T], what: str) -> T:
         raise InconsistentDataError(f"{what}: {error}") from error
 
 
+class Block(NamedTuple):
+    """Adjacent records of one column family."""
+
+    keys: list[bytes]
+    values: list[bytes]
+    following: bytes
+    """The next key of the range that was read, or b"" at its end."""
+
+
 class Reader(Protocol):
     """Reads of one state. Keys and values are bytes, in byte order of the keys."""
 
@@ -152,19 +161,6 @@ class Reader(Protocol):
         """
         ...
 
-
-class Block(NamedTuple):
-    """Adjacent records of one column family."""
-
-    keys: list[bytes]
-    values: list[bytes]
-    following: bytes
-    """The next key of the range that was read, or b"" at its end."""
-
-
-class BlockReader(Reader, Protocol):
-    """A Reader for work that passes through whole regions."""
-
     def read_block(self, cf: ColumnFamily, start: bytes, end: bytes, records_max: int, bytes_max: int) -> Block:
         """The first records with start <= key < end (b"" as end: no bound).
 
@@ -175,7 +171,7 @@ class BlockReader(Reader, Protocol):
 
 
 def first_block(pairs: Iterable[tuple[bytes, bytes]], records_max: int, bytes_max: int) -> Block:
-    """The block of `BlockReader.read_block`, from a scan of its range."""
+    """The block of `Reader.read_block`, from a scan of its range."""
     keys: list[bytes] = []
     values: list[bytes] = []
     size_bytes = 0
@@ -319,7 +315,7 @@ class Tracker(Protocol):
         ...
 
 
-class Engine(BlockReader, Protocol):
+class Engine(Reader, Protocol):
     """A Reader of the newest state that can also be written."""
 
     def watch(self, cf: ColumnFamily, watcher: Watcher) -> None:
@@ -491,7 +487,7 @@ class Engine(BlockReader, Protocol):
         ...
 
 
-class Snapshot(BlockReader, Protocol):
+class Snapshot(Reader, Protocol):
     """A Reader of one checkpoint. After a later checkpoint every read may raise SnapshotExpiredError."""
 
     def close(self) -> None:

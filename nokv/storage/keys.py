@@ -110,6 +110,20 @@ def decode_key(encoded: bytes) -> bytes:
     )
 
 
+def decode_keys(encoded: list[bytes]) -> list[bytes]:
+    """`decode_key` for many keys. Adjacent keys mostly have one length, and are then decoded together."""
+    if len(encoded) > 1 and len(set(map(len, encoded))) == 1:
+        first = decode_key(encoded[0])
+        size = len(encoded[0])
+        joined = bytearray().join(encoded)
+        fixed = [*range(_GROUP, size, _GROUP + 1), *range(len(first) + len(first) // _GROUP, size - 1)]
+        if all(joined[at::size].count(joined[at]) == len(encoded) for at in fixed):  # the same markers and padding
+            del joined[_GROUP :: _GROUP + 1]
+            layout = Layout(f"{len(first)}s{_GROUP - len(first) % _GROUP}x")
+            return [key for (key,) in layout.iter_unpack(joined)]
+    return [decode_key(key) for key in encoded]
+
+
 def decode_own_key(encoded: bytes) -> bytes:
     """`decode_key` without checks. REQUIRES: `encode_key` has returned these bytes; they were not read from a disk."""
     key = bytearray(encoded[: encoded[-1] - 0x100])  # without the padding and the last marker

@@ -86,7 +86,7 @@ class _Tables:
         return ((key, table[key]) for key in keys)
 
     def read_block(self, cf: ColumnFamily, start: bytes, end: bytes, records_max: int, bytes_max: int) -> Block:
-        """See BlockReader."""
+        """See Reader."""
         return first_block(self.scan(cf, start, end), records_max, bytes_max)
 
 

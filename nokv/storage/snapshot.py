@@ -40,7 +40,8 @@ from nokv.proto.raft import SnapshotHead
 from nokv.proto.region import Region
 from nokv.runtime.fault_sites import site
 from nokv.storage import keys
-from nokv.storage.engine import Block, BlockReader, ColumnFamily, Engine, InconsistentDataError, Reader, decode_stored
+from nokv.storage.engine import Block, ColumnFamily, Engine, InconsistentDataError, Reader, decode_stored
+from nokv.storage.sizes.buckets import cut_before_run
 
 FAMILIES: Final = (ColumnFamily.DEFAULT, ColumnFamily.LOCK, ColumnFamily.WRITE)
 """Column families with a region's records, in the order in which they are sent."""
@@ -49,9 +50,11 @@ Extent = tuple[tuple[ColumnFamily, bytes, bytes], ...]
 """(column family, first key, end) of all parts of a group's state, in the order in which they are sent."""
 
 RECORD: Final = Layout(">BHI")
-CHUNK_RECORDS_MAX: Final = 512
-"""Most records of one chunk, however small they are. Each record takes about 1 µs to read and 2 µs to write, and blocks
-the worker's loop for that time."""
+CHUNK_RECORDS: Final = 512
+"""Most records of one chunk, however small they are. Reading or writing them blocks the worker's loop for up to a
+millisecond."""
+CHUNK_RECORDS_IDLE: Final = 2048
+"""Replaces CHUNK_RECORDS while neither side serves requests, because each chunk also costs messages and passes."""
 STEP_BYTES: Final = 4 << 10
 """Chunks with fewer bytes are installed together, because a step takes a pass of the loop, and a checkpoint may follow
 each step."""
@@ -88,13 +91,15 @@ def extent_of(region: Region) -> Extent:
     return tuple((family, low, high) for family in FAMILIES)
 
 
-def read_chunk(reader: BlockReader, extent: Extent, at: Position, chunk_bytes: int) -> tuple[bytes, Position]:
+def read_chunk(
+    reader: Reader, extent: Extent, at: Position, chunk_bytes: int, records_max: int = CHUNK_RECORDS
+) -> tuple[bytes, Position]:
     """Records from `at` on, at least one, and the start of the next chunk.
 
-    A chunk ends with the record that reaches CHUNK_RECORDS_MAX, or `chunk_bytes` in keys and values.
+    A chunk ends with the record that reaches `records_max`, or `chunk_bytes` in keys and values.
     """
     parts: list[bytes] = []
-    records_left = CHUNK_RECORDS_MAX
+    records_left = records_max
     bytes_left = chunk_bytes
     for index in range(at.part, len(extent)):
         family, low, high = extent[index]
@@ -354,4 +359,6 @@ def checked_runs(data: bytes, extent: Extent) -> list[Run]:
 def put_runs(engine: Engine, runs: Iterable[Run]) -> None:
     """Write the records of a valid chunk."""
     for run in runs:
+        if run.family is ColumnFamily.WRITE:
+            cut_before_run(engine, run.keys[0][: -keys.TS_BYTES])
         engine.put_run(run.family, run.keys, run.values)

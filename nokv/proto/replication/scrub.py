@@ -73,6 +73,8 @@ class PageReply(Struct, array_like=True, frozen=True, tag=3):
     digest: bytes = b""
     next_cursor: bytes = b""
     pause_ms: int = 0
+    is_idle: bool = False
+    """Whether the replica's node serves no requests, so that the next page may be longer."""
 
 
 class ComparisonResult(Struct, array_like=True, frozen=True, tag=4):

@@ -23,7 +23,7 @@ from nokv.storage.lmdb_engine.checksums import CHECKSUM_BYTES, misplaced, verify
 def read_block(
     txn: Any, db: Any, cf: ColumnFamily, tree: CheckedTree | None, start: bytes, end: bytes, limits: tuple[int, int]
 ) -> Block:
-    """See BlockReader. `limits` are the most records and bytes. `tree` is None if the file has an unknown layout."""
+    """See Reader. `limits` are the most records and bytes. `tree` is None if the file has an unknown layout."""
     records_max, bytes_max = limits
     end = end or ABOVE_ALL_KEYS
     if tree is not None:
@@ -37,7 +37,7 @@ def read_block(
             tree.check_range(start, end)
         return Block([], [], b"")
 
-    keys, stored = _read_records(cursor, txn.stat(db), tree, end, first, records_max, bytes_max)
+    keys, stored = _read_records(txn, db, cf, cursor, tree, end, first, limits)
     inside = bisect_left(keys, end, first)
     del keys[inside + 1 :], stored[inside + 1 :]
     verify_all(cf, keys, stored)
@@ -56,10 +56,19 @@ def read_block(
 
 
 def _read_records(
-    cursor: Any, stat: Any, tree: CheckedTree | None, end: bytes, first: int, records_max: int, bytes_max: int
+    txn: Any,
+    db: Any,
+    cf: ColumnFamily,
+    cursor: Any,
+    tree: CheckedTree | None,
+    end: bytes,
+    first: int,
+    limits: tuple[int, int],
 ) -> tuple[list[bytes], list[bytes]]:
     """Read from the cursor until a record lies beyond the range or the limits. The first `first` records do not count
     for the limits. Returns the keys and the stored values, which are not verified yet."""
+    records_max, bytes_max = limits
+    stat = txn.stat(db)
     record_bytes = stat["psize"] * stat["leaf_pages"] // max(stat["entries"], 1) + 1  # an estimate
     # Only the checked leaves tell where the long values are. Without them, any record could have a megabyte.
     knows_long_values = stat["overflow_pages"] == (0 if tree is None else tree.overflow_pages)
@@ -69,24 +78,27 @@ def _read_records(
     size_bytes = 0
     beyond = 1
     position = unchecked = cursor.key()
-    records = cursor.iternext()
+    # Two cursors fill two lists, which is faster than one cursor that creates a tuple for each record.
+    twin = txn.cursor(db)
+    if not twin.set_key(position):
+        raise misplaced(cf, position)
+    next_keys = cursor.iternext(values=False)
+    next_values = twin.iternext(keys=False)
     while True:
         count = min(first + records_max + 1 - len(keys), max(bytes_max - size_bytes, 0) // record_bytes + 1)
         if not knows_long_values:
             count = 1
         if tree is not None:
             count, unchecked = tree.check_ahead(position, end, count, beyond)
-        pairs = list(islice(records, count))
-        if pairs:
-            counted = max(first - len(keys), 0)
-            new_keys, new_stored = zip(*pairs, strict=True)
-            keys += new_keys
-            stored += new_stored
-            size_bytes += sum(map(len, new_keys[counted:])) + sum(map(len, new_stored[counted:]))
-            size_bytes -= CHECKSUM_BYTES * (len(pairs) - counted)
-            position = keys[-1] + b"\0"
+        before = len(keys)
+        keys += islice(next_keys, count)
+        stored += islice(next_values, count)
+        position = keys[-1] + b"\0"
+        counted = max(before, first)
+        size_bytes += sum(map(len, keys[counted:])) + sum(map(len, stored[counted:]))
+        size_bytes -= CHECKSUM_BYTES * (len(keys) - counted)
 
-        has_ended = len(pairs) < count
+        has_ended = len(keys) < before + count
         if tree is not None:
             tree.check_range(unchecked, end if has_ended else position)
         if has_ended or (len(keys) > first and keys[-1] >= end) or len(keys) > first + records_max:

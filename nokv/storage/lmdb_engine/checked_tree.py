@@ -8,10 +8,10 @@ The open transaction has copied its changed pages from the pages of the last com
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final
 
 from nokv.storage.keys import ABOVE_ALL_KEYS
-from nokv.storage.lmdb_engine.pages import IN_OVERFLOW, LEAF, Pages, Record, Tree
+from nokv.storage.lmdb_engine.pages import IN_OVERFLOW, LEAF, Nodes, Pages, Record, Tree
 
 SCAN_PAGES_MAX: Final = 8
 """Number of checked pages of each kind that a tree remembers for a scan, which needs only its present path."""
@@ -20,19 +20,29 @@ AHEAD_RECORDS_MIN: Final = 64
 """A read of at least AHEAD_RECORDS_MIN records requests the next AHEAD_LEAVES leaves from the disk in advance."""
 
 
-class Leaf(NamedTuple):
-    """A leaf that has passed its check. It is responsible for low <= key < high."""
+class Leaf:
+    """A leaf whose layout has passed its check, so that LMDB can read it. It is responsible for low <= key < high."""
 
-    low: bytes
-    high: bytes
-    keys: list[bytes]
-    used_bytes: int
-    """A lower limit of the size of its nodes."""
-    long_values: dict[bytes, tuple[int, int]]
-    """Key -> first page and length of its value."""
+    __slots__ = ("high", "keys", "long_values", "low", "nodes", "number")
+
+    def __init__(self, number: int, low: bytes, high: bytes, nodes: Nodes) -> None:
+        self.number: Final = number
+        self.low: Final = low
+        self.high: Final = high
+        self.nodes: Final = nodes
+        self.keys: list[bytes] = []
+        """All keys, once their order is checked. The public methods of CheckedTree return only such leaves."""
+        self.long_values: dict[bytes, tuple[int, int]] = {}
+        """Key -> first page and length of its value."""
+
+    @property
+    def used_bytes(self) -> int:
+        """A lower limit of the size of the nodes, each of which may have a byte of padding."""
+        offsets = self.nodes.offsets
+        return len(self.nodes.page) - min(offsets, default=0) - len(offsets)
 
 
-_EMPTY_TREE: Final = Leaf(b"", ABOVE_ALL_KEYS, [], 0, {})
+_EMPTY_TREE: Final = Leaf(0, b"", ABOVE_ALL_KEYS, Nodes(b"", (), False))
 
 
 class CheckedTree:
@@ -53,11 +63,11 @@ class CheckedTree:
 
     def leaf_of(self, key: bytes) -> Leaf:
         """The leaf that is responsible for a key."""
-        return self._descend(key, bisect_right)
+        return self._in_order(self._descend(key, bisect_right))
 
     def leaf_before(self, leaf: Leaf) -> Leaf | None:
         """The preceding leaf, or None for the first."""
-        return self._descend(leaf.low, bisect_left) if leaf.low else None
+        return self._in_order(self._descend(leaf.low, bisect_left)) if leaf.low else None
 
     def leaf_after(self, leaf: Leaf) -> Leaf | None:
         """The following leaf, or None for the last."""
@@ -98,21 +108,22 @@ class CheckedTree:
         """Check the leaves of the next `count` records from `start` on.
 
         Returns how many records may be read now, and the first key whose leaf is not checked. The number is lower than
-        `count` if it ends with a long value, or with `beyond` records at or above `end`.
+        `count` if it ends with a long value, or with `beyond` records at or above `end`. The caller reads all keys of
+        the leaves between the first and the last one, and must check their order.
         """
         reads_ahead = count >= AHEAD_RECORDS_MIN
-        leaf = self._descend(start, bisect_right, reads_ahead=reads_ahead)
+        leaf = self._in_order(self._descend(start, bisect_right, reads_ahead=reads_ahead))
         before = -bisect_left(leaf.keys, start)  # the number of records from `start` to the beginning of the leaf
         while True:
-            if leaf.keys and leaf.keys[-1] >= end:
-                count = min(count, max(before + bisect_left(leaf.keys, end), 0) + beyond)
+            if leaf.high > end and (keys := self._in_order(leaf).keys) and keys[-1] >= end:
+                count = min(count, max(before + bisect_left(keys, end), 0) + beyond)
             for key, long_value in leaf.long_values.items():
-                if 0 <= (at := before + bisect_left(leaf.keys, key)) < count:
+                if 0 <= (at := before + bisect_left(self._in_order(leaf).keys, key)) < count:
                     self.pages.expect_long_value(*long_value)
                     return at + 1, leaf.high
-            before += len(leaf.keys)
+            before += len(leaf.nodes.offsets)
             if before >= count or leaf.high == ABOVE_ALL_KEYS:
-                return count, leaf.high
+                return count, self._in_order(leaf).high
             leaf = self._descend(leaf.high, bisect_right, reads_ahead=reads_ahead)
 
     # ---- single pages ----
@@ -153,13 +164,22 @@ class CheckedTree:
 
     def _check_leaf(self, number: int, low: bytes, high: bytes) -> Leaf:
         nodes = self.pages.nodes(number, LEAF)
-        self.pages.check_order(number, low, nodes.keys, high)
-        long_values = self._long_values(number, nodes.records()) if any(nodes.highs) else {}
+        if nodes.key(0) < low or nodes.key(-1) >= high:
+            self.pages.check_order(number, low, nodes.keys(), high)
+        leaf = Leaf(number, low, high, nodes)
+        if nodes.has_flags:
+            leaf.long_values = self._long_values(number, nodes.records())
 
         if len(self._leaves) >= self._kept_pages_max:
             self._leaves.clear()
-        used_bytes = self.pages.page_bytes - nodes.start - len(nodes.keys)  # without a byte of padding for each node
-        leaf = self._leaves[number, low] = Leaf(low, high, nodes.keys, used_bytes, long_values)
+        self._leaves[number, low] = leaf
+        return leaf
+
+    def _in_order(self, leaf: Leaf) -> Leaf:
+        if not leaf.keys:
+            keys = leaf.nodes.keys()
+            self.pages.check_order(leaf.number, leaf.low, keys, leaf.high)
+            leaf.keys = keys
         return leaf
 
     def _long_values(self, number: int, records: list[Record]) -> dict[bytes, tuple[int, int]]:

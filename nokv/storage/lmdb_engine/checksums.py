@@ -36,12 +36,11 @@ def seal(cf: ColumnFamily, key: bytes, value: bytes) -> bytes:
     return value + _PACK_CHECKSUM(extend(extend(SEEDS[cf][len(key)], key), value))
 
 
-def seal_all(cf: ColumnFamily, keys: Sequence[bytes], values: Sequence[bytes]) -> list[tuple[bytes, bytes]]:
-    """Each key with the stored form of its value."""
+def seal_all(cf: ColumnFamily, keys: Sequence[bytes], values: Sequence[bytes]) -> list[bytes]:
+    """The stored forms of many values."""
     seeds = SEEDS[cf]
     return [
-        (key, value + _PACK_CHECKSUM(extend(seeds[len(key)], key + value)))
-        for key, value in zip(keys, values, strict=True)
+        value + _PACK_CHECKSUM(extend(seeds[len(key)], key + value)) for key, value in zip(keys, values, strict=True)
     ]
 
 

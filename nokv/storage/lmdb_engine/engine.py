@@ -431,16 +431,16 @@ class LmdbEngine(LmdbReads):
         """Store and count ascending keys that do not exist. `note` counts their changes for the PageBound."""
         sizes = list(map(add, map(len, keys), map(len, values)))
         self._empty[cf] = False
-        pairs = seal_all(cf, keys, values)
+        stored = seal_all(cf, keys, values)
         cursor = self._cursors[cf]
         try:
             fills = cf in COUNTED_FAMILIES and not self.is_guarded
             for part, is_gap in parts_of(cursor, keys, sizes, self._page_bytes) if fills else [(slice(None), False)]:
                 if is_gap:
-                    self._fill_gap(cf, pairs[part])
+                    self._fill_gap(cf, keys[part], stored[part])
                     self._bound.note_new_run(cf, sizes[part])
                 else:
-                    cursor.putmulti(pairs[part])
+                    cursor.putmulti(zip(keys[part], stored[part], strict=True))
                     note(cf, sizes[part])
         except lmdb.Error as error:
             raise self._failed(translate(error, "writing")) from error
@@ -450,15 +450,16 @@ class LmdbEngine(LmdbReads):
             if self._tracker is not None:
                 self._tracker.added_run(cf, keys, values, are_first)
         if self.copy is not None:
-            for key, stored in pairs:
-                self.copy.put(cf, key, stored)
+            for key, value in zip(keys, stored, strict=True):
+                self.copy.put(cf, key, value)
 
-    def _fill_gap(self, cf: ColumnFamily, pairs: list[tuple[bytes, bytes]]) -> None:
+    def _fill_gap(self, cf: ColumnFamily, keys: Sequence[bytes], stored: list[bytes]) -> None:
         """Store adjacent new records so that their pages are full (page_filling.py)."""
         cursor = self._cursors[cf]
-        first_key = pairs[0][0]
+        first_key = keys[0]
+        pairs = zip(keys, stored, strict=True)
         if not cursor.set_range(first_key):
-            if cursor.putmulti(pairs, append=True)[1] != len(pairs):  # LMDB skips a key that is not the last
+            if cursor.putmulti(pairs, append=True)[1] != len(keys):  # LMDB skips a key that is not the last
                 self._abort("an append has failed")
                 raise self._failed(misplaced(cf, first_key))
             return
@@ -472,7 +473,7 @@ class LmdbEngine(LmdbReads):
             return
 
         try:
-            for key, _stored in lifted:
+            for key, _value in lifted:
                 if not self._txn.delete(key, b"", self._dbs[cf]):
                     raise self._failed(misplaced(cf, key))
             cursor.putmulti(pairs)
@@ -481,7 +482,7 @@ class LmdbEngine(LmdbReads):
             self._abort("lifted records could not be stored again")  # no checkpoint may save their deletion
             raise
         self._bound.note_deleted_run(cf, LIFTED_PAGES_MAX)
-        self._bound.note_new_run(cf, [len(key) + len(stored) for key, stored in lifted])
+        self._bound.note_new_run(cf, [len(key) + len(value) for key, value in lifted])
 
     def delete_run(self, cf: ColumnFamily, start: bytes, end: bytes, records_max: int) -> int:
         """Remove the first keys of a range, and return their number."""
@@ -1043,11 +1044,10 @@ class LmdbEngine(LmdbReads):
     # ---- checked reads ----
 
     def read_block(self, cf: ColumnFamily, start: bytes, end: bytes, records_max: int, bytes_max: int) -> Block:
-        """See BlockReader."""
+        """See Reader."""
         if self.is_guarded:
             return first_block(self.scan(cf, start, end), records_max, bytes_max)
-        self._ahead.begin_bulk()
-        return self._read_block(self._committed_pages(), cf, start, end, (records_max, bytes_max))
+        return self._read_in_run(self._committed_pages(), cf, start, end, (records_max, bytes_max))
 
     def read_block_uncached(
         self, cf: ColumnFamily, start: bytes, end: bytes, records_max: int, bytes_max: int

@@ -15,7 +15,7 @@ free pages (holes.py), and the main database, whose values are the trees of the 
 import errno
 import os
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import repeat
 from operator import ge
@@ -63,30 +63,51 @@ Record = tuple[bytes, int, int, bytes]
 
 
 class Nodes(NamedTuple):
-    """The nodes of a well-formed page, as columns."""
+    """The nodes of a well-formed page, in key order."""
 
     page: bytes
-    start: int
-    """The offset at which the nodes begin."""
-    keys: list[bytes]
-    key_ends: list[int]
-    """The offset in the page at which each key ends, and its value begins."""
-    lows: Sequence[int]
-    highs: Sequence[int]
-    """In a leaf, the length of each value and the flags of each node. In a branch, the parts of each child's page."""
+    offsets: tuple[int, ...]
+    has_flags: bool
+    """Whether a node of a leaf has flags, such as IN_OVERFLOW."""
 
-    def short_values(self) -> list[bytes]:
-        """The values of a leaf. REQUIRES: no node has flags."""
+    def key(self, index: int) -> bytes:
+        """The key of one node."""
+        at = self.offsets[index]
+        return self.page[at + 8 : at + 8 + NODE.unpack_from(self.page, at)[2]]
+
+    def keys(self) -> list[bytes]:
+        """The keys of all nodes."""
         page = self.page
-        return [page[at : at + size] for at, size in zip(self.key_ends, self.lows, strict=True)]
+        return [
+            page[at + 8 : at + 8 + size] for at, (_low, _high, size) in zip(self.offsets, self._heads(), strict=True)
+        ]
+
+    def short_pairs(self) -> tuple[list[bytes], list[bytes]]:
+        """The keys and the values of a leaf. REQUIRES: no node has flags."""
+        page = self.page
+        keys = []
+        values = []
+        for at, (value_bytes, _flags, key_bytes) in zip(self.offsets, self._heads(), strict=True):
+            value_at = at + 8 + key_bytes
+            keys.append(page[at + 8 : value_at])
+            values.append(page[value_at : value_at + value_bytes])
+        return keys, values
 
     def records(self) -> list[Record]:
         """The records of a leaf."""
-        page = self.page
-        return [
-            (key, flags, size, page[at : at + (8 if flags & IN_OVERFLOW else size)])
-            for key, flags, size, at in zip(self.keys, self.highs, self.lows, self.key_ends, strict=True)
-        ]
+        found = []
+        for at, (value_bytes, flags, key_bytes) in zip(self.offsets, self._heads(), strict=True):
+            value_at = at + NODE.size + key_bytes
+            value = self.page[value_at : value_at + (8 if flags & IN_OVERFLOW else value_bytes)]
+            found.append((self.page[at + NODE.size : value_at], flags, value_bytes, value))
+        return found
+
+    def children(self) -> list[int]:
+        """The pages to which a branch refers."""
+        return [high << 32 | low for low, high, _key_bytes in self._heads()]
+
+    def _heads(self) -> Iterator[tuple[int, ...]]:
+        return map(NODE.unpack_from, repeat(self.page), self.offsets)
 
 
 class OtherLayoutError(Exception):
@@ -116,7 +137,7 @@ class Pages:
     def branch(self, number: int) -> list[tuple[bytes, int]]:
         """The lowest key and the page of each child."""
         nodes = self.nodes(number, BRANCH)
-        return [(key, high << 32 | low) for key, high, low in zip(nodes.keys, nodes.highs, nodes.lows, strict=True)]
+        return list(zip(nodes.keys(), nodes.children(), strict=True))
 
     def leaf(self, number: int) -> list[Record]:
         """The records of a leaf."""
@@ -154,23 +175,14 @@ class Pages:
             raise self.damage(f"page {number} has a wrong number of keys")
         try:
             offsets = struct.unpack_from(f"<{(offsets_end - PAGE.size) // 2}H", page, PAGE.size)
-            lows, highs, key_sizes = zip(*map(NODE.unpack_from, repeat(page), offsets), strict=True)
+            ends, has_flags = _node_ends(page, offsets, kind)
         except struct.error:
             raise self.damage(f"page {number} has a key beyond its end") from None
-
-        key_ends = [offset + 8 + size for offset, size in zip(offsets, key_sizes, strict=True)]
-        value_sizes: Sequence[int] = lows
-        if kind == BRANCH:
-            value_sizes = bytes(len(offsets))
-        elif any(highs):
-            value_sizes = [8 if flags & IN_OVERFLOW else size for size, flags in zip(lows, highs, strict=True)]
-        ends = [(at + size + 1) & -2 for at, size in zip(key_ends, value_sizes, strict=True)]
         ends.append(nodes_start)
         ends.sort()
         if ends.pop() != self.page_bytes or ends != sorted(offsets):
             raise self.damage(f"the keys of page {number} overlap, or some are missing")
-        keys = [page[offset + 8 : end] for offset, end in zip(offsets, key_ends, strict=True)]
-        return Nodes(page, nodes_start, keys, key_ends, lows, highs)
+        return Nodes(page, offsets, has_flags)
 
     def expect_leaves(self, numbers: Sequence[int]) -> None:
         """Let the kernel begin to read pages that will be needed soon."""
@@ -212,6 +224,23 @@ class Pages:
 
     def _pread(self, offset: int, size_bytes: int) -> bytes:
         return os.pread(self._fd, size_bytes, offset)
+
+
+def _node_ends(page: bytes, offsets: tuple[int, ...], kind: int) -> tuple[list[int], bool]:
+    """The offset at which each node ends, and whether a node of a leaf has flags. Raises struct.error.
+
+    A node has a head of 8 bytes, and `(end + 1) & -2` pads it to an even length.
+    """
+    nodes = zip(offsets, map(NODE.unpack_from, repeat(page), offsets), strict=True)
+    if kind == BRANCH:
+        return [(at + 9 + key_bytes) & -2 for at, (_low, _high, key_bytes) in nodes], False
+    ends = [(at + 9 + key_bytes + size) & -2 for at, (size, flags, key_bytes) in nodes if not flags]
+    if len(ends) == len(offsets):
+        return ends, False
+    nodes = zip(offsets, map(NODE.unpack_from, repeat(page), offsets), strict=True)
+    return [
+        (at + 9 + key_bytes + (8 if flags & IN_OVERFLOW else size)) & -2 for at, (size, flags, key_bytes) in nodes
+    ], True
 
 
 class PageFile(Pages):

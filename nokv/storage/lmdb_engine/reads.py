@@ -174,9 +174,25 @@ class LmdbReads:
             raise self._failed(error) from None
 
     def read_block(self, cf: ColumnFamily, start: bytes, end: bytes, records_max: int, bytes_max: int) -> Block:
-        """See BlockReader."""
-        self._ahead.begin_bulk()
-        return self._read_block(self._pages, cf, start, end, (records_max, bytes_max))
+        """See Reader."""
+        return self._read_in_run(self._pages, cf, start, end, (records_max, bytes_max))
+
+    def _read_in_run(
+        self, pages: Pages | None, cf: ColumnFamily, start: bytes, end: bytes, limits: tuple[int, int]
+    ) -> Block:
+        """A block that continues the current run of reads, like a scan."""
+        ahead = self._ahead
+        if cf is _DEFAULT or self._copies:
+            ahead.begin_bulk()
+        elif start in ahead.paused:
+            ahead.resume(start)
+        block = self._read_block(pages, cf, start, end, limits)
+        if block.keys:
+            ahead.last_key = block.following or block.keys[-1]
+            ahead.bytes_left -= len(block.keys) * (len(block.keys[0]) + len(block.values[0]))
+            if ahead.bytes_left < 0:
+                ahead.step()
+        return block
 
     def _read_block(
         self, pages: Pages | None, cf: ColumnFamily, start: bytes, end: bytes, limits: tuple[int, int]

@@ -17,7 +17,7 @@ from itertools import groupby, pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from nokv.storage.engine import ColumnFamily, CorruptionError, StorageError, without_remedy
+from nokv.storage.engine import Block, ColumnFamily, CorruptionError, StorageError, first_block, without_remedy
 from nokv.storage.keys import ABOVE_ALL_KEYS
 from nokv.storage.lmdb_engine.checksums import unseal
 from nokv.storage.lmdb_engine.engine import DATA_FILE
@@ -156,6 +156,10 @@ class SalvageReader:
             high = bisect_left(leaf, (end,), low, run.positions.stop)
             for record in leaf[low:high][::step]:
                 yield record[0], unseal(cf, record[0], _stored_value(self._pages, record))
+
+    def read_block(self, cf: ColumnFamily, start: bytes, end: bytes, records_max: int, bytes_max: int) -> Block:
+        """See Reader."""
+        return first_block(self.scan(cf, start, end), records_max, bytes_max)
 
 
 class _Commit:

@@ -27,7 +27,6 @@ from nokv.storage.lmdb_engine.pages import (
     LEAF,
     META_PAGES,
     TREE,
-    Nodes,
     OtherLayoutError,
     PageFile,
     Record,
@@ -137,18 +136,26 @@ class _Walk:
         records = 0
         leaves = 0
         checked = after
-        for leaf in self._leaves(tree, after, has_numbers=cf is None):
-            records += len(leaf.keys)
+        for number, low, high in self._leaves(tree, after, has_numbers=cf is None):
+            nodes = self._file.nodes(number, LEAF)
+            records += len(nodes.offsets)
             leaves += 1
-            if cf is not None and not any(leaf.highs):  # the usual leaf, whose records are verified together
-                if leaf.keys[-1] > after:
+            if cf is not None and not nodes.has_flags:  # the usual leaf, whose records are verified together
+                keys, values = nodes.short_pairs()
+                self._file.check_order(number, low, keys, high)
+                if keys[-1] > after:
                     if checked > after:
                         yield checked
                     if self._checksums:
-                        verify_all(cf, leaf.keys, leaf.short_values())
-                    checked = leaf.keys[-1]
+                        verify_all(cf, keys, values)
+                    checked = keys[-1]
                 continue
-            for at, record in enumerate(leaf.records()):
+
+            leaf = nodes.records()
+            if cf is None:
+                leaf = [(key[::-1], flags, value_bytes, value) for key, flags, value_bytes, value in leaf]
+            self._file.check_order(number, low, [record[0] for record in leaf], high)
+            for at, record in enumerate(leaf):
                 key, flags, _value_bytes, _value = record
                 if key > after:
                     if checked > after and (not at or (flags and cf is not None)):
@@ -165,15 +172,17 @@ class _Walk:
         """Read the descriptions of the file's trees. A file that was never used does not have all trees yet."""
         families = {database_name(cf): cf for cf in ColumnFamily}
         trees: dict[ColumnFamily | None, Tree] = {None: self._file.free}
-        for leaf in self._leaves(self._file.main, b"", has_numbers=False):
-            for name, flags, value_bytes, value in leaf.records():
+        for number, low, high in self._leaves(self._file.main, b"", has_numbers=False):
+            leaf = self._file.leaf(number)
+            self._file.check_order(number, low, [record[0] for record in leaf], high)
+            for name, flags, value_bytes, value in leaf:
                 if name not in families or (flags, value_bytes) != (_IS_TREE, TREE.size) or TREE.unpack(value)[0]:
                     raise self._file.damage(f"the description of the database {name!r} is wrong")
                 trees[families[name]] = Tree(*TREE.unpack(value))
         return trees
 
-    def _leaves(self, tree: Tree, after: bytes, *, has_numbers: bool) -> Iterator[Nodes]:
-        """The leaves that may have keys above `after`.
+    def _leaves(self, tree: Tree, after: bytes, *, has_numbers: bool) -> Iterator[tuple[int, bytes, bytes]]:
+        """The page and the bounds of each leaf that may have keys above `after`.
 
         `has_numbers` says that the keys are integers. Their bytes are then reversed, so that they compare like other
         keys.
@@ -186,11 +195,7 @@ class _Walk:
             self._claim(number)
             if height == 1:
                 self._file.read_ahead(number, (page[0] for page in reversed(waiting[-AHEAD_PAGES_MAX:])))
-                leaf = self._file.nodes(number, LEAF)
-                if has_numbers:
-                    leaf = leaf._replace(keys=[key[::-1] for key in leaf.keys])
-                self._file.check_order(number, low, leaf.keys, high)
-                yield leaf
+                yield number, low, high
             else:
                 children = self._file.branch(number)
                 keys = [key[::-1] if has_numbers else key for key, _child in children[1:]]

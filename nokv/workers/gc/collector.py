@@ -267,7 +267,8 @@ class GarbageCollector(Job):
         if now_ms >= self._next_step_ms or credit * STEPS_PER_TURN >= self._config.keys_per_turn * self._speedup:
             serves = host.pacer.serving or host.pacer.node_serving
             pause_ms = self._config.turn_ms // (STEPS_PER_TURN * (1 if serves else IDLE_SPEEDUP))
-            if host.checkpoint.transaction_full or self._waits_for_snapshots(now_ms):
+            lacks_room = host.checkpoint.transaction_full or host.checkpoint.pauses_bulk_writes
+            if lacks_room or self._waits_for_snapshots(now_ms):
                 pause_ms = self._config.turn_ms
             elif (replica := self._next_turn(now_ms)) is not None:
                 records = self._step(replica, self._limits(credit, serves=serves), now_ms)

@@ -15,9 +15,11 @@ from nokv.workers.replica.replica import Replica
 from nokv.workers.scrub.participant import Send
 from nokv.workers.scrub.replica_hash import PAGE_BYTES_MAX
 
-PAGE_RECORDS: Final = 512
+PAGE_RECORDS: Final = 384
 PAGE_BYTES: Final = 256 << 10
-"""Limits of a page. Hashing it delays requests by about a millisecond."""
+"""Limits of a page. Hashing it delays requests by about half a millisecond."""
+PAGE_RECORDS_IDLE: Final = 2048
+"""Replaces PAGE_RECORDS while no replica's node serves requests, because each page also costs a round trip."""
 OUTRUN_FACTOR: Final = 2
 """The limits of a page grow by this multiple of the writes since the previous page.
 
@@ -38,6 +40,7 @@ class Comparison:
         self.digests = dict.fromkeys(sorted(stores), b"")
         """The hash of all pages so far, for each store that still takes part."""
         self.cursor = b""
+        self.page_records = PAGE_RECORDS
         self.attempt = 0
         self.request: PageRequest | None = None
         """The request for the current page, or None in the pause between two pages."""
@@ -49,7 +52,7 @@ class Comparison:
     def next_request(self, store_id: StoreId) -> PageRequest:
         """The request of the leader on `store_id` for the page at the cursor."""
         replica = self.replica
-        records_max = PAGE_RECORDS + OUTRUN_FACTOR * (replica.machine.mutations - self._mutations)
+        records_max = self.page_records + OUTRUN_FACTOR * (replica.machine.mutations - self._mutations)
         bytes_max = min(PAGE_BYTES + OUTRUN_FACTOR * replica.log.bytes_behind(self._index), PAGE_BYTES_MAX)
         self._index = replica.log.last_index()
         self._mutations = replica.machine.mutations
@@ -148,6 +151,7 @@ class Comparisons:
         if len(pages) < len(current.digests) and current.attempt < len(TIMEOUTS_MS):
             return
         current.attempt = 0
+        current.page_records = PAGE_RECORDS_IDLE if all(page.is_idle for page in pages.values()) else PAGE_RECORDS
         current.digests = {
             store_id: sha256(current.digests[store_id] + page.digest + page.next_cursor).digest()
             for store_id, page in pages.items()

@@ -84,7 +84,8 @@ class Participant:
         self._pace.end_step()
         self._host.meter.scrub_records += page.records
         self.later_pages += bool(request.cursor)
-        return PageReply(self._store_id, request, page.digest, page.cursor, max(0, self._pace.due_ms - now_ms))
+        pause_ms = max(0, self._pace.due_ms - now_ms)
+        return PageReply(self._store_id, request, page.digest, page.cursor, pause_ms, not self._host.pacer.yields)
 
     def finish(self, replica: Replica, result: ComparisonResult) -> None:
         """Record the result of a comparison.

@@ -27,7 +27,7 @@ from nokv.proto.ids import LogIndex, RegionId
 from nokv.proto.kv import ScanReply
 from nokv.proto.region import Region
 from nokv.storage import keys
-from nokv.storage.engine import Block, BlockReader, ColumnFamily, Reader
+from nokv.storage.engine import Block, ColumnFamily, Reader
 from nokv.storage.snapshot import FAMILIES, encode_records
 from nokv.workers.base.effects import Effects
 from nokv.workers.replica.reads import reply_frame
@@ -54,7 +54,7 @@ _HEADS: Final = {cf: lru_cache(4096)(partial(_head, cf)) for cf in FAMILIES}
 _decoder: Final = msgspec.msgpack.Decoder(ReplicaHashRequest)
 
 
-def answer_replica_hash(host: ReplicaHost, reader: BlockReader, address: bytes, frame: Frame, effects: Effects) -> None:
+def answer_replica_hash(host: ReplicaHost, reader: Reader, address: bytes, frame: Frame, effects: Effects) -> None:
     """Reply to a REPLICA_HASH request with the state of this worker's replica, whether the replica leads or not."""
     outcome: ReplicaHashReply | ErrorDetail
     replica = host.replicas.get(RegionId(frame.region_id))
@@ -72,7 +72,7 @@ def answer_replica_hash(host: ReplicaHost, reader: BlockReader, address: bytes, 
     effects.reply_untracked(address, reply_frame(outcome, frame.request_id, RegionId(frame.region_id)))
 
 
-def _page(replica: Replica, reader: BlockReader, request: ReplicaHashRequest) -> ReplicaHashReply | ErrorDetail:
+def _page(replica: Replica, reader: Reader, request: ReplicaHashRequest) -> ReplicaHashReply | ErrorDetail:
     if not request.ts:
         return hash_page(reader, replica.region, replica.applied, request)
     if isinstance(replica.machine, RegionStateMachine) and request.ts >= replica.machine.gc_state.safe_point:
@@ -80,7 +80,7 @@ def _page(replica: Replica, reader: BlockReader, request: ReplicaHashRequest) ->
     return InvalidArgument("ts", f"versions at timestamp {request.ts} may have been collected: use a newer timestamp")
 
 
-def hash_page(reader: BlockReader, region: Region, applied: LogIndex, request: ReplicaHashRequest) -> ReplicaHashReply:
+def hash_page(reader: Reader, region: Region, applied: LogIndex, request: ReplicaHashRequest) -> ReplicaHashReply:
     """Hash the raw records that a command asks for."""
     return hash_records(
         reader.read_block, region, applied, request.cursor, request.limit, PAGE_BYTES_MAX, with_pairs=request.with_pairs

@@ -27,6 +27,7 @@ from nokv.events.regions import SNAPSHOT_SEND
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import Incarnation, LogIndex, PeerId, RegionId, StoreId
 from nokv.proto.raft import (
+    SNAPSHOT_WINDOW,
     Message,
     SnapshotAck,
     SnapshotChunk,
@@ -36,7 +37,17 @@ from nokv.proto.raft import (
 from nokv.region.membership import conf_state_of
 from nokv.storage.engine import Engine, SnapshotExpiredError
 from nokv.storage.engine import Snapshot as View
-from nokv.storage.snapshot import BEGIN, END, Position, checksum_of, extent_of, read_chunk, read_records
+from nokv.storage.snapshot import (
+    BEGIN,
+    CHUNK_RECORDS,
+    CHUNK_RECORDS_IDLE,
+    END,
+    Position,
+    checksum_of,
+    extent_of,
+    read_chunk,
+    read_records,
+)
 from nokv.workers.base.effects import Effects
 from nokv.workers.base.jobs import Job, Jobs
 from nokv.workers.base.meter import Meter
@@ -83,6 +94,8 @@ class Transfer:
 
         self.begins: list[tuple[Position, int]] = [(BEGIN, 0)]
         """Position of each chunk, and the checksum of the data before it."""
+        self.records_max: Final[list[int]] = []
+        """The limit with which each chunk was first read. A repeated chunk must end at the same record."""
         self.read_bytes = 0
         """Size of all chunks that were read so far, including those that the receiver has not acknowledged yet."""
         self.acked = 0
@@ -132,6 +145,7 @@ class SnapshotSender(Job):
         self.rate_limit: Final = TokenBucket(
             config.raft.snapshot_bytes_per_s, EVEN_BURST_MS, charge_ms_max=config.raft.tick_ms
         )
+        self._pacer: Final = pacer
         self._pace: Final = Pace(pacer, pacer.send_share)
         self._engine: Final = engine
         self._incarnation: Final = incarnation
@@ -318,7 +332,10 @@ class SnapshotSender(Job):
         """Read the next chunk."""
         number = transfer.next
         begin, checksum_before = transfer.begins[number]
-        data, end = read_chunk(transfer.view, transfer.extent, begin, self._chunk_bytes)
+        if number == len(transfer.records_max):
+            is_idle = transfer.window > SNAPSHOT_WINDOW and not self._pacer.yields  # only an idle receiver offers more
+            transfer.records_max.append(CHUNK_RECORDS_IDLE if is_idle else CHUNK_RECORDS)
+        data, end = read_chunk(transfer.view, transfer.extent, begin, self._chunk_bytes, transfer.records_max[number])
         checksum = checksum_of(data, checksum_before)
         if number + 1 == len(transfer.begins):
             transfer.begins.append((end, checksum))

@@ -18,6 +18,7 @@ class ShortReader:
         self.seek_key = reader.seek_key
         self.seek_back = reader.seek_back
         self.scan = reader.scan
+        self.read_block = reader.read_block
 
     def get(self, cf: ColumnFamily, key: bytes) -> bytes | None:
         """See Reader. Raises LongValueError."""

@@ -19,7 +19,7 @@ from nokv.mvcc.records import with_min_commit_ts
 from nokv.proto.errors import KeyIsLocked
 from nokv.proto.ids import LATEST, RegionId, Ts, physical_ms
 from nokv.proto.kv import SECONDARIES_MAX
-from nokv.storage.engine import ColumnFamily, Reader
+from nokv.storage.engine import Block, ColumnFamily, Reader, first_block
 
 OVERDUE_MS: Final = 500
 """If a live lock of at least this age blocks a reader, the leader sends an inquiry, which costs a log entry.
@@ -96,6 +96,12 @@ class UndecidedTxns:
         """See Reader."""
         pairs = self._reader.scan(cf, start, end, reverse=reverse)
         return self._pushed_locks(pairs) if cf is _LOCK else pairs
+
+    def read_block(self, cf: ColumnFamily, start: bytes, end: bytes, records_max: int, bytes_max: int) -> Block:
+        """See Reader."""
+        if cf is _LOCK:
+            return first_block(self.scan(cf, start, end), records_max, bytes_max)
+        return self._reader.read_block(cf, start, end, records_max, bytes_max)
 
     def _pushed_locks(self, pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
         # A compiled generator expression would read all locks of the range at once.

@@ -33,9 +33,9 @@ def snapshot_without_locks() -> Patches:
     """A snapshot does not contain the locks of pending transactions."""
     read = vars(sender)["read_chunk"]
 
-    def patched(view: Any, bounds: Any, at: Any, piece_bytes: int) -> Any:
+    def patched(view: Any, bounds: Any, at: Any, *limits: int) -> Any:
         view.tables[ColumnFamily.LOCK].clear()
-        return read(view, bounds, at, piece_bytes)
+        return read(view, bounds, at, *limits)
 
     return [patch.object(sender, "read_chunk", patched)]
 

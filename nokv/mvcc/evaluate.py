@@ -191,7 +191,8 @@ def evaluate_read(
                 expiring_only=request.expiring_only,
                 index=index,
                 search=search,
-                in_blocks=type(request) is CheckedScan,
+                in_blocks=isinstance(request, CheckedScan),
+                work_max=request.work_max if isinstance(request, CheckedScan) else 0,
             )
         case LookupRequest():
             return lookup(reader, request, region_start, region_end, limits, index, leaders, NO_TS, newest)

@@ -44,6 +44,8 @@ much as a few steps, and most keys have fewer versions."""
 BLOCK_RECORDS_MIN: Final = 32
 BLOCK_RECORDS_MAX: Final = 1024
 """The first block of a page is small, because the range may have few keys, or mostly dead ones."""
+BLOCK_SPEEDUP: Final = 2
+"""A pair from a block takes about half of the usual time."""
 
 Found = tuple[bytes, StoredCommit | None, int]
 """An encoded key, its newest commit at or below the read timestamp, and the number of records read for it."""
@@ -65,6 +67,7 @@ def scan(
     dead_since: Ts = NO_TS,
     search: Search | None = None,
     in_blocks: bool = False,
+    work_max: int = 0,
 ) -> ScanReply | KeyIsLocked:
     """A page of the pairs of start <= key < end (b"" as end: unbounded) that are visible at `ts`.
 
@@ -73,6 +76,7 @@ def scan(
     With `expiring_only`, `search` skips the ranges without expiries. Both affect only where pages end. A scan at LATEST
     also returns expired values, so it skips only the keys that have had no value from `dead_since` on.
     `in_blocks` is for a pass through all data, such as a backup: the page begins with checked blocks of records.
+    Such a page also ends at `work_max` pairs unless that is 0, and BLOCK_SPEEDUP pairs from blocks count as one.
     """
     assert limit >= 0
     assert bytes_max > 0
@@ -88,9 +92,13 @@ def scan(
     size = visited = 0
     if in_blocks and not (reverse or keys_only or expiring_only):
         first = _Blocks(reader, ts, pairs, expiries)
-        low = first.read(low, locks.encoded or high, min(limit, visited_max), bytes_max)
+        low = first.read(
+            low, locks.encoded or high, min(limit, visited_max, BLOCK_SPEEDUP * work_max or limit), bytes_max
+        )
         size = first.size_bytes
         visited = first.keys
+        if work_max:
+            limit = min(limit, max(len(pairs) + work_max - len(pairs) // BLOCK_SPEEDUP, 1))
 
     if reverse:
         versions = _versions_down(reader, low, high, skips)

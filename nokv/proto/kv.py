@@ -124,6 +124,9 @@ class CheckedScan(ScanRequest, frozen=True):
     this request for itself; it is never sent.
     """
 
+    work_max: int = 0
+    """The page ends after the work of this many pairs that are read one by one; 0: no such limit."""
+
 
 class ScanReply(Struct, array_like=True, frozen=True):
     """Pairs in scan order. With `keys_only`, all values are None.

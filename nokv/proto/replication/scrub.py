@@ -65,7 +65,7 @@ class PageReply(Struct, array_like=True, frozen=True, tag=3):
     """The hash of one page of a replica.
 
     `digest` is empty if the replica does not have the requested state. `pause_ms` says how long the leader should wait
-    before it requests the next page, so that the replica's worker can serve its clients.
+    between this request and the next one, so that the replica's worker can serve its clients.
     """
 
     store_id: StoreId

@@ -34,6 +34,10 @@ SPARE_REQUEST_SHARE_MAX: Final = 0.1
 SPARE_CPU_AVAILABILITY_MIN: Final = 0.7
 """A worker has time to spare while requests take less than SPARE_REQUEST_SHARE_MAX of its time, it gets at least this
 share of the CPU time that it asks for, and no CPU quota can throttle it."""
+OVERHEAD_PER_STEP_TIME: Final = 0.5
+REQUEST_MS_MAX: Final = 0.25
+"""Background work also takes time outside its steps, for messages and checkpoints, which looks like time for requests.
+Up to OVERHEAD_PER_STEP_TIME is not held against requests if they are too few to need it, at REQUEST_MS_MAX each."""
 SHARE_MAX: Final = 0.25
 """Share of the time for one kind of work, if the node serves requests and has CPUs to spare."""
 SHARE_MIN: Final = 0.1
@@ -112,8 +116,8 @@ class Pacer:
         self.wants_quota = True
         """Whether the quota should be read again, because work has asked for a share since the last time."""
         self.low_priority_ms = 0
-        """Duration of all passes for large requests with a low priority."""
-        self._window_low_priority_ms = 0
+        self.low_priority_requests = 0
+        """The large requests with a low priority in the current period, and the duration of their passes."""
         self._has_few_requests = False
         self._spare_users: Final[dict[object, int]] = {}
         """The kinds of work that use SPARE_SHARE, each with the time of its last step."""
@@ -150,13 +154,22 @@ class Pacer:
             self.request_share = max(0, busy_ms - self._window_busy_ms) / (now_ms - self._window_ms)
             loop_share = (busy_us - self._window_loop_us) / 1000 / (now_ms - self._window_ms)
             self.is_saturated = loop_share >= SATURATED_SHARE and self.request_share >= SHARE_MAX
-            low_priority_share = (self.low_priority_ms - self._window_low_priority_ms) / (now_ms - self._window_ms)
-            self._has_few_requests = self.request_share - low_priority_share < SPARE_REQUEST_SHARE_MAX
-            self._window_low_priority_ms = self.low_priority_ms
+            self._has_few_requests = self._are_few(
+                requests - self._window_requests, now_ms - self._window_ms, loop_share
+            )
+            self.low_priority_ms = self.low_priority_requests = 0
             self._window_loop_us = busy_us
             self._window_ms = now_ms
             self._window_requests = requests
             self._window_busy_ms = busy_ms
+
+    def _are_few(self, requests: int, period_ms: int, loop_share: float) -> bool:
+        """Whether the requests of a period, except those with a low priority, have left time to spare."""
+        request_share = self.request_share - self.low_priority_ms / period_ms
+        others = requests - 2 * self.low_priority_requests  # a write counts when it arrives, and when it is applied
+        if others * REQUEST_MS_MAX / period_ms < SPARE_REQUEST_SHARE_MAX:
+            request_share -= (loop_share - request_share) * OVERHEAD_PER_STEP_TIME
+        return request_share < SPARE_REQUEST_SHARE_MAX
 
     def note_cpu(self, running_us: int, waiting_us: int) -> None:
         """Measure the contention for CPUs, from the total times in which the loop ran and waited for a CPU."""

@@ -15,12 +15,13 @@ request, and scans get shorter pages.
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from nokv.mvcc.evaluate import NEEDS_COMMIT_TS
 from nokv.mvcc.footprint import Footprint, footprint_of
+from nokv.mvcc.scan import BLOCK_SPEEDUP
 from nokv.proto.frame import HEADER, Frame, Kind
-from nokv.proto.kv import DeleteRangeRequest, ScanRequest
+from nokv.proto.kv import CheckedScan, DeleteRangeRequest, ScanRequest
 from nokv.workers.base.effects import Effects
 from nokv.workers.base.pacing import NOTHING_DUE_MS, Pacer
 from nokv.workers.fairness.costs import SMALL_COST_MAX, page_cost
@@ -111,6 +112,16 @@ def must_follow(queue: FairQueue[Held], address: bytes, footprint: Footprint) ->
     return is_write and any(held.must_precede(footprint) for held in queue.waiting_of(address))
 
 
+def _shortened(request: ScanRequest, *, has_low_priority: bool) -> Footprint:
+    """A scan with the work of YIELDING_PAGE_KEYS pairs. With a low priority it reads blocks, which give more pairs."""
+    if not has_low_priority or request.reverse or request.keys_only or request.expiring_only or request.count_only:
+        return footprint_of(replace(request, limit=YIELDING_PAGE_KEYS))
+    footprint = footprint_of(replace(request, limit=min(request.limit, BLOCK_SPEEDUP * YIELDING_PAGE_KEYS)))
+    assert isinstance(footprint.request, ScanRequest)
+    footprint.request = replace(CheckedScan(*astuple(footprint.request)), work_max=YIELDING_PAGE_KEYS)
+    return footprint
+
+
 class _InFlight(NamedTuple):
     cost: int
     has_low_priority: bool
@@ -185,9 +196,10 @@ class LargeRequests:
         request = held.footprint.request
         cost = held.cost
         if now_ms < self._yield_until_ms and isinstance(request, ScanRequest) and request.limit > YIELDING_PAGE_KEYS:
-            footprint = footprint_of(replace(request, limit=YIELDING_PAGE_KEYS))
+            footprint = _shortened(request, has_low_priority=frame.has_low_priority)
             cost = YIELDING_PAGE_KEYS
         self._pass_priorities.add(frame.has_low_priority)
+        self._pacer.low_priority_requests += frame.has_low_priority
         idle_until_ms = now_ms - self._busy_ms + IDLE_MS_MAX
         self._in_flight[held.address, frame.request_id] = _InFlight(cost, frame.has_low_priority, idle_until_ms)
         if footprint.page:

@@ -45,6 +45,7 @@ class Comparison:
         self.request: PageRequest | None = None
         """The request for the current page, or None in the pause between two pages."""
         self.replies: Final[dict[StoreId, PageReply]] = {}
+        self.asked_ms = 0
         self.due_ms = 0
         self._index = replica.log.last_index()
         self._mutations = replica.machine.mutations
@@ -122,7 +123,7 @@ class Comparisons:
         elif current.request is None:
             self._ask(current, now_ms)
         else:
-            self._end_page(current, now_ms)
+            self._end_page(current)
 
     def _begin(self) -> None:
         region_id = next(iter(self._wanted))
@@ -138,14 +139,15 @@ class Comparisons:
     def _ask(self, current: Comparison, now_ms: int) -> None:
         current.request = current.next_request(self._store_id)
         current.replies.clear()
+        current.asked_ms = now_ms
         current.due_ms = now_ms + TIMEOUTS_MS[current.attempt]
         for store_id in current.digests:
             self._send(store_id, current.replica, current.request)
 
-    def _end_page(self, current: Comparison, now_ms: int) -> None:
+    def _end_page(self, current: Comparison) -> None:
         pages = {store_id: reply for store_id, reply in sorted(current.replies.items()) if reply.digest}
         pause_ms = max((reply.pause_ms for reply in pages.values()), default=0)
-        current.due_ms = now_ms + min(pause_ms, PAUSE_MS_MAX)
+        current.due_ms = current.asked_ms + min(pause_ms, PAUSE_MS_MAX)  # a pause includes the time of the step
         current.request = None
         current.attempt += 1
         if len(pages) < len(current.digests) and current.attempt < len(TIMEOUTS_MS):

@@ -1,7 +1,7 @@
 """`python -m ops.bench.storage.movement`: what does it cost to back up, copy, scrub and restore a whole table?
 
-The program loads a table into one node with one worker. It backs the table up, copies it to a second node, scrubs both
-nodes, and restores the backup into a new cluster. `--postgres` does the same with pg_dump, pg_basebackup, pg_amcheck
+The program loads a table into one node with one worker. It backs the table up, restores it into a new cluster, copies
+it to a second node, and scrubs both nodes. `--postgres` does the same with pg_dump, pg_basebackup, pg_amcheck
 and pg_restore. The CPU time is that of all servers and commands, without the start of a command.
 
 With `--calls` or `--saturate`, another process gets and puts keys meanwhile, and the CPU time includes these calls.
@@ -30,7 +30,6 @@ from msgspec.structs import asdict
 
 import nokv
 from nokv.testing.cluster import LocalCluster
-from nokv.testing.local_node import LocalNode
 from ops.bench.comparison.cpu_time import children_seconds, cpu_seconds
 from ops.bench.systems.postgres_cluster import PostgresCluster, find_programs, version
 from ops.cluster_tests.program import Log, Program, execute
@@ -39,8 +38,8 @@ TIMEOUT_S: Final = 600.0
 BATCH_RECORDS: Final = 1000
 EMPTY_RECORD_BYTES: Final = 41
 """The size of a record's JSON without its note."""
-RESTING_CPU_S: Final = 0.03
-"""The most CPU time that an idle worker takes in a second."""
+SETTLE_S: Final = 1.5
+"""Time in which a new node finishes its start."""
 SATURATING_TASKS: Final = 64
 SETTINGS: Final = {"schedule.scrub_interval_s": 0, "gc.compact_free_share": 0}
 
@@ -233,17 +232,32 @@ def cpu_of(cluster: LocalCluster) -> Callable[[], float]:
     return lambda: sum(map(cpu_seconds, pids))
 
 
-def wait_for_rest(node: LocalNode) -> None:
-    """Wait until the worker of a node has deleted its former replicas."""
-    (worker,) = node.children("worker")
-    used_s = -1.0
-    while cpu_seconds(worker.pid) - used_s > RESTING_CPU_S:
-        used_s = cpu_seconds(worker.pid)
-        time.sleep(1)
-
-
 def table_in(db: nokv.Client) -> "nokv.Table[Reading]":
     return nokv.Table(db, "readings", nokv.Json(Reading), key="id")
+
+
+def measure_restored(
+    options: Options, backup: Path, watch: Stopwatch, wanted: set[str], start_cpu_s: float
+) -> set[str]:
+    """Restore into a new cluster, and copy and scrub the table if that is wanted. Returns the steps to repeat."""
+    again = set()
+    with one_node(options) as (cluster, db, caller):
+
+        def measure(name: str, work: Callable[[], object], start_cpu_s: float = start_cpu_s) -> None:
+            if watch.measure(name, work, cpu_of(cluster), start_cpu_s=start_cpu_s, caller=caller):
+                again.add(name)
+
+        url = "--url", cluster.url
+        measure("restore", lambda: command("restore", backup, "--table", "readings", *url))
+        assert table_in(db).get(options.records - 1) == reading(options.records - 1, options.value_bytes)
+
+        if wanted & {"copy", "scrub"}:
+            store = cluster.join().store_id
+            time.sleep(SETTLE_S)
+            measure("copy", lambda: [db.cluster.add_peer(one.region.id, store) for one in db.cluster.regions()], 0)
+        if "scrub" in wanted:
+            measure("scrub", lambda: command("scrub", "--wait", "--timeout", TIMEOUT_S, *url))
+    return again
 
 
 def measure_nokv(options: Options, directory: Path, watch: Stopwatch) -> Report:
@@ -265,34 +279,12 @@ def measure_nokv(options: Options, directory: Path, watch: Stopwatch) -> Report:
         while watch.measure("backup", back_up, cpu_of(cluster), start_cpu_s=start_cpu_s, caller=caller):
             pass
 
-        store = cluster.join().store_id
-        regions = [route.region.id for route in db.cluster.regions()]
-        while watch.measure(
-            "copy", lambda: [db.cluster.add_peer(region, store) for region in regions], cpu_of(cluster), caller=caller
-        ):
-            for region in regions:
-                db.cluster.remove_peer(region, store)
-            wait_for_rest(cluster.node(store))
-
-        def scrub() -> None:
-            command("scrub", "--wait", "--timeout", TIMEOUT_S, *url)
-
-        while watch.measure("scrub", scrub, cpu_of(cluster), start_cpu_s=start_cpu_s, caller=caller):
-            pass
         disk_bytes = cluster.status(cluster.nodes[0]).node.workers[0].stats.map_used_bytes
 
     backup = directory / "backup-0"
-    needs_restore = True
-    while needs_restore:
-        with one_node(options) as (cluster, db, caller):
-            needs_restore = watch.measure(
-                "restore",
-                lambda: command("restore", backup, "--table", "readings", "--url", cluster.url),
-                cpu_of(cluster),
-                start_cpu_s=start_cpu_s,
-                caller=caller,
-            )
-            assert table_in(db).get(options.records - 1) == reading(options.records - 1, options.value_bytes)
+    wanted = {"restore", "copy", "scrub"}
+    while wanted:
+        wanted = measure_restored(options, backup, watch, wanted, start_cpu_s)
     backup_bytes = sum(file.stat().st_size for file in backup.iterdir())
     return Report(f"NoKV {nokv.__version__}", watch.steps, disk_bytes / options.records, backup_bytes / options.records)
 

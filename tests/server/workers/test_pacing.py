@@ -105,6 +105,15 @@ def test_full_speed_returns_after_a_period_without_requests() -> None:
     assert pacer.send_share() == 1
 
 
+@pytest.mark.parametrize(("requests", "share"), [(50, SPARE_SHARE), (1000, SHARE_MAX)])
+def test_the_overhead_of_a_copy_counts_as_time_for_requests_only_if_there_are_many(requests: int, share: float) -> None:
+    pacer = Pacer(lambda: WINDOW_MS)
+    pacer.background_ms = WINDOW_MS * 40 // 100
+    pacer.tick(WINDOW_MS, requests=requests, busy_us=WINDOW_MS * 600)
+
+    assert pacer.receive_share() == share
+
+
 def test_the_pause_after_a_step_that_was_held_up_is_limited() -> None:
     machine = Machine(requests=50)
     pace = Pace(machine.pacer, machine.pacer.send_share)

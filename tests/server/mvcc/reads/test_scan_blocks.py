@@ -69,7 +69,7 @@ def test_blocks_give_the_same_pairs_expiries_and_locks(seed, unusual):
         limit = random.choice([1, 40, 1000])
         limits = {"bytes_max": random.choice([50, 2000, 1 << 20]), "visited_max": random.choice([1, 100, 16_384])}
 
-        pairs, refusal = all_pages(engine, *read, limit, **limits, in_blocks=True)
+        pairs, refusal = all_pages(engine, *read, limit, **limits, in_blocks=True, work_max=random.choice([0, 1, 20]))
 
         expected, expected_refusal = all_pages(engine, *read, limit, **limits)
         assert refusal == expected_refusal

@@ -44,8 +44,8 @@ much as a few steps, and most keys have fewer versions."""
 BLOCK_RECORDS_MIN: Final = 32
 BLOCK_RECORDS_MAX: Final = 1024
 """The first block of a page is small, because the range may have few keys, or mostly dead ones."""
-BLOCK_SPEEDUP: Final = 2
-"""A pair from a block takes about half of the usual time."""
+BLOCK_SPEEDUP: Final = 1.3
+"""A page from blocks may have this many times the pairs of another page, and still delays small requests no longer."""
 
 Found = tuple[bytes, StoredCommit | None, int]
 """An encoded key, its newest commit at or below the read timestamp, and the number of records read for it."""
@@ -93,12 +93,12 @@ def scan(
     if in_blocks and not (reverse or keys_only or expiring_only):
         first = _Blocks(reader, ts, pairs, expiries)
         low = first.read(
-            low, locks.encoded or high, min(limit, visited_max, BLOCK_SPEEDUP * work_max or limit), bytes_max
+            low, locks.encoded or high, min(limit, visited_max, round(BLOCK_SPEEDUP * work_max) or limit), bytes_max
         )
         size = first.size_bytes
         visited = first.keys
         if work_max:
-            limit = min(limit, max(len(pairs) + work_max - len(pairs) // BLOCK_SPEEDUP, 1))
+            limit = min(limit, max(len(pairs) + work_max - round(len(pairs) / BLOCK_SPEEDUP), 1))
 
     if reverse:
         versions = _versions_down(reader, low, high, skips)

@@ -312,7 +312,7 @@ class Compactor(Job):
             return
         pace.end_step()
         if waits:
-            pace.due_ms = max(pace.due_ms, now_ms + SYNC_POLL_MS)
+            pace.pause_until(now_ms + SYNC_POLL_MS)
         self._turn.borrow(run.copy_bytes - self._engine.hole_bytes())
 
     def _punch(self, run: _Run) -> bool:

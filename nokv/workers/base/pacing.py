@@ -38,6 +38,10 @@ OVERHEAD_PER_STEP_TIME: Final = 0.5
 REQUEST_MS_MAX: Final = 0.25
 """Background work also takes time outside its steps, for messages and checkpoints, which looks like time for requests.
 Up to OVERHEAD_PER_STEP_TIME is not held against requests if they are too few to need it, at REQUEST_MS_MAX each."""
+HOLD_MS_MAX: Final = 4
+HOLD_SHARE_MAX: Final = 0.25
+"""A write needs several passes, and with SPARE_SHARE it would often meet a step in each of them. So no step begins
+until the write is answered, for up to HOLD_MS_MAX. Such holds take at most HOLD_SHARE_MAX of the time."""
 SHARE_MAX: Final = 0.25
 """Share of the time for one kind of work, if the node serves requests and has CPUs to spare."""
 SHARE_MIN: Final = 0.1
@@ -119,8 +123,11 @@ class Pacer:
         self.low_priority_requests = 0
         """The large requests with a low priority in the current period, and the duration of their passes."""
         self._has_few_requests = False
-        self._spare_users: Final[dict[object, int]] = {}
+        self.spare_users: Final[dict[object, int]] = {}
         """The kinds of work that use SPARE_SHARE, each with the time of its last step."""
+        self.held_until_ms = 0
+        """No step begins before this time, because a small write is under way."""
+        self._held_since_ms = self._next_hold_ms = 0
 
         self._unsaved_bytes = 0
         self._saving_since_ms: int | None = None
@@ -206,10 +213,29 @@ class Pacer:
         self.wants_quota = True
         if not self.has_spare_time:
             return usual_share
-        now_ms = self._spare_users[user] = self.clock_ms()
-        for other in [one for one, step_ms in self._spare_users.items() if now_ms - step_ms > PAUSE_MS_MAX]:
-            del self._spare_users[other]
-        return SPARE_SHARE / len(self._spare_users)
+        now_ms = self.spare_users[user] = self.clock_ms()
+        self._forget_spare_users(now_ms)
+        return SPARE_SHARE / len(self.spare_users)
+
+    def _forget_spare_users(self, now_ms: int) -> None:
+        for user in [one for one, step_ms in self.spare_users.items() if now_ms - step_ms > PAUSE_MS_MAX]:
+            del self.spare_users[user]
+
+    def hold(self, now_ms: int) -> bool:
+        """Hold all steps back for a small write, unless holds have taken their share. Returns whether it does."""
+        self._forget_spare_users(now_ms)
+        if not self.spare_users or now_ms < self._next_hold_ms:
+            return False
+        self._held_since_ms = now_ms
+        self.held_until_ms = now_ms + HOLD_MS_MAX
+        self._next_hold_ms = now_ms + round(HOLD_MS_MAX / HOLD_SHARE_MAX)
+        return True
+
+    def release(self, now_ms: int) -> None:
+        """End the hold, because its write is answered."""
+        held_ms = min(now_ms - self._held_since_ms, HOLD_MS_MAX)
+        self.held_until_ms = 0
+        self._next_hold_ms = self._held_since_ms + round(held_ms / HOLD_SHARE_MAX)
 
     def upkeep_share(self) -> float:
         """The share of the time for a compaction, and for deleting replicas."""
@@ -281,8 +307,16 @@ class Pace:
         self._began_ms = self._ended_ms = 0
         self._parts = 0
         self._owed_ms = 0.0  # what the rounding of the last pause has left
-        self.due_ms = 0
+        self._pause_until_ms = 0
+
+    @property
+    def due_ms(self) -> int:
         """Time at which the next step may begin."""
+        return max(self._pause_until_ms, self._pacer.held_until_ms)
+
+    def pause_until(self, at_ms: int) -> None:
+        """Let the next step begin no earlier than this."""
+        self._pause_until_ms = max(self._pause_until_ms, at_ms)
 
     def begin_step(self) -> None:
         """Begin to measure a step."""
@@ -330,7 +364,7 @@ class Pace:
         owed_ms = min(self._owed_ms + took_ms / self._share() - took_ms, PAUSE_MS_MAX)
         pause_ms = round(owed_ms)
         self._owed_ms = owed_ms - pause_ms
-        self.due_ms = now_ms + pause_ms if pause_ms else 0
+        self._pause_until_ms = now_ms + pause_ms if pause_ms else 0
 
 
 def _pause_ms(took_ms: int, share: float) -> int:

@@ -116,7 +116,7 @@ def _shortened(request: ScanRequest, *, has_low_priority: bool) -> Footprint:
     """A scan with the work of YIELDING_PAGE_KEYS pairs. With a low priority it reads blocks, which give more pairs."""
     if not has_low_priority or request.reverse or request.keys_only or request.expiring_only or request.count_only:
         return footprint_of(replace(request, limit=YIELDING_PAGE_KEYS))
-    footprint = footprint_of(replace(request, limit=min(request.limit, BLOCK_SPEEDUP * YIELDING_PAGE_KEYS)))
+    footprint = footprint_of(replace(request, limit=min(request.limit, round(BLOCK_SPEEDUP * YIELDING_PAGE_KEYS))))
     assert isinstance(footprint.request, ScanRequest)
     footprint.request = replace(CheckedScan(*astuple(footprint.request)), work_max=YIELDING_PAGE_KEYS)
     return footprint
@@ -147,6 +147,7 @@ class LargeRequests:
         self._in_flight: dict[tuple[bytes, int], _InFlight] = {}
         self._pages: dict[tuple[bytes, int], tuple[Frame, Footprint]] = {}  # unanswered range requests
         self._bulk: dict[bytes, int] = {}  # connection -> time of its last large request or page
+        self._holding: tuple[bytes, int] | None = None  # the small write for which the pacer holds all steps back
         self._yield_until_ms = 0
         self._pause_until_ms = 0
         self._busy_ms = 0  # duration of all passes with a request in flight
@@ -169,6 +170,8 @@ class LargeRequests:
         ):
             if not is_bulk and frame.kind not in _BACKGROUND_KINDS:
                 self._yield_until_ms = min(max(self._yield_until_ms, now_ms) + YIELD_MS, now_ms + YIELD_MS_MAX)
+                if self._pacer.spare_users and type(footprint.request) in NEEDS_COMMIT_TS and self._pacer.hold(now_ms):
+                    self._holding = address, frame.request_id
             if limit > SMALL_COST_MAX:
                 self._pages[address, frame.request_id] = frame, footprint
             return False
@@ -183,7 +186,7 @@ class LargeRequests:
         counted = [one for one in self._in_flight.values() if one.idle_until_ms + self._busy_ms > now_ms]
         if sum(one.cost for one in counted) >= (YIELDING_IN_FLIGHT_COST_MAX if yields else IN_FLIGHT_COST_MAX):
             return counted[0].idle_until_ms + self._busy_ms
-        return min(self._pause_until_ms, self._yield_until_ms)
+        return max(min(self._pause_until_ms, self._yield_until_ms), self._pacer.held_until_ms)
 
     def admit_next(self, now_ms: int) -> None:
         """Admit one request if it is due."""
@@ -210,10 +213,13 @@ class LargeRequests:
     @property
     def has_work(self) -> bool:
         """Whether a request waits for its turn, or `end_pass` waits for a reply."""
-        return bool(self.queue.count or self._in_flight or self._pages)
+        return bool(self.queue.count or self._in_flight or self._pages or self._holding)
 
     def end_pass(self, effects: Effects, began_ms: int) -> None:
         """Account for the time of a pass, and for the replies in the effects of its second half."""
+        if self._holding is not None and self._holding not in effects.pending:
+            self._holding = None
+            self._pacer.release(self._pacer.clock_ms())
         if self._pages:
             self._measure_pages(effects, began_ms)
         if not self._in_flight:

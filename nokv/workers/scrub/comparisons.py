@@ -90,7 +90,7 @@ class Comparisons:
     def due_ms(self) -> int:
         """Time of the next step."""
         if self._current is not None:
-            return self._current.due_ms
+            return max(self._current.due_ms, self._host.pacer.held_until_ms)
         return 0 if self._wanted else NOTHING_DUE_MS
 
     def want(self, replica: Replica, store_id: StoreId) -> None:

@@ -5,6 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from nokv.workers.base.pacing import (
+    HOLD_MS_MAX,
     MOVE_SHARE,
     NOTHING_DUE_MS,
     PAUSE_MS_MAX,
@@ -112,6 +113,22 @@ def test_the_overhead_of_a_copy_counts_as_time_for_requests_only_if_there_are_ma
     pacer.tick(WINDOW_MS, requests=requests, busy_us=WINDOW_MS * 600)
 
     assert pacer.receive_share() == share
+
+
+def test_a_small_write_holds_the_steps_back_for_a_part_of_the_time() -> None:
+    machine = Machine(requests=50, busy=0.05)
+    pacer = machine.pacer
+    pace = Pace(pacer, pacer.send_share)
+    assert not pacer.hold(machine.now_ms), "no work uses the spare time"
+    pace.begin_step()
+    pace.end_step()
+
+    assert pacer.hold(machine.now_ms)
+    assert pace.due_ms == machine.now_ms + HOLD_MS_MAX
+    pacer.release(machine.now_ms + 2)
+
+    assert pace.due_ms == 0
+    assert (pacer.hold(machine.now_ms + 7), pacer.hold(machine.now_ms + 8)) == (False, True)
 
 
 def test_the_pause_after_a_step_that_was_held_up_is_limited() -> None:

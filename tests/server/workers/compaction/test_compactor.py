@@ -28,7 +28,7 @@ def worker_on_a_full_disk() -> MagicMock:
     worker.wal.statistics().configure_mock(log_bytes=0, live_bytes=0)
     worker.host.configure_mock(checkpoint=Checkpoint())
     worker.host.config.configure_mock(gc=GcSection(), storage=StorageSection(preallocate_bytes=MIB))
-    worker.host.pacer.configure_mock(clock_ms=lambda: 0, upkeep_share=lambda: 1.0)
+    worker.host.pacer.configure_mock(clock_ms=lambda: 0, upkeep_share=lambda: 1.0, held_until_ms=0)
     return worker
 
 

@@ -88,6 +88,10 @@ def wait_ready(
                 break
             time.sleep(REPLICATED_POLL_S if replicated else WAIT_POLL_S)
 
+        if replicated and is_ready:
+            health = msgspec.structs.replace(health, copies=None)  # the progress is older than the voters
+        elif replicated:
+            health = ask_health(reach, cluster=True, timeout_ms=1000)  # leaders change while a poll waits for a node
         show(msgspec.structs.replace(health, ready=is_ready), as_json=as_json)
         for text in faults or notes:
             warn(text)

@@ -322,7 +322,8 @@ class MembershipChanges:
             close = match and missing <= CAUGHT_UP_ENTRIES
             pending.caught_up_ticks = pending.caught_up_ticks + ticked if close else 0
             if missing and pending.caught_up_ticks < CAUGHT_UP_TICKS:
-                text = f"the replica on store {change.store_id} still lacks {missing} entries of the log"
+                lacks = f"{missing} entries of the log" if match else "the region's data"
+                text = f"the replica on store {change.store_id} still lacks {lacks}"
                 return Fault(ChangeRefusalReason.NOT_CAUGHT_UP, text)
         return None
 

@@ -77,7 +77,9 @@ ALLOWED: dict[str, frozenset[str]] = {
     "access": frozenset({"proto", "region.structures", "settings.units"}),
     "storage": frozenset({"events", "runtime.fault_sites", "runtime.files", "proto", "raft.errors", "raft.sizes"}),
     "mvcc": frozenset({"proto", "storage.engine", "storage.expiry", "storage.keys", "storage.sizes.buckets"}),
-    "control": frozenset({"proto", "config", "region", "runtime.backoff", "storage.engine", "storage.keys"}),
+    "control": frozenset(
+        {"proto", "config", "region", "access.rights", "runtime.backoff", "storage.engine", "storage.keys"}
+    ),
     "workers": SERVER,
     "manifest": SERVER | {"workers", "status"},
     "recovery": SERVER | {"workers", "manifest"},
@@ -341,6 +343,7 @@ PURE = [
     "manifest.moves.rehoming",
     "control.stores.heartbeats",
     "manifest.group_zero.scheduling",
+    "manifest.group_zero.cluster_reader",
     "manifest.status",
     "control.stores.heartbeats",
     "manifest.group_zero.oracle",

@@ -177,8 +177,8 @@ Modules
 -------
 - `replicated`: the state machine and its parts.
 - `leader`: the oracle, and the other decisions of the leader about group 0 itself.
-- `schedulers` plan changes of regions from a `cluster_view`, to which `observations` add the past. `work` lets the
-  planning pause.
+- `planner`: the passes in which `schedulers` plan changes of regions from a `cluster_view`, to which `observations` add
+  the past. `work` lets a pass pause.
 - `execution`: the operations that carry out the plans.
 - `stores`: the heartbeats, which every store receives.
 """

@@ -13,7 +13,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, StoreView
+from nokv.control.observations.observer import Observer
 from nokv.control.work import Work, select
 from nokv.proto.ids import RegionId, StoreId
 
@@ -57,13 +59,16 @@ class _Overflow:
         self.next_limit_ms = 0
 
 
-class Overflows:
+class Overflows(Observer):
     """The full disks that this process has seen as the leader of group 0. Times are monotonic milliseconds."""
 
     def __init__(self) -> None:
         self._last: dict[StoreId, _Overflow] = {}
 
-    def annotate(self, view: ClusterView, now_ms: int) -> Work[ClusterView]:
+    def begin(self) -> None:
+        """Forget nothing, because the disks are still the same."""
+
+    def annotate(self, view: ClusterView, settings: ScheduleSection, now_ms: int) -> Work[ClusterView]:
         """Record the full disks of a view, and set `allowed_bytes` of its stores."""
         self._last = {id_: last for id_, last in self._last.items() if now_ms - last.seen_ms < 2 * LIMIT_MS_MAX}
         stores = dict(view.stores)

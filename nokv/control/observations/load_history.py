@@ -1,6 +1,6 @@
 """Remembers how the loads of workers and regions have developed, so that schedulers do not act on one measurement.
 
-Group 0's leader passes each view of the cluster through `LoadHistory.annotate`, which adds:
+The planner passes each view of the cluster through `LoadHistory.annotate`, which adds:
 
 - `ClusterView.overloaded`: workers that have been overloaded for two *cooldowns* (`schedule.cooldown_ms`). So a short
   peak causes no move.
@@ -14,7 +14,7 @@ Group 0's leader passes each view of the cluster through `LoadHistory.annotate`,
 Changes are found by comparing views, so changes by administrators and by failures count too.
 """
 
-from collections.abc import Iterable, Iterator, Set
+from collections.abc import Callable, Iterable, Iterator, Set
 from typing import Final
 
 from msgspec.structs import replace
@@ -23,6 +23,7 @@ from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView, Worker
 from nokv.control.execution.operations import OperationPlan
 from nokv.control.execution.steps import MoveToWorker
+from nokv.control.observations.observer import Observer
 from nokv.control.schedulers.worker_loads import WorkerLoads, cool_us_per_s
 from nokv.control.work import Work, select
 from nokv.proto.ids import RegionId
@@ -40,10 +41,16 @@ Role = tuple[RegionId, int, bool]
 it leads."""
 
 
-class LoadHistory:
+class LoadHistory(Observer):
     """The history of one leader of group 0. Times are monotonic milliseconds."""
 
-    def __init__(self) -> None:
+    def __init__(self, pending: Callable[[], Iterable[OperationPlan]] = tuple) -> None:
+        """`pending` returns the plans of the pending operations."""
+        self._pending: Final = pending
+        self.begin()
+
+    def begin(self) -> None:
+        """Forget all loads."""
         self._seen_ms = self._rests_from_ms = 0
         self._peaks: dict[RegionId, float] = {}
         """The highest recent CPU time of each region's leader. Cool regions, whose load is negligible, are left out."""
@@ -59,15 +66,13 @@ class LoadHistory:
         of time does not change the result of `annotate`."""
         return not self._peaks
 
-    def annotate(
-        self, view: ClusterView, pending: Iterable[OperationPlan], settings: ScheduleSection, now_ms: int
-    ) -> Work[ClusterView]:
-        """Record a view, and return it with its history. `pending` has the plans of the pending operations."""
+    def annotate(self, view: ClusterView, settings: ScheduleSection, now_ms: int) -> Work[ClusterView]:
+        """Record a view, and return it with its history."""
         before = self._peaks
         view = yield from self._update_peaks(view, settings, now_ms)
         lasting = yield from select(before, lambda id_: id_ in self._peaks or id_ not in view.regions)
         yield from self._update_roles(view, set(lasting), now_ms)
-        for plan in pending:
+        for plan in self._pending():
             if plan.region_id in self._peaks:
                 self._changed_ms.update(dict.fromkeys(_changed_workers(plan, view), now_ms))
         self._changed_ms = {one: at for one, at in self._changed_ms.items() if now_ms - at < settings.cooldown_ms}

@@ -25,8 +25,8 @@ from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, Worker
 from nokv.control.execution.operations import OperationPlan
 from nokv.control.execution.steps import SplitAt
-from nokv.control.observations.starvation import has_waiting_input
-from nokv.control.schedulers.common import pending_copies
+from nokv.control.observations.observer import Observer
+from nokv.control.schedulers.common import has_waiting_input, pending_copies
 from nokv.control.work import Work
 from nokv.proto.region import Region
 from nokv.region.structures import Structure, StructureKind, structures_cut_by
@@ -105,12 +105,16 @@ class _Failure(NamedTuple):
     cost_us: float
 
 
-class SplitTrials:
+class SplitTrials(Observer):
     """The trials that this node has made as leader of group 0. Times are monotonic milliseconds."""
 
     def __init__(self) -> None:
         self.running: Final[dict[Structure, _Trial]] = {}
         self._failures: Final[dict[Structure, _Failure]] = {}
+
+    def begin(self) -> None:
+        """Forget the running trials, because their measurements have gaps. The pauses after failed trials stay."""
+        self.running.clear()
 
     @property
     def is_busy(self) -> bool:

@@ -14,7 +14,7 @@ Such a worker looks idle to the schedulers that compare CPU time, so they would 
 Workers of versions before 0.9 report no waits. They get no limit, and are no reason for a limit.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -22,12 +22,11 @@ from msgspec.structs import replace
 
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, Worker
-from nokv.control.schedulers.common import is_fresh
+from nokv.control.observations.observer import Observer
+from nokv.control.schedulers.common import has_waiting_input, is_fresh
 from nokv.control.work import Work
 from nokv.proto.stats import WorkerStats
 
-WAIT_MS_MIN: Final = 10
-"""Shorter waits are normal for a busy worker."""
 FACTOR: Final = 2
 """Two shares or two waits differ clearly if one is this many times the other."""
 REMEMBER_AFTER_MS: Final = 5_000
@@ -39,11 +38,6 @@ TRIAL_STEP_MS: Final = 7_000
 PAUSE_MS_MIN: Final = 60_000
 PAUSE_MS_MAX: Final = 600_000
 """The shortest and the longest limit. Shares and earlier limits are remembered for the longest time too."""
-
-
-def has_waiting_input(stats: WorkerStats | None) -> bool:
-    """Whether the input of a worker waits for any reason. False if the worker reports no waits."""
-    return stats is not None and stats.input_wait_ms >= WAIT_MS_MIN
 
 
 def is_delayed(stats: WorkerStats) -> bool:
@@ -73,13 +67,19 @@ class _Limit:
     is_starved: bool = False
 
 
-class Starvation:
+class Starvation(Observer):
     """The observations of one leader of group 0. Times are monotonic milliseconds."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_change: Callable[[Worker, float | None], None]) -> None:
+        """`on_change` is `Executor.starvation_changed` of the planner."""
+        self._on_change: Final = on_change
+        self.begin()
+
+    def begin(self) -> None:
+        """Forget all workers."""
         self._current: dict[Worker, _Delay] = {}
         self._remembered: dict[Worker, _Delay] = {}
-        self._limits: Final[dict[Worker, _Limit]] = {}
+        self._limits: dict[Worker, _Limit] = {}
         self._pauses: dict[Worker, tuple[int, int]] = {}
         """The length and the end of each worker's last pause."""
 
@@ -108,6 +108,7 @@ class Starvation:
             if is_fresh(store)
             for worker_id, stats in store.cpu.items()
         }
+        before = self.starved
         self._remember(reports, now_ms)
         self._end_limits(now_ms)
 
@@ -127,6 +128,12 @@ class Starvation:
                 self._pauses.pop(worker, None)
             elif may_shed and worker in delayed and leaders and self._may_try(worker, reports[worker], peers, now_ms):
                 self._limit(worker, leaders // 2, now_ms)
+
+        starved = self.starved
+        for worker in sorted(starved.keys() - before.keys()):
+            self._on_change(worker, starved[worker])
+        for worker in sorted(before.keys() - starved.keys()):
+            self._on_change(worker, None)
         return replace(view, leader_limits={worker: limit.leaders_max for worker, limit in self._limits.items()})
 
     def _remember(self, reports: Mapping[Worker, WorkerStats], now_ms: int) -> None:

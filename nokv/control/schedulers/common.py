@@ -8,6 +8,7 @@ from nokv.control.execution.operations import TIMEOUT_MS
 from nokv.control.work import Work, select
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, OperationKind, RegionLoad
+from nokv.proto.stats import WorkerStats
 from nokv.proto.vitals import FRESH_MS
 from nokv.region.membership import is_majority
 from nokv.region.spread import Spread
@@ -41,6 +42,9 @@ BYTES_SLACK: Final = 20
 HEARD_MS: Final = 1_500
 """A store gets leaders only if it has missed no heartbeat. Transfers to a store that has just stopped would only wait
 in the queue of operations. The limit grows with `manifest.heartbeat_ms` above a second."""
+
+WAIT_MS_MIN: Final = 10
+"""Shorter waits are normal for a busy worker."""
 
 US_PER_S: Final = 1_000_000
 
@@ -81,6 +85,11 @@ def is_gone(store: StoreView, settings: ScheduleSection) -> bool:
 def is_fresh(store: StoreView) -> bool:
     """Whether a store has sent a heartbeat lately."""
     return store.age_ms <= FRESH_MS
+
+
+def has_waiting_input(stats: WorkerStats | None) -> bool:
+    """Whether the input of a worker waits for any reason. False if the worker reports no waits."""
+    return stats is not None and stats.input_wait_ms >= WAIT_MS_MIN
 
 
 def accepts_replicas(store: StoreView) -> bool:

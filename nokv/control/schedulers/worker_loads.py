@@ -17,13 +17,13 @@ from typing import Final, NamedTuple
 from nokv.config import MIB, ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView, Worker
 from nokv.control.execution.steps import AddLearner, MoveToWorker, Replace, Step, TransferLeader
-from nokv.control.observations.starvation import has_waiting_input
 from nokv.control.schedulers.common import (
     US_PER_S,
     accepts_leader_of,
     accepts_leaders,
     accepts_replicas,
     has_room,
+    has_waiting_input,
     is_fresh,
     may_change_stores,
     may_change_worker,

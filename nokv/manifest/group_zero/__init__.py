@@ -9,7 +9,7 @@ the messages to these rules, and turns the results into commands for the log of 
 `grants`         Gives timestamps and ids to region leaders, or forwards their requests to the leader of group 0.
 `client_grants`  Gives timestamps and ids to clients.
 `safe_point`     Advances the timestamp below which old versions may be collected.
-`scheduling`     Runs the schedulers that split, merge and move regions; `bulk_loads` prepares regions for imports.
+`scheduling`     Runs the planner that splits, merges and moves regions; `cluster_reader` makes its views.
 `data_format`    Raises the data format after an upgrade.
 `access`         Manages users and roles.
 `settings`       Combines the settings of the cluster with the settings of this node.

@@ -1,4 +1,4 @@
-"""A model cluster for schedulers: tables of regions, leaders, sizes and loads. Requests of schedulers change the model
+"""A model cluster for the planner: tables of regions, leaders, sizes and loads. Requests of schedulers change the model
 at once.
 
 Keys have eight bytes. Data is spread evenly over the key space, and `spots` says where the requests are.
@@ -11,12 +11,12 @@ from random import Random
 import msgspec
 
 from nokv.config import ScheduleSection
-from nokv.control.cluster_view import INFINITE_MS, ClusterView, RegionView, StoreView
-from nokv.control.execution.operations import Operation, OperationQueue
+from nokv.control.cluster_view import INFINITE_MS, ClusterView, RegionView, StoreView, Worker
+from nokv.control.execution.operations import Operation
 from nokv.control.execution.steps import StepRequest
-from nokv.control.observations.load_history import LoadHistory
-from nokv.control.schedulers import SCHEDULERS, with_switches
-from nokv.control.work import finish
+from nokv.control.planner import Planner
+from nokv.control.schedulers import SCHEDULERS
+from nokv.control.work import Work, finish
 from nokv.proto.control import TransferLeaderRequest
 from nokv.proto.frame import Kind
 from nokv.proto.ids import PeerId, RegionId, StoreId, WorkerId
@@ -48,6 +48,25 @@ def place_of(key: bytes) -> float:
     return int.from_bytes(key.ljust(KEY_BYTES, b"\0")[:KEY_BYTES], "big") / (1 << 8 * KEY_BYTES - 1)
 
 
+class _Measurements:
+    """The planner's `Cluster`. No pass is skipped."""
+
+    def __init__(self, model: "Model") -> None:
+        self._model = model
+
+    @property
+    def region_count(self) -> int:
+        return len(self._model.regions)
+
+    def view(self, now_ms: int) -> Work[ClusterView]:
+        yield
+        return self._model.measured()
+
+    def is_quiet(self, settings: ScheduleSection, now_ms: int, *, may_skip: bool) -> Work[bool]:
+        yield
+        return False
+
+
 class Model:
     """A cluster whose regions, replicas and leaders are placed at random."""
 
@@ -66,7 +85,13 @@ class Model:
         self.noise = 0.0
         """Standard deviation of the measured CPU time of a worker, as a share. An error lasts for five seconds."""
         self._errors: dict[tuple[StoreId, WorkerId], float] = {}
-        self._history = LoadHistory()
+        self.lost = 0.0
+        """The share of requests that never arrive."""
+        self.operations: list[Operation] = []
+        """The operations that have ended."""
+        self.planned_ms = 0
+        """The time of the last plan."""
+        self.planner = Planner(_Measurements(self), self, ScheduleSection())
         self._seen: tuple[object, ClusterView] | None = None
         boundaries = [b"", *(key_at(number / regions) for number in range(1, regions)), b""]
         for number in range(regions):
@@ -146,7 +171,7 @@ class Model:
         }
         return ClusterView(stores, regions)
 
-    def _measured(self) -> ClusterView:
+    def measured(self) -> ClusterView:
         """The view with the errors of measurement."""
         view = self.view()
         if not self.noise:
@@ -166,6 +191,19 @@ class Model:
         return ClusterView(stores, view.regions)
 
     # ---- what is done -----------------------------------------------------------------------------------------------
+
+    def planned(self, operation: Operation) -> None:
+        self.planned_ms = self.now_ms
+
+    def request(self, operation: Operation, request: StepRequest, now_ms: int) -> None:
+        if self.rng.random() >= self.lost:
+            self.do(request)
+
+    def ended(self, operation: Operation) -> None:
+        self.operations.append(operation)
+
+    def starvation_changed(self, worker: Worker, share: float | None) -> None:
+        pass
 
     def do(self, request: StepRequest) -> None:
         """Carry out a request, as a store does."""
@@ -250,6 +288,14 @@ class Model:
 
     # ---- time -------------------------------------------------------------------------------------------------------
 
+    def tick(self, passed_ms: int = TICK_MS) -> None:
+        """Let time pass, and run a pass of the planner."""
+        self.now_ms += passed_ms
+        for id_, store in self.stores.items():
+            if store.last_move_age_ms < INFINITE_MS:
+                self.stores[id_] = msgspec.structs.replace(store, last_move_age_ms=store.last_move_age_ms + passed_ms)
+        finish(self.planner.run_pass(self.now_ms))
+
     def run(
         self, names: Sequence[str], settings: ScheduleSection, *, ticks: int, lost: float = 0.0
     ) -> tuple[list[Operation], int]:
@@ -257,24 +303,16 @@ class Model:
 
         `lost`: the share of requests that never arrive.
         """
-        queue = OperationQueue(queue_max=settings.queue_max, burst=settings.burst, cooldown_ms=settings.cooldown_ms)
-        ended: list[Operation] = []
-        queue.observers.append(ended.append)
-        last = 0
-        settings = with_switches(settings, {name: name in names for name in SCHEDULERS})
-        for tick in range(1, ticks + 1):
-            self.now_ms += TICK_MS
-            for id_, store in self.stores.items():
-                if store.last_move_age_ms < INFINITE_MS:
-                    self.stores[id_] = msgspec.structs.replace(store, last_move_age_ms=store.last_move_age_ms + TICK_MS)
-            pending = [operation.plan for operation in queue.pending()]
-            view = finish(self._history.annotate(self._measured(), pending, settings, self.now_ms))
-            for name in names:
-                for wanted in finish(SCHEDULERS[name].plan(finish(queue.expected_view(view)), settings)):
-                    assert queue.offer(wanted, self.now_ms) is not None or queue.queue_status(self.now_ms).dropped
-                    last = tick
-            for _operation, request in queue.tick(view, self.now_ms):
-                if self.rng.random() >= lost:
-                    self.do(request)
-        assert queue.pending() == (), f"not at rest: {sorted({one.plan.scheduler for one in queue.pending()})}"
-        return ended, last
+        began_ms = self.planned_ms = self.now_ms
+        self.lost = lost
+        self.operations = []
+        self.planner.apply_settings(settings, self.now_ms)
+        for name in SCHEDULERS:
+            self.planner.switch(name, self.now_ms, on=name in names)
+
+        for _ in range(ticks):
+            self.tick()
+
+        pending = self.planner.queue.pending()
+        assert pending == (), f"not at rest: {sorted({one.plan.scheduler for one in pending})}"
+        return self.operations, (self.planned_ms - began_ms) // TICK_MS

@@ -87,12 +87,17 @@ def test_a_store_that_overflows_repeatedly_waits_ever_longer_unless_the_data_or_
     emptied = view.with_replica_moved(REGION, gone=FIRST, new=StoreId(0))
     copied_at = []
     for period in range(40):
-        if has_room(finish(overflows.annotate(emptied, period * LIMIT_MS)).stores[FIRST], view.regions[REGION]):
+        if has_room(
+            finish(overflows.annotate(emptied, ScheduleSection(), period * LIMIT_MS)).stores[FIRST],
+            view.regions[REGION],
+        ):
             copied_at.append(period)
-            finish(overflows.annotate(full, period * LIMIT_MS))
+            finish(overflows.annotate(full, ScheduleSection(), period * LIMIT_MS))
     assert copied_at == [0, 1, 3, 6, 11, 20, 37]
 
     shrunk = replace(view.regions[REGION], load=None, expected_bytes=20 * MIB)
-    assert has_room(finish(overflows.annotate(emptied, 40 * LIMIT_MS)).stores[FIRST], shrunk)
+    assert has_room(finish(overflows.annotate(emptied, ScheduleSection(), 40 * LIMIT_MS)).stores[FIRST], shrunk)
     enlarged = replace(emptied, stores=model_of(20, 10, 10).stores)
-    assert has_room(finish(overflows.annotate(enlarged, 40 * LIMIT_MS)).stores[FIRST], view.regions[REGION])
+    assert has_room(
+        finish(overflows.annotate(enlarged, ScheduleSection(), 40 * LIMIT_MS)).stores[FIRST], view.regions[REGION]
+    )

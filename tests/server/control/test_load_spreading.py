@@ -54,7 +54,7 @@ def test_a_pending_move_outdates_the_loads_of_its_source_and_target_but_not_thos
     move = MoveToWorker(StoreId(2), WorkerId(1 - load.worker_id))
     plan = OperationPlan(OperationKind.MOVE_WORKER, load.region_id, (move,), "balance-workers", "")
 
-    annotated = finish(LoadHistory().annotate(view, [plan], ScheduleSection(), 1000))
+    annotated = finish(LoadHistory(lambda: [plan]).annotate(view, ScheduleSection(), 1000))
 
     assert annotated.unmeasured == {(2, 0), (2, 1)}
 
@@ -108,7 +108,7 @@ def test_the_first_cut_of_a_structure_needs_a_busier_worker(
     load = replace(region.load, load_key=key)
     region = replace(region, description=replace(region.description, start=start), load=load)
     for now_ms in range(1000, 20_000, 1000):
-        view = finish(history.annotate(replace(model.view(), regions={id_: region}), set(), settings, now_ms))
+        view = finish(history.annotate(replace(model.view(), regions={id_: region}), settings, now_ms))
     assert len(finish(split_by_load(view, settings))) == splits
 
 
@@ -196,7 +196,7 @@ def test_a_pause_between_two_writes_moves_no_follower_to_a_busy_node() -> None:
     paused = replace(busy, stores={id_: without_writes(store) for id_, store in busy.stores.items()})
 
     plans = [
-        finish(SCHEDULERS["balance-replicas"].plan(finish(history.annotate(view, set(), settings, now_ms)), settings))
+        finish(SCHEDULERS["balance-replicas"].plan(finish(history.annotate(view, settings, now_ms)), settings))
         for now_ms, view in ((0, busy), (10_000, paused), (300_000, paused))
     ]
 

@@ -30,7 +30,7 @@ class Node:
         self.multi_partition_percent, self.pending = 100, list[OperationPlan]()
         self.wait_ms = 0
         self.stores = [(1,), (1,)]
-        self.history, self.trials, self.now_ms = LoadHistory(), SplitTrials(), 0
+        self.history, self.trials, self.now_ms = LoadHistory(lambda: self.pending), SplitTrials(), 0
 
     def _view(self, parts: int, cores: float, served: tuple[float, ...]) -> ClusterView:
         boundaries, regions, loads = (b"", self.key, b"") if parts == 2 else (b"", b""), {}, {}
@@ -61,7 +61,7 @@ class Node:
         measured, settings = self._view(parts, cores, served), self.settings
         for _ in range(round(minutes * 12)):
             self.now_ms += 5000
-            view = finish(self.history.annotate(measured, self.pending, settings, self.now_ms))
+            view = finish(self.history.annotate(measured, settings, self.now_ms))
             view = finish(self.trials.annotate(view, settings, self.now_ms))
             if plans := finish(split_by_load(view, settings)) + finish(merge_small(view, settings)):
                 finish(self.trials.record(plans[0], view, settings, self.now_ms))

@@ -14,6 +14,7 @@ from nokv.access.rights import Caller
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView
 from nokv.control.execution.operations import OperationPlan
+from nokv.control.observations.observer import Observer
 from nokv.control.schedulers.bulk_loads import EMPTY_SHARE, filled_bytes, filled_keys, prepare_loads
 from nokv.control.schedulers.common import size_limits
 from nokv.control.work import Work
@@ -39,7 +40,7 @@ INTERVAL_MS: Final = 100
 """Time between two passes while a region is not ready, unless the cluster has so many regions that passes are slow."""
 
 
-class BulkLoads:
+class BulkLoads(Observer):
     """The announced regions, by their start keys. Times are monotonic milliseconds."""
 
     def __init__(self) -> None:
@@ -52,11 +53,11 @@ class BulkLoads:
         self._next_pass_ms = 0
 
     @property
-    def announced(self) -> int:
-        """The number of announced regions."""
-        return len(self._until_ms)
+    def is_active(self) -> bool:
+        """Whether any region is announced."""
+        return bool(self._until_ms)
 
-    def clear(self) -> None:
+    def begin(self) -> None:
         """Forget all announcements."""
         self._until_ms.clear()
         self._users.clear()
@@ -96,7 +97,7 @@ class BulkLoads:
         starts = filter(user.rights.write.has, (one.description.start for one in empty if one.automatic_start))
         return len({*starts, *(key for key, name in self._users.items() if name == user.user)})
 
-    def annotate(self, view: ClusterView, settings: ScheduleSection) -> Work[ClusterView]:
+    def annotate(self, view: ClusterView, settings: ScheduleSection, now_ms: int) -> Work[ClusterView]:
         """Mark the announced regions in a view."""
         self._regions = view.regions.values()
         if not self._until_ms:

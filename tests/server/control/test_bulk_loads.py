@@ -10,9 +10,9 @@ from nokv.access.rights import Caller, Rights
 from nokv.config import MIB, ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView, StoreView
 from nokv.control.execution.operations import Operation, OperationQueue
+from nokv.control.observations.bulk_loads import ANNOUNCED_MAX, INTERVAL_MS, OF_USER_MAX, BulkLoads
 from nokv.control.schedulers import SCHEDULERS
 from nokv.control.work import finish
-from nokv.manifest.group_zero.bulk_loads import ANNOUNCED_MAX, INTERVAL_MS, OF_USER_MAX, BulkLoads
 from nokv.proto import errors
 from nokv.proto.access import Role
 from nokv.proto.ids import RegionId, StoreId, WorkerId
@@ -47,7 +47,7 @@ def prepare(model: Model, starts: Sequence[bytes], settings: ScheduleSection = S
             assert not reply.pending and not queue.pending()
             assert all(operation.state is OperationState.DONE for operation in ended)
             return ended
-        view = finish(loads.annotate(model.view(), settings))
+        view = finish(loads.annotate(model.view(), settings, 0))
         for plan in finish(loads.plan(finish(queue.expected_view(view)), settings)):
             queue.offer(plan, now_ms)
         for _operation, request in queue.tick(view, now_ms):
@@ -116,7 +116,7 @@ def test_an_announced_region_is_not_merged_until_the_load_stops_renewing_it(merg
 
     def is_merged(now_ms: int) -> bool:
         loads.begin_pass(now_ms, interval_ms_min=0)
-        return bool(finish(SCHEDULERS["merge-small"].plan(finish(loads.annotate(model.view(), settings)), settings)))
+        return bool(finish(SCHEDULERS["merge-small"].plan(finish(loads.annotate(model.view(), settings, 0)), settings)))
 
     for now_ms in (0, LOAD_HOLD_MS // 2):
         loads.announce(PrepareLoadRequest((key_at(0.5),)), settings, now_ms)
@@ -128,14 +128,14 @@ def test_no_data_is_moved_to_a_worker_that_a_restore_is_going_to_fill() -> None:
     model, loads = Model(1, stores=1, regions=1, replicas=1, workers=2), BulkLoads()
     prepare(model, starts_of(4))
     loads.announce(PrepareLoadRequest(tuple(starts_of(4))), SETTINGS, 0)
-    assert finish(loads.plan(finish(loads.annotate(model.view(), SETTINGS)), SETTINGS)) == []
+    assert finish(loads.plan(finish(loads.annotate(model.view(), SETTINGS, 0)), SETTINGS)) == []
     view = model.view()
     for region in view.regions.values():
         if region.load is not None and region.load.worker_id == 0:
             filled = msgspec.structs.replace(region.load, size_bytes=192 * MIB)
             view = view.with_changed_region(msgspec.structs.replace(region, load=filled))
     assert finish(SCHEDULERS["balance-workers"].plan(view, SETTINGS))
-    assert finish(SCHEDULERS["balance-workers"].plan(finish(loads.annotate(view, SETTINGS)), SETTINGS)) == []
+    assert finish(SCHEDULERS["balance-workers"].plan(finish(loads.annotate(view, SETTINGS, 0)), SETTINGS)) == []
 
 
 def test_too_many_or_too_long_keys_are_refused() -> None:
@@ -163,7 +163,7 @@ def test_a_user_gets_further_regions_only_for_those_that_it_has_filled(filled: i
         region = Region(id_, b"shop/%03d" % id_, b"shop/%03d" % (id_ + 1), FIRST_EPOCH, (), automatic_start=True)
         load = RegionLoad(id_, WorkerId(0), leads=True, size_bytes=SETTINGS.split_bytes // 2 if id_ < filled else 0)
         regions[id_] = RegionView(region, StoreId(1), load=load)
-    finish(loads.annotate(ClusterView({}, regions), SETTINGS))
+    finish(loads.annotate(ClusterView({}, regions), SETTINGS, 0))
     more = PrepareLoadRequest(tuple(b"shop/new%d" % number for number in range(50)))
     assert loads.announce(more, SETTINGS, 0, caller("shop")).pending == filled
 

@@ -1,4 +1,4 @@
-"""The planner makes all decisions about the placement of regions. It is pure, so the manifest
+"""The planner decides where regions, their leaders and the leader of group 0 belong. It is pure, so the manifest
 (nokv.manifest.group_zero.scheduling) and the model clusters of the tests run the same code.
 
 About once a second, a *pass* reads a `ClusterView`, lets the observers add the past, calls the schedulers, and advances
@@ -15,6 +15,7 @@ from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, Worker
 from nokv.control.execution.operations import Operation, OperationPlan, OperationQueue
 from nokv.control.execution.steps import StepRequest
+from nokv.control.leader.placement import ControlGroup, LeaderPlacement
 from nokv.control.observations.bulk_loads import BulkLoads
 from nokv.control.observations.copies import Copies
 from nokv.control.observations.disk_shares import Overflows
@@ -44,7 +45,7 @@ INTERVAL_MS_PER_REGION: Final = 1
 microseconds per region."""
 
 
-class Cluster(Protocol):
+class Cluster(ControlGroup, Protocol):
     """What the planner reads."""
 
     @property
@@ -89,6 +90,8 @@ class Planner:
             SplitTrials(),  # reads the unmeasured and the limited workers
         )
 
+        self.placement: Final = LeaderPlacement(cluster)
+
         self.missing: tuple[MissingReplicas, ...] = ()
         """Why regions lacked replicas in the last pass."""
         self.stalled: tuple[StoreId, ...] = ()
@@ -108,6 +111,7 @@ class Planner:
         self.copies = Copies()
         self.missing = ()
         self._next_pass_ms = now_ms
+        self.placement.begin(now_ms)
         for observer in self._observers:
             observer.begin()
 
@@ -132,6 +136,10 @@ class Planner:
             self.queue.cancel(own, "its scheduler was switched off", now_ms)
             if name == "split-by-size":
                 self.bulk_loads.begin()
+
+    def choose_leader(self, leader: StoreId, now_ms: int, *, is_leading: bool) -> StoreId | None:
+        """See `LeaderPlacement.choose`. `is_leading` says whether the leadership of the last `begin` still lasts."""
+        return self.placement.choose(leader, self.settings, now_ms, may_hand_over=is_leading and self.may_hand_over)
 
     @property
     def may_hand_over(self) -> bool:

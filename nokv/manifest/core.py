@@ -211,14 +211,20 @@ class ManifestCore:
 
         # 4. Services that build on group 0
         self._relays: Final = Relays(self.store_id, incarnation)
-        self._grants: Final = Grants(
-            self.store_id, replica, self.host.touch, self._proposals.propose, self._relays, clock_ms
-        )
-        self._oracle_driver: Final = OracleDriver(self.store_id, machine, replica, self.heartbeats, self.host.touch)
-        self._clock_mark: Final = ClockMark(engine, state)
         self._scheduler: Final = SchedulerDriver(
             config, state, replica, self.heartbeats, self.moves, host.journal, self._stopwatch_us
         )
+        self._grants: Final = Grants(
+            self.store_id,
+            replica,
+            self.host.touch,
+            self._proposals.propose,
+            self._relays,
+            clock_ms,
+            self._scheduler.note_timestamp_request,
+        )
+        self._oracle_driver: Final = OracleDriver(self.store_id, machine, replica, self.heartbeats, self.host.touch)
+        self._clock_mark: Final = ClockMark(engine, state)
         self._safe_point: Final = SafePointDriver(
             config.gc, self.store_id, incarnation, state, machine.oracle, replica, workers=workers
         )
@@ -570,22 +576,13 @@ class ManifestCore:
         ):
             self.host.touch(self._replica)
         required = self._store_lifecycle.successor(now_ms)
-        successor = required or self._better_oracle_store(now_ms)
+        successor = required or self._scheduler.better_leader(now_ms)
         if successor is not None:
             cause = "this node gives up its vote" if required else "that node is a better place for the oracle"
             self._replica.transfer_leader(successor, cause)
             self.host.touch(self._replica)
         if membership.must_end(now_ms, writable=not self.host.checkpoint.blocks_engine) and not self.processes.draining:
             self.stop(now_ms)
-
-    def _better_oracle_store(self, now_ms: int) -> StoreId | None:
-        """A healthy store on which the oracle would be closer to the writes (nokv.control.leader.oracle_placement)."""
-        wanted = self._grants.placement.tick(self._replica.not_leader().leader_store, now_ms)
-        wanted = self._scheduler.in_leader_zone(wanted, now_ms)
-        if wanted is None or not self._scheduler.may_hand_over or wanted in self.heartbeats.degraded_disks():
-            return None
-        record = self.machine.state.store_record(wanted)
-        return wanted if record is None or (record.state is stores.StoreState.UP and not record.disk_reverted) else None
 
     def _update_connections(self) -> None:
         """Let the loop update its connections, because the list of stores has changed."""

@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from nokv.config import ScheduleSection
+from nokv.config import NodeConfig, ScheduleSection
 from nokv.control.cluster_view import (
     INFINITE_MS,
     NO_LOAD,
@@ -43,11 +43,12 @@ from nokv.proto.placement.scheduling import (
     OperationState,
     RegionLoad,
 )
-from nokv.proto.region import FIRST_EPOCH, Region, RegionEpoch
+from nokv.proto.region import FIRST_EPOCH, PeerRole, Region, RegionEpoch
 from nokv.proto.stats import SERVING
 from nokv.proto.stores import StoreInfo, StoreState
 from nokv.proto.vitals import FRESH_MS
 from nokv.version import __version__
+from nokv.workers.replica.replica import Replica
 
 
 class ClusterReader:
@@ -55,18 +56,21 @@ class ClusterReader:
 
     def __init__(
         self,
+        config: NodeConfig,
         state: ControlState,
+        replica: Replica,
         heartbeats: Heartbeats,
         learners: AddedLearners,
         pending: Callable[[], Iterable[Operation]],
-        heartbeat_ms: int,
     ) -> None:
+        self.store_id: Final = StoreId(config.node.store_id)
         self._state: Final = state
+        self._replica: Final = replica
         self._heartbeats: Final = heartbeats
         self._labels: Final = StoreLabels(state, heartbeats)
         self._learners: Final = learners
         self._pending: Final = pending
-        self._heartbeat_ms: Final = heartbeat_ms
+        self._heartbeat_ms: Final = config.manifest.heartbeat_ms
 
         self._since_ms = 0
         self._epochs: Final[dict[RegionId, tuple[RegionEpoch, int, int]]] = {}
@@ -92,6 +96,15 @@ class ClusterReader:
     def region_count(self) -> int:
         """See Cluster."""
         return len(self._state.directory)
+
+    def zone_of(self, store_id: StoreId) -> str:
+        """See ControlGroup."""
+        return self._labels.of(store_id).zone
+
+    def voters(self, now_ms: int) -> list[StoreView]:
+        """See ControlGroup."""
+        voters = {peer.store_id for peer in self._replica.region.peers if peer.role is PeerRole.VOTER}
+        return [self.store_view(info, now_ms) for info in self._state.stores() if info.id in voters]
 
     def is_up(self, store: StoreInfo) -> bool:
         """Whether a store stays in the cluster."""

@@ -23,7 +23,6 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from nokv.control.leader.oracle_placement import OraclePlacement
 from nokv.proto import control
 from nokv.proto.frame import Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, Incarnation, RegionId, StoreId, Term
@@ -75,15 +74,17 @@ class Grants:
         propose: Callable[[list[control.ControlCommand], Waiter], None],
         relays: "Relays",
         clock_ms: Callable[[], int],
+        note_request: Callable[[StoreId, int], None],
     ) -> None:
-        """`touch` is ReplicaHost.touch. `propose` proposes commands as soon as the log accepts them."""
+        """`touch` is ReplicaHost.touch. `propose` proposes commands as soon as the log accepts them. `note_request` is
+        SchedulerDriver.note_timestamp_request."""
         self._store_id: Final = store_id
         self._replica: Final = replica
         self._touch: Final = touch
         self._propose: Final = propose
         self._relays: Final = relays
         self._clock_ms: Final = clock_ms
-        self.placement: Final = OraclePlacement(store_id)
+        self._note_request: Final = note_request
         self._next_id = 0
         self._listeners: Final[dict[tuple[StoreId, RegionId], int]] = {}
         """How many more timestamps each listening worker is told. The key identifies the worker by its store and by one
@@ -115,7 +116,7 @@ class Grants:
         self._next_id += 1
         if isinstance(request, control.PeerTsoRequest):
             if request.term == NO_TERM:
-                self.placement.note_request(request.store_id, now_ms)
+                self._note_request(request.store_id, now_ms)
             elif request.term == control.CONFIRMATION_TERM and request.store_id != self._store_id:
                 self._listeners[request.store_id, request.region_id] = ANNOUNCEMENTS
                 if len(self._listeners) > LISTENERS_MAX:

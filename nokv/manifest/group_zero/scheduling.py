@@ -28,7 +28,6 @@ from nokv.control.replicated.state import ControlState
 from nokv.control.schedulers import SCHEDULERS, configured_switches
 from nokv.control.schedulers.common import voters_wanted
 from nokv.control.schedulers.stalled_repairs import stalled_repairs
-from nokv.control.schedulers.zones import STEADY_MS, takes_preferred_leaders
 from nokv.control.stores.heartbeats import Heartbeats
 from nokv.control.work import Work, finish
 from nokv.events.attempts import without_counts
@@ -59,7 +58,6 @@ from nokv.proto.placement.scheduling import (
     decode_outcome,
     decode_step,
 )
-from nokv.proto.region import PeerRole
 from nokv.proto.replication.link import TO_OWN_STORE
 from nokv.proto.replication.region_changes import ChangeRefusalReason
 from nokv.region.spread import Spread
@@ -111,9 +109,7 @@ class SchedulerDriver:
         self._journal: Final = journal
         self._stopwatch_us: Final = stopwatch_us
         self.learners: Final = AddedLearners()
-        self._reader: Final = ClusterReader(
-            state, heartbeats, self.learners, self._pending, config.manifest.heartbeat_ms
-        )
+        self._reader: Final = ClusterReader(config, state, replica, heartbeats, self.learners, self._pending)
         self._planner: Final = Planner(self._reader, self, self.settings)
 
         self._term: Term | None = None
@@ -124,7 +120,6 @@ class SchedulerDriver:
         them."""
         self._led_ms = 0
         """The last time at which this store led group 0."""
-        self._next_handover_ms = 0
         self._next_judgement_ms = 0
         self._own_stalled: tuple[StoreId, ...] = ()
 
@@ -166,22 +161,14 @@ class SchedulerDriver:
             copies=None if self._term is None else self._planner.copies.progress,
         )
 
-    def in_leader_zone(self, wanted: StoreId | None, now_ms: int) -> StoreId | None:
-        """The store that should lead group 0 instead of this store, if any. `wanted` is a store that would be closer to
-        the writes, but `schedule.leader_zone` takes precedence."""
-        zone = self._planner.settings.leader_zone
-        if not zone or not self.may_hand_over or (wanted is not None and self._labels.of(wanted).zone == zone):
-            return wanted
-        if self._labels.of(self._store_id).zone == zone:
-            return None
-        if now_ms < self._next_handover_ms:
-            return wanted
-        self._next_handover_ms = now_ms + STEADY_MS
-        voters = {peer.store_id for peer in self._replica.region.peers if peer.role is PeerRole.VOTER}
-        there = (info for info in self._state.stores() if info.id in voters and self._labels.of(info.id).zone == zone)
-        return next(
-            (info.id for info in there if takes_preferred_leaders(self._reader.store_view(info, now_ms))), wanted
-        )
+    def note_timestamp_request(self, store_id: StoreId, now_ms: int) -> None:
+        """Count a request that the oracle serves for a region leader on a store."""
+        self._planner.placement.oracle.note_request(store_id, now_ms)
+
+    def better_leader(self, now_ms: int) -> StoreId | None:
+        """The store that should lead group 0 instead of this store, if any."""
+        leader = self._replica.not_leader().leader_store
+        return self._planner.choose_leader(leader, now_ms, is_leading=self._term is not None)
 
     def heartbeat_part(self, now_ms: int) -> HeartbeatPart:
         """See HeartbeatSource."""
@@ -213,7 +200,6 @@ class SchedulerDriver:
 
     def _begin(self, now_ms: int) -> None:
         self._term = self._replica.term
-        self._next_handover_ms = now_ms + STEADY_MS
         self._reader.begin(now_ms)
         self._planner.begin(self.settings, now_ms, first_id=(self._term << TERM_SHIFT) + 1)
         for info in self._state.stores():

@@ -53,6 +53,13 @@ class _Measurements:
 
     def __init__(self, model: "Model") -> None:
         self._model = model
+        self.store_id = model.control_leader
+
+    def zone_of(self, store_id: StoreId) -> str:
+        return self._model.stores[store_id].labels.zone
+
+    def voters(self, now_ms: int) -> list[StoreView]:
+        return list(self._model.measured().stores.values())
 
     @property
     def region_count(self) -> int:
@@ -91,7 +98,7 @@ class Model:
         """The operations that have ended."""
         self.planned_ms = 0
         """The time of the last plan."""
-        self.planner = Planner(_Measurements(self), self, ScheduleSection())
+        self.elect(StoreId(1), ScheduleSection())
         self._seen: tuple[object, ClusterView] | None = None
         boundaries = [b"", *(key_at(number / regions) for number in range(1, regions)), b""]
         for number in range(regions):
@@ -287,6 +294,12 @@ class Model:
                 self.workers[part.id, peer.store_id] = self.workers[region.id, peer.store_id]
 
     # ---- time -------------------------------------------------------------------------------------------------------
+
+    def elect(self, store_id: StoreId, settings: ScheduleSection) -> None:
+        """Let a store lead the control plane."""
+        self.control_leader = store_id
+        self.planner = Planner(_Measurements(self), self, settings)
+        self.planner.begin(settings, self.now_ms)
 
     def tick(self, passed_ms: int = TICK_MS) -> None:
         """Let time pass, and run a pass of the planner."""

@@ -90,7 +90,7 @@ class Planner:
             SplitTrials(),  # reads the unmeasured and the limited workers
         )
 
-        self.placement: Final = LeaderPlacement(cluster)
+        self.placement: Final = LeaderPlacement(cluster, self.starvation)
 
         self.missing: tuple[MissingReplicas, ...] = ()
         """Why regions lacked replicas in the last pass."""

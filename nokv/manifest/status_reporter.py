@@ -99,6 +99,7 @@ class StatusReporter:
             is_repairing=self._repairs.is_under_way,
             stalled_repairs=self._scheduler.stalled,
             starved=self._scheduler.starved,
+            pauses=self._scheduler.pauses(now_ms),
             replication=self._scheduler.replication(),
             control_scrub=self._scrub.status(now_ms),
             joining=tuple(store.id for store in self._processes.stores if self._is_joining(store.id, now_ms)),

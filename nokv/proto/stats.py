@@ -304,6 +304,22 @@ class Problem(Struct, array_like=True, frozen=True):
     others: tuple[StoreId, ...] = ()
 
 
+class WorkerPause(Struct, array_like=True, frozen=True):
+    """The present or the last period in which a worker that lacks CPU time gets no leaders."""
+
+    store_id: StoreId
+    worker_id: WorkerId
+    share: float
+    """The cores that the worker gets."""
+    length_ms: int
+    left_ms: int
+    """Negative after the end of the pause."""
+    leaders_max: int | None
+    """The most leaders that the worker may keep, or None if the limit has ended."""
+    has_proof: bool
+    """Whether another worker has proved to be faster. Otherwise the limit is a trial."""
+
+
 class NodeStatus(Struct, array_like=True, frozen=True):
     """A node's own status.
 
@@ -351,6 +367,8 @@ class NodeStatus(Struct, array_like=True, frozen=True):
     """The stores that have just been registered, and whose processes are starting for the first time."""
     replication: Replication | None = None
     """The wanted voters. None if the node runs a version before 0.10."""
+    pauses: tuple[WorkerPause, ...] = ()
+    """The details of `starved`, with trials and ended pauses, for the next leader of group 0."""
 
     @property
     def differences(self) -> list[Difference]:

@@ -38,7 +38,7 @@ from nokv.storage.wal.reclaimer import LogReclaimer
 from nokv.workers.base.checkpoint import SMALL_CHECKPOINT_DIVISOR, TRANSACTION_BYTES_MAX, Phase
 from nokv.workers.base.disk_quota import DiskQuota
 from nokv.workers.base.effects import NO_EFFECTS, Effects
-from nokv.workers.base.input_wait import WAIT_MS_MIN
+from nokv.workers.base.input_wait import PROBE_MS, WAIT_MS_MIN
 from nokv.workers.base.pacing import NOTHING_DUE_MS
 from nokv.workers.compactor import Compactor
 from nokv.workers.environment import Environment, Link, RealEnvironment
@@ -232,6 +232,9 @@ class Loop:
         self._blocked_us = 0
         self._input_wait: Final = core.host.input_wait
         self._pass_ended_ns = 0
+        self._work_done = 0
+        """The number of requests and applied entries at the last tick."""
+        self._has_had_work = False
         self._next_checkpoint_ms = environment.boot_ms() + config.storage.checkpoint_ms
         self._next_collect_ms = 0
         """Time of the next step of log reclamation, see COLLECT_PAUSE_FACTOR."""
@@ -276,11 +279,19 @@ class Loop:
         for fd in (syncer.fd, self._checkpoint_written.fd, self._checkpoint_ended.fd, self._stop_requested.fd):
             link.watch(fd)
         sync_wakes = True
+        self._pass_ended_ns = self._stopwatch_ns()
         while not self._core.stopped:
             if sync_wakes != (not syncer.busy or self._needs_flush or host.wants_sync):
                 sync_wakes = not sync_wakes
                 link.watch(syncer.fd, wakes=sync_wakes)
-            ready = link.wait(self.wait_ms())
+            wait_ms = self.wait_ms()
+            if wait_ms > PROBE_MS and self._has_had_work:
+                wait_ms = PROBE_MS
+            ready = link.wait(wait_ms)
+            woke_ns = self._stopwatch_ns()
+            late_ms = (woke_ns - self._pass_ended_ns) // 1_000_000 - wait_ms
+            if late_ms >= WAIT_MS_MIN:
+                self._note_wait(late_ms, woke_ns)
             if not sync_wakes:
                 ready[syncer.fd] = select.POLLIN  # the pass finds out whether the sync has ended
             self.run_once(ready)
@@ -376,6 +387,9 @@ class Loop:
             self._input_wait.note_tick()
             if lag_ms > self._config.raft.tick_ms * self._config.raft.heartbeat_ticks // 2:
                 self._journal.add(processes.TICK_LATE, late_ms=lag_ms)
+        work_done = meter.requests + meter.applied_entries
+        self._has_had_work = work_done != self._work_done
+        self._work_done = work_done
         self._write_commit_indexes()
         was_lossy = core.host.leader_eviction.lossy_network
         core.tick(now_ms, self._environment.wall_ms(), timer.ticks)

@@ -4,17 +4,18 @@ Such a worker looks idle to the schedulers that compare CPU time, so they would 
 
 - A worker is *delayed* if its input waits, and it gets less than half a core while it has work. Its *share* is the CPU
   time that it gets meanwhile. Shares are remembered, because a worker without load is never delayed.
-- A worker is *starved* if another voter's worker uses more than twice its share. It sheds all leaders.
-- Clients that wait for a delayed worker leave the other workers idle, and the share of an idle worker is unknown. So a
-  *trial* sheds half of the leaders. The trial ends if a worker of another node is delayed at a similar share, as in a
-  cluster whose containers have equal quotas.
-- A limit ends after a pause, once the worker is no longer delayed. The pause doubles with each limit.
-- A new leader of group 0 inherits the starved workers, because they have no leaders and so would look idle again.
+- The *peers* of a worker have the other voters of its regions. A peer *may be faster* unless it was delayed without a
+  clearly higher share.
+- Clients that wait for a delayed worker leave its peers idle, and the share of an idle worker is unknown. So a *trial*
+  sheds half of the leaders. It ends when no peer may be faster, as in a cluster whose containers have equal quotas.
+- A worker is *starved* if a peer has proved to be faster. It sheds all leaders.
+- Both limits last for a *pause*, and beyond it while the worker is delayed. Each pause is twice as long as the last.
+- A new leader of group 0 inherits the pauses, because a worker without leaders would look idle again.
 
 Workers of versions before 0.9 report no waits. They get no limit, and are no reason for a limit.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -25,7 +26,7 @@ from nokv.control.cluster_view import ClusterView, Worker
 from nokv.control.observations.observer import Observer
 from nokv.control.schedulers.common import has_waiting_input, is_fresh
 from nokv.control.work import Work
-from nokv.proto.stats import WorkerStats
+from nokv.proto.stats import WorkerPause, WorkerStats
 
 FACTOR: Final = 2
 """Two shares or two waits differ clearly if one is this many times the other."""
@@ -37,7 +38,7 @@ TRIAL_STEP_MS: Final = 7_000
 """Time until the measurements show the effect of shed leaders."""
 PAUSE_MS_MIN: Final = 60_000
 PAUSE_MS_MAX: Final = 600_000
-"""The shortest and the longest limit. Shares and earlier limits are remembered for the longest time too."""
+"""The shortest and the longest pause. Shares and earlier pauses are remembered for the longest time too."""
 
 
 def is_delayed(stats: WorkerStats) -> bool:
@@ -47,12 +48,12 @@ def is_delayed(stats: WorkerStats) -> bool:
 
 @dataclass(slots=True)
 class _Delay:
-    """The last period in which a worker was delayed."""
+    """The last period in which a worker was delayed, with its lowest share and its longest wait."""
 
     began_ms: int
     seen_ms: int
     share: float
-    """The lowest share of the period."""
+    wait_ms: int = 0
 
     @property
     def duration_ms(self) -> int:
@@ -60,11 +61,17 @@ class _Delay:
 
 
 @dataclass(slots=True)
-class _Limit:
-    leaders_max: int
-    changed_ms: int
+class _Pause:
+    """The present or the last pause of a worker."""
+
+    length_ms: int
     until_ms: int
-    is_starved: bool = False
+    share: float
+    leaders_max: int | None
+    """None once the limit has ended. A trial can end before `until_ms`, but is not repeated until then."""
+    has_proof: bool
+    """Whether a peer has proved to be faster."""
+    changed_ms: int = 0
 
 
 class Starvation(Observer):
@@ -79,26 +86,38 @@ class Starvation(Observer):
         """Forget all workers."""
         self._current: dict[Worker, _Delay] = {}
         self._remembered: dict[Worker, _Delay] = {}
-        self._limits: dict[Worker, _Limit] = {}
-        self._pauses: dict[Worker, tuple[int, int]] = {}
-        """The length and the end of each worker's last pause."""
-
-    def inherit(self, worker: Worker, share: float, now_ms: int) -> None:
-        """Begin a pause for a worker that an earlier leader has found starved."""
-        self._remembered[worker] = _Delay(now_ms, now_ms, share)
-        self._limit(worker, 0, now_ms).is_starved = True
+        self._pauses: dict[Worker, _Pause] = {}
 
     @property
     def is_active(self) -> bool:
-        """Whether the mere passing of time may change the result of `annotate`."""
-        return bool(self._current or self._limits)
+        """Whether a worker is delayed or has a limit."""
+        return bool(self._current or self.limits)
+
+    @property
+    def limits(self) -> dict[Worker, int]:
+        """See ClusterView.leader_limits."""
+        return {worker: pause.leaders_max for worker, pause in self._pauses.items() if pause.leaders_max is not None}
 
     @property
     def starved(self) -> dict[Worker, float]:
         """The starved workers with their shares, in cores."""
-        return {
-            worker: self._remembered[worker].share for worker, one in sorted(self._limits.items()) if one.is_starved
-        }
+        return {worker: self._pauses[worker].share for worker in sorted(self.limits) if self._pauses[worker].has_proof}
+
+    def pauses(self, now_ms: int) -> tuple[WorkerPause, ...]:
+        """What the next leader of group 0 inherits."""
+        return tuple(
+            WorkerPause(*worker, one.share, one.length_ms, one.until_ms - now_ms, one.leaders_max, one.has_proof)
+            for worker, one in sorted(self._pauses.items())
+        )
+
+    def inherit(self, pauses: Iterable[WorkerPause], listed_ms: int) -> None:
+        """Continue the pauses that an earlier leader has listed at `listed_ms`."""
+        for one in pauses:
+            worker = Worker(one.store_id, one.worker_id)
+            until_ms = listed_ms + one.left_ms
+            if worker not in self._pauses or self._pauses[worker].until_ms < until_ms:
+                self._pauses[worker] = _Pause(one.length_ms, until_ms, one.share, one.leaders_max, one.has_proof)
+                self._remembered[worker] = _Delay(listed_ms, listed_ms, one.share)
 
     def annotate(self, view: ClusterView, settings: ScheduleSection, now_ms: int) -> Work[ClusterView]:
         """Record a view, and return it with `leader_limits`."""
@@ -110,23 +129,19 @@ class Starvation(Observer):
         }
         before = self.starved
         self._remember(reports, now_ms)
-        self._end_limits(now_ms)
+        self._end_pauses(now_ms)
 
-        may_shed = settings.spread_leaders or settings.balance_leaders
         delayed = {worker for worker, delay in self._current.items() if delay.duration_ms >= LIMIT_AFTER_MS}
-        on_trial = {worker for worker, limit in self._limits.items() if not limit.is_starved and worker in reports}
+        on_trial = (self.limits.keys() - self.starved.keys()) & reports.keys() & self._remembered.keys()
         for worker in sorted(delayed | on_trial):
-            leaders, others = yield from _leaders_and_other_voters(worker, view)
-            peers = [reports[other] for other in others if other in reports]
-            share = self._remembered[worker].share
-            if any(peer.cpu_used > FACTOR * share for peer in peers):
-                self._limit(worker, 0, now_ms).is_starved = True
-            elif worker in self._limits and self._limits[worker].is_starved:
-                continue
-            elif self._has_equal(worker):
-                self._limits.pop(worker, None)
-                self._pauses.pop(worker, None)
-            elif may_shed and worker in delayed and leaders and self._may_try(worker, reports[worker], peers, now_ms):
+            leaders, others = yield from _leaders_and_peers(worker, view)
+            peers = {other: reports[other] for other in others if other in reports}
+            faster = [stats for other, stats in peers.items() if not self._is_as_slow(other, worker)]
+            if not faster:
+                self._end_trials([worker, *peers] if worker in delayed else [worker], now_ms)
+            elif self._has_proof(worker, faster, is_follower=worker in delayed and not leaders):
+                self._limit(worker, 0, now_ms).has_proof = True
+            elif worker in delayed and leaders and self._may_try(worker, faster, view, settings, now_ms):
                 self._limit(worker, leaders // 2, now_ms)
 
         starved = self.starved
@@ -134,7 +149,9 @@ class Starvation(Observer):
             self._on_change(worker, starved[worker])
         for worker in sorted(before.keys() - starved.keys()):
             self._on_change(worker, None)
-        return replace(view, leader_limits={worker: limit.leaders_max for worker, limit in self._limits.items()})
+        return replace(view, leader_limits=self.limits)
+
+    # ---- measurements -----------------------------------------------------------------------------------------------
 
     def _remember(self, reports: Mapping[Worker, WorkerStats], now_ms: int) -> None:
         current = {}
@@ -143,57 +160,91 @@ class Starvation(Observer):
                 delay = current[worker] = self._current.get(worker) or _Delay(now_ms, now_ms, stats.cpu_share)
                 delay.seen_ms = now_ms
                 delay.share = min(delay.share, stats.cpu_share)
+                delay.wait_ms = max(delay.wait_ms, stats.input_wait_ms)
                 if delay.duration_ms >= REMEMBER_AFTER_MS:
                     self._remembered[worker] = delay
             elif worker in self._remembered and stats.cpu_used > FACTOR * self._remembered[worker].share:
-                del self._remembered[worker]  # the worker gets more now
-                self._limits.pop(worker, None)
+                del self._remembered[worker]  # the worker gets more now, but its pause goes on
         self._current = current
 
         since_ms = now_ms - PAUSE_MS_MAX
-        remembered = self._remembered.items()
-        self._remembered = {one: delay for one, delay in remembered if delay.seen_ms > since_ms or one in self._limits}
-        self._pauses = {worker: pause for worker, pause in self._pauses.items() if pause[1] > since_ms}
+        limits = self.limits
+        self._remembered = {one: at for one, at in self._remembered.items() if at.seen_ms > since_ms or one in limits}
+        self._pauses = {one: at for one, at in self._pauses.items() if at.until_ms > since_ms or one in limits}
 
-    def _end_limits(self, now_ms: int) -> None:
-        """End the limits whose pause is over. A worker that is still delayed keeps its limit, unless the workers of
-        other nodes have become as slow."""
-        for worker, limit in list(self._limits.items()):
-            if now_ms >= limit.until_ms and (worker not in self._current or self._has_equal(worker)):
-                del self._limits[worker]
+    def _is_as_slow(self, other: Worker, worker: Worker) -> bool:
+        """Whether `other` was delayed without a clearly higher share than `worker`."""
+        return other in self._remembered and self._remembered[other].share < FACTOR * self._remembered[worker].share
 
-    def _has_equal(self, worker: Worker) -> bool:
-        """Whether a worker of another node was delayed without a clearly higher share."""
-        share_max = FACTOR * self._remembered[worker].share
-        return any(other.store != worker.store and one.share < share_max for other, one in self._remembered.items())
+    def _has_proof(self, worker: Worker, faster: list[WorkerStats], *, is_follower: bool) -> bool:
+        """Whether a peer that waits clearly less uses clearly more CPU time than a worker gets.
 
-    def _may_try(self, worker: Worker, stats: WorkerStats, peers: list[WorkerStats], now_ms: int) -> bool:
-        """Whether the last step of a trial has had its effect, and another voter waits clearly less."""
-        if worker in self._limits and now_ms < self._limits[worker].changed_ms + TRIAL_STEP_MS:
+        A worker that is delayed even without leaders cannot give its peers more work, so any higher use suffices. And
+        the proof of the last pause still counts, which makes a failed retry short.
+        """
+        delay = self._remembered[worker]
+        used = [peer.cpu_used for peer in faster if FACTOR * peer.input_wait_ms <= delay.wait_ms]
+        if used and worker in self._pauses and self._pauses[worker].has_proof:
+            return True
+        return max(used, default=0.0) > (1 if is_follower else FACTOR) * delay.share
+
+    # ---- limits -----------------------------------------------------------------------------------------------------
+
+    def _may_try(
+        self, worker: Worker, faster: list[WorkerStats], view: ClusterView, settings: ScheduleSection, now_ms: int
+    ) -> bool:
+        """Whether a delayed worker should shed half of its leaders now."""
+        if not (settings.spread_leaders or settings.balance_leaders):
             return False
-        return any(FACTOR * peer.input_wait_ms <= stats.input_wait_ms for peer in peers)
+        if all(FACTOR * peer.input_wait_ms > self._remembered[worker].wait_ms for peer in faster):
+            return False
+        pause = self._pauses.get(worker)
+        if pause is not None and pause.leaders_max is not None:
+            return now_ms >= pause.changed_ms + TRIAL_STEP_MS
+        if pause is not None and now_ms < pause.until_ms:
+            return False
+        # Several slow nodes probably have equal quotas. A trial would then only disturb the spreading of the load.
+        has_equal = any(other.store != worker.store and self._is_as_slow(other, worker) for other in self._remembered)
+        return view.is_at_rest or not has_equal
 
-    def _limit(self, worker: Worker, leaders_max: int, now_ms: int) -> _Limit:
+    def _limit(self, worker: Worker, leaders_max: int, now_ms: int) -> _Pause:
         """Lower the limit of a worker, or begin its next pause."""
-        limit = self._limits.get(worker)
-        if limit is None:
-            pause_ms = min(2 * self._pauses[worker][0], PAUSE_MS_MAX) if worker in self._pauses else PAUSE_MS_MIN
-            self._pauses[worker] = pause_ms, now_ms + pause_ms
-            limit = self._limits[worker] = _Limit(leaders_max, now_ms, now_ms + pause_ms)
-        limit.leaders_max = min(limit.leaders_max, leaders_max)
-        limit.changed_ms = now_ms
-        return limit
+        share = self._remembered[worker].share
+        pause = self._pauses.get(worker)
+        if pause is not None and pause.leaders_max is not None:
+            pause.leaders_max = min(pause.leaders_max, leaders_max)
+            pause.share = share
+        else:
+            length_ms = PAUSE_MS_MIN if pause is None else min(2 * pause.length_ms, PAUSE_MS_MAX)
+            pause = self._pauses[worker] = _Pause(length_ms, now_ms + length_ms, share, leaders_max, has_proof=False)
+        pause.changed_ms = now_ms
+        return pause
+
+    def _end_pauses(self, now_ms: int) -> None:
+        """End the limits whose pause is over, unless the worker is still delayed."""
+        for worker, pause in self._pauses.items():
+            if pause.leaders_max is not None and now_ms >= pause.until_ms and worker not in self._current:
+                pause.leaders_max = None
+                pause.until_ms = now_ms
+
+    def _end_trials(self, workers: Iterable[Worker], now_ms: int) -> None:
+        """End the limits of workers whose leaders have found no faster worker. A starved worker completes its pause."""
+        for pause in filter(None, map(self._pauses.get, workers)):
+            if pause.leaders_max is not None and (not pause.has_proof or now_ms >= pause.until_ms):
+                pause.leaders_max = None
+                pause.until_ms = max(pause.until_ms, now_ms)
+                pause.has_proof = False
 
 
-def _leaders_and_other_voters(worker: Worker, view: ClusterView) -> Work[tuple[int, set[Worker]]]:
+def _leaders_and_peers(worker: Worker, view: ClusterView) -> Work[tuple[int, set[Worker]]]:
     """The number of regions that a worker leads, and the workers with the other voters of all its regions."""
     leaders = 0
-    others = set[Worker]()
+    peers = set[Worker]()
     for load in view.stores[worker.store].loads.values():
         yield
         region = view.regions.get(load.region_id)
         if load.worker_id != worker.id or region is None:
             continue
         leaders += region.leader == worker.store
-        others.update(filter(None, [view.worker_of(region, id_) for id_ in region.voters if id_ != worker.store]))
-    return leaders, others
+        peers.update(filter(None, [view.worker_of(region, id_) for id_ in region.voters if id_ != worker.store]))
+    return leaders, peers

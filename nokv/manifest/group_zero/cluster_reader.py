@@ -101,6 +101,14 @@ class ClusterReader:
         """See ControlGroup."""
         return self._labels.of(store_id).zone
 
+    def has_caught_up(self, store_id: StoreId) -> bool:
+        """See ControlGroup."""
+        replica = self._replica
+        peer = replica.region.peer_on(store_id)
+        if peer is None or not replica.node.hears(peer.id):
+            return False
+        return replica.node.match_indexes().get(peer.id, 0) >= replica.applied
+
     def voters(self, now_ms: int) -> list[StoreView]:
         """See ControlGroup."""
         voters = {peer.store_id for peer in self._replica.region.peers if peer.role is PeerRole.VOTER}

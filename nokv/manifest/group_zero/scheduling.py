@@ -2,7 +2,7 @@
 answers administrators. A pass pauses every SLICE_US, so that the process issues timestamps meanwhile.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import msgspec
@@ -60,6 +60,7 @@ from nokv.proto.placement.scheduling import (
 )
 from nokv.proto.replication.link import TO_OWN_STORE
 from nokv.proto.replication.region_changes import ChangeRefusalReason
+from nokv.proto.stats import NodeStatus, WorkerPause
 from nokv.region.spread import Spread
 from nokv.workers.base.effects import Effects
 from nokv.workers.region_changes.causes import is_redirect, is_usual_wait, refusal_cause, shortened
@@ -74,7 +75,7 @@ LEARNER_LIST_MS_MAX: Final = 60_000
 """Store heartbeats list the learners that schedulers have added (nokv.control.execution.added_learners). A new leader
 of group 0 uses these lists only from heartbeats that are at most this old."""
 SUCCESSION_MS: Final = 5_000
-"""A former leader of group 0 lists the starved workers for this long, so that its successor finds them."""
+"""A former leader of group 0 lists the pauses of workers for this long, so that its successor finds them."""
 REASONS_MAX: Final = 8
 """Maximum number of reasons for missing replicas in the node's status, which every store heartbeat contains."""
 SLICE_US: Final = 2_000
@@ -146,6 +147,10 @@ class SchedulerDriver:
         """See NodeStatus.starved."""
         return tuple((worker.store, worker.id, share) for worker, share in self._planner.starvation.starved.items())
 
+    def pauses(self, now_ms: int) -> tuple[WorkerPause, ...]:
+        """See NodeStatus.pauses."""
+        return self._planner.starvation.pauses(now_ms)
+
     def replication(self) -> Replication:
         """See NodeStatus.replication."""
         stores = self._state.stores()
@@ -183,7 +188,7 @@ class SchedulerDriver:
         if self._term is not None and (not self._replica.serves_reads or self._term != self._replica.term):
             self._end(now_ms)
         if not self._replica.serves_reads:
-            if planner.starvation.is_active and now_ms - self._led_ms > SUCCESSION_MS:
+            if now_ms - self._led_ms > SUCCESSION_MS:
                 planner.starvation.begin()
             self._judge_own_repair(now_ms)
             return
@@ -207,8 +212,7 @@ class SchedulerDriver:
             if seen is not None and now_ms - seen.seen_ms <= LEARNER_LIST_MS_MAX:
                 self.learners.add(seen.heartbeat.added_learners, now_ms)
             if seen is not None and now_ms - seen.seen_ms <= PAUSE_MS_MIN:
-                for store_id, worker_id, share in seen.heartbeat.node.starved:
-                    self._planner.starvation.inherit(Worker(store_id, worker_id), share, now_ms)
+                self._planner.starvation.inherit(_pauses_of(seen.heartbeat.node), seen.seen_ms)
 
     def _end(self, now_ms: int) -> None:
         for operation in self._pending():
@@ -406,6 +410,11 @@ class SchedulerDriver:
                 for name in sorted(SCHEDULERS)
             )
         )
+
+
+def _pauses_of(node: NodeStatus) -> Iterable[WorkerPause]:
+    """The pauses that a node lists. Version 0.9 lists only the starved workers."""
+    return node.pauses or [WorkerPause(*one, PAUSE_MS_MIN, PAUSE_MS_MIN, 0, has_proof=True) for one in node.starved]
 
 
 def is_final(detail: errors.ErrorDetail) -> bool:

@@ -4,8 +4,8 @@ plane finds starved workers by these values (nokv.control.observations.starvatio
 The share of time in which a worker is busy cannot tell this. A worker with spare time uses it for smaller batches, and
 a worker that lacks CPU time looks idle.
 
-- Routers stamp their messages, and a late tick counts like a message that has waited. So the measurement also covers a
-  container whose router is throttled together with its workers.
+- Routers stamp their messages, and a late wake-up counts like a message that has waited. So the measurement also covers
+  a container whose router is throttled together with its workers.
 - Throttling comes in bursts. So the wait is the mean of the longest waits between two ticks, not that of all messages.
 """
 
@@ -13,6 +13,9 @@ from typing import Final
 
 WAIT_MS_MIN: Final = 2
 """Shorter waits are ignored, because the stamps have only whole milliseconds."""
+PROBE_MS: Final = 20
+"""A process that has lately had work sleeps at most this long, so that it notices throttling. Ticks do not suffice,
+because they are as far apart as the periods of a CPU quota: after one late tick, each is due when a period begins."""
 WORKING_SHARE_MIN: Final = 0.5
 """A process that has work for less than this share of the time is not short of CPU time, even if it wakes up late."""
 

@@ -58,6 +58,9 @@ class _Measurements:
     def zone_of(self, store_id: StoreId) -> str:
         return self._model.stores[store_id].labels.zone
 
+    def has_caught_up(self, store_id: StoreId) -> bool:
+        return not self._model.stores[store_id].age_ms
+
     def voters(self, now_ms: int) -> list[StoreView]:
         return list(self._model.measured().stores.values())
 

@@ -219,6 +219,13 @@ class NodeCollector(Collector):
         problems = () if self._cluster is None else self._cluster.own.node.problems
         rows = [(sum(problem.kind == "damaged-data" for problem in problems),)]
         yield _gauge("nokv_damaged_workers", "Workers of this node whose files have failed a check.", "", rows)
+        starved = () if self._cluster is None else self._cluster.own.node.starved
+        yield _gauge(
+            "nokv_starved_workers",
+            "Workers of a node that get much less CPU time than others. Only the control plane's leader reports them.",
+            "store",
+            sorted(Counter(store_id for store_id, _worker_id, _share in starved).items()),
+        )
         yield _gauge(
             "nokv_survivable_losses",
             "Zones, racks, hosts or nodes that can fail now while the control plane and all regions keep a majority.",

@@ -175,6 +175,13 @@ groups:
         annotations:
           summary: "The processes of {{ $labels.instance }} use over 85 % of their memory limit."
           description: "Raise the limit, or lower node.workers or node.buffer_bytes; nokv-node status names killed processes."
+      - alert: NoKVWorkerStarved
+        expr: max without (instance) (max_over_time(nokv_starved_workers[2m])) > 0 # bridges the retries between pauses
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A worker of node {{ $labels.store }} gets much less CPU time than the workers of other nodes."
+          description: "Raise its CPU quota, or move the node to a host with free CPUs."
       - alert: NoKVWatchLags
         expr: max without (worker) (nokv_watch_lag_seconds) > 300 # half of the default gc.lifetime_ms
         labels: {severity: warning}

@@ -249,6 +249,16 @@ tests:
       - expr: count by (instance) (ALERTS{alertname="NoKVMemoryNearLimit", alertstate="firing"})
         eval_time: 3m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVWorkerStarved
+    interval: 1m
+    input_series:
+      - {series: 'nokv_starved_workers{instance="first", store="bad"}', values: 1x2 stale}
+      - {series: 'nokv_starved_workers{instance="second", store="bad"}', values: _x4 1x4}
+      - {series: 'nokv_starved_workers{instance="first", store="good"}', values: 1 stale}
+    promql_expr_test:
+      - expr: count by (store) (ALERTS{alertname="NoKVWorkerStarved", alertstate="firing"})
+        eval_time: 6m
+        exp_samples: [{labels: '{store="bad"}', value: 1}]
   - name: NoKVWatchLags
     interval: 1m
     input_series:

@@ -69,7 +69,14 @@ def check_cluster(facts: ClusterFacts) -> list[Finding]:
         *_indexes(facts),
         *_lag(facts),
     ]
-    found += [*_reported(facts), *_workers(facts), *_watches(facts), *_holds(facts), *_data_format(facts)]
+    found += [
+        *_reported(facts),
+        *_workers(facts),
+        *_starved(facts),
+        *_watches(facts),
+        *_holds(facts),
+        *_data_format(facts),
+    ]
     return [*found, *_clock(facts), *_node_clocks(facts), *_leader_zone(facts), *_replicas(facts)]
 
 
@@ -322,6 +329,15 @@ def _workers(facts: ClusterFacts) -> list[Finding]:
                 text = f"{name}: its log has {size}, because replicas are behind or very many regions are busy"
                 found.append(warn("log-size", text, "nokv-node scheduler   # shows which store is behind"))
     return found or [ok("workers", "all workers are up, report in time and have space in their maps")]
+
+
+def _starved(facts: ClusterFacts) -> list[Finding]:
+    shares = {(store, worker): share for answer in facts.replies for store, worker, share in answer.node.starved}
+    fix = "nokv-node doctor   # on its machine: shows CPU quotas and steal time"
+    return [
+        warn("starved-workers", f"worker {worker} of store {store} is starved: it gets {share:.0%} of a CPU", fix)
+        for (store, worker), share in sorted(shares.items())
+    ]
 
 
 def _watches(facts: ClusterFacts) -> list[Finding]:

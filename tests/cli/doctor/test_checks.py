@@ -282,6 +282,7 @@ def test_an_oracle_that_is_ahead_of_all_clocks_is_not_a_wrong_clock_of_this_mach
             Level.WARN,
             '"bits" again: its old versions take 200 MiB',
         ),
+        (cluster(node(1, starved=((3, 0, 0.02),))), "starved-workers", Level.WARN, "store 3 is starved: it gets 2%"),
         (cluster(*GOOD, clock_offset_ms=None), "clock-offset", Level.UNKNOWN, "no timestamp"),
         (cluster(*GOOD, clock_offset_ms=-CLOCK_SLACK_MS - 1), "clock-offset", Level.FAIL, "ahead of"),
         (cluster(*GOOD, clock_offset_ms=60_000), "clock-offset", Level.FAIL, "60.0 s behind"),

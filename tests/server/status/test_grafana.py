@@ -58,3 +58,11 @@ def test_every_expression_is_valid_and_filters_by_node(dashboard: Any) -> None:
             for left, right in ("()", "{}", "[]"):
                 assert expression.count(left) == expression.count(right), expression
             assert 'instance=~"$instance"' in expression
+
+
+def test_every_fixed_window_holds_several_samples_at_the_default_scrape_interval(dashboard: Any) -> None:
+    """`rate` and `increase` need two samples, and Prometheus scrapes once a minute."""
+    windows = re.findall(r"\[(\d+)([smh])\]", json.dumps(dashboard))
+
+    assert windows
+    assert all(int(number) * {"s": 1, "m": 60, "h": 3600}[unit] >= 120 for number, unit in windows)

@@ -48,6 +48,7 @@ from nokv.backup.setup_restore import change_policy, change_settings
 from nokv.client.key_range import prefix_end
 from nokv.client.limits import Limits
 from nokv.client.lookup import Query
+from nokv.client.priority import LOW_PRIORITY_TRACE, PASSES_TRACE, Flagged
 from nokv.proto.formats import EXPIRY_FORMAT
 from nokv.proto.gateway_keys import SWEEPS
 from nokv.proto.ids import Ts, physical_ms, ts_of
@@ -148,7 +149,7 @@ async def carry_out(
         live.expired = 0  # the passes above have counted the expired pairs, and the next pass counts them again
         await writer.write(_data_batches(live, boundaries, limits, jobs))
     expired = live.expired + writer.expired
-    with nokv.low_priority():
+    with Flagged(LOW_PRIORITY_TRACE | PASSES_TRACE):
         deleted = await _delete_lacking(db, live, set(plan.stale)) if plan.expected.deleted else 0
     await writer.write(batches(live.blocks(SWEEPS, prefix_end(SWEEPS)), boundaries, limits))
     await change_policy(db, plan.setup.after)
@@ -221,9 +222,10 @@ class _BatchWriter:
         may_be_late = db.limits.data_format < EXPIRY_FORMAT and any(map(EXPIRY, batch))
         if may_be_late:
             async with lock:
-                return await _write_batch(db, batch, self._shift_ms, compares=self._compares)
+                with Flagged(PASSES_TRACE):
+                    return await _write_batch(db, batch, self._shift_ms, compares=self._compares)
         await _wait_until_free(lock)
-        with nokv.low_priority():
+        with Flagged(LOW_PRIORITY_TRACE | PASSES_TRACE):
             return await _write_batch(db, batch, self._shift_ms, compares=self._compares)
 
 

@@ -13,6 +13,8 @@ DRAINS_TRACE: Final = 1 << 33
 NO_DISK_WAIT_TRACE: Final = 1 << 34
 """A write fails as soon as a full disk refuses it, instead of waiting for another leader. Only the client uses this
 flag, so it is not sent to the nodes."""
+PASSES_TRACE: Final = 1 << 35
+"""The call belongs to a drop, a backfill or a restore, so the schedulers do not take it for lasting load."""
 
 _trace_bits: ContextVar[int] = ContextVar("nokv_priority", default=0)
 

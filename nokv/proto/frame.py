@@ -11,7 +11,7 @@ Grammar (all integers big-endian)::
                trace        4   id of the client's call, for client hooks and for client and node logs; 0 = none
                body_bytes   4   length of the body
                deadline_ms  4   remaining time of the request when it was sent; 0 = the kind has no deadline.
-                                The two highest bits are LOW_PRIORITY and DRAINS
+                                The three highest bits are LOW_PRIORITY, DRAINS and PASSES
                request_id   8   echoed by the reply; in RAFT frames: the store that sends it
                region_id    8   the Raft group that must handle it; 0 = the node's manifest (group 0)
 
@@ -47,6 +47,12 @@ DRAINS: Final = 1 << 30
 quota or disk is full (nokv.access.draining).
 
 Nodes up to version 0.4 read the bit as part of a long deadline.
+"""
+PASSES: Final = 1 << 29
+"""This bit of `deadline_ms` marks a request of a job that passes through each region once, such as a drop. Its work is
+not the load of a region (nokv.workers.metrics.load_watch). Followers find the bit in the header of the logged frame.
+
+Nodes up to version 0.9 read the bit as part of a long deadline.
 """
 TRACE_MASK: Final = 0xFFFFFFFF
 """Trace ids have 32 bits. If two calls have the same id, the times of their log lines tell them apart."""
@@ -271,6 +277,7 @@ class Frame:
         "has_low_priority",
         "kind",
         "message",
+        "passes",
         "region_id",
         "request_id",
         "start",
@@ -294,7 +301,8 @@ class Frame:
         self.kind = kind
         self.has_low_priority = deadline_ms > LOW_PRIORITY
         self.drains = deadline_ms & DRAINS != 0
-        self.deadline_ms = deadline_ms % DRAINS
+        self.passes = deadline_ms & PASSES != 0
+        self.deadline_ms = deadline_ms % PASSES
         self.request_id = request_id
         self.region_id = region_id
         self.trace = trace
@@ -317,10 +325,9 @@ class Frame:
         """
         body = self.body if body is None else body
         size = HEADER_BYTES + len(body)
-        header = HEADER.pack(
-            MAGIC, VERSION, kind, self.trace, len(body), self.deadline_ms, self.request_id, self.region_id
-        )
-        deadline_ms = self.deadline_ms | DRAINS * self.drains
+        deadline_ms = self.deadline_ms | PASSES * self.passes
+        header = HEADER.pack(MAGIC, VERSION, kind, self.trace, len(body), deadline_ms, self.request_id, self.region_id)
+        deadline_ms |= DRAINS * self.drains
         return Frame(header + body, 0, size, kind, deadline_ms, self.request_id, self.region_id, self.trace)
 
 

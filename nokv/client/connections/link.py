@@ -28,7 +28,7 @@ import msgspec
 from nokv.client.connections.connection import Connection, Endpoint
 from nokv.client.errors import AuthError, ConnectError, NokvError, ProtocolError, error_of
 from nokv.client.limits import Limits
-from nokv.client.priority import DRAINS_TRACE, LOW_PRIORITY_TRACE
+from nokv.client.priority import DRAINS_TRACE, LOW_PRIORITY_TRACE, PASSES_TRACE
 from nokv.proto.control import Hello, HelloReply
 from nokv.proto.errors import ClusterMismatch, ProtocolMismatch, decode_error
 from nokv.proto.frame import (
@@ -37,6 +37,7 @@ from nokv.proto.frame import (
     HEADER_BYTES,
     LOW_PRIORITY,
     MAGIC,
+    PASSES,
     TRACE_MASK,
     VERSION,
     Kind,
@@ -376,6 +377,8 @@ def request_frame(request_id: int, kind: int, region_id: int, body: bytes, left_
             deadline_ms |= LOW_PRIORITY
         if trace & DRAINS_TRACE and (kind in WRITE_KINDS or kind in PLAIN_KINDS):
             deadline_ms |= DRAINS
+        if trace & PASSES_TRACE and (kind in REQUEST_OF or kind in PLAIN_KINDS):
+            deadline_ms |= PASSES
         trace &= TRACE_MASK
     return HEADER.pack(MAGIC, VERSION, kind, trace, len(body), deadline_ms, request_id, region_id) + body
 

@@ -44,6 +44,7 @@ class ControlMachine:
         """Whether this process has proposed the release of its window in this term, and has not applied it yet."""
 
         self.commands = self.mutations = 0
+        self.pass_mutations = self.run_records = 0
         self.refused = 0
 
     def apply(self, origin: Origin, data: bytes, *, answer: bool) -> list[Result]:

@@ -7,7 +7,6 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext
 from functools import wraps
 from typing import Any, ClassVar, Concatenate, Final, Generic, NamedTuple, ParamSpec, TypeVar
 
@@ -24,7 +23,7 @@ from nokv.client.errors import (
     is_disk_full,
 )
 from nokv.client.limits import COMMIT_LIMITS
-from nokv.client.priority import low_priority
+from nokv.client.priority import LOW_PRIORITY_TRACE, PASSES_TRACE, Flagged, low_priority
 from nokv.client.results import KV
 from nokv.tables._async.walks import Walk, count_in
 from nokv.tables.definition import BuildPosition, Layout
@@ -98,7 +97,8 @@ class BatchJob(ABC, Generic[C]):
 
     timeouts_max: ClassVar[int] = 0
     """The consecutive timeouts that the job tolerates."""
-    has_low_priority: ClassVar[bool] = True
+    flags: ClassVar[int] = LOW_PRIORITY_TRACE
+    """The flags of the job's calls (nokv.client.priority)."""
 
     def may_continue(self) -> bool:
         """Whether the next batch may begin."""
@@ -125,7 +125,7 @@ class BatchJob(ABC, Generic[C]):
         unknown_commits = timeouts = 0
         while self.may_continue():
             try:
-                with low_priority() if self.has_low_priority else nullcontext():
+                with Flagged(self.flags):
                     cursor = await self.prepare(steps.db, cursor)
                     cursor, is_last = await steps.run_part(self._part_of, self._attempt, cursor, size)
             except LimitError as error:
@@ -165,6 +165,8 @@ class RecordJob(BatchJob[int], Generic[R]):
     It builds the index `index`, or migrates the records if `index` is "". Its cursor is the number of records that it
     has visited.
     """
+
+    flags = LOW_PRIORITY_TRACE | PASSES_TRACE
 
     def __init__(self, schema: Schema[Any, R], index: str, on_progress: OnProgress) -> None:
         self.schema: Final = schema

@@ -19,6 +19,7 @@ from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import TimeoutError, UnavailableError
 from nokv.client.key_range import KeyRange, successor
 from nokv.client.lookup import NO_RANGE, Query
+from nokv.client.priority import PASSES_TRACE
 from nokv.tables._async.batches import STEP_TIMEOUT_S, BatchJob, Steps
 from nokv.tables._async.walks import Walk
 from nokv.tables.definition import Definition, Layout
@@ -93,7 +94,7 @@ class _Batches(BatchJob[_Cursor]):
     layout: Layout
     index: str | None
     on_deleted: OnDeleted
-    has_low_priority = False
+    flags = PASSES_TRACE
 
     async def finish(self, cursor: _Cursor) -> None:
         await self.run(self.steps, cursor, min(DROP_KEYS, self.steps.db.limits.txn_keys_max))

@@ -101,7 +101,7 @@ class Forget(BatchJob[bool]):
 
     layout: Layout
     name: str
-    has_low_priority = False
+    flags = 0
     _existed = False
     """Whether an earlier batch has found the job. Unlike the cursor, this flag outlasts a commit without an answer."""
     _exists = False

@@ -120,6 +120,8 @@ class _Cleaning(BatchJob[_CleaningCursor], Generic[R]):
     The job mostly reads, so it stores no position and starts over after a crash.
     """
 
+    flags = RecordJob.flags
+
     schema: Schema[Any, R]
     index: str
 

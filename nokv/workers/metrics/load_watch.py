@@ -6,6 +6,7 @@ the sizes from SizeWatch together with the loads.
 
 - A backup or a large count *passes* through each region once. Its CPU time is not the load of any region, because the
   pass would have left a region by the time it had moved. Passes that keep returning to a region are its load.
+- Drops, backfills and restores mark their requests as a pass. Collecting a run of deleted keys is a pass too.
 - Only about SAMPLES_PER_S requests are examined per second. For all other requests, a counter is decremented.
 - Measurements are not stored. After a restart all values are measured again, and are reported as unknown until
   then.
@@ -82,12 +83,17 @@ class _Counts(NamedTuple):
     writes: int
     bytes: int
     mutations: int
+    """Without those of passes."""
     entries: int
+    pass_records: int
 
     @classmethod
     def of(cls, replica: Replica) -> "_Counts":
         traffic = replica.traffic
-        return cls(traffic.reads, traffic.writes, traffic.bytes, replica.machine.mutations, replica.applied)
+        machine = replica.machine
+        mutations = machine.mutations - machine.pass_mutations
+        pass_records = machine.pass_mutations + machine.run_records
+        return cls(traffic.reads, traffic.writes, traffic.bytes, mutations, replica.applied, pass_records)
 
 
 class _Passes:
@@ -135,7 +141,7 @@ class _Known:
         self.measured_ms = self.quiet_ms = 0
         self.passes: _Passes = _Passes() if before is None else before.passes
         self.page_work: float = 0.0 if before is None else before.page_work
-        """What long pages add to the work that `counts` give for the current interval. It can be negative."""
+        """What long pages and passes add to the work that `counts` give for this interval. It can be negative."""
         self.cost_us_per_s: float = 0.0 if before is None else before.cost_us_per_s
         self.reads_per_s = self.writes_per_s = 0.0
         self.skew = Skew.NONE
@@ -205,6 +211,19 @@ class LoadWatch:
         self.countdown -= 1
         if not self.countdown:
             self.sample(frame, footprint)
+        if frame.passes:
+            self._note_pass_request(frame, footprint)
+
+    def _note_pass_request(self, frame: Frame, footprint: Footprint) -> None:
+        """Count a marked request apart from its region. The state machine counts its mutations."""
+        known = self._known.get(RegionId(frame.region_id))
+        if known is None or not known.leads:
+            return
+        work: float = footprint.calls
+        if frame.kind not in READ_KINDS:
+            work = WRITE_WORK * footprint.calls + BYTE_WORK * (frame.end - frame.start)
+        known.page_work -= work
+        self._pass_work += work
 
     def sample(self, frame: Frame, footprint: Footprint) -> None:
         """Record keys of a request."""
@@ -228,22 +247,23 @@ class LoadWatch:
         self._load_changed[region_id] = replica
 
     def note_long_page(self, frame: Frame, footprint: Footprint, keys: int, size_bytes: int) -> None:
-        """Count the content of a page apart from its region if the page belongs to a pass: to a scan with a low
-        priority, or to a count that goes on to the end of the region."""
+        """Count the content of a page apart from its region if the page belongs to a pass: to a marked scan,
+        to a scan with a low priority, or to a count that goes on to the end of the region."""
         request = footprint.request
         known = self._known.get(RegionId(frame.region_id))
         replica = self._replicas.get(RegionId(frame.region_id))
         if known is None or replica is None or not isinstance(request, ScanRequest):
             return
-        is_pass = frame.has_low_priority or (request.count_only and request.end == replica.region.end)
+        is_pass = frame.passes or frame.has_low_priority or (request.count_only and request.end == replica.region.end)
         if not is_pass:
             return
 
         # The counts of the replica include the bytes of the page, but not its keys.
         byte_work = BYTE_WORK * size_bytes
         key_work = PAGE_KEY_WORK * keys
-        known.passes.add_page(keys)
-        if known.passes.keep_returning:
+        if not frame.passes:
+            known.passes.add_page(keys)
+        if known.passes.keep_returning and not frame.passes:
             known.page_work += key_work
         else:
             known.page_work -= byte_work
@@ -406,6 +426,7 @@ class LoadWatch:
         known.counts = new
         work = max(0.0, _work_between(old, new, leads=known.leads) + known.page_work)
         known.page_work = 0.0
+        self._pass_work += MUTATION_WORK * (new.pass_records - old.pass_records)
         known.passes.end_period(passed_ms)
         if known.is_new:
             known.is_new = False

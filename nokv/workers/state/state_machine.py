@@ -106,6 +106,10 @@ class StateMachine(Protocol):
     """Number of commands that were applied since the process started."""
     mutations: int
     """Like `commands`, but a command that writes several keys counts once for each key."""
+    pass_mutations: int
+    """The part of `mutations` that belongs to passes (nokv.workers.metrics.load_watch)."""
+    run_records: int
+    """Number of records that garbage collection has removed in runs of deleted keys."""
     refused: int
     """Number of entries that were refused because they are invalid."""
     split_off: tuple[Region, ...]
@@ -196,6 +200,7 @@ class RegionStateMachine:
         """The planned merge of this region into a neighbour, while the region is frozen."""
 
         self.commands = self.mutations = 0
+        self.pass_mutations = self.run_records = 0
         self.refused = 0
         self._txns: Final = txns
         self.issued_ts = Ts(0)
@@ -370,7 +375,10 @@ class RegionStateMachine:
             request = decoder.decode(frame.body)
         except DECODE_ERRORS as error:
             return MalformedFrame(str(error))
-        self.mutations += len(request.mutations) if isinstance(request, (OnePhaseRequest, PrewriteRequest)) else 1
+        mutations = len(request.mutations) if isinstance(request, (OnePhaseRequest, PrewriteRequest)) else 1
+        self.mutations += mutations
+        if frame.passes:
+            self.pass_mutations += mutations
         counted = answer and frame.kind in TWO_PHASE
         ends = counted and ends_primary(self._engine, request)
         outcome = evaluate(
@@ -397,10 +405,19 @@ class RegionStateMachine:
             self.gc_state = state
             write_gc_state(self._engine, self.region.id, state)
         garbage = self._engine.tracker()
+        bounds = max(request.start, self.region.start), reply.resume or self.region.end
         if request.limit and isinstance(garbage, GarbageMap):
-            garbage.refresh(*encode_bounds(max(request.start, self.region.start), reply.resume or self.region.end))
+            garbage.refresh(*encode_bounds(*bounds))
+        if reply.removed and self._is_empty(*encode_bounds(*bounds)):
+            self.pass_mutations += 1
+            self.run_records += reply.removed
         self.gc_commands += 1
         self._txns.gc_steps += 1
+
+    def _is_empty(self, low: bytes, high: bytes) -> bool:
+        """Whether a range of encoded keys has no commit record. An empty `high` means no upper bound."""
+        first = self._engine.seek_key(ColumnFamily.WRITE, low)
+        return first is None or b"" < high <= first
 
     def restored(self, region: Region) -> None:
         """See StateMachine."""

@@ -9,14 +9,15 @@ from nokv.client.connections.link import request_frame
 from nokv.client.priority import LOW_PRIORITY_TRACE
 from nokv.config import NodeConfig, RaftSection
 from nokv.mvcc.footprint import footprint_of
-from nokv.proto.frame import Kind, encode, split
+from nokv.proto.frame import PASSES, Kind, encode, encode_body, split
 from nokv.proto.ids import LATEST, RegionId, Ts, WorkerId
-from nokv.proto.kv import GetRequest, Mutation, MutationOp, OnePhaseRequest, ScanRequest
+from nokv.proto.kv import GcRequest, GetRequest, Mutation, MutationOp, OnePhaseRequest, ScanRequest
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES
 from nokv.proto.region import FIRST_EPOCH
 from nokv.proto.stats import Skew
 from nokv.storage.sizes.size_map import RangeSize
 from nokv.workers.base.meter import Meter
+from nokv.workers.gc.lock_cleanup import propose_command
 from nokv.workers.metrics.load_watch import QUIET_MS, SAMPLES_PER_S, LoadWatch
 from tests.server.workers.cluster import Cluster, region
 from tests.server.workers.region_changes.members import ADD, MemberCluster
@@ -123,6 +124,53 @@ def test_a_single_pass_through_a_region_is_not_its_load(
 
     assert load.cost_us_per_s == pytest.approx(800_000 * (is_load or repeats), abs=40_000)
     assert load.reads_per_s == pytest.approx(101, rel=0.1)
+
+
+@pytest.mark.parametrize(("marked", "unmarked", "share"), [(10, 0, 0.0), (0, 10, 1.0), (5, 5, 0.5)])
+def test_marked_writes_are_no_load_on_any_of_three_nodes(marked: int, unmarked: int, share: float) -> None:
+    cluster, leader = written({b"a": b"1"})
+    watches = {store: watch_of(cluster, store) for store in cluster.stores}
+    deletes = tuple(Mutation(MutationOp.DELETE, b"k%d" % number) for number in range(200))
+    for watch in watches.values():
+        watch.loads(0)
+
+    for second in range(1, 4):
+        for flag in [PASSES] * marked + [0] * unmarked:
+            request = OnePhaseRequest(FIRST_EPOCH, deletes, cluster.timestamp(), True)
+            frame = encode(Kind.KV_ONE_PHASE, 1, ONE, encode_body(request), deadline_ms=5000 | flag)
+            watches[leader].count(next(split(frame)), footprint_of(request))
+            cluster.answer(cluster.send(leader, Kind.KV_ONE_PHASE, request, deadline_ms=5000 | flag))
+        cluster.run(300)
+        for store in watches:
+            use_cpu(cluster.core(store).host.meter, 800_000, second * 1000)
+        costs = [watch.loads(second * 1000)[0].cost_us_per_s for watch in watches.values()]
+
+    assert costs == pytest.approx([800_000 * share] * 3, abs=40_000)
+
+
+@pytest.mark.parametrize(("last", "is_load"), [(MutationOp.DELETE, False), (MutationOp.PUT, True)])
+def test_collecting_deleted_keys_is_no_load_but_collecting_old_versions_is(last: MutationOp, is_load: bool) -> None:
+    cluster, leader = written({})
+    for op in (MutationOp.PUT, last):
+        mutations = tuple(Mutation(op, b"k%d" % number) for number in range(200))
+        request = OnePhaseRequest(FIRST_EPOCH, mutations, cluster.timestamp(), True)
+        assert not cluster.answer(cluster.send(leader, Kind.KV_ONE_PHASE, request)).refused
+    cluster.run(300)
+    watches = {store: watch_of(cluster, store) for store in cluster.stores}
+    for watch in watches.values():
+        watch.loads(0)
+
+    collect = GcRequest(FIRST_EPOCH, cluster.timestamp(), b"", 1000)
+    replica = cluster.core(leader).host.replicas[ONE]
+    assert propose_command(replica, Kind.KV_GC, collect, cluster.now_ms)
+    cluster.core(leader).host.touch(replica)
+    cluster.run(500)
+
+    for store, watch in watches.items():
+        use_cpu(cluster.core(store).host.meter, 800_000, 1000)
+        (load,) = watch.loads(1000)
+
+        assert (load.cost_us_per_s > 40_000) == is_load
 
 
 def test_a_replica_that_has_stopped_working_soon_has_no_load_and_is_left_out_of_heartbeats() -> None:

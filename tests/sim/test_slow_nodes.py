@@ -3,7 +3,7 @@
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from itertools import count, pairwise
+from itertools import count, groupby, pairwise
 from typing import Any
 
 import pytest
@@ -311,7 +311,9 @@ def test_with_equal_quotas_no_node_is_starved_and_the_leaders_stay_spread(kind: 
     run(scenario)
 
 
-def test_the_only_busy_leader_of_equal_nodes_moves_at_most_once() -> None:
+def test_the_only_busy_leader_of_equal_nodes_tries_each_node_at_most_once() -> None:
+    """Two slow nodes do not show that the third is slow too."""
+
     async def scenario(nodes: Nodes) -> None:
         for store_id in (1, 2, 3):
             nodes.limit(store_id, STARVED)
@@ -323,7 +325,8 @@ def test_the_only_busy_leader_of_equal_nodes_moves_at_most_once() -> None:
             leaders.append(nodes.leaders().most_common(1)[0][0])
             assert await nodes.starved() == []
 
-        assert sum(now != before for before, now in pairwise(leaders)) <= 1
+        visited = [store_id for store_id, _samples in groupby(leaders)]
+        assert len(visited) == len(set(visited))
 
     run(scenario, regions=1, split_by_load=False)
 

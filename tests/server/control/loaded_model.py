@@ -163,7 +163,10 @@ class LoadedModel(Model):
                 return None
             leaders[region_id] = min(voters, key=counts.__getitem__)
             counts[leaders[region_id]] += 1
-        return self._throughput(leaders, max(self.live_stores(), key=self._node_capacity))
+        # A worker without replicas is never starved, so its node keeps the control plane.
+        may_hand_over = self._demands(self.leaders).keys() >= set(self.workers_of(self.control_leader))
+        fastest = max(self.live_stores(), key=self._node_capacity)
+        return self._throughput(leaders, fastest if may_hand_over else self.control_leader)
 
     def _solve(self) -> None:
         """Compute the throughput and what the workers measure."""

@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from dataclasses import dataclass
+from itertools import pairwise
 from random import Random
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import Worker
 from nokv.control.observations.starvation import PAUSE_MS_MAX, PAUSE_MS_MIN
+from nokv.proto.ids import StoreId, WorkerId
 from tests.server.control.loaded_model import LoadedModel
 
 MINUTE_MS = 60_000
@@ -156,3 +158,36 @@ def test_any_mix_of_slow_workers_costs_little_throughput_and_the_operations_end(
     else:
         retries_ms = scenario.limit_changes_ms
         assert not [at for at in late_ms if not any(0 <= at - retry <= RETRY_MS for retry in retries_ms)]
+
+
+def with_slow_control_leader(slow_workers: int, **settings: object) -> LoadedModel:
+    """Three nodes with two workers serve writes. Node 1 leads the control plane."""
+    model = LoadedModel(1, ScheduleSection(merge_small=False, **settings), stores=3, regions=12, workers=2, zones=3)
+    model.write_share = 1.0
+    model.capacities = {Worker(StoreId(1), WorkerId(index)): 0.02 for index in range(slow_workers)}
+    return model
+
+
+@pytest.mark.parametrize(
+    ("slow_workers", "settings", "hands_over"),
+    [(2, {}, True), (1, {}, False), (2, {"spread_leaders": False, "leader_zone": "a"}, False)],
+)
+def test_a_node_hands_the_control_plane_over_if_all_its_workers_are_starved(slow_workers, settings, hands_over) -> None:
+    model = with_slow_control_leader(slow_workers, **settings)
+
+    for _ in range(90):
+        model.tick()
+
+    assert len(model.handovers) == hands_over
+
+
+def test_a_starved_node_in_the_leader_zone_gets_the_control_plane_back_only_after_growing_pauses() -> None:
+    model = with_slow_control_leader(2, leader_zone="a")
+    slow = model.capacities
+
+    while model.now_ms < 20 * MINUTE_MS:
+        model.capacities = slow if model.control_leader == 1 else {}  # it looks healthy whenever it has no work
+        model.tick(2000)
+
+    returns_ms = [at_ms for at_ms, store_id in model.handovers if store_id == 1]
+    assert [round((later - earlier) / MINUTE_MS) for earlier, later in pairwise(returns_ms)] == [2, 4, 8]

@@ -64,6 +64,8 @@ class HelloReply(Struct, array_like=True, frozen=True):
     limits: dict[str, int] = {}
     directory: bytes = b""
     lost: tuple[tuple[StoreId, bytes], ...] = ()
+    reads_passes: bool = False
+    """Whether the node knows the bit PASSES of a frame."""
 
 
 class PeerHello(Struct, array_like=True, frozen=True):

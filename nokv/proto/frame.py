@@ -52,7 +52,8 @@ PASSES: Final = 1 << 29
 """This bit of `deadline_ms` marks a request of a job that passes through each region once, such as a drop. Its work is
 not the load of a region (nokv.workers.metrics.load_watch). Followers find the bit in the header of the logged frame.
 
-Nodes up to version 0.9 read the bit as part of a long deadline.
+Nodes up to version 0.9 would read the bit as part of a long deadline, so clients check `HelloReply.reads_passes`. Such
+a follower ignores the bit.
 """
 TRACE_MASK: Final = 0xFFFFFFFF
 """Trace ids have 32 bits. If two calls have the same id, the times of their log lines tell them apart."""

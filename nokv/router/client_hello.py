@@ -71,7 +71,8 @@ def answer_hello(
     # the other part lists this store with its nonce from before the recovery, which no longer matches. So a recovered
     # store sends no digest, and clients compare only its id.
     own = b"" if lost else _digest(dict(routing.nonces).get(routing.store_id, b""))
-    return HelloReply(VERSION, routing.cluster_id, routing.store_id, version, routing.limits or dict(limits), own, lost)
+    limits = routing.limits or dict(limits)
+    return HelloReply(VERSION, routing.cluster_id, routing.store_id, version, limits, own, lost, reads_passes=True)
 
 
 def must_reconnect(message: bytes, refusal: str, routing: Routing | None) -> bool:

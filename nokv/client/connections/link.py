@@ -222,6 +222,8 @@ class Link:
         self.outbox: dict[int, bytes] = {}
         """The frames of the pending requests that were not sent yet."""
         self._connection: Connection | None = None
+        self.trace_mask = ~PASSES_TRACE
+        """Removes the flags from a trace that the node is not known to understand."""
         self._node: tuple[int, bytes] = (0, b"")
         self._silence = NO_REPLY
         """The reason if the handshake times out."""
@@ -350,6 +352,8 @@ class Link:
             if kind == _OK:
                 reply = _decode_hello_reply(body)
                 self._node = (reply.store_id, reply.directory)
+                if reply.reads_passes:
+                    self.trace_mask |= PASSES_TRACE
                 refusal: NokvError | None = self._session.accept(reply)
             elif kind == _ERROR:
                 detail = decode_error(body)

@@ -115,7 +115,8 @@ class Links:
         if link is None or link.checked is not endpoint:
             link = self.connect(endpoint)
         request_id = next(self._ids)
-        link.add(request_id, request_frame(request_id, kind, region_id, body, due - now, trace), deliver, due)
+        frame = request_frame(request_id, kind, region_id, body, due - now, trace & link.trace_mask)
+        link.add(request_id, frame, deliver, due)
         return link, request_id
 
     def connect(self, endpoint: Endpoint) -> Link:

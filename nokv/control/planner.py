@@ -110,6 +110,7 @@ class Planner:
         self.queue.observers.append(self._executor.ended)
         self.copies = Copies()
         self.missing = ()
+        self.stalled = ()
         self._next_pass_ms = now_ms
         self.placement.begin(now_ms)
         for observer in self._observers:

@@ -578,7 +578,9 @@ class ManifestCore:
         required = self._store_lifecycle.successor(now_ms)
         successor = required or self._scheduler.better_leader(now_ms)
         if successor is not None:
-            cause = "this node gives up its vote" if required else "that node is a better place for the oracle"
+            is_starved = any(store_id == self.store_id for store_id, _worker_id, _share in self._scheduler.starved)
+            better = "this node is starved of CPU time" if is_starved else "that node is a better place for the oracle"
+            cause = "this node gives up its vote" if required else better
             self._replica.transfer_leader(successor, cause)
             self.host.touch(self._replica)
         if membership.must_end(now_ms, writable=not self.host.checkpoint.blocks_engine) and not self.processes.draining:

@@ -156,7 +156,7 @@ class Processes:
             self._send_stores(effects)
 
     def set_behind(self, behind: tuple[StoreId, ...], effects: Effects) -> None:
-        """Tell the workers which stores have not applied their logs."""
+        """Tell the workers which stores have not applied their logs, or have a starved worker."""
         if behind != self._behind:
             self._behind = behind
             self._send_stores(effects)

@@ -82,7 +82,7 @@ class WorkerState:
         self.data_format = max(self.data_format, data_format)
 
     def note_stores_behind(self, store_ids: tuple[StoreId, ...]) -> None:
-        """Record which stores have not applied their logs."""
+        """Record which stores have not applied their logs, or have a starved worker."""
         self.stores_behind = store_ids
 
     def begin_shutdown(self) -> None:

@@ -10,6 +10,7 @@ import pytest
 from msgspec import structs
 
 from nokv.config import NodeConfig, RaftSection, ScheduleSection
+from nokv.manifest.core import ManifestCore
 from nokv.proto.ids import RegionId
 from nokv.proto.stats import WorkerStats
 from nokv.workers.replica.replica import Replica
@@ -277,6 +278,24 @@ def test_a_new_leader_of_the_control_plane_gives_a_starved_node_no_leaders() -> 
         operations = (await nodes.db.cluster.operations()).operations
         assert not [one for one in operations if "transfer the leader to store 3" in one.plan]
         await nodes.until(lambda: not nodes.leaders()[3], 10)
+
+    run(scenario)
+
+
+def test_a_leader_that_must_leave_does_not_choose_a_starved_node() -> None:
+    async def scenario(nodes: Nodes) -> None:
+        (leader,) = {node.status.control_leader for node in (await nodes.db.cluster.status()).nodes if node.status}
+        slow, healthy = sorted({1, 2, 3} - {leader})  # among equal successors, the lowest id wins
+        for store_id in (1, 2, 3):
+            nodes.limit(store_id, STARVED if store_id == slow else HEALTHY)
+        nodes.call("get", 8)
+        await nodes.until(lambda: not nodes.leaders()[slow], 30)
+        await asyncio.sleep(8)
+
+        cores = [process.core for process in nodes.world.cluster.nodes[leader].processes()]
+        (manifest,) = [core for core in cores if isinstance(core, ManifestCore)]
+        replicas = [*manifest.host.replicas.values(), *nodes.replicas(leader).values()]
+        assert {replica.transfer_target() for replica in replicas if replica.leads} == {healthy}
 
     run(scenario)
 

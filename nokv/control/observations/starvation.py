@@ -117,7 +117,8 @@ class Starvation(Observer):
             until_ms = listed_ms + one.left_ms
             if worker not in self._pauses or self._pauses[worker].until_ms < until_ms:
                 self._pauses[worker] = _Pause(one.length_ms, until_ms, one.share, one.leaders_max, one.has_proof)
-                self._remembered[worker] = _Delay(listed_ms, listed_ms, one.share)
+                if one.leaders_max is not None:
+                    self._remembered[worker] = _Delay(listed_ms, listed_ms, one.share)
 
     def annotate(self, view: ClusterView, settings: ScheduleSection, now_ms: int) -> Work[ClusterView]:
         """Record a view, and return it with `leader_limits`."""
@@ -137,11 +138,12 @@ class Starvation(Observer):
             leaders, others = yield from _leaders_and_peers(worker, view)
             peers = {other: reports[other] for other in others if other in reports}
             faster = [stats for other, stats in peers.items() if not self._is_as_slow(other, worker)]
+            used = [peer.cpu_used for peer in faster if FACTOR * peer.input_wait_ms <= self._remembered[worker].wait_ms]
             if not faster:
-                self._end_trials([worker, *peers] if worker in delayed else [worker], now_ms)
-            elif self._has_proof(worker, faster, is_follower=worker in delayed and not leaders):
+                self._end_trial(worker, now_ms)
+            elif self._has_proof(worker, used, is_follower=worker in delayed and not leaders):
                 self._limit(worker, 0, now_ms).has_proof = True
-            elif worker in delayed and leaders and self._may_try(worker, faster, view, settings, now_ms):
+            elif worker in delayed and leaders and self._may_try(worker, used, view, settings, now_ms):
                 self._limit(worker, leaders // 2, now_ms)
 
         starved = self.starved
@@ -176,36 +178,33 @@ class Starvation(Observer):
         """Whether `other` was delayed without a clearly higher share than `worker`."""
         return other in self._remembered and self._remembered[other].share < FACTOR * self._remembered[worker].share
 
-    def _has_proof(self, worker: Worker, faster: list[WorkerStats], *, is_follower: bool) -> bool:
-        """Whether a peer that waits clearly less uses clearly more CPU time than a worker gets.
+    def _has_proof(self, worker: Worker, used: list[float], *, is_follower: bool) -> bool:
+        """Whether a peer uses clearly more CPU time than a worker gets. `used` has the cores of the peers that may be
+        faster, and that wait clearly less.
 
         A worker that is delayed even without leaders cannot give its peers more work, so any higher use suffices. And
         the proof of the last pause still counts, which makes a failed retry short.
         """
-        delay = self._remembered[worker]
-        used = [peer.cpu_used for peer in faster if FACTOR * peer.input_wait_ms <= delay.wait_ms]
         if used and worker in self._pauses and self._pauses[worker].has_proof:
             return True
-        return max(used, default=0.0) > (1 if is_follower else FACTOR) * delay.share
+        return max(used, default=0.0) > (1 if is_follower else FACTOR) * self._remembered[worker].share
 
     # ---- limits -----------------------------------------------------------------------------------------------------
 
     def _may_try(
-        self, worker: Worker, faster: list[WorkerStats], view: ClusterView, settings: ScheduleSection, now_ms: int
+        self, worker: Worker, used: list[float], view: ClusterView, settings: ScheduleSection, now_ms: int
     ) -> bool:
-        """Whether a delayed worker should shed half of its leaders now."""
-        if not (settings.spread_leaders or settings.balance_leaders):
-            return False
-        if all(FACTOR * peer.input_wait_ms > self._remembered[worker].wait_ms for peer in faster):
+        """Whether a delayed worker should shed half of its leaders now. See `_has_proof` for `used`."""
+        if not used or not (settings.spread_leaders or settings.balance_leaders):
             return False
         pause = self._pauses.get(worker)
         if pause is not None and pause.leaders_max is not None:
             return now_ms >= pause.changed_ms + TRIAL_STEP_MS
         if pause is not None and now_ms < pause.until_ms:
             return False
-        # Several slow nodes probably have equal quotas. A trial would then only disturb the spreading of the load.
+        # Several slow nodes may have equal quotas, and a trial would then only disturb the spreading of the load.
         has_equal = any(other.store != worker.store and self._is_as_slow(other, worker) for other in self._remembered)
-        return view.is_at_rest or not has_equal
+        return view.is_at_rest or not has_equal or max(used) > self._remembered[worker].share
 
     def _limit(self, worker: Worker, leaders_max: int, now_ms: int) -> _Pause:
         """Lower the limit of a worker, or begin its next pause."""
@@ -227,13 +226,14 @@ class Starvation(Observer):
                 pause.leaders_max = None
                 pause.until_ms = now_ms
 
-    def _end_trials(self, workers: Iterable[Worker], now_ms: int) -> None:
-        """End the limits of workers whose leaders have found no faster worker. A starved worker completes its pause."""
-        for pause in filter(None, map(self._pauses.get, workers)):
-            if pause.leaders_max is not None and (not pause.has_proof or now_ms >= pause.until_ms):
-                pause.leaders_max = None
-                pause.until_ms = max(pause.until_ms, now_ms)
-                pause.has_proof = False
+    def _end_trial(self, worker: Worker, now_ms: int) -> None:
+        """End the limit of a worker that has no faster peer. A starved worker completes its pause."""
+        pause = self._pauses.get(worker)
+        if pause is None or pause.leaders_max is None or (pause.has_proof and now_ms < pause.until_ms):
+            return
+        pause.leaders_max = None
+        pause.until_ms = max(pause.until_ms, now_ms)
+        pause.has_proof = False
 
 
 def _leaders_and_peers(worker: Worker, view: ClusterView) -> Work[tuple[int, set[Worker]]]:

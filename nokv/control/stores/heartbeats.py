@@ -106,6 +106,11 @@ class Heartbeats:
         nodes = {store_id: seen.heartbeat.node for store_id, seen in sorted(self._stores.items())}
         return tuple(store_id for store_id, node in nodes.items() if any(one.stats.is_behind for one in node.workers))
 
+    def starved(self, since_ms: int) -> tuple[StoreId, ...]:
+        """Stores with a starved worker, according to the heartbeats after `since_ms`."""
+        nodes = (seen.heartbeat.node for seen in self._stores.values() if seen.seen_ms > since_ms)
+        return tuple(sorted({store_id for node in nodes for store_id, _worker_id, _share in node.starved}))
+
     def space(self, since_ms: int) -> dict[StoreId, StoreSpace]:
         """The disk space of the stores that have sent a heartbeat after `since_ms`. A store is listed if all its
         workers serve requests, or if its disk has only the reserve left (Space.EXHAUSTED). The result is empty if no

@@ -95,9 +95,13 @@ class HeartbeatRecorder:
         if self._usage.has_news(heartbeat.store.id, heartbeat.role_rates):
             self._update_usage(now_ms)
         degraded_disks = self._heartbeats.degraded_disks()
-        space = self._heartbeats.space(since_ms=now_ms - self._host.config.manifest.down_after_ms)
+        since_ms = now_ms - self._host.config.manifest.down_after_ms
+        space = self._heartbeats.space(since_ms)
         self._processes.set_disks(degraded_disks, space, self._host.effects)
-        self._processes.set_behind(self._heartbeats.behind(), self._host.effects)
+        # A leader that must leave prefers a successor that is neither behind nor starved.
+        starved = self._heartbeats.starved(since_ms)
+        self._processes.set_behind((*self._heartbeats.behind(), *starved), self._host.effects)
+        self._host.state.note_stores_behind(starved)
         # Do not transfer the leadership of group 0 to a store that is leaving the cluster, because that store would
         # give the leadership back at once (nokv.control.leader.voters.successor).
         leaving = self._store_lifecycle.others_leaving()

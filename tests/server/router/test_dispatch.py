@@ -130,7 +130,8 @@ def test_hello_is_answered_from_the_latest_routing() -> None:
     for cluster in (0, CLUSTER):
         d.from_client(ALICE, hello(cluster))
         ((_, _, answer),) = replies(d)[ALICE]
-        assert answer == HelloReply(1, CLUSTER, STORE, "9.9", advertised_limits(NodeConfig()), answer.directory)
+        limits = advertised_limits(NodeConfig())
+        assert answer == HelloReply(1, CLUSTER, STORE, "9.9", limits, answer.directory, reads_passes=True)
     d.from_link(routing_message(routing(limits={"value_bytes_max": 5})))
     d.from_client(ALICE, hello(0))
     ((_, _, answer),) = replies(d)[ALICE]

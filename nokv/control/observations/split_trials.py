@@ -8,8 +8,10 @@ regions have stopped changing. A join, a copy or a starved worker begins the mea
 - The splits stay if the regions serve more calls than before, or if a call needs hardly more CPU time.
 - Boundaries between partitions also stay if hardly any call crosses them. Such a boundary adds almost no cost, so a
   drop in throughput must come from a change of the workload.
-- Boundaries between plain keys also stay if the input of their leaders does not wait. Then the clients ask for no more.
-  And they stay if the parts have moved to different stores. A merge would copy them back, and use fewer nodes.
+- Boundaries between plain keys also stay if the input of their leaders does not wait, because then the clients ask for
+  no more. If it did not wait before either, the throughput must not have fallen: a quota for all processes of a node
+  also stops the router, so no input gathers at the workers.
+- They also stay if the parts have moved to different stores. A merge would copy them back, and use fewer nodes.
 - Otherwise `merge-small` removes their boundaries, and the structure is not split by load for a pause that grows with
   each failure. The pause ends early if the cluster has more workers, or the structure more load, than in all failed
   trials, or if the calls are of other kinds.
@@ -76,14 +78,18 @@ class _Trial(Struct):
     def has_helped(self, structure: Structure) -> bool:
         """Whether the splits may stay. Throughput is compared for each frequent kind of call, and the worst result
         counts."""
-        old_us, _spanning_us, _delayed_us, *before = self.before
+        old_us, _spanning_us, old_delayed_us, *before = self.before
         new_us, spanning_us, delayed_us, *after = (total / len(self.after) for total in _total(*self.after))
-        if structure.kind is StructureKind.PLAIN and delayed_us <= SHARE_MIN * new_us:
+        rates = zip_longest(before, after, fillvalue=0.0)
+        gain = min((new / old for old, new in rates if old > SHARE_MIN * sum(before)), default=1.0)
+
+        meets_demand = delayed_us <= SHARE_MIN * new_us and (
+            old_delayed_us > SHARE_MIN * old_us or gain * GAIN_MIN >= 1
+        )
+        if structure.kind is StructureKind.PLAIN and meets_demand:
             return True
         if structure.kind is StructureKind.TABLE and spanning_us < SHARE_MIN * new_us:
             return True
-        rates = zip_longest(before, after, fillvalue=0.0)
-        gain = min((new / old for old, new in rates if old > SHARE_MIN * sum(before)), default=1.0)
         return gain >= GAIN_MIN or new_us <= COST_MAX * gain * old_us
 
     def had_other_calls(self, usage: _Usage) -> bool:

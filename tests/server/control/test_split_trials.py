@@ -199,15 +199,20 @@ def split_plain_keys(wait_ms: int = 50) -> Node:
 
 
 @pytest.mark.parametrize(
-    ("wait_ms", "served", "plans"),
+    ("waits_ms", "served", "plans"),
     [
-        pytest.param(50, FEWER_PUTS, MERGE, id="fewer calls are served"),
-        pytest.param(0, FEWER_PUTS, [], id="fewer calls arrive"),
-        pytest.param(50, (0, 0, 1500), [], id="more calls are served"),
+        pytest.param((50, 50), FEWER_PUTS, MERGE, id="fewer calls are served"),
+        pytest.param((50, 0), FEWER_PUTS, [], id="fewer calls arrive"),
+        pytest.param((50, 50), (0, 0, 1500), [], id="more calls are served"),
+        pytest.param((0, 0), FEWER_PUTS, MERGE, id="a quota stops the router too"),
+        pytest.param((0, 0), PUTS, [], id="the same calls arrive"),
     ],
 )
-def test_a_split_of_plain_keys_is_undone_if_it_slows_saturated_workers(wait_ms, served, plans) -> None:
-    assert split_plain_keys(wait_ms).plans(2, served=served) == plans
+def test_a_split_of_plain_keys_is_undone_if_it_slows_saturated_workers(waits_ms, served, plans) -> None:
+    node = split_plain_keys(waits_ms[0])
+    node.wait_ms = waits_ms[1]
+
+    assert node.plans(2, served=served) == plans
 
 
 def test_a_split_of_plain_keys_stays_if_a_merge_would_need_a_copy() -> None:

@@ -654,7 +654,7 @@ THREAD_MAINS = frozenset(
 """Modules with the main of a thread or task, which hands every error to its owner or logs that of a job's handler."""
 
 
-RUNS_PROGRAMS = frozenset({"cli.table_writes"})
+RUNS_PROGRAMS = frozenset({"cli.records.edits", "cli.records.imports", "cli.records.program"})
 """Modules that run a user's code, and report each of its errors."""
 
 

@@ -15,8 +15,10 @@ Commands of `nokv-node`, whose script begins in linux_only.py:
 Commands of `nokv`, besides those in data.py:
 
     transfer                       `nokv import` and `nokv export`
-    tables/                        reads CSV and JSON files for the import; unrelated to nokv.tables
-    table_reports                  `nokv table`
+    tables/                        reads CSV and JSON files for the imports; unrelated to nokv.tables
+    imported_tables                the warnings of `nokv import` about tables
+    table_reports                  `nokv table`: whole tables
+    records/                       `nokv table`: records
     queue_reports                  `nokv queue`
 
 `common/` has what all commands use: options, output and exit codes. nokv.backup does the work of backups.

@@ -14,7 +14,7 @@ from datetime import datetime
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal, cast
 
 import click
 
@@ -22,17 +22,27 @@ import nokv
 from nokv.cli.common.doubts import warn_of_key, warn_of_prefix
 from nokv.cli.common.entry import EXIT_CODES, CommandError, client_failure, exit_code_of, run, standard_input, unread
 from nokv.cli.common.options import NODES, Command, listen_address, prefix_option, table_option
-from nokv.cli.common.output import emit_json, from_argument, in_json, key_from_argument, write_line, write_value
+from nokv.cli.common.output import (
+    counted,
+    emit_json,
+    from_argument,
+    in_json,
+    key_from_argument,
+    write_line,
+    write_value,
+)
 from nokv.cli.common.paths import LocalPath
 from nokv.cli.common.quantities import Duration, timeout_type
-from nokv.cli.common.questions import warn, yes_option
+from nokv.cli.common.questions import note, warn, yes_option
 from nokv.proto.key_text import B64, HEX
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE
 
 if TYPE_CHECKING:
     from nokv import Client
+    from nokv.cli.records.exports import Form
     from nokv.client.limits import ReadModeName
     from nokv.recipes.jobs.states import JobState
+    from nokv.tables.exchange.batches import OnDifference
 
 FROM_STDIN = "-"
 DOUBTED_TTL_S = 10 * 365 * 86_400
@@ -277,6 +287,11 @@ def _encoding(_ctx: click.Context, _param: click.Parameter, name: str | None) ->
         raise click.BadParameter(f"unknown encoding {name!r:.80}: try utf-8, utf-16, cp1252 or cp850") from None
 
 
+_encoding_option = click.option(
+    "--encoding", callback=_encoding, help="Encoding of the file, such as cp850.  [default: detected]"
+)
+
+
 @data.command("import")
 @click.argument("file", required=False, type=LocalPath(dir_okay=False, path_type=Path))
 @click.option("--format", "form", type=click.Choice(["ndjson", "csv"]), help="[default: by the content and the name]")
@@ -284,7 +299,8 @@ def _encoding(_ctx: click.Context, _param: click.Parameter, name: str | None) ->
 @click.option("--skip", type=click.IntRange(min=0), default=0, metavar="ROWS", help="Rows to skip at the start.")
 @click.option("--key-column", default="key", show_default=True, help="Column or JSON field that has the keys.")
 @click.option("--value-column", default="value", show_default=True, help="Column or JSON field that has the values.")
-@click.option("--encoding", callback=_encoding, help="Encoding of the file, such as cp850.  [default: detected]")
+@_encoding_option
+@click.option("--keep-definitions", is_flag=True, help="Stop before a row changes the definition of a table.")
 @_reaching
 def import_file(
     file: Path | None,
@@ -294,6 +310,7 @@ def import_file(
     key_column: str,
     value_column: str,
     encoding: str | None,
+    keep_definitions: bool,
     url: str | None,
     timeout: float | None,
     as_json: bool,
@@ -308,7 +325,8 @@ def import_file(
     The import ends at the first row that cannot be written, and tells how to continue after it has written all rows
     before it. If the cluster stops answering in between, the import waits for it up to 2 minutes.
 
-    An import bypasses the indexes of tables, and warns if they may be wrong. Correct records with `nokv table put`.
+    An import bypasses the indexes of tables and replaces their definitions, and warns of both. Give --keep-definitions
+    for a live cluster. `nokv table import` writes records through your program's table instead.
     """
     from nokv.cli import transfer
     from nokv.cli.imported_tables import ImportedTables
@@ -320,8 +338,8 @@ def import_file(
         with transfer.opened_source(file) as opened, _client(url, timeout) as db:
             db.now()  # fail at once if no cluster answers; after this check the import waits out outages
             total = transfer.count_rows(opened, source)
-            entries = transfer.read_entries(opened, source, lambda text: click.echo(f"note: {text}", err=True))
-            tables = ImportedTables(db)
+            entries = transfer.read_entries(opened, source, note)
+            tables = ImportedTables(db, skip=skip, ttl=ttl, keep_definitions=keep_definitions)
             try:
                 count = transfer.import_pairs(db, tables.watching(entries), ttl=ttl, skip=skip, total=total)
             except BaseException:
@@ -347,7 +365,7 @@ def _told(schema: str, count: int, file: Path | None, *, as_json: bool) -> None:
 
 @data.group()
 def table() -> None:
-    """List, show, read, correct, check and drop the tables that programs have created."""
+    """List, show, read, correct, export, import, check and drop the tables that programs have created."""
 
 
 @table.command("list")
@@ -372,66 +390,105 @@ def show_table(name: str, no_count: bool, url: str | None, timeout: float | None
         table_reports.print_table(snapshot, name, as_json=as_json, counts=not no_count)
 
 
+_for_edit_option = click.option(
+    "--for-edit", is_flag=True, help="Print JSON with the text that `put --if-unchanged` needs."
+)
+_key_option = click.option(
+    "--key", multiple=True, metavar="VALUE", help="A value for the next field of the primary key, instead of an index."
+)
+_APP = "The Table or AsyncTable of a program, as in shop.store:users."
+_app_option = click.option("--app", required=True, metavar="MODULE:NAME", help=_APP)
+_file_argument = click.argument("file", required=False, type=LocalPath(dir_okay=False, path_type=Path))
+_RECORD_FORMS = click.Choice(["ndjson", "csv", "postgres"])
+
+
+def _bounded(command: Command) -> Command:
+    """Options that limit the field after those with given values."""
+    options = (
+        click.option("--start", metavar="VALUE", help="Lowest value of the next field."),
+        click.option("--end", metavar="VALUE", help="Only lower values of the next field than this one."),
+        click.option("--reverse", is_flag=True, help="In the opposite order."),
+    )
+    for option in reversed(options):
+        command = option(command)
+    return command
+
+
+def _check_key_or_index(key: tuple[str, ...], index: str | None) -> None:
+    if key and index is not None:
+        raise click.UsageError(f"--key cannot be combined with the index {index!r:.80}: repeat --key for each field")
+
+
 @table.command("get")
 @click.argument("name")
 @click.argument("key", nargs=-1, required=True)
+@_for_edit_option
 @_reaching
-def get_record(name: str, key: tuple[str, ...], url: str | None, timeout: float | None, as_json: bool) -> None:
+def get_record(
+    name: str, key: tuple[str, ...], for_edit: bool, url: str | None, timeout: float | None, as_json: bool
+) -> None:
     """Print the record with this primary key, one KEY for each field; exit code 3 if there is none."""
-    from nokv.cli import table_reports
+    from nokv.cli.records import listing, lookups
 
+    wanted = lookups.Wanted(texts=key)
     with _client(url, timeout) as db, db.snapshot() as snapshot:
-        table_reports.print_records(snapshot, name, None, key, None, as_json=as_json, is_whole_key=True)
+        listing.print_records(snapshot, name, wanted, as_json=as_json, for_edit=for_edit, is_whole_key=True)
 
 
 @table.command("find")
 @click.argument("name")
 @click.argument("index", required=False)
 @click.argument("value", nargs=-1)
-@click.option(
-    "--key", multiple=True, metavar="VALUE", help="A value for the next field of the primary key, instead of INDEX."
-)
+@_key_option
+@_bounded
 @click.option("--limit", type=click.IntRange(1, sys.maxsize), help="Largest number of records.")
+@_for_edit_option
 @_reaching
 def find_records(
     name: str,
     index: str | None,
     value: tuple[str, ...],
     key: tuple[str, ...],
+    start: str | None,
+    end: str | None,
+    reverse: bool,
     limit: int | None,
+    for_edit: bool,
     url: str | None,
     timeout: float | None,
     as_json: bool,
 ) -> None:
     """Print the records with these values in the first fields of INDEX, or all; exit code 3 if there are none."""
-    from nokv.cli import table_reports
+    from nokv.cli.records import listing, lookups
 
-    if key and index is not None:
-        raise click.UsageError(f"--key cannot be combined with the index {index!r:.80}: repeat --key for each field")
+    _check_key_or_index(key, index)
+    wanted = lookups.Wanted(index, key or value, start, end, reverse, limit)
     with _client(url, timeout) as db, db.snapshot() as snapshot:
-        table_reports.print_records(snapshot, name, index, key or value, limit, as_json=as_json)
-
-
-_app_option = click.option(
-    "--app", required=True, metavar="MODULE:NAME", help="The Table or AsyncTable of a program, as in shop.store:users."
-)
+        listing.print_records(snapshot, name, wanted, as_json=as_json, for_edit=for_edit)
 
 
 @table.command("put")
-@click.argument("file", required=False, type=LocalPath(dir_okay=False, path_type=Path))
+@_file_argument
 @_app_option
+@click.option(
+    "--if-unchanged", is_flag=True, help="Skip unedited records, and refuse those that have changed since --for-edit."
+)
 @_reaching
-def put_records(file: Path | None, app: str, url: str | None, timeout: float | None, as_json: bool) -> None:
+def put_records(
+    file: Path | None, app: str, if_unchanged: bool, url: str | None, timeout: float | None, as_json: bool
+) -> None:
     """Write the records of FILE or the standard input through the table of a program.
 
-    The input is what `nokv table get --json` or `find --json` prints. Each record is one transaction, and keeps its
-    expiry. The command ends with exit code 3 at the first record that is refused.
+    The input is what `nokv table get` or `find` prints with --for-edit or --json. Each record is one transaction, and
+    keeps its expiry. The command ends with exit code 3 at the first record that is refused.
     """
-    from nokv.cli import table_writes, transfer
+    from nokv.cli import transfer
+    from nokv.cli.records import edits, program
 
-    program = table_writes.load_table(app)
+    target = program.load_table(app)
+    connect = partial(_async_client, url, timeout)
     with transfer.opened_source(file) as opened, _client(url, timeout) as db:
-        table_writes.put_records(program, db, partial(_async_client, url, timeout), opened, as_json=as_json)
+        edits.put_records(target, db, connect, opened, if_unchanged=if_unchanged, as_json=as_json)
 
 
 @table.command("delete")
@@ -440,11 +497,118 @@ def put_records(file: Path | None, app: str, url: str | None, timeout: float | N
 @_reaching
 def delete_record(key: tuple[str, ...], app: str, url: str | None, timeout: float | None, as_json: bool) -> None:
     """Remove a record through the table of a program, one KEY for each field; exit code 3 if there is none."""
-    from nokv.cli import table_writes
+    from nokv.cli.records import edits, program
 
-    program = table_writes.load_table(app)
+    target = program.load_table(app)
     with _client(url, timeout) as db:
-        table_writes.delete_record(program, db, partial(_async_client, url, timeout), key, as_json=as_json)
+        edits.delete_record(target, db, partial(_async_client, url, timeout), key, as_json=as_json)
+
+
+@table.command("export")
+@click.argument("name")
+@_file_argument
+@click.option("--app", metavar="MODULE:NAME", help=f"{_APP} Its migrations, defaults and types apply.")
+@click.option("--format", "form", type=_RECORD_FORMS, help="[default: by the file's name, else ndjson]")
+@click.option("--index", metavar="INDEX", help="Select and order the records by this index.")
+@click.option("--value", multiple=True, help="A value for the next field of the index.")
+@_key_option
+@_bounded
+@_reaching
+def export_records(
+    name: str,
+    file: Path | None,
+    app: str | None,
+    form: "Form | None",
+    index: str | None,
+    value: tuple[str, ...],
+    key: tuple[str, ...],
+    start: str | None,
+    end: str | None,
+    reverse: bool,
+    url: str | None,
+    timeout: float | None,
+    as_json: bool,
+) -> None:
+    """Write the records of one snapshot of the table NAME to FILE or the standard output.
+
+    CSV has a column for each field, and nested values as JSON. Text that a spreadsheet would take for a formula gets a
+    mark, which `nokv table import` removes. The format postgres is CSV without marks. Names that end in .gz are
+    compressed. The command names what the file cannot carry, such as expiry times.
+    """
+    from nokv.cli import transfer
+    from nokv.cli.records import exports, lookups, program
+
+    _check_key_or_index(key, index)
+    if value and index is None:
+        raise click.UsageError("--value needs --index: give --key for the fields of the primary key")
+    form = cast("Form", transfer.form_of(file, form))
+    transfer.warn_of_ending(file, form)
+    separator = "," if form == "postgres" else transfer.separator_of(file)
+    export = exports.Export(name, None if app is None else program.load_table(app), form, separator)
+    with _client(url, timeout) as db, transfer.opened(file) as target:
+        export.run(db, lookups.Wanted(index, key or value, start, end, reverse), target)
+    for text in export.notes():
+        note(text)
+    if as_json and file is not None:
+        fields = {"records": export.count, "marked": export.marked, "not_carried": export.losses}
+        emit_json("nokv.table.export.v1", {"table": name, "file": str(file), **fields})
+    else:
+        click.echo(counted(export.count, "record"), err=True)
+
+
+@table.command("import")
+@_file_argument
+@_app_option
+@click.option("--format", "form", type=_RECORD_FORMS, help="[default: by the content and the name]")
+@click.option("--replace", is_flag=True, help="Replace records that exist with other values.")
+@click.option("--skip-existing", is_flag=True, help="Keep records that exist with other values.")
+@click.option("--dry-run", is_flag=True, help="Check all rows, and write nothing.")
+@click.option("--ttl", type=Duration(0.001, doubt_s=DOUBTED_TTL_S), help="Time until the written records expire.")
+@click.option("--empty-as-text", is_flag=True, help="Store '' for an empty cell if its text field forbids None.")
+@click.option("--decimal-mark", type=click.Choice([".", ","]), help="The sign before a fraction in CSV.  [default: .]")
+@_encoding_option
+@_reaching
+def import_records(
+    file: Path | None,
+    app: str,
+    form: str | None,
+    replace: bool,
+    skip_existing: bool,
+    dry_run: bool,
+    ttl: float | None,
+    empty_as_text: bool,
+    decimal_mark: Literal[".", ","] | None,
+    encoding: str | None,
+    url: str | None,
+    timeout: float | None,
+    as_json: bool,
+) -> None:
+    """Write the rows of FILE or the standard input as records, through the table of a program.
+
+    FILE is CSV with a header, NDJSON or a JSON array, with or without gzip. It must have the primary key. The record
+    type decides how each text is read, and an empty cell without quotes is None.
+
+    The import ends with exit code 3 at the first row that is refused, after it has written all rows before it. Rows
+    that the table already has count as done, so the same command continues an import.
+    """
+    from nokv.cli import transfer
+    from nokv.cli.records import imports, program
+
+    if replace and skip_existing:
+        raise click.UsageError("give either --replace or --skip-existing")
+    on_difference: OnDifference = "replace" if replace else "skip" if skip_existing else "refuse"
+    target = program.load_table(app)
+    job = imports.TableImport(target, imports.Options(on_difference, ttl, dry_run, empty_as_text, decimal_mark))
+    failure: str | None = "interrupted"
+    try:
+        with transfer.opened_source(file) as opened, _client(url, timeout) as db:
+            job.run(db, partial(_async_client, url, timeout), opened, transfer.Source(file, form, encoding=encoding))
+        failure = None
+    except CommandError as error:
+        failure = error.message
+        raise
+    finally:
+        job.report(failure, as_json=as_json)
 
 
 @table.command("check")

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import chain, islice
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, BinaryIO, Final, NamedTuple
+from typing import IO, TYPE_CHECKING, BinaryIO, Final, NamedTuple, TypeVar
 
 import click
 import msgspec
@@ -47,6 +47,8 @@ from nokv.tables.records.versions import Versions
 
 if TYPE_CHECKING:
     from nokv import Client
+
+T = TypeVar("T")
 
 HEADER = ["key", "value"]
 BATCH_KEYS = 500
@@ -109,12 +111,17 @@ def check_export(db: "Client", selection: Selection, path: Path | None, form: st
     async def first_key(keys: KeyRange) -> bytes | None:
         return next((key for key, _value in db.scan(keys.start, keys.end or None, limit=1, keys_only=True)), None)
 
-    ending = _ending(path)
-    if ending in (_OTHER_FORMATS | (_JSON if form == "csv" else _TABLES.keys())):
-        warn(f"the name ends in {ending}, but the file gets the format {form}")
+    warn_of_ending(path, form)
     # `first_key` never suspends, so one `send` runs the whole coroutine, and no event loop is needed.
     with exit_on(SelectionError, code=EXIT_DEGRADED), suppress(StopIteration):
         selection.check("the cluster", first_key, warn).send(None)
+
+
+def warn_of_ending(path: Path | None, form: str) -> None:
+    """Warn if the name of a file promises another format."""
+    ending = _ending(path)
+    if ending in (_OTHER_FORMATS | (_TABLES.keys() if form == "ndjson" else _JSON)):
+        warn(f"the name ends in {ending}, but the file gets the format {form}")
 
 
 def export_pairs(
@@ -243,7 +250,7 @@ def read_entries(file: BinaryIO, source: Source, notice: Callable[[str], None] =
         CommandError: the file is not text, or has no header. The message has the line.
     """
     try:
-        lines, form = _with_form(read_lines(file, source.encoding, notice=notice), source)
+        lines, form = with_form(read_lines(file, source.encoding, notice=notice), source)
         yield from _json_entries(lines, source) if form == "ndjson" else _table_entries(lines, source)
     except TextError as error:
         raise _bad(error.line, str(error)) from error
@@ -254,7 +261,7 @@ def read_entries(file: BinaryIO, source: Source, notice: Callable[[str], None] =
         raise _bad(error.line, f"{error}: {remedy}") from error
 
 
-def _with_form(lines: Iterator[str], source: Source) -> tuple[Iterator[str], str]:
+def with_form(lines: Iterator[str], source: Source) -> tuple[Iterator[str], str]:
     """The lines and their format. Unless a format is given, a file is JSON if it has a JSON extension, or begins with
     an object or an array of objects. Any other file is CSV."""
     if source.form is not None:
@@ -341,6 +348,25 @@ def import_pairs(
     return _Import(db, ttl, skip, total).run(entries)
 
 
+def patiently(write: Callable[[], T]) -> T:
+    """Repeat an idempotent write while the cluster does not answer, for at most PATIENCE_S."""
+    give_up_s = time.monotonic() + PATIENCE_S
+    waiting = False
+    while True:
+        try:
+            return write()
+        except _ROW_ERRORS:
+            raise
+        except nokv.NokvError as error:
+            passing = error.retryable or error.outcome == "unknown"
+            if not passing or time.monotonic() >= give_up_s:
+                raise
+            if not waiting:
+                click.echo(f"waiting for the cluster, at most {PATIENCE_S:.0f} s: {error}", err=True)
+            waiting = True
+        time.sleep(PAUSE_S)
+
+
 class _Import:
     """The state of one import."""
 
@@ -405,24 +431,14 @@ class _Import:
 
     def _put(self, pairs: list[Pair]) -> None:
         """Write pairs, and retry while the cluster does not answer."""
-        give_up_s = time.monotonic() + PATIENCE_S
-        waiting = False
-        while True:
-            try:
-                with nokv.low_priority():
-                    self._db.put_many(pairs, ttl=self._ttl)
-                return
-            except _ROW_ERRORS:
-                raise
-            except nokv.NokvError as error:
-                passing = error.retryable or error.outcome == "unknown"
-                if not passing or time.monotonic() >= give_up_s:
-                    failure = client_failure(error)
-                    raise self._stopped(failure.message, failure.ending) from error
-                if not waiting:
-                    click.echo(f"waiting for the cluster, at most {PATIENCE_S:.0f} s: {error}", err=True)
-                waiting = True
-            time.sleep(PAUSE_S)
+        try:
+            with nokv.low_priority():
+                patiently(lambda: self._db.put_many(pairs, ttl=self._ttl))
+        except _ROW_ERRORS:
+            raise
+        except nokv.NokvError as error:
+            failure = client_failure(error)
+            raise self._stopped(failure.message, failure.ending) from error
 
     def _stopped(self, reason: str, exit_code: int) -> ImportStopped:
         return ImportStopped(f"{reason}\n{self._how_to_go_on()}", exit_code, self._written)

@@ -75,6 +75,7 @@ The rules of calls, without I/O:
     visits       loops and updates that write the records which they visit
     jobs         the position of an `update` or `delete` of a selection
     comparison   the comparison of indexes with records, and the search for duplicates
+    exchange/    the rows of files that are exported and imported
     results, errors
 The calls, in `_async`, from which `ops/unasync.py` generates `_sync`:
     table, selection     the public methods
@@ -84,4 +85,5 @@ The calls, in `_async`, from which `ops/unasync.py` generates `_sync`:
     batches              the one loop for long work: `builder`, `migration`, `selection_jobs`, and the drops
     catalog, trials      `create`, `plan` and the drops
     check                `check`
+    corrections, imports `nokv table put` and `nokv table import`
 """

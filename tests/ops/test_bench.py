@@ -15,7 +15,7 @@ from msgspec import structs
 import nokv
 from nokv.cli.doctor.facts import ReplicaFacts
 from nokv.testing.lost_writes.writers import key_of
-from ops.bench import bulk
+from ops.bench import bulk, table_files
 from ops.bench.calls import nokv_shop
 from ops.bench.calls.shop import Shop
 from ops.bench.comparison import command, compare_etcd, compare_postgres, compare_versions
@@ -489,3 +489,12 @@ def test_the_proven_size_can_run_the_join_directly_after_the_load(tmp_path: Path
     report = proven_size.run(proven_size.Options(records=(20_000,), dir=str(tmp_path), steps=("join",)), log=print)
 
     assert report.findings == []
+
+
+@pytest.mark.soak
+@pytest.mark.processes
+def test_the_benchmark_of_table_files_compares_each_command(capsys: pytest.CaptureFixture[str]) -> None:
+    table_files.main(["--records", "2000"])
+
+    ratios = json.loads(capsys.readouterr().out)["ratios"]
+    assert len(ratios) == 5 and min(ratios.values()) > 0

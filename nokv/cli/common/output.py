@@ -15,7 +15,7 @@ import os
 import re
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import click
 
@@ -66,6 +66,8 @@ def in_json(data: bytes, *, as_hex: bool) -> str:
 
 def one_line(json_text: str) -> str:
     """Escape characters that JSON allows in strings, but which control a terminal or end a line in some programs."""
+    if json_text.isascii() and "\x7f" not in json_text:
+        return json_text
     return re.sub(r"[\x7f-\x9f\u2028\u2029]", lambda found: f"\\u{ord(found[0]):04x}", json_text)
 
 
@@ -87,15 +89,20 @@ def write_value(data: bytes, *, as_hex: bool) -> None:
 
 def emit_json(schema: str, fields: Mapping[str, object]) -> None:
     """Print one JSON object."""
+    click.echo(json_lines(schema, [fields]), nl=False)
+
+
+def json_lines(schema: str, objects: Iterable[Mapping[str, object]]) -> str:
+    """JSON objects of one shape, each with its line end."""
     import msgspec  # imported late, so that --help stays quick
 
     ts = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
-    document = {"schema": schema, "ts": ts, **fields}
+    documents = [{"schema": schema, "ts": ts, **fields} for fields in objects]
     try:
-        text = msgspec.json.encode(document).decode()
+        text = msgspec.json.Encoder().encode_lines(documents).decode()
     except UnicodeEncodeError:  # a file name is not UTF-8; unlike msgspec, the json module can escape it
-        text = json.dumps(msgspec.to_builtins(document), separators=(",", ":"))
-    click.echo(one_line(text))
+        text = "".join(json.dumps(msgspec.to_builtins(one), separators=(",", ":")) + "\n" for one in documents)
+    return one_line(text)
 
 
 def table(header: Sequence[str], rows: Sequence[Sequence[object]], *, gap: str = "  ") -> str:

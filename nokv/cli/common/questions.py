@@ -16,6 +16,11 @@ def warn(message: str) -> None:
     click.echo(f"warning: {message}", err=True)
 
 
+def note(message: str) -> None:
+    """Print on stderr how a command has understood its input."""
+    click.echo(f"note: {message}", err=True)
+
+
 def on_terminal() -> bool:
     """Whether a person can see a question and answer it. The result is False for a background job, because reading from
     the terminal would stop the job."""

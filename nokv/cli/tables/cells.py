@@ -5,7 +5,7 @@ TEXT_MARK. `unmarked(marked(text)) == text` for all texts.
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 TEXT_MARK: Final = "'\N{NO-BREAK SPACE}"
@@ -19,6 +19,10 @@ _HARMLESS: Final = re.compile(r"-(?:[0-9]+(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?)?")
 _NEEDS_QUOTES: Final = re.compile(rf'["\r\n]|[,;\t] *+{_SIGN}')
 """Matches a cell that needs quotes. LibreOffice splits lines at commas, semicolons and tabs alike, so without quotes a
 formula could begin after any of these characters."""
+_NEEDS_EXACT_QUOTES: Final = re.compile('[",;\t\r\n\ufeff]')
+"""Like `_NEEDS_QUOTES`, but for any separator. A byte order mark would look like the beginning of an appended file."""
+_SPECIAL_LINES: Final = frozenset({"", "\\."})
+"""Without quotes, PostgreSQL reads these as NULL and as the end of the data."""
 
 
 def marked(text: str) -> str:
@@ -28,7 +32,7 @@ def marked(text: str) -> str:
 
 def unmarked(cell: str) -> str:
     """The text of a cell."""
-    return cell.removeprefix(TEXT_MARK) if _NEEDS_MARK.match(cell) else cell
+    return cell.removeprefix(TEXT_MARK) if cell.startswith(TEXT_MARK) and _NEEDS_MARK.match(cell) else cell
 
 
 def line_of(texts: Iterable[str], separator: str) -> str:
@@ -38,4 +42,39 @@ def line_of(texts: Iterable[str], separator: str) -> str:
 
 
 def _quoted(cell: str, separator: str) -> str:
-    return '"' + cell.replace('"', '""') + '"' if separator in cell or _NEEDS_QUOTES.search(cell) else cell
+    return _in_quotes(cell) if separator in cell or _NEEDS_QUOTES.search(cell) else cell
+
+
+def _in_quotes(cell: str) -> str:
+    return '"' + cell.replace('"', '""') + '"'
+
+
+class TableWriter:
+    """Formats rows in which None is an empty cell, and the empty text has quotes, as PostgreSQL expects it."""
+
+    def __init__(self, separator: str, *, marks: bool) -> None:
+        self._separator = separator
+        self._marks = marks
+        self._header = ""
+        self.marked = 0
+        """The number of cells that have got a mark."""
+
+    def header(self, names: Sequence[str]) -> str:
+        """The first line."""
+        self._header = self.row(names)
+        return self._header
+
+    def row(self, texts: Sequence[str | None]) -> str:
+        """A row with its line end."""
+        line = self._separator.join(["" if text is None else self._cell(text) for text in texts]) + "\n"
+        if line == self._header:  # an import would take the row for the header of an appended file
+            return self._separator.join(_in_quotes(marked(text or "")) for text in texts) + "\n"
+        return line
+
+    def _cell(self, text: str) -> str:
+        if self._marks and (cell := marked(text)) is not text:
+            self.marked += 1
+            text = cell
+        return (
+            _in_quotes(text) if _NEEDS_EXACT_QUOTES.search(text) or text in _SPECIAL_LINES or text.isspace() else text
+        )

@@ -6,6 +6,7 @@
 - null is refused, because it could mean an empty text, the text "null" or a missing value.
 """
 
+import json
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Final
@@ -31,17 +32,48 @@ def read_json_rows(lines: Iterator[str], wanted: Sequence[str]) -> Iterator[Row]
     Raises:
         TextError: an array is invalid or too long; see also `read_lines`.
     """
+    for line, text in read_json_texts(lines):
+        yield _row(line, text, wanted)
+
+
+def read_json_texts(lines: Iterator[str]) -> Iterator[tuple[int, bytes]]:
+    """The text of each object, with its first line. Raises as `read_json_rows` does."""
     is_first = True
     for number, line in enumerate(lines, start=1):
         text = line.strip(_BLANK)
         if not text:
             continue
         if is_first and text.startswith("["):
-            for begin, element in _elements(chain([line], lines), number):
-                yield _row(begin, element, wanted)
+            yield from _elements(chain([line], lines), number)
             return
         is_first = False
-        yield _row(number, text.encode(), wanted)
+        yield number, text.encode()
+
+
+def fields_of(text: bytes) -> dict[str, msgspec.Raw]:
+    """The fields of an object. Raises ValueError, also if a name occurs twice."""
+    fields = _fields(text)
+    compact_size = sum(map(len, fields)) + sum(map(len, fields.values())) + len('"":,') * len(fields) + 1
+    if compact_size != len(text):  # otherwise the text has no room for a further field
+        json.loads(text, object_pairs_hook=object_of, parse_int=str)
+    return fields
+
+
+def object_of(pairs: list[tuple[str, object]]) -> dict[str, object]:
+    """A hook for the module `json`. Raises ValueError if a name occurs twice."""
+    found: dict[str, object] = {}
+    for name, value in pairs:
+        if name in found:
+            raise ValueError(f"the field {name!r:.80} occurs twice")
+        found[name] = value
+    return found
+
+
+def _fields(text: bytes) -> dict[str, msgspec.Raw]:
+    try:
+        return _decode_object(text)
+    except msgspec.DecodeError as error:
+        raise ValueError(f"{error}: {_TO_LINES}, as jq -c does" if "truncated" in str(error) else str(error)) from error
 
 
 def _elements(lines: Iterator[str], number: int) -> Iterator[tuple[int, bytes]]:
@@ -71,11 +103,9 @@ def _elements(lines: Iterator[str], number: int) -> Iterator[tuple[int, bytes]]:
 
 def _row(line: int, text: bytes, wanted: Sequence[str]) -> Row:
     try:
-        fields = _decode_object(text)
+        fields = _fields(text)
         return Row(line, [_text_of(fields, name) for name in wanted])
-    except msgspec.DecodeError as error:
-        return Row(line, [], f"{error}: {_TO_LINES}, as jq -c does" if "truncated" in str(error) else str(error))
-    except (ValueError, RecursionError) as error:
+    except (ValueError, RecursionError, msgspec.DecodeError) as error:
         return Row(line, [], str(error))
 
 

@@ -122,7 +122,7 @@ def _input_schema(schema: Any, config: Mapping[str, object]) -> Any:
         if (alias := schema.get("validation_alias")) and config.get("validate_by_alias", True):
             copy["serialization_alias"] = _input_name(alias)
     elif kind in ("bytes", "decimal"):
-        write = _written_bytes if kind == "bytes" else _written_decimal
+        write = written_bytes if kind == "bytes" else _written_decimal
         copy.setdefault("serialization", {"type": "function-plain", "function": write})
     elif kind in ("model", "dataclass"):
         copy.setdefault("serialization", {name: entry for name, entry in copy.items() if name != "ref"})
@@ -130,11 +130,16 @@ def _input_schema(schema: Any, config: Mapping[str, object]) -> Any:
 
 
 def _input_name(alias: str | list[Any]) -> str:
-    """The name of a field whose validation alias is a name, a path, or a choice of paths."""
-    if isinstance(alias, str):
-        return alias
-    path = alias[0] if isinstance(alias[0], list) else alias
+    """The temporary name of a field with this validation alias."""
+    path = input_path(alias)
     return str(path[0]) if len(path) == 1 else _PATH + json.dumps(path)
+
+
+def input_path(alias: str | list[Any]) -> list[str | int]:
+    """Where the input form has a field whose validation alias is a name, a path, or a choice of paths."""
+    if isinstance(alias, str):
+        return [alias]
+    return alias[0] if isinstance(alias[0], list) else alias
 
 
 def _with_paths(fields: dict[str, object]) -> dict[str, object]:
@@ -158,7 +163,8 @@ def _placed(value: object, path: list[str | int], container: Any) -> object:
     return container
 
 
-def _written_bytes(value: object) -> dict[str, str]:
+def written_bytes(value: object) -> dict[str, str]:
+    """Bytes in the input form."""
     if not isinstance(value, bytes | bytearray):
         raise _unexpected(value)
     return {_BYTES: base64.b64encode(value).decode()}

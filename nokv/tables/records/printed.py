@@ -4,10 +4,16 @@ JSON cannot express everything that MessagePack stores, such as bytes, times, or
 record takes such values from the stored record, and is refused if their types are not known.
 """
 
+import base64
+import decimal
+import hashlib
+import json
+import re
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import datetime
 from fnmatch import fnmatchcase
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, Final, Literal, NamedTuple, Self, get_args
 
 import msgspec
 
@@ -15,12 +21,17 @@ from nokv.client.errors import CodecError
 from nokv.proto import key_text
 from nokv.tables.definition import DECODE_ERRORS, FORMATS, CodecName
 from nokv.tables.records.codec import RecordCodec
+from nokv.tables.records.rounding import Rounded
 from nokv.tables.records.unknown_fields import canonical, unknown_values
 from nokv.tables.records.versions import Versions, header_of
 
 _AwareTime = Annotated[datetime, msgspec.Meta(tz=True)]
 """MessagePack stores only such times as times, and others as texts."""
 _NaiveTime = Annotated[datetime, msgspec.Meta(tz=False)]
+
+_HEADERS: Final = {codec: Versions({}, codec) for codec in get_args(CodecName)}
+_ORIGIN: Final = re.compile(r"([A-Za-z0-9_-]+)\.([0-9a-f]{20})\.([0-9a-f]{20})")
+_ALL_DIGITS: Final = decimal.Context(decimal.MAX_PREC, Emin=decimal.MIN_EMIN, Emax=decimal.MAX_EMAX, traps=[])
 
 
 class Printed(NamedTuple):
@@ -30,6 +41,53 @@ class Printed(NamedTuple):
     text: bytes
 
 
+class Origin(NamedTuple):
+    """Identifies the stored record that a person has begun to edit. It travels as a text beside the printed record."""
+
+    primary: bytes
+    stored: str
+    """A hash of the stored bytes."""
+    shown: str
+    """A hash of the printed values. It stays the same if a program only reformats the JSON."""
+
+    @classmethod
+    def of(cls, primary: bytes, raw: bytes, codec: CodecName) -> Self:
+        """The origin for a stored record."""
+        return cls(primary, _digest(raw), _digest_of_values(printed(raw, codec)))
+
+    @classmethod
+    def parse(cls, text: object) -> Self | None:
+        """The inverse of `text`. Returns None for any other value."""
+        if isinstance(text, str) and (found := _ORIGIN.fullmatch(text)):
+            with suppress(ValueError):
+                return cls(base64.urlsafe_b64decode(found[1] + "=="), found[2], found[3])
+        return None
+
+    def text(self) -> str:
+        """The text that `--for-edit` prints."""
+        return f"{base64.urlsafe_b64encode(self.primary).decode().rstrip('=')}.{self.stored}.{self.shown}"
+
+    def is_stored(self, raw: bytes | None) -> bool:
+        """Whether the record still has the bytes that were printed."""
+        return raw is not None and _digest(raw) == self.stored
+
+    def is_shown(self, given: Printed) -> bool:
+        """Whether a record is the printed one, so that nobody has edited it."""
+        return _digest_of_values(given) == self.shown
+
+
+def _digest(data: bytes) -> str:
+    return hashlib.blake2b(data, digest_size=10).hexdigest()
+
+
+def _digest_of_values(record: Printed) -> str:
+    def number(text: str) -> decimal.Decimal:  # jq and JavaScript print 1.0 as 1
+        return _ALL_DIGITS.create_decimal(text).normalize(_ALL_DIGITS)
+
+    document = json.loads(record.text, parse_int=number, parse_float=number)
+    return _digest(f"{record.version}:{canonical(document)}".encode())
+
+
 class Edited(NamedTuple):
     """A printed record that a person wants to write."""
 
@@ -37,20 +95,28 @@ class Edited(NamedTuple):
     version: int | None = None
     omitted: tuple[str, ...] = ()
     """What the JSON does not show, so that it must come from the stored record: "expiry" or "types"."""
+    origin: Origin | None = None
 
 
 class Correction(NamedTuple):
     """The primary key of a record, and what was done."""
 
     key: object
-    result: Literal["created", "updated", "unchanged"]
+    result: Literal["created", "updated", "unchanged", "skipped"]
     lost_time_zones: tuple[str, ...] = ()
     """The paths of times that had a zone before the edit, and have none now."""
+    rounded: tuple[Rounded, ...] = ()
+    exact_key: object = None
+    """The primary key of another record, if `key` is its rounded form."""
+    is_outdated: bool = False
+    """Whether the write has overruled a state that the person has not seen: another record, or none."""
+    replaced: bytes | None = None
+    """The JSON of the record that was stored before."""
 
 
 def printed(raw: bytes, codec: CodecName) -> Printed:
     """A stored record without defaults and migrations. Bytes that are not a document become one text."""
-    version, body = Versions({}, codec).of(raw)
+    version, body = _HEADERS[codec].of(raw)
     try:
         return Printed(version, msgspec.json.encode(FORMATS[codec].decode(body)))
     except (*DECODE_ERRORS, KeyError, TypeError):  # the record has a custom codec, or is damaged
@@ -60,7 +126,7 @@ def printed(raw: bytes, codec: CodecName) -> Printed:
 def shows_types(raw: bytes, codec: CodecName) -> bool:
     """Whether the printed record has the same types as the stored one."""
     try:
-        return codec != "msgpack" or _is_exact(msgspec.msgpack.decode(Versions({}, codec).of(raw)[1]))
+        return codec != "msgpack" or _is_exact(msgspec.msgpack.decode(_HEADERS[codec].of(raw)[1]))
     except DECODE_ERRORS:
         return False
 
@@ -88,6 +154,26 @@ def stored_form(given: Printed, codec: CodecName, old: bytes | None = None) -> b
     except (*DECODE_ERRORS, OverflowError) as error:
         raise CodecError(str(error)) from error
     return body if given.version == 1 else header_of(given.version) + body
+
+
+def decoded(records: RecordCodec[Any, Any], given: Printed, codec: CodecName, newest: int) -> tuple[Any, bool]:
+    """Decode a printed record without the stored record. Raises CodecError.
+
+    Also returns whether `stored_form` can be decoded. In MessagePack it cannot if the record has bytes, which the JSON
+    shows as texts.
+    """
+    try:
+        return records.decode(stored_form(given, codec)), True
+    except CodecError:
+        if codec != "msgpack" or given.version != newest:
+            raise
+        try:
+            return msgspec.json.decode(given.text, type=records.record_type), False
+        except DECODE_ERRORS as error:
+            raise CodecError(str(error)) from error
+        except TypeError:  # msgspec does not support the type
+            pass
+        raise
 
 
 def ignored_fields(records: RecordCodec[Any, Any], raw: bytes | None) -> set[tuple[str, str]]:
@@ -140,7 +226,7 @@ def _converts(value: object, type_: object) -> bool:
 
 
 def _with_types_of(old: bytes, version: int, document: object) -> object:
-    old_version, body = Versions({}, "msgpack").of(old)
+    old_version, body = _HEADERS["msgpack"].of(old)
     try:
         stored = msgspec.msgpack.decode(body)
     except DECODE_ERRORS:

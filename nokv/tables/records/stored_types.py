@@ -36,7 +36,7 @@ class _Field(NamedTuple):
     factory: Any
 
 
-class _Member(NamedTuple):
+class Member(NamedTuple):
     """One member of a union. `parts` are the types of its elements, as the library describes them."""
 
     name: str
@@ -48,13 +48,15 @@ class _Member(NamedTuple):
     is_array: bool = False
     omits_defaults: bool = False
     is_closed: bool = False
+    constant: object = UNSET
+    """The value of a member of a Literal or an Enum."""
 
 
 class Description:
     """Describes a record type.
 
     `fields` has all fields, including nested fields, by their stored paths. `classes` has the classes that own these
-    fields, without type arguments, and `root` has the type itself as text.
+    fields, without type arguments. `root` has the type itself as text, and `node` as its library describes it.
     """
 
     def __init__(self, kind: Any) -> None:
@@ -62,17 +64,34 @@ class Description:
         self.classes: Final[dict[type, None]] = {}
         self._references: dict[str, Any] = {}
         self.root: tuple[str, ...] = ()
+        self.node: Any = None
         with suppress(NameError, TypeError):  # a codec of the program may have any type
             is_pydantic = uses_pydantic(kind)
             node = import_module("pydantic").TypeAdapter(kind).core_schema if is_pydantic else inspect.type_info(kind)
             self.root = self._texts(node, "", ())
+            self.node = node
+
+    def members(self, node: Any) -> Iterator[Member]:
+        """The members of a union, or the type itself."""
+        return self._of_pydantic(node) if isinstance(node, dict) else _of_msgspec(node)
+
+    def wrapped(self, node: Mapping[str, Any] | None) -> Iterator[Mapping[str, Any]]:
+        """A node of pydantic and the nodes that it wraps, such as the type inside a validator or a default."""
+        while node:
+            yield node
+            node = self._inner(node)
+
+    def _inner(self, node: Mapping[str, Any]) -> Mapping[str, Any] | None:
+        self._references |= {part["ref"]: part for part in (node, *node.get("definitions", ())) if "ref" in part}
+        inner = node.get("schema") or node.get("json_schema") or node.get("lax_schema")
+        return inner or self._references.get(node.get("schema_ref", ""))
 
     def _texts(self, node: Any, prefix: str, outer: tuple[object, ...]) -> tuple[str, ...]:
         """Describe a type as text, with one item for each member of a union.
 
         A class with fields appears as "object", and its fields are added to `self.fields`.
         """
-        members = list(self._of_pydantic(node) if isinstance(node, dict) else _of_msgspec(node))
+        members = list(self.members(node))
         objects = [one for one in members if one.kind]
         levels = sum(isinstance(get_origin(one) or one, type) for one in outer)
         texts = set()
@@ -89,7 +108,7 @@ class Description:
             texts.add(member.name + (elements and f"[{elements}]") + (limits and f"({limits})"))
         return tuple(sorted(texts))
 
-    def _add_fields(self, owner: _Member, prefix: str, outer: tuple[object, ...], label: str) -> None:
+    def _add_fields(self, owner: Member, prefix: str, outer: tuple[object, ...], label: str) -> None:
         self.classes[get_origin(owner.kind) or owner.kind] = None
         for at, (name, node, value, factory) in enumerate(owner.fields, "tag" in owner.limits):
             value = factory() if factory in EMPTY_FACTORIES else value
@@ -112,38 +131,37 @@ class Description:
                 is_computed=factory is not None and value is NODEFAULT and not is_record,
             )
 
-    def _of_pydantic(self, node: Mapping[str, Any]) -> Iterator[_Member]:
-        self._references |= {part["ref"]: part for part in (node, *node.get("definitions", ())) if "ref" in part}
+    def _of_pydantic(self, node: Mapping[str, Any]) -> Iterator[Member]:
         name = node["type"]
-        inner = node.get("schema") or node.get("json_schema") or node.get("lax_schema")
+        inner = self._inner(node)
 
         if "cls" in node and (fields := node.get("schema", node).get("fields")) is not None:
             yield _pydantic_object(node, fields)
         elif name in ("enum", "literal"):
             for constant in node.get("members") or node["expected"]:
-                yield _Member(repr(getattr(constant, "value", constant)))
+                yield _constant(getattr(constant, "value", constant))
         elif name in ("union", "tagged-union"):
             choices = node["choices"].values() if name == "tagged-union" else node["choices"]
             for choice in choices:
                 yield from self._of_pydantic(choice[0] if isinstance(choice, tuple) else choice)
-        elif inner := inner or self._references.get(node.get("schema_ref", "")):
+        elif inner:
             # If a limit follows a validator, pydantic stores the limit as a keyword argument of a function.
             limits = _plain(name, getattr(node.get("function", {}).get("function"), "keywords", {})).limits
             for member in self._of_pydantic(inner):
                 yield member._replace(limits={**member.limits, **limits})
             if name == "nullable":
-                yield _Member("NoneType")
+                yield Member("NoneType")
         elif name == "bytes":  # pydantic and msgspec store bytes differently, so the types must differ too
-            yield _Member(name, {**_plain(name, node).limits, "form": "pydantic"})
+            yield Member(name, {**_plain(name, node).limits, "form": "pydantic"})
         else:
             yield _plain(name, node)
 
 
-def _pydantic_object(node: Mapping[str, Any], fields: Any) -> _Member:
+def _pydantic_object(node: Mapping[str, Any], fields: Any) -> Member:
     named = fields.items() if isinstance(fields, dict) else [(field["name"], field) for field in fields]
     config = node.get("config", {})
     is_array = node["type"] == "named-tuple"
-    return _Member(
+    return Member(
         "object",
         limits=_plain(node["type"], config).limits,
         kind=node["cls"],
@@ -162,19 +180,19 @@ def _pydantic_field(name: str, field: Mapping[str, Any]) -> _Field:
     return _Field(written if written and read == written else name, node, default, node.get("default_factory"))
 
 
-def _of_msgspec(node: Any) -> Iterator[_Member]:
+def _of_msgspec(node: Any) -> Iterator[Member]:
     if isinstance(node, inspect.Metadata):
         yield from _of_msgspec(node.type)
     elif isinstance(node, inspect.UnionType):
         yield from (member for one in node.types for member in _of_msgspec(one))
     elif isinstance(node, inspect.EnumType | inspect.LiteralType):
         constants = node.values if isinstance(node, inspect.LiteralType) else [one.value for one in node.cls]
-        yield from (_Member(repr(one)) for one in constants)
+        yield from map(_constant, constants)
     elif hasattr(node, "fields"):
         config = getattr(node.cls, "__struct_config__", Struct.__struct_config__)
         is_tuple = isinstance(node, inspect.NamedTupleType)
         tag = {} if config.tag is None else {"tag": config.tag}
-        yield _Member(
+        yield Member(
             "object",
             limits=tag,
             kind=node.cls,
@@ -184,7 +202,7 @@ def _of_msgspec(node: Any) -> Iterator[_Member]:
             is_closed=config.forbid_unknown_fields or is_tuple,
         )
     elif isinstance(node, inspect.CustomType):
-        yield _Member(node.cls.__name__)
+        yield Member(node.cls.__name__)
     else:
         yield _plain(type(node).__name__.removesuffix("Type").lower(), structs.asdict(node))
 
@@ -195,11 +213,15 @@ def _msgspec_field(field: inspect.Field) -> _Field:
     return _Field(field.encode_name, field.type, UNSET if may_be_missing else field.default, factory)
 
 
-def _plain(name: str, attributes: Mapping[str, Any]) -> _Member:
+def _constant(value: object) -> Member:
+    return Member(repr(value), constant=value)
+
+
+def _plain(name: str, attributes: Mapping[str, Any]) -> Member:
     """A member without fields."""
     limits = {one: attributes[one] for one in _LIMITS if attributes.get(one) is not None}
     groups = [attributes[one] for one in _PARTS if one in attributes]
     parts = [part for group in groups for part in (group if isinstance(group, list | tuple) else [group])]
     if name == "tuple" and "variadic_item_index" not in attributes:
         limits["length"] = len(parts)
-    return _Member(_NAMES.get(name, name), limits, parts)
+    return Member(_NAMES.get(name, name), limits, parts)

@@ -1,73 +1,19 @@
 """`nokv table put`, `delete` and `find --key`, and the warnings of `nokv import`."""
 
 import json
-import sys
-from collections.abc import Callable
 from datetime import UTC, datetime
 from decimal import Decimal
-from pathlib import Path
 from random import Random
-from types import ModuleType
 from typing import Any
 
 import pytest
 from msgspec import Struct
 
 import nokv
-from nokv.cli import data
-from nokv.cli.common import entry
 from nokv.cli.table_reports import RECORD_SCHEMA
 from nokv.testing import AsyncMemoryClient, MemoryClient
+from tests.tables.shell.commands import Result, Shell
 from tests.tables.support import EMAIL, User, Users, assert_correct, expiries, ids, users_with
-
-Result = tuple[int, str]
-
-
-class Shell:
-    """Runs commands on the store of the test. `app.table` is the table of the program."""
-
-    def __init__(self, directory: Path, output: Callable[[], Any]) -> None:
-        self.app: Any = ModuleType("shop_app")
-        self.file = directory / "input.json"
-        self._output = output
-
-    def __call__(self, *arguments: object) -> Result:
-        return entry.run(data.data, "nokv", list(map(str, arguments))), "".join(self._output())
-
-    def get(self, table: Any, *key: object) -> dict[str, Any]:
-        return json.loads(self("table", "get", table.name, *key, "--json")[1])
-
-    def put(self, table: object, *documents: object) -> Result:
-        self.app.table = table
-        self.file.write_text("".join(f"{one if isinstance(one, str) else json.dumps(one)}\n" for one in documents))
-        return self("table", "put", "--app", "shop_app:table", self.file)
-
-    def edit(self, table: Any, key: object, **fields: object) -> Result:
-        document = self.get(table, key)
-        return self.put(table, {**document, "record": {**document["record"], **fields}})
-
-    def delete(self, table: object, *key: object) -> Result:
-        self.app.table = table
-        return self("table", "delete", "--app", "shop_app:table", *key)
-
-
-@pytest.fixture
-def db() -> Any:
-    with MemoryClient(regions=1) as db:
-        yield db
-
-
-@pytest.fixture
-def shell(
-    db: MemoryClient, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
-) -> Shell:
-    shell = Shell(tmp_path, capsys.readouterr)
-    monkeypatch.setattr(nokv, "Client", lambda *_, **__: MemoryClient(db.store))
-    monkeypatch.setattr(nokv, "AsyncClient", lambda *_, **__: AsyncMemoryClient(db.store))
-    monkeypatch.setitem(sys.modules, "shop_app", shell.app)
-    monkeypatch.setattr(sys, "path", sys.path.copy())
-    return shell
-
 
 # ---- put and delete -------------------------------------------------------------------------------------------------
 
@@ -372,6 +318,40 @@ def test_tables_without_indexes_and_other_keys_cause_no_warning(db: MemoryClient
     shell("export", shell.file)
 
     assert shell("import", shell.file) == (0, f"{len(list(db.scan()))} pairs\n")
+
+
+def test_an_import_names_a_different_definition_and_its_remedy_works(db: MemoryClient, shell: Shell) -> None:
+    users_with(db).create()
+    users_with(db).put(User(1, "a"))
+    shell("export", shell.file)
+    current = users_with(db, email=EMAIL)
+    current.create()
+    current.put(User(2, "b"))
+
+    code, output = shell("import", shell.file)
+
+    assert code == 0 and 'it lacks the index "email" (unique on email)' in output and "call create()" in output
+    current.create()
+    assert_correct(current)
+    with pytest.raises(nokv.UniqueError):
+        current.insert(User(3, "b"))
+
+
+def test_an_import_can_keep_definitions(export: list[str], db: MemoryClient, shell: Shell) -> None:
+    assert imported(shell, export, "--keep-definitions")[0] == 0
+    nokv.Table(db, "users", nokv.Json(User), key="id", migrations={2: nokv.Migration(changes=())}).migrate()
+    before = list(db.scan())
+
+    code, output = imported(shell, export, "--keep-definitions")
+
+    assert code == 3 and "line 1: " in output and "its version is 1 instead of 2" in output
+    assert list(db.scan()) == before
+    assert "another definition" not in imported(shell, export, "--skip", 1, "--keep-definitions")[1]
+
+
+def test_an_import_warns_if_a_definition_will_expire(export: list[str], shell: Shell) -> None:
+    assert 'the definition of table "users" expires too' in imported(shell, export, "--ttl", "1h")[1]
+    assert "expires" not in imported(shell, export[-1:], "--ttl", "1h")[1]
 
 
 class Meeting(Struct):

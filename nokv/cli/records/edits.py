@@ -1,0 +1,172 @@
+"""`nokv table put` and `nokv table delete`: corrections of single records, through the table object of a program."""
+
+import json
+import re
+from collections.abc import Iterator, Sequence
+from typing import Any, BinaryIO, Final, NoReturn
+
+import click
+
+import nokv
+from nokv.cli.common.entry import CommandError
+from nokv.cli.common.output import counted, emit_json, one_line
+from nokv.cli.common.questions import warn
+from nokv.cli.records.lookups import Lookup, Wanted
+from nokv.cli.records.program import AnyTable, Connect, write_failure, writer_of
+from nokv.cli.table_reports import RECORD_SCHEMA, stored_definition
+from nokv.cli.tables.json_rows import object_of
+from nokv.cli.tables.text import TextError, read_lines
+from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_USAGE
+from nokv.tables import values
+from nokv.tables.definition import Layout
+from nokv.tables.records.printed import Correction, Edited, Origin
+from nokv.tables.records.rounding import ROUNDING_REMEDY
+
+_ENVELOPE_FIELDS: Final = frozenset({"schema", "ts", "table", "version", "record", "omitted"})
+_SPACE: Final = re.compile(r"\s*")
+
+
+def put_records(
+    table: AnyTable, db: nokv.Client, connect: Connect, file: BinaryIO, *, if_unchanged: bool, as_json: bool
+) -> None:
+    """Put the records of a file one by one, up to the first that is refused. Raises CommandError."""
+    key_fields = stored_definition(db, Layout(table.name)).key
+    records = list(_records_in(file, table.name, key_fields))
+    if not records:
+        raise CommandError("the input has no record: pipe the output of nokv table get --json into it", EXIT_DEGRADED)
+    if if_unchanged and (lines := [line for line, edited in records if edited.origin is None]):
+        fault = f'line {lines[0]}: the field "edit" is missing, which --if-unchanged needs'
+        raise CommandError(f"{fault}: list the records with --for-edit, and keep that field", EXIT_DEGRADED)
+
+    with writer_of(table, db, connect) as writer:
+        for done, (line, edited) in enumerate(records):
+            try:
+                correction = writer.put(edited, if_unchanged)
+            except Exception as error:  # an index function or a subclass of the program may raise any error
+                failure = write_failure(error)
+                rest = f"\n{counted(done, 'earlier record')} done, and no later record" if len(records) > 1 else ""
+                raise CommandError(f"line {line}: {failure.message}{rest}", failure.ending) from error
+            _tell("nokv.table.put.v1", table.name, correction.key, correction.result, as_json=as_json)
+            for doubt in _doubts(correction):
+                warn(one_line(f"line {line}: {doubt}"))
+
+
+def _doubts(correction: Correction) -> Iterator[str]:
+    """The reasons why a write may have been a mistake."""
+    key = repr(correction.key)
+    prevention = "--if-unchanged prevents this"
+    if correction.is_outdated and correction.replaced is None:
+        yield f"the record {key} was deleted after it was listed, and exists again now. {prevention}"
+    elif correction.is_outdated and correction.replaced is not None:
+        replaced = correction.replaced.decode()
+        yield f"the record {key} was not the one that was listed. {prevention}. The write has replaced {replaced}"
+    if correction.exact_key is not None:
+        yield f"the key {key} is the rounded form of the stored key {correction.exact_key!r}: {ROUNDING_REMEDY}"
+    for path, given, stored in correction.rounded:
+        yield f"{given} at `{path}` has replaced {stored}, and is its rounded form: {ROUNDING_REMEDY}"
+    for path in correction.lost_time_zones:
+        fault = f"the time at `{path}` has lost its zone"
+        yield f"{fault}, so lookups by times with a zone miss it: add Z or an offset, and put the record again"
+
+
+def delete_record(table: AnyTable, db: nokv.Client, connect: Connect, texts: Sequence[str], *, as_json: bool) -> None:
+    """Delete the record whose primary key has the values `texts`. Raises CommandError unless there is exactly one."""
+    layout = Layout(table.name)
+    with db.snapshot() as snapshot:
+        fields = stored_definition(snapshot, layout).key
+        if len(texts) != len(fields):
+            raise CommandError(f"{counted(len(texts), 'value')} for the key fields {list(fields)}", EXIT_USAGE)
+        found = Lookup(snapshot, table.name, Wanted(texts=texts)).by_whole_key()
+    keys = [values.shown(primary) for primary, _raw, _expires in found]
+    if len(keys) > 1:
+        text = f"the arguments match several keys: {', '.join(map(repr, keys))}"
+        raise CommandError(f"{text}. Write a text in JSON quotes, or delete the record in a program", EXIT_DEGRADED)
+
+    with writer_of(table, db, connect) as writer:
+        try:
+            is_deleted = bool(keys) and writer.delete(keys[0])
+        except (TypeError, nokv.TableError, nokv.CodecError) as error:
+            raise CommandError(str(error), EXIT_DEGRADED) from error
+    if not is_deleted:
+        raise CommandError("not found", EXIT_DEGRADED)
+    _tell("nokv.table.delete.v1", table.name, keys[0], "deleted", as_json=as_json)
+
+
+def _tell(schema: str, table: str, key: object, result: str, *, as_json: bool) -> None:
+    if as_json:
+        emit_json(schema, {"table": table, "key": repr(key), "result": result})
+    else:
+        click.echo(one_line(f"{result} {key!r}"))
+
+
+# ---- input ----------------------------------------------------------------------------------------------------------
+
+
+class _Number(str):
+    """A number with its digits as they were written, so that a decimal loses none."""
+
+
+def _records_in(file: BinaryIO, table: str, key_fields: Sequence[str]) -> Iterator[tuple[int, Edited]]:
+    """Each record with the number of its first line. A record may take several lines, as jq prints it."""
+    try:
+        text = "".join(read_lines(file))
+    except TextError as error:
+        raise CommandError(f"line {error.line}: {error}", EXIT_DEGRADED) from error
+
+    end = at = 0
+    line = 1
+    while (space := _SPACE.match(text, end)) and space.end() < len(text):
+        line += text.count("\n", at, space.end())
+        at = space.end()
+        try:
+            document, end = _DECODER.raw_decode(text, at)
+            edited = _unwrapped(document, key_fields, table) or Edited(_as_json(document).encode())
+        except json.JSONDecodeError as error:
+            raise CommandError(f"line {error.lineno}: no valid JSON: {error.msg}", EXIT_DEGRADED) from error
+        except (ValueError, RecursionError) as error:
+            raise CommandError(f"line {line}: {error}", EXIT_DEGRADED) from error
+        yield line, edited
+
+
+def edited_in(text: bytes, key_fields: Sequence[str]) -> Edited | None:
+    """The record in a line of `find --json` for any table, or None for other JSON. Raises ValueError."""
+    return _unwrapped(_DECODER.decode(text.decode()), key_fields, None)
+
+
+def _unwrapped(document: Any, key_fields: Sequence[str], table: str | None) -> Edited | None:
+    """The record in the output of `get --json`, or None if the document is a record itself. Raises ValueError."""
+    if not isinstance(document, dict) or "record" not in document:
+        return None
+    origin = Origin.parse(document.get("edit"))
+    added = document.keys() - _ENVELOPE_FIELDS - ({"edit"} if origin else set())
+    has_key = any(one.partition(".")[0] in document for one in key_fields)
+    if document.get("schema") != RECORD_SCHEMA and (added or has_key):
+        return None
+
+    if added == {"edit"}:
+        raise ValueError('the field "edit" is not as --for-edit has printed it')
+    if added:
+        raise ValueError(f'the field {min(added)!r:.80} is outside of "record"')
+    if table is not None and (named := document.get("table", table)) != table:
+        raise ValueError(f'the record is from the table {_as_json(named):.80}, but --app names "{table}"')
+    version = document.get("version")
+    if version is not None and (type(version) is not int or not 0 < version < 10**9):
+        raise ValueError(f"the version must be a whole number from 1, not {_as_json(version):.80}")
+    if not isinstance(omitted := document.get("omitted", []), list):
+        raise ValueError(f'"omitted" must be a list, not {_as_json(omitted):.80}')
+    return Edited(_as_json(document["record"]).encode(), version, tuple(map(str, omitted)), origin)
+
+
+def _refuse_constant(name: str) -> NoReturn:
+    raise ValueError(f"{name} is no valid JSON")
+
+
+_DECODER: Final = json.JSONDecoder(object_pairs_hook=object_of, parse_float=_Number, parse_constant=_refuse_constant)
+
+
+def _as_json(value: object) -> str:
+    if isinstance(value, dict):
+        return f"{{{','.join(f'{json.dumps(name)}:{_as_json(one)}' for name, one in value.items())}}}"
+    if isinstance(value, list):
+        return f"[{','.join(map(_as_json, value))}]"
+    return value if isinstance(value, _Number) else json.dumps(value)

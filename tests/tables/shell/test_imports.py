@@ -1,0 +1,261 @@
+"""What `nokv table import` reads, refuses and writes."""
+
+import gzip
+import json
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from random import Random
+from typing import Any
+from uuid import UUID, uuid4
+
+import pydantic
+import pytest
+
+import nokv
+from nokv.cli import transfer
+from nokv.cli.records import imports
+from nokv.tables._sync.imports import import_batch
+from nokv.testing import MemoryClient
+from tests.tables.shell.commands import Shell
+from tests.tables.support import User, Users, assert_correct, expiries, ids
+
+
+@dataclass
+class Home:
+    zip: str
+
+
+@dataclass
+class Item:
+    id: int
+    name: str = "x"
+    note: str | None = "none yet"
+    is_new: bool = False
+    count: int = 0
+    price: Decimal = Decimal(0)
+    ratio: float = 0.0
+    day: date | None = None
+    at: datetime | None = None
+    took: timedelta | None = None
+    data: bytes = b""
+    token: UUID = field(default_factory=uuid4)
+    home: Home | None = None
+    tags: list[str] = field(default_factory=list)
+
+
+@pytest.fixture
+def items(db: MemoryClient) -> Any:
+    table = nokv.Table(db, "items", nokv.Json(Item), key="id")
+    table.create()
+    return table
+
+
+@pytest.fixture
+def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(imports, "PART_RECORDS", 3)
+
+
+@pytest.mark.parametrize(
+    ("name", "cell", "value"),
+    [
+        ("note", "", None),
+        ("note", '""', ""),
+        ("note", " a ", " a "),
+        ("note", "'=1", "'=1"),
+        ("is_new", "t", True),
+        ("Is New", "FALSE", False),
+        ("count", " 9007199254740993 ", 9007199254740993),
+        ("count", "5.0", 5),
+        ("price", "12345678901234567890.10", Decimal("12345678901234567890.10")),
+        ("day", '""', None),
+        ("day", "2030-01-31 00:00:00", date(2030, 1, 31)),
+        ("at", "2030-01-31 09:00:00.5+01", datetime(2030, 1, 31, 8, 0, 0, 500_000, UTC)),
+        ("at", "1890-01-01 00:53:28+00:53:28", datetime(1890, 1, 1, tzinfo=UTC)),
+        ("at", "2030-01-31 8:00", datetime(2030, 1, 31, 8)),
+        ("took", "-1 days +02:00:00.25", timedelta(days=-1, hours=2, seconds=0.25)),
+        ("took", "3 days", timedelta(days=3)),
+        ("data", "\\x00ff", b"\x00\xff"),
+        ("home", '"{""zip"": ""007""}"', Home("007")),
+    ],
+)
+def test_a_cell_is_read_by_the_type_of_its_field(items, shell: Shell, name, cell, value) -> None:
+    assert shell.imports(items, f"id,{name}\n1,{cell}\n") == (0, "1 row: 1 created\n")
+
+    assert getattr(items.get(1), name.lower().replace(" ", "_")) == value
+
+
+@pytest.mark.parametrize(
+    ("name", "cell", "cause"),
+    [
+        ("name", "", "--empty-as-text"),
+        ("count", "", "cannot be None"),
+        ("count", "1.000", "no integer"),
+        ("count", "1.23E+18", "may be rounded"),
+        ("count", "1_000", "no integer"),
+        ("price", '"1,5"', "--decimal-mark ,"),
+        ("price", "$5", "no number"),
+        ("ratio", "1e999", "too large"),
+        ("is_new", "2", "no boolean"),
+        ("day", "01/02/2030", "ambiguous"),
+        ("day", "2030-01-31 08:00", "no date"),
+        ("at", "infinity", "no time"),
+        ("at", "2030-01-31 08:00:00.1234567Z", "below a microsecond"),
+        ("took", "1 mon", "no fixed length"),
+        ("data", "abcd", "form of bytes"),
+        ("token", "123", "no UUID"),
+        ("tags", '"{a,b}"', "to_json()"),
+        ("tags", "[1]", "Expected `str`"),
+        ("home", '"{""zip"": ""1"", ""town"": ""Oslo""}"', "no field 'home.town'"),
+    ],
+)
+def test_a_doubtful_cell_is_refused_with_its_line_and_column(items, shell: Shell, name, cell, cause) -> None:
+    code, output = shell.imports(items, f"id,{name}\n\n1,{cell}\n")
+
+    assert code == 3 and f"line 3: column '{name}': " in output and cause in output
+    assert items.count() == 0
+
+
+@pytest.mark.parametrize(
+    ("content", "cause"),
+    [
+        ("id,name,note\n1,a\n", "line 2: has 2 of 3 fields"),
+        ("id,name\n1,a,b\n", "line 2: has 3 fields"),
+        ("id,nmae\n1,a\n", "line 1: column 'nmae': the record type has no such field"),
+        ("id,name,Name\n1,a,b\n", "occurs twice"),
+        ("name,note\na,b\n", "no column is called id"),
+        (",id\n0,1\n", "column 1 has a value, but no name"),
+        ("2,b\nid,name\n1,a\n", "line 1: this row has data"),
+        ("id,name\nid,name\n", "repeats the header"),
+        ('id,name\n1,"a\n', "never closed"),
+        ("id;price\n1;1.234\n", "--decimal-mark ."),
+        ("id,ratio\n1,NaN\n", "ratio"),
+        ('{"name": "a"}\n', "column 'id': it is missing"),
+        ('{"id": 1, "nmae": "a"}\n', "column 'nmae'"),
+        ('{"id":1,"id":2}\n', "occurs twice"),
+        ('{"id": 1, "name": 5}\n', "column 'name': Expected `str`"),
+        ('{\n"id": 1}\n', "one object on each line"),
+    ],
+)
+def test_a_file_that_could_be_misread_is_refused(items, shell: Shell, content, cause) -> None:
+    code, output = shell.imports(items, content)
+
+    assert code == 3 and cause in output and items.count() == 0
+
+
+@pytest.mark.parametrize(
+    ("content", "options"),
+    [
+        ("id,name,price\r\n1,\xe4,1.5\r\n".encode("utf-16"), []),
+        ("Items;;\n\nID;Name;Price;\n1;\xe4;1,5;\n;;;\n".encode("cp1252"), ["--decimal-mark", ","]),
+        ('\ufeff"price"\t"id"\t"name"\n\ufeff"price"\t"id"\t"name"\n"1.5"\t"1"\t"\xe4"'.encode(), []),
+        (gzip.compress("id, name, price\n1, \xe4, 1.5\n".encode()), []),
+        (b'[\n {"id": "1",\n "name": "\\u00e4", "price": 1.5}\n]', []),
+    ],
+)
+def test_files_as_people_save_them_give_the_same_record(items, shell: Shell, content, options) -> None:
+    assert shell.imports(items, content, *options)[0] == 0
+
+    assert [(one.id, one.name, one.price) for one in items.scan()] == [(1, "\xe4", Decimal("1.5"))]
+
+
+def test_the_option_for_empty_texts_leaves_none_where_it_is_allowed(items, shell: Shell) -> None:
+    shell.imports(items, "id,name,note\n1,,\n", "--empty-as-text")
+
+    assert (items.get(1).name, items.get(1).note) == ("", None)
+
+
+def test_generated_defaults_do_not_stop_a_repetition(items, shell: Shell) -> None:
+    shell.imports(items, "id\n1\n")
+    first = items.get(1)
+
+    assert shell.imports(items, "id\n1\n2\n") == (0, "2 rows: 1 created, 1 unchanged\n")
+    assert items.get(1) == first
+
+
+def test_a_replacement_warns_of_the_columns_that_it_resets(users: Users, shell: Shell) -> None:
+    users.put(User(1, "a", "Bern"))
+
+    code, output = shell.imports(users, "id,email,age\n1,b,2\n", "--replace")
+
+    assert code == 0 and "the file has no column city" in output and users.get(1) == User(1, "b", "Oslo", 2)
+
+
+@pytest.mark.usefixtures("small_batches")
+@pytest.mark.parametrize("seed", range(4))
+def test_random_imports_agree_with_a_dict_and_with_their_dry_runs(users: Users, shell: Shell, seed: int) -> None:
+    random, model = Random(seed), dict[int, User]()
+    for _ in range(15):
+        option = random.choice([[], ["--replace"], ["--skip-existing"]])
+        numbers = [random.randrange(12) for _ in range(random.randrange(9))]
+        rows = [User(id_, f"m{id_ % 10}", age=random.choice([1] * 5 + [2])) for id_ in numbers]
+        content = "id,email,age\n" + "".join(f"{row.id},{row.email},{row.age}\n" for row in rows)
+        before, refused = list(model.values()), None
+        for line, row in enumerate(rows, 2):
+            is_taken = any(one.email == row.email and one.id != row.id for one in model.values())
+            if is_taken or (not option and model.get(row.id, row) != row):
+                refused = line
+                break
+            if row.id not in model or option == ["--replace"]:
+                model[row.id] = row
+
+        tried = shell.imports(users, content, "--dry-run", *option)
+        assert set(users.scan()) == set(before)
+        done = shell.imports(users, content, *option)
+
+        for code, output in (tried, done):
+            assert code == 0 if refused is None else (code, f"line {refused}: " in output) == (3, True), output
+        assert {user.id: user for user in users.scan()} == model
+    assert_correct(users)
+
+
+def test_records_and_their_entries_get_the_ttl(db: MemoryClient, users: Users, shell: Shell) -> None:
+    shell.imports(users, "id,email\n1,a\n", "--ttl", "1h")
+
+    assert all(expiries(db)) and db.ttl(b"_table/users/") is None
+
+
+def test_an_import_continues_after_an_unknown_commit(users: Users, shell: Shell, monkeypatch) -> None:
+    original, calls = import_batch, []
+
+    def unconfirmed(*arguments):
+        tally = original(*arguments)
+        calls.append(tally)
+        if len(calls) == 1:
+            raise nokv.TimeoutError("no answer", outcome="unknown")
+        return tally
+
+    monkeypatch.setattr("nokv.tables._sync.imports.import_batch", unconfirmed)
+    monkeypatch.setattr(transfer, "PAUSE_S", 0)
+
+    code, output = shell.imports(users, "id\n1\n2\n", "--json")
+
+    assert code == 0 and "waiting for the cluster" in output and ids(users.scan()) == [1, 2]
+    assert json.loads(output.splitlines()[0])["unchanged"] == 2
+
+
+class Account(pydantic.BaseModel):
+    id: int
+    balance: int = pydantic.Field(ge=0)
+
+
+def test_validators_and_index_functions_run(db: MemoryClient, shell: Shell) -> None:
+    indexes = {"share": nokv.Index(lambda account: 100 // account.balance)}
+    table = nokv.Table(db, "t", nokv.Json(Account), key="id", indexes=indexes)
+    table.create()
+
+    invalid = shell.imports(table, "id,balance\n1,50\n2,-1\n")[1]
+    failing = shell.imports(table, "id,balance\n1,50\n3,20\n4,0\n5,1\n")[1]
+
+    assert "line 3: column 'balance': Input should be greater" in invalid
+    assert "line 4: ZeroDivisionError" in failing and "stopped after 2 rows" in failing
+    assert [account.id for account in table.find("share")] == [1, 3]
+
+
+def test_untyped_records_need_json(db: MemoryClient, shell: Shell) -> None:
+    table = nokv.Table(db, "t", nokv.Json(dict), key="id")
+    assert "call create()" in shell.imports(table, "id\n1\n")[1]
+    table.create()
+
+    assert "import NDJSON" in shell.imports(table, "id\n1\n")[1]
+    assert shell.imports(table, '{"id": 1, "a": "1"}\n')[0] == 0 and table.get(1) == {"id": 1, "a": "1"}

@@ -185,6 +185,8 @@ STEPS: Final = (
     Step("table get users 1", "Ada"),
     Step("table find users name Ada", "Ada"),
     Step("table check", "users"),
+    Step("table export users users.csv --app app:users", "1 record"),
+    Step("table import users.csv --app app:users --dry-run", "1 unchanged"),
     Step("table delete 1 --app app:users"),
     Step("table drop users --yes", "dropped"),
     Step("queue show {queue}", "dead"),

@@ -73,7 +73,8 @@ class Export:
                 _check_order(snapshot, self._schema, wanted.index)
             lines = self._lines(lookup.definition.codec)
             for chunk in lookup.chunks():
-                target.write(lines(chunk))
+                with exit_on(TypeError, code=EXIT_DEGRADED, subject="a record has a value that JSON cannot express"):
+                    target.write(lines(chunk))
                 self._losses[_EXPIRY] += sum(expires for _primary, _raw, expires in chunk)
                 self.count += len(chunk)
                 add(len(chunk))

@@ -5,7 +5,6 @@
 - It waits for a cluster that stops answering, for example while a node restarts.
 """
 
-import sqlite3
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
@@ -33,10 +32,12 @@ from nokv.tables.definition import FORMATS
 from nokv.tables.exchange.batches import DryRun, ExistingRecordError, Import, OnDifference, Result, Tally
 from nokv.tables.exchange.columns import Columns
 from nokv.tables.exchange.rows import Incoming, RowError, RowReader
-from nokv.tables.exchange.texts import DecimalMark
+from nokv.tables.exchange.texts import DecimalMark, Kind
 from nokv.tables.records.printed import Edited, Printed, decoded, ignored_fields, stored_form
 
 _OMISSIONS: Final = {"expiry": "the expiry", "types": "the types of values without a declared type"}
+_NULL_WORDS: Final = frozenset({"\\N", "NULL", "NA"})
+"""What the text format of PostgreSQL, other databases and R write for a missing value."""
 _ROW_ERRORS: Final = (nokv.UniqueError, nokv.CodecError, nokv.LimitError, nokv.UsageError, nokv.PermissionDeniedError)
 """The errors of NoKV that a single row can cause."""
 
@@ -83,6 +84,8 @@ class TableImport:
         with ExitStack() as stack:
             dry_run = None
             if options.dry_run:
+                import sqlite3  # some builds of Python lack it
+
                 dry_run = DryRun(self._schema.layout, stack.enter_context(closing(sqlite3.connect(""))))
             job = Import(self._schema, self._columns, options.on_difference, options.ttl, dry_run)
             writer = stack.enter_context(writer_of(self._table, db, connect))
@@ -191,9 +194,17 @@ class TableImport:
 
         # Spreadsheets separate cells with semicolons where the decimal mark is a comma.
         mark: DecimalMark = self._options.decimal_mark or ("unknown" if table.separator == ";" else ".")
+        doubtful = _NULL_WORDS | {""} if table.has_quoted_header else _NULL_WORDS
+        watched = {
+            at: name for at, (name, one) in enumerate(header.items()) if one.kind is Kind.TEXT and one.is_nullable
+        }
         for line, size, cells, fault in table.rows:
             if fault:
                 raise _refused(line, fault)
+            for at in [at for at in watched if cells[at] in doubtful]:
+                remedy = "if it stands for None, write an empty cell without quotes"
+                place = f"line {line}: column {watched.pop(at)!r}"
+                warn(f"{place}: {cells[at]!r} is read as a text, here and below: {remedy}")
             try:
                 texts = [cell and unmarked(cell) for cell in cells] if has_marks else cells
                 yield _Row(line, size, reader.of_cells(header, texts, mark))

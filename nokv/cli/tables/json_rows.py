@@ -7,6 +7,7 @@
 """
 
 import json
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Final
@@ -52,7 +53,12 @@ def read_json_texts(lines: Iterator[str]) -> Iterator[tuple[int, bytes]]:
 
 def fields_of(text: bytes) -> dict[str, msgspec.Raw]:
     """The fields of an object. Raises ValueError, also if a name occurs twice."""
-    fields = _fields(text)
+    try:
+        fields = _fields(text)
+    except ValueError as error:
+        if position := re.search(r"\(byte ([0-9]+)\)$", str(error)):
+            raise ValueError(f"{error}, at {text[int(position[1]) :][:20].decode(errors='replace')!r}") from error
+        raise
     compact_size = sum(map(len, fields)) + sum(map(len, fields.values())) + len('"":,') * len(fields) + 1
     if compact_size != len(text):  # otherwise the text has no room for a further field
         json.loads(text, object_pairs_hook=object_of, parse_int=str)

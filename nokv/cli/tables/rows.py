@@ -74,6 +74,8 @@ class ExactTable(NamedTuple):
     line: int
     skipped: bool
     """Whether there is text above the header."""
+    has_quoted_header: bool
+    """Whether each name has quotes. Then the file's program may also quote missing values."""
     rows: Iterator[ExactRow]
 
 
@@ -114,7 +116,8 @@ def read_exact_table(
         if len(row.columns) >= len(names) and sum(not is_blank([cell]) for cell in row.columns) >= min(2, len(names)):
             raise HeaderError(f"this row has data, but the header follows in line {header.first}", row.first)
     rows = _exact_rows(start.below, header, names)
-    return ExactTable(list(filter(None, names)), header.separator, header.first, bool(start.above), rows)
+    is_quoted = header.text.count('"') >= 2 * len(names)
+    return ExactTable(list(filter(None, names)), header.separator, header.first, bool(start.above), is_quoted, rows)
 
 
 def is_blank(fields: Iterable[str]) -> bool:

@@ -74,7 +74,12 @@ async def put_printed(table: AsyncTable[Any, Any], db: AsyncClient, edited: Edit
         return correction
 
     correction = await db.run(put)
-    if origin is None and correction.result != "unchanged":
+    is_written = correction.result in ("created", "updated")
+    if (
+        is_written
+        and not correction.exact_key
+        and (origin is None or origin.primary != schema.key.encode(correction.key))
+    ):
         with suppress(NokvError):  # the record is written, and this read only serves a warning
             exact = await _exact_key(db, schema.layout.records, (), values.columns_of(correction.key))
             return correction._replace(exact_key=exact)

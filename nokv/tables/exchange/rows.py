@@ -112,7 +112,7 @@ class RowReader:
             value = msgspec.json.decode(raw)
         except DECODE_ERRORS as error:
             raise RowError(str(error), name) from error
-        if column.kind is Kind.DECIMAL and type(value) is float:
+        if type(value) is float and column.kind in (Kind.DECIMAL, Kind.INT):
             value = bytes(raw).decode()  # with all its digits
         if type(value) is not str or column.kind is Kind.TEXT:
             return value
@@ -153,11 +153,11 @@ class RowReader:
             if is_foreign or column.may_be_absent or (not own and self._columns.by_name):
                 del document[name]
             elif column.kind is not Kind.TEXT:
-                raise RowError("it is empty, but the field cannot be None", name)
+                raise RowError("it has no value, but the field cannot be None", name)
             elif self._empty_as_text:
                 document[name] = ""
             else:
-                raise RowError("it is empty, but the field cannot be None: give --empty-as-text to store ''", name)
+                raise RowError("it has no value, but the field cannot be None: give --empty-as-text to store ''", name)
 
     def _check_nested(self, nested: Mapping[str, msgspec.Raw], record: object) -> None:
         """Refuse fields of nested objects that their classes would drop."""

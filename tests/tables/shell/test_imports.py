@@ -132,6 +132,8 @@ def test_a_doubtful_cell_is_refused_with_its_line_and_column(items, shell: Shell
         ("id,ratio\n1,NaN\n", "ratio"),
         ('{"name": "a"}\n', "column 'id': it is missing"),
         ('{"id": 1, "nmae": "a"}\n', "column 'nmae'"),
+        ('{"id": 1e18}\n', "may be rounded"),
+        ('{"id": 1, "ratio": NaN}\n', "at 'NaN}'"),
         ('{"id":1,"id":2}\n', "occurs twice"),
         ('{"id": 1, "name": 5}\n', "column 'name': Expected `str`"),
         ('{\n"id": 1}\n', "one object on each line"),
@@ -157,6 +159,13 @@ def test_files_as_people_save_them_give_the_same_record(items, shell: Shell, con
     assert shell.imports(items, content, *options)[0] == 0
 
     assert [(one.id, one.name, one.price) for one in items.scan()] == [(1, "\xe4", Decimal("1.5"))]
+
+
+@pytest.mark.parametrize(("header", "cell"), [('"id","note"', '""'), ("id,note", "\\N"), ("id,note", "NULL")])
+def test_a_text_that_may_stand_for_none_gets_one_warning(items, shell: Shell, header, cell) -> None:
+    code, output = shell.imports(items, f"{header}\n1,{cell}\n2,{cell}\n")
+
+    assert code == 0 and output.count("warning") == 1 and "line 2: column 'note'" in output
 
 
 def test_the_option_for_empty_texts_leaves_none_where_it_is_allowed(items, shell: Shell) -> None:

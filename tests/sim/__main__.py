@@ -24,7 +24,9 @@ EXIT_FAILED = 3
 def main() -> int:
     """Run the command line."""
     parser = argparse.ArgumentParser(prog="./run sim", description=__doc__)
-    parser.add_argument("--seeds", default="0:100", metavar="A:B", help="seeds A to B - 1, or one seed")
+    parser.add_argument(
+        "--seeds", metavar="A:B", help="seeds A to B - 1, or one seed: default 0:100, and 0 with --load"
+    )
     parser.add_argument("--minutes", type=float, default=0.0, help="begin no new seed after this time")
     parser.add_argument("--workload", default="", metavar="NAMES", help="workloads to choose from, with commas")
     parser.add_argument("--faults", default="all", help="groups and names to choose from: " + ", ".join(FAULTS))
@@ -61,7 +63,7 @@ def main() -> int:
         parser.error("--load has a fixed data format; omit --format")
     if arguments.damage and arguments.format:
         parser.error("--damage has a fixed data format; omit --format")
-    first, _, end = arguments.seeds.partition(":")
+    first, _, end = (arguments.seeds or ("0" if arguments.load else "0:100")).partition(":")
     seeds = range(int(first), int(end) if end else int(first) + 1)
     kinds_of(arguments.faults)
     impairments_of(arguments.impair)

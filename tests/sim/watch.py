@@ -11,7 +11,7 @@
 nokv.testing.checkers checks the results that clients have seen.
 """
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from itertools import pairwise
 from typing import Final
 
@@ -42,6 +42,9 @@ NEW_REGION_CHECKS: Final = 60
 """How often a new region is checked after a split. If entries of the parent region change the new region by mistake,
 the difference is visible only until all stores have applied these entries."""
 _FAMILIES: Final = tuple(family for family in ColumnFamily if family is not ColumnFamily.META)
+
+Position = tuple[int, int]
+"""The store of a replica, and its applied index."""
 
 
 class Broken(AssertionError):
@@ -184,13 +187,16 @@ class Watch:
         for region_id, replicas in self.replicas().items():
             self._compare(region_id, replicas)
 
-    def _compare(self, region_id: int, replicas: list[tuple[int, LoopProcess, Replica]]) -> None:
+    def _compare(
+        self, region_id: int, replicas: list[tuple[int, LoopProcess, Replica]], searched: Container[Position] = ()
+    ) -> None:
+        """The summaries are not checked again for the replicas in `searched`, because that reads all their commits."""
         seen: dict[int, tuple[int, object]] = {}
         applied = [replica.applied for _store_id, _process, replica in replicas]
         for store_id, process, replica in replicas:
             if not replica.applied or process.core.host.checkpoint.blocks_engine:
                 continue
-            if region_id != GROUP_ZERO:
+            if region_id != GROUP_ZERO and (store_id, replica.applied) not in searched:
                 check_summaries(process, replica.region)
             if applied.count(replica.applied) < 2:
                 continue
@@ -205,10 +211,12 @@ class Watch:
             if other[1] != state:
                 raise Broken(f"r{region_id} differs at {replica.applied}: stores {other[0]} and {store_id}")
 
-    def _check_new_region(self, region_id: int, looks: int) -> None:
-        self._compare(region_id, self._of(region_id))
+    def _check_new_region(self, region_id: int, looks: int, before: Container[Position] = ()) -> None:
+        replicas = self._of(region_id)
+        self._compare(region_id, replicas, before if looks > 1 else ())
         if looks > 1:
-            self._cluster.loop.after(NEW_REGION_CHECK_US, self._check_new_region, region_id, looks - 1)
+            now = {(store_id, replica.applied) for store_id, _process, replica in replicas}
+            self._cluster.loop.after(NEW_REGION_CHECK_US, self._check_new_region, region_id, looks - 1, now)
 
     # ---- after healing ---------------------------------------------------------------------------------------------
 

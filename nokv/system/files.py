@@ -51,10 +51,6 @@ advise: Callable[[int, int, int, int], None]
 send_file: Callable[[int, int, int, int], int]
 
 if sys.platform == "linux" and IS_LINUX:
-    import ctypes
-
-    _LIBC: Final = ctypes.CDLL(None, use_errno=True)
-
     sync_data = os.fdatasync
     sync_file = os.fsync
     allocate = os.posix_fallocate
@@ -63,7 +59,9 @@ if sys.platform == "linux" and IS_LINUX:
 
     def fallocate(fd: int, mode: int, start: int, length: int) -> None:
         """Unlike `allocate`, this writes no zeros if the file system lacks the call. They could overwrite a commit."""
-        if _LIBC.fallocate(fd, mode, ctypes.c_int64(start), ctypes.c_int64(length)):
+        import ctypes  # the command `nokv` imports this module, and some builds of Python lack ctypes
+
+        if ctypes.CDLL(None, use_errno=True).fallocate(fd, mode, ctypes.c_int64(start), ctypes.c_int64(length)):
             raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
     def reopen_uncached(fd: int) -> int:

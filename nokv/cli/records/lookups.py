@@ -35,6 +35,7 @@ from nokv.tables.records.field_types import UNKNOWN
 
 CHUNK: Final = 256
 """Maximum number of records that one request reads by their keys."""
+PART_BYTES: Final = 1 << 20
 _decode_json: Final = msgspec.json.Decoder(float_hook=Decimal).decode
 
 Stored = tuple[bytes, bytes, bool]
@@ -75,7 +76,7 @@ class Lookup:
         )
         pairs = islice(chain.from_iterable(walks), wanted.limit)
         while not unread() and (chunk := list(islice(pairs, CHUNK))):
-            yield self._records_of(chunk)
+            yield from _in_parts(self._records_of(chunk))
 
     def by_whole_key(self) -> list[Stored]:
         """The records whose primary keys are exactly the values."""
@@ -153,6 +154,13 @@ class Lookup:
             remedy = "write --start and --end as values of that type, such as 42 or 2030-01-31T08:00:00Z"
             raise CommandError(f"{faults[-1]}: {remedy}", EXIT_USAGE)
         return ranges
+
+
+def _in_parts(records: list[Stored]) -> Iterator[list[Stored]]:
+    """Divide large records, because a command formats a whole part at once."""
+    size = max((len(raw) for _primary, raw, _expires in records), default=0)
+    count = max(1, PART_BYTES // (size + 1))
+    return (records[at : at + count] for at in range(0, len(records), count))
 
 
 def _by_type(text: str | None) -> dict[str, object]:

@@ -101,7 +101,8 @@ async def _write(
     # The write keeps the stored fields that the type lacks, so it would silently ignore a change of such a field.
     written = ignored_fields(schema.records, await tx.get(stored_key))
     wanted = ignored_fields(schema.records, raw)
-    if changed := (wanted - written - ignored_fields(schema.records, old)) | (written - wanted):
+    before = ignored_fields(schema.records, old)
+    if changed := (wanted - written - before) | ((written & before) - wanted):
         path, _value = min(changed)
         raise CodecError(f"the record type has no field {path!r}, so it cannot be added, changed or removed")
 

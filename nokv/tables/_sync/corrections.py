@@ -78,7 +78,11 @@ def put_printed(table: Table[Any, Any], db: Client, edited: Edited, if_unchanged
 
     correction = db.run(put)
     is_written = correction.result in ("created", "updated")
-    if is_written and not correction.exact_key and (origin is None or origin.primary != schema.key.encode(correction.key)):
+    if (
+        is_written
+        and not correction.exact_key
+        and (origin is None or origin.primary != schema.key.encode(correction.key))
+    ):
         with suppress(NokvError):  # the record is written, and this read only serves a warning
             exact = _exact_key(db, schema.layout.records, (), values.columns_of(correction.key))
             return correction._replace(exact_key=exact)
@@ -100,7 +104,8 @@ def _write(
     # The write keeps the stored fields that the type lacks, so it would silently ignore a change of such a field.
     written = ignored_fields(schema.records, tx.get(stored_key))
     wanted = ignored_fields(schema.records, raw)
-    if changed := (wanted - written - ignored_fields(schema.records, old)) | (written - wanted):
+    before = ignored_fields(schema.records, old)
+    if changed := (wanted - written - before) | ((written & before) - wanted):
         path, _value = min(changed)
         raise CodecError(f"the record type has no field {path!r}, so it cannot be added, changed or removed")
 

@@ -3,7 +3,7 @@
 import json
 import subprocess
 import sys
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -160,6 +160,24 @@ def test_the_printed_key_is_the_generated_one(db: MemoryClient, shell: Shell, co
     result = shell.put(devices, {"name": "boiler"})
 
     assert result == (0, f"created {devices.scan().first().id!r}\n")
+
+
+def test_a_default_that_the_table_adds_for_other_releases_is_no_edit(db: MemoryClient, shell: Shell) -> None:
+    tables = [nokv.Table(db, "t", nokv.Json(Device), key="id")]
+    for default in (1, 2):
+        kind = make_dataclass("Newer", [("floor", int, default)], bases=(Device,))
+        tables.append(nokv.Table(db, "t", nokv.Json(kind), key="id", indexes={"floor": nokv.Index("floor")}))
+    for table in tables:
+        table.create()
+
+    assert shell.put(tables[0], {"name": "boiler"})[0] == 0
+
+
+def test_the_commands_need_no_ctypes() -> None:
+    modules = "nokv.cli.transfer, nokv.cli.records.imports, nokv.cli.records.exports"
+    program = f"import sys; sys.modules['_ctypes'] = None; import {modules}"
+
+    assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
 
 
 def test_a_module_with_models_of_django_can_be_imported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,7 +9,7 @@ import os
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stdout
 from datetime import datetime
 from functools import partial
 from itertools import islice
@@ -544,7 +544,8 @@ def export_records(
     form = cast("Form", transfer.form_of(file, form))
     transfer.warn_of_ending(file, form)
     separator = "," if form == "postgres" else transfer.separator_of(file)
-    export = exports.Export(name, None if app is None else program.load_table(app), form, separator)
+    with redirect_stdout(sys.stderr):  # the module may print, and stdout may be the file
+        export = exports.Export(name, None if app is None else program.load_table(app), form, separator)
     with _client(url, timeout) as db, transfer.opened(file) as target:
         export.run(db, lookups.Wanted(index, key or value, start, end, reverse), target)
     for text in export.notes():

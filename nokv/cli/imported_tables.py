@@ -90,6 +90,9 @@ class ImportedTables:
             raise CommandError(f'line {line}: the stored definition of table "{name}" cannot be read', EXIT_DEGRADED)
         if differences and self._keeps_definitions:
             raise CommandError(f"line {line}: {fault}. Drop the table first, or {records_only}", EXIT_DEGRADED)
+        if self._ttl is not None and self._keeps_definitions and table.definition:
+            fault = f'with --ttl, the definition of table "{name}" would expire'
+            raise CommandError(f"line {line}: {fault}: {records_only} --ttl", EXIT_DEGRADED)
         if differences:
             remedy = "call create() in the current program, and migrate() with all migrations since the export"
             prevention = "--keep-definitions refuses such a file"

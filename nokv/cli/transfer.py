@@ -205,7 +205,7 @@ def opened(path: Path | None) -> Iterator[IO[str]]:
                 yield file
             return
         whole = path.resolve()
-        part = whole.with_name(f"{whole.name}.part")
+        part = whole.with_name(f"{whole.name}.{os.getpid()}.part")  # another export may write the same file
         open_file = gzip.open if path.name.lower().endswith(".gz") else open
         try:
             with open_file(part, "wt", encoding="utf-8", newline="") as file:

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import IO, Any, Final, Literal
 
 import msgspec
@@ -16,6 +17,7 @@ import nokv
 from nokv.cli.common.entry import CommandError, exit_on
 from nokv.cli.common.output import counted, one_line
 from nokv.cli.common.progress import counting
+from nokv.cli.common.questions import warn
 from nokv.cli.records.listing import record_lines
 from nokv.cli.records.lookups import Lookup, Stored, Wanted
 from nokv.cli.records.program import AnyTable
@@ -28,6 +30,7 @@ from nokv.tables import values
 from nokv.tables._sync import definitions
 from nokv.tables.definition import FORMATS, CodecName
 from nokv.tables.exchange.columns import Columns, Document
+from nokv.tables.exchange.rows import Header, Incoming, RowError, RowReader
 from nokv.tables.exchange.texts import POSTGRES_BYTES, Kind, float_text, interval_text
 from nokv.tables.indexes import SearchedOrder
 from nokv.tables.records.printed import ignored_fields, printed, shows_types
@@ -39,7 +42,8 @@ Lines = Callable[[list[Stored]], str]
 
 _EXPIRY: Final = "an expiry"
 _TYPES: Final = "values whose types JSON lacks"
-_ABSENT: Final = "the difference between a missing field and None"
+_CELL_TYPES: Final = "the types of its cells, which an import needs"
+_CHANGED: Final = "values that an import would change or refuse"
 _UNKNOWN_FIELDS: Final = "stored fields that the record type lacks"
 _decode_fields: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _decode_text: Final = msgspec.json.Decoder(str).decode
@@ -79,6 +83,9 @@ class Export:
                 self.count += len(chunk)
                 add(len(chunk))
             target.write(lines([]))  # the header, if there was no record
+        if wanted.texts and not self.count:
+            fields = ", ".join(lookup.order.index.fields) or "a function"
+            warn(f"no record has these values for {fields}: write them as nokv table find prints them")
 
     @property
     def marked(self) -> int:
@@ -103,7 +110,7 @@ class Export:
             typed = _TypedRecords(self._schema, self._form, self._cells, self._losses)
             return typed.json_lines if self._form == "ndjson" else typed.table_lines
         if self._form != "ndjson":
-            return _StoredRecords(codec, self._cells).table_lines
+            return _StoredRecords(codec, self._cells, self._losses).table_lines
 
         def json_lines(chunk: list[Stored]) -> str:
             self._losses[_TYPES] += sum(not shows_types(raw, codec) for _primary, raw, _expires in chunk)
@@ -133,27 +140,40 @@ class _TypedRecords:
         self._losses = losses
         self._for_postgres = form == "postgres"
         self._encode = FORMATS[schema.codec_name].encode
-        kinds = {column.kind for column in (*columns.by_name.values(), columns.other) if column}
-        self._may_lose_types = Kind.JSON in kinds and schema.codec_name == "msgpack"
-        self._kinds: dict[str, Kind] = {}
+        self._reader = RowReader(schema, columns)
+        self._may_change = columns.is_pydantic or (columns.has_json and schema.codec_name == "msgpack")
+        """Whether any record may come back differently: through the code of a model, or with values that JSON lacks."""
+        self._header: Header = {}
         """The columns of the file. They are known when the header is written."""
 
     def json_lines(self, chunk: list[Stored]) -> str:
         """One object with all fields for each record."""
-        lines = [self._columns.json_of(document) for _primary, _record, document in self._read(chunk)]
+        lines = []
+        for _primary, record, document in self._read(chunk):
+            lines.append(line := self._columns.json_of(document))
+            if self._may_change:
+                self._read_back(record, partial(self._reader.of_json, _decode_fields(line)))
         return one_line(b"\n".join([*lines, b""]).decode())
 
     def table_lines(self, chunk: list[Stored]) -> str:
         """One row for each record, after the header if that is not written yet."""
         lines = []
-        if not self._kinds and self._columns.other is None:
-            lines.append(self._header(self._columns.by_name))
+        if not self._header and self._columns.other is None:
+            lines.append(self._header_line(self._columns.by_name))
         for primary, record, document in self._read(chunk):
-            if not self._kinds:
-                lines.append(self._header({**self._columns.by_name, **document}))
-            if document.keys() != self._kinds.keys():
-                self._check_fields(primary, record, document)
-            lines.append(self._cells.row([self._cell(kind, document.get(name)) for name, kind in self._kinds.items()]))
+            if not self._header:
+                lines.append(self._header_line({**self._columns.by_name, **document}))
+            is_complete = document.keys() == self._header.keys()
+            if not is_complete and (not self._columns.by_name or not document.keys() <= self._header.keys()):
+                fault = _other_fields(primary, document, self._header)
+                raise CommandError(f"{fault}: export the table as NDJSON", EXIT_DEGRADED)
+
+            cells = [self._cell(column.kind, document.get(name)) for name, column in self._header.items()]
+            lines.append(self._cells.row(cells))
+            if self._columns.is_untyped:
+                self._losses[_CELL_TYPES] += 1
+            elif self._may_change or not is_complete:
+                self._read_back(record, partial(self._reader.of_cells, self._header, cells, "."))
         return "".join(lines)
 
     def _read(self, chunk: list[Stored]) -> Iterable[tuple[bytes, Any, Document]]:
@@ -163,37 +183,17 @@ class _TypedRecords:
             document = self._columns.document(record)
             if self._encode(document) != raw and ignored_fields(records, raw):
                 self._losses[_UNKNOWN_FIELDS] += 1
-            if self._may_lose_types and not self._survives_json(record, document):
-                self._losses[_TYPES] += 1
             yield primary, record, document
 
-    def _survives_json(self, record: object, document: Document) -> bool:
-        nested = {
-            name: msgspec.Raw(msgspec.json.encode(value))
-            for name, value in document.items()
-            if self._kind_of(name) is Kind.JSON
-        }
-        try:
-            return difference(record, self._columns.record(document | nested), data_fields) is None
-        except nokv.CodecError:
-            return False
+    def _read_back(self, record: object, read: Callable[[], Incoming]) -> None:
+        with suppress(RowError):
+            if difference(record, read().record, data_fields) is None:
+                return
+        self._losses[_CHANGED] += 1
 
-    def _kind_of(self, name: str) -> Kind:
-        column = self._columns.get(name)
-        return Kind.JSON if column is None else column.kind
-
-    def _header(self, names: Iterable[str]) -> str:
-        self._kinds = {name: self._kind_of(name) for name in names}
-        return self._cells.header(list(self._kinds))
-
-    def _check_fields(self, primary: bytes, record: object, document: Document) -> None:
-        """Check a record that has other fields than the header."""
-        shape = self._columns.shape_of(record)
-        if shape is None or not document.keys() <= self._kinds.keys():
-            fault = _other_fields(primary, document, self._kinds)
-            raise CommandError(f"{fault}: export the table as NDJSON", EXIT_DEGRADED)
-        if any(column.is_nullable for name, column in shape.columns.items() if name not in document):
-            self._losses[_ABSENT] += 1
+    def _header_line(self, names: Iterable[str]) -> str:
+        self._header = {name: column for name in names if (column := self._columns.get(name))}
+        return self._cells.header(list(self._header))
 
     def _cell(self, kind: Kind, value: object) -> str | None:
         if value is None:
@@ -217,14 +217,16 @@ class _TypedRecords:
 class _StoredRecords:
     """Formats records as they are stored. The first record decides the columns."""
 
-    def __init__(self, codec: CodecName, cells: TableWriter) -> None:
+    def __init__(self, codec: CodecName, cells: TableWriter, losses: Counter[str]) -> None:
         self._codec: CodecName = codec
+        self._losses = losses
         self._cells = cells
         self._version = 0
         self._names: dict[str, None] = {}
 
     def table_lines(self, chunk: list[Stored]) -> str:
         """One row for each record, after the header if that is not written yet."""
+        self._losses[_CELL_TYPES] += len(chunk)
         lines = []
         for primary, raw, _expires in chunk:
             version, text = printed(raw, self._codec)

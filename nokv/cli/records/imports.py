@@ -116,6 +116,8 @@ class TableImport:
     def _warn(self) -> None:
         for omitted, count in self._omitted.items():
             warn(f"the file lacks {_OMISSIONS.get(omitted, omitted)} of {counted(count, 'record')}")
+        if self._options.ttl is not None and (kept := self._tally["unchanged"] + self._tally["skipped"]):
+            warn(f"--ttl does not change the expiry of records that were not written: {kept:,}")
         if self._tally["replaced"] and self._absent_columns:
             warn(f"the file has no column {', '.join(sorted(self._absent_columns))}: replaced records get the default")
 
@@ -231,6 +233,8 @@ class TableImport:
 
     def _listed(self, edited: Edited) -> Incoming:
         """The record in a line of `find --json`, after its migrations. Raises CodecError or RowError."""
+        if edited.origin is not None and self._options.on_difference == "replace":
+            raise RowError("the line is from --for-edit: write it with nokv table put --if-unchanged")
         schema = self._schema
         given = Printed(edited.version or schema.versions.newest, edited.text)
         record, is_exact = decoded(schema.records, given, schema.codec_name, schema.versions.newest)

@@ -164,6 +164,8 @@ def _decoded(chunks: Iterator[bytes], encoding: str | None, notice: Notice) -> I
                 decoder = codecs.getincrementaldecoder(name)()
                 sample = re.split(r"[\r\n]", good)[-1] + re.split(r"[\r\n]", data[:80].decode(name, "replace"))[0]
                 notice(f"the file is not UTF-8, and is read as {name}: {sample!r}. If this is wrong, give --encoding")
+            except UnicodeError as error:
+                raise TextError(f"{error}: give the byte order, as in --encoding {name}-le") from error
         sure = sure or not text.isascii()
         yield text
 

@@ -9,6 +9,7 @@ from nokv.tables.definition import Layout, described, primary_in
 from nokv.tables.errors import RecordError
 from nokv.tables.exchange.columns import Columns
 from nokv.tables.exchange.rows import Incoming
+from nokv.tables.records.rounding import ROUNDING_REMEDY, rounded_values
 from nokv.tables.schema import Schema
 
 if TYPE_CHECKING:
@@ -106,11 +107,44 @@ class Import(NamedTuple):
         return self._compared(row, old)
 
     def _compared(self, row: Incoming, old: object) -> Result:
-        if (name := self.columns.first_difference(row.record, old, row.names)) is None:
+        columns = self.columns
+        name = columns.first_difference(row.record, old, row.names)
+        if name is None or self._differs_only_in_defaults(row, old):
             return "unchanged"
-        if self.on_difference != "refuse":
-            return "replaced" if self.on_difference == "replace" else "skipped"
-        given, kept = (self.columns.document(one).get(name) for one in (row.record, old))
+        if self.on_difference == "skip":
+            return "skipped"
+
+        given, kept = columns.document(row.record), columns.document(old)
+        for path, number, exact in rounded_values(columns.json_of(given), columns.json_of(kept)):
+            raise ExistingRecordError(f"{number} at `{path}` is the rounded form of {exact}: {ROUNDING_REMEDY}")
+        if self.on_difference == "replace":
+            return "replaced"
         other = f"the record {self.schema.records.key_of(old)!r:.80} in the table or in an earlier row"
-        fault = f"column {name!r}: the row has {given!r:.80}, but {other} has {kept!r:.80}"
+        if type(old) is type(row.record):
+            ours, theirs = (f"{one[name]!r:.80}" if name in one else "no value" for one in (given, kept))
+            fault = f"column {name!r}: the row has {ours}, but {other} has {theirs}"
+        else:
+            fault = f"the row has the class {type(row.record).__name__}, but {other} has {type(old).__name__}"
         raise ExistingRecordError(f"{fault}: give --replace or --skip-existing")
+
+    def _differs_only_in_defaults(self, row: Incoming, old: object) -> bool:
+        """Whether only nested values differ that are generated anew for each record, such as a random id."""
+        if row.document is None or not self.columns.has_json or type(old) is not type(row.record):
+            return False
+        given, again, kept = map(self.columns.document, (row.record, self.columns.record(row.document), old))
+        return given != again and all(
+            self.columns.first_difference(row.record, old, [name]) is None
+            or (isinstance(given.get(name), dict | list) and _agree(given[name], again.get(name), kept.get(name)))
+            for name in row.names or ()
+        )
+
+
+def _agree(given: object, again: object, kept: object) -> bool:
+    """Whether `given` and `kept` are equal in all parts in which `given` and `again` are."""
+    if given == again:
+        return given == kept
+    if isinstance(given, dict) and isinstance(again, dict) and isinstance(kept, dict):
+        return given.keys() == kept.keys() and all(_agree(given[key], again.get(key), kept[key]) for key in given)
+    if isinstance(given, list) and isinstance(again, list) and isinstance(kept, list):
+        return len(given) == len(again) == len(kept) and all(map(_agree, given, again, kept))
+    return not isinstance(given, dict | list)

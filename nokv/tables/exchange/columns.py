@@ -7,6 +7,7 @@ import json
 import math
 import types
 from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import is_dataclass
 from datetime import timedelta
 from typing import Annotated, Any, Final, NamedTuple, Union, get_args, get_origin
 
@@ -16,7 +17,7 @@ from msgspec import NODEFAULT, UNSET, inspect
 from nokv.client.errors import CodecError
 from nokv.client.spaces.codecs import Json
 from nokv.client.spaces.pydantic_types import PydanticJson, input_path, uses_pydantic, written_bytes
-from nokv.client.spaces.round_trip import difference
+from nokv.client.spaces.round_trip import difference, parts
 from nokv.tables.definition import DECODE_ERRORS
 from nokv.tables.errors import call_program
 from nokv.tables.exchange.texts import Kind, float_text
@@ -49,8 +50,6 @@ class Column(NamedTuple):
     is_nullable: bool
     may_be_absent: bool = False
     """Whether a record can lack the field, without getting a default."""
-    has_validator: bool = False
-    """Whether code of the program sees the value before its type is checked, and so may accept further texts."""
     constants: tuple[object, ...] = ()
     """All possible values of a tag, a Literal or an Enum."""
 
@@ -76,7 +75,7 @@ class Columns:
 
     def __init__(self, record_type: Any) -> None:
         self._record_type = record_type
-        self._decode = Json(record_type).decode
+        self._codec = Json(record_type)
         self._model = PydanticJson(record_type) if uses_pydantic(record_type) else None
         descriptions = [(get_origin(one) or one, Description(one)) for one in _members(record_type)]
         shapes = [_shape_of(kind, description) for kind, description in descriptions]
@@ -86,7 +85,10 @@ class Columns:
         self.other: Final = _other_column(self.shapes, [description for _kind, description in descriptions])
         """The column for any further name, if the records can have undeclared fields."""
         self._by_class = {shape.kind: shape for shape in self.shapes}
-        self._has_floats = any(one.kind is Kind.FLOAT for one in (*self.by_name.values(), self.other) if one)
+        kinds = {one.kind for one in (*self.by_name.values(), self.other) if one}
+        self.has_json: Final = Kind.JSON in kinds
+        self.is_pydantic: Final = self._model is not None
+        self._has_floats = Kind.FLOAT in kinds
 
     @property
     def has_names(self) -> bool:
@@ -111,24 +113,28 @@ class Columns:
         return self.shapes[0] if len(self.shapes) == 1 else self._by_class.get(type(record))
 
     def fitting(self, document: Document) -> list[Shape]:
-        """The shapes whose tags agree with a document."""
+        """The shapes whose tags agree with a document. Those that have all its fields are preferred."""
         if len(self.shapes) == 1:
             return self.shapes
-        return [
+        filled = {name: value for name, value in document.items() if value is not None}
+        tagged = [
             shape
             for shape in self.shapes
             if all(
-                document[name] in column.constants
+                filled[name] in column.constants
                 for name, column in shape.columns.items()
-                if column.constants and document.get(name) is not None
+                if column.constants and name in filled
             )
         ]
+        return [shape for shape in tagged if shape.has_extras or filled.keys() <= shape.columns.keys()] or tagged
 
     def document(self, record: Any) -> Document:
         """All fields of a record, including those that have their defaults."""
         shape = self.shape_of(record)
         if self._model is not None:
-            return _pydantic_document(self._model, shape, record)
+            return _pydantic_document(self._pydantic_json(self._model, record), shape, record)
+        if self.has_json:
+            set_defaults(record)
         document: Document = msgspec.to_builtins(record, builtin_types=_BINARY)
         if shape is None:
             return document
@@ -149,9 +155,9 @@ class Columns:
         special = self._special_floats(document)
         if self._model is not None:
             constants = {name: msgspec.Raw(float_text(number)) for name, number in special.items()}
-            return call_program(self._decode, msgspec.json.encode(self._for_library(document) | constants))
+            return call_program(self._codec.decode, msgspec.json.encode(self._for_library(document) | constants))
         if not special:
-            return call_program(self._decode, msgspec.json.encode(self._arranged(document)))
+            return call_program(self._codec.decode, msgspec.json.encode(self._arranged(document)))
         try:  # msgspec cannot read these floats from JSON
             plain = msgspec.json.decode(msgspec.json.encode(document)) | special
             return msgspec.convert(self._arranged(plain), self._record_type, str_keys=True)
@@ -170,6 +176,13 @@ class Columns:
             if is_wanted and difference(_value_of(record, attribute), _value_of(other, attribute)):
                 return name
         return None
+
+    def _pydantic_json(self, model: PydanticJson[Any], record: object) -> bytes:
+        """The form that the codec would store, because only that is known to be readable."""
+        try:
+            return self._codec.encode(record)
+        except CodecError:
+            return model.input_form(record)
 
     def _special_floats(self, document: Document) -> dict[str, float]:
         if not self._has_floats:
@@ -196,6 +209,18 @@ class Columns:
         return [document[name] if name in document else shape.defaults[name]() for name in shape.columns]
 
 
+def set_defaults(value: object) -> None:
+    """Copy the defaults of all dataclasses in a value into their objects.
+
+    When msgspec decodes a dataclass, it leaves a constant default in the class, and so does not encode that field.
+    """
+    inner = parts(value) or {}
+    if is_dataclass(value) and hasattr(value, "__dict__"):
+        vars(value).update({name: one for name, one in inner.items() if hasattr(value, name)})
+    for one in inner.values():
+        set_defaults(one)
+
+
 def _extras(record: object) -> Collection[str]:
     return record if isinstance(record, dict) else getattr(record, "__pydantic_extra__", None) or ()
 
@@ -204,10 +229,11 @@ def _value_of(record: object, attribute: str) -> object:
     return record.get(attribute, UNSET) if isinstance(record, dict) else getattr(record, attribute, UNSET)
 
 
-def _pydantic_document(model: PydanticJson[Any], shape: Shape | None, record: object) -> Document:
-    document: Document = json.loads(model.input_form(record))
+def _pydantic_document(text: bytes, shape: Shape | None, record: object) -> Document:
+    document: Document = json.loads(text)
     if shape is None:
         return document
+    document = {name if name in shape.columns else shape.aliases.get(name, name): one for name, one in document.items()}
     # The JSON of these two types depends on the settings of the model, and that of a duration may count years.
     classes = {Kind.BYTES: _BINARY, Kind.DURATION: (timedelta,)}
     for attribute, name in shape.attributes.items():
@@ -273,14 +299,24 @@ def _pydantic_shape(kind: type, description: Description) -> Shape | None:
         alias = field.get("validation_alias") if reads_aliases else None
         path = input_path(alias or attribute)
         name = str(path[0])
-        has_validator = any(
-            one["type"] in ("function-before", "function-wrap") for one in description.wrapped(field["schema"])
-        )
-        column = Column(Kind.JSON, is_nullable=False) if len(path) > 1 else _column(description, field["schema"])
+        is_nested = len(path) > 1
+        shape.columns[name] = Column(Kind.JSON, False) if is_nested else _pydantic_column(description, field["schema"])
         shape.attributes[attribute] = name
         shape.aliases[field.get("serialization_alias") or attribute] = name
-        shape.columns[name] = column._replace(has_validator=has_validator)
     return shape
+
+
+def _pydantic_column(description: Description, node: Mapping[str, Any]) -> Column:
+    column = _column(description, node)
+    nodes = list(description.wrapped(node))
+    strict_kinds = {_column(description, one["strict_schema"]).kind for one in nodes if "strict_schema" in one}
+    if column.kind is Kind.TEXT or strict_kinds == {Kind.TEXT}:  # such as an IP address
+        return column._replace(kind=Kind.TEXT)
+    # A field that the program itself writes and reads, such as a price in cents, keeps its JSON exactly.
+    is_read = any(one["type"] in ("function-before", "function-wrap") for one in nodes)
+    is_written = any("serialization" in one for one in nodes)
+    has_own_form = is_written and (is_read or column.kind in (Kind.BYTES, Kind.DURATION))
+    return column._replace(kind=Kind.JSON) if has_own_form else column
 
 
 def _column(description: Description, node: Any) -> Column:

@@ -6,6 +6,7 @@ A row is refused if any of its values would be lost or guessed, such as a column
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from decimal import Decimal
 from fnmatch import fnmatchcase
 from typing import Any, Final, NamedTuple
 
@@ -13,7 +14,7 @@ import msgspec
 
 from nokv.client.errors import CodecError
 from nokv.tables.definition import DECODE_ERRORS
-from nokv.tables.exchange.columns import Column, Columns, Document
+from nokv.tables.exchange.columns import Column, Columns, Document, set_defaults
 from nokv.tables.exchange.texts import POSTGRES_BYTES, DecimalMark, Kind, parsers
 from nokv.tables.records.unknown_fields import unknown_values
 from nokv.tables.schema import Schema
@@ -37,6 +38,8 @@ class Incoming(NamedTuple):
 
     record: Any
     names: Collection[str] | None
+    document: Document | None = None
+    """What the record was made of."""
 
 
 Header = dict[str, Column]
@@ -54,6 +57,8 @@ class RowReader:
         self._columns = columns
         self._declared = schema.records.description.fields
         self._empty_as_text = empty_as_text
+        self._rounds_decimals = columns.is_pydantic
+        """Whether the library reads a JSON number as a float, even for a Decimal."""
         self._parsers = {mark: parsers(mark) for mark in (".", ",", "unknown")}
         self._headers: dict[tuple[str, ...], Header] = {}
         self._spellings: dict[str, set[str]] = {}
@@ -65,8 +70,7 @@ class RowReader:
         """The column that a name in a file stands for. It may be the name of the attribute, and may differ in case,
         spaces, hyphens and underscores. Any other name is returned unchanged."""
         names = self._spellings.get(_folded(text), ())
-        is_exact = text in self._columns.by_name or self._columns.other is not None
-        return text if is_exact or len(names) != 1 else next(iter(names))
+        return text if text in self._columns.by_name or len(names) != 1 else next(iter(names))
 
     def header(self, texts: Iterable[str]) -> Header:
         """The columns for the names in a file. Raises RowError unless they are known and include the primary key."""
@@ -124,30 +128,51 @@ class RowReader:
         try:
             return self._parsers[decimal_mark][column.kind](text)
         except ValueError as error:
-            if column.has_validator and column.kind is not Kind.JSON:
-                return text
             raise RowError(f"{text!r:.80} {error}", name) from error
 
     def _incoming(self, header: Header, document: Document) -> Incoming:
         if len(self._columns.shapes) > 1 or None in document.values():
             self._fit(header, document)
+        nested = {name: one for name, one in document.items() if type(one) is msgspec.Raw}
+        if self._rounds_decimals:
+            document |= {
+                name: _with_long_numbers_as_texts(one) for name, one in nested.items() if self._has_decimals(name)
+            }
         try:
             record = self._columns.record(document)
         except CodecError as error:
             raise _refusal(error) from error
-        if nested := {name: one for name, one in document.items() if type(one) is msgspec.Raw and b"{" in bytes(one)}:
-            self._check_nested(nested, record)
-        return Incoming(record, header)
+
+        if len(self._columns.shapes) > 1:
+            self._check_class(record, document)
+        if nested or len(document) < len(self._columns.by_name):
+            set_defaults(record)
+        if objects := {name: one for name, one in nested.items() if b"{" in bytes(one)}:
+            self._check_nested(objects, record)
+        return Incoming(record, header, document)
+
+    def _has_decimals(self, name: str) -> bool:
+        return any(
+            "Decimal" in kind
+            for path, field in self._declared.items()
+            if path.partition(".")[0] == name
+            for kind in field.types
+        )
+
+    def _check_class(self, record: object, document: Document) -> None:
+        """Refuse values for the fields that only other classes of a union have."""
+        if (shape := self._columns.shape_of(record)) is not None and not shape.has_extras:
+            for name in document.keys() - shape.columns.keys():
+                if document[name] is not None:
+                    raise RowError(f"a record of the class {shape.kind.__name__} has no such field", name)
 
     def _fit(self, header: Header, document: Document) -> None:
-        """Decide what each None means in the class of the row, and refuse values for the fields of other classes."""
+        """Decide what each None means in the class of the row."""
         shapes = self._columns.fitting(_with_plain_scalars(document))
         own = shapes[0].columns if len(shapes) == 1 else {}
         for name, value in list(document.items()):
             column = own.get(name, header[name])
             is_foreign = bool(own) and name not in own and name in self._columns.by_name
-            if is_foreign and value is not None:
-                raise RowError(f"a record of the class {shapes[0].kind.__name__} has no such field", name)
             if value is not None or (column.is_nullable and not is_foreign):
                 continue
             if is_foreign or column.may_be_absent or (not own and self._columns.by_name):
@@ -181,6 +206,13 @@ class RowReader:
 
 def _folded(name: str) -> str:
     return _IGNORED_IN_NAMES.sub("", name).casefold()
+
+
+def _with_long_numbers_as_texts(raw: msgspec.Raw) -> msgspec.Raw:
+    def number(text: str) -> object:
+        return msgspec.Raw(text) if Decimal(text) == Decimal(repr(float(text))) else text
+
+    return msgspec.Raw(msgspec.json.encode(msgspec.json.Decoder(float_hook=number).decode(raw)))
 
 
 def _with_plain_scalars(document: Document) -> Document:

@@ -18,6 +18,7 @@ from uuid import UUID
 import msgspec
 
 from nokv.proto import key_text
+from nokv.tables.records.rounding import EXACT_MAX
 
 Parser = Callable[[str], object]
 DecimalMark = Literal[".", ",", "unknown"]
@@ -90,10 +91,11 @@ def parse_bool(text: str) -> bool:
 
 def parse_int(text: str) -> int:
     """An integer of any size."""
-    if found := _INT.fullmatch(text):
+    found = _INT.fullmatch(text)
+    if found and ("." not in text or abs(int(found[1])) < EXACT_MAX):
         return int(found[1])
-    if "e" in text.lower() and _NUMBER.fullmatch(text.replace(",", ".")):
-        raise ValueError("may be rounded: format the column as text in the spreadsheet, and enter its digits again")
+    if found or ("e" in text.lower() and _NUMBER.fullmatch(text.replace(",", "."))):
+        raise ValueError("may be rounded, because a program has written it as a float: let it treat the column as text")
     raise ValueError("is no integer: write only its sign and its digits")
 
 

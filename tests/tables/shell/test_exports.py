@@ -4,8 +4,9 @@ import json
 from collections import namedtuple
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from typing import Annotated, Any
 
+import pydantic
 import pytest
 
 import nokv
@@ -116,8 +117,23 @@ def test_the_export_names_what_the_file_cannot_carry(db: MemoryClient, shell: Sh
 
     messages = shell.exports(table)[2]
 
-    assert "cannot carry values whose types JSON lacks: 1 record" in messages
+    assert "cannot carry values that an import would change or refuse: 1 record" in messages
     assert "cannot carry stored fields that the record type lacks: 1 record" in messages
+
+
+class Stamped(pydantic.BaseModel):
+    id: int
+    at: Annotated[datetime, pydantic.PlainSerializer(lambda at: at.timestamp())]
+
+
+def test_a_model_that_the_import_would_refuse_is_reported(db: MemoryClient, shell: Shell) -> None:
+    table = filled(db, nokv.Json(Stamped), Stamped(id=1, at=datetime(2030, 1, 1, tzinfo=UTC)))
+
+    assert "an import would change or refuse: 1 record" in shell.exports(table, "--format", "csv")[2]
+
+
+def test_values_that_select_nothing_get_a_warning(users: Users, shell: Shell) -> None:
+    assert "no record has these values for id" in shell.exports(users, "--key", "abc")[2]
 
 
 def test_an_empty_table_has_its_header(users: Users, shell: Shell) -> None:

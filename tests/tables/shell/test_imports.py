@@ -5,6 +5,7 @@ import json
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
+from ipaddress import IPv4Address
 from random import Random
 from typing import Any
 from uuid import UUID, uuid4
@@ -92,6 +93,7 @@ def test_a_cell_is_read_by_the_type_of_its_field(items, shell: Shell, name, cell
         ("count", "", "cannot be None"),
         ("count", "1.000", "no integer"),
         ("count", "1.23E+18", "may be rounded"),
+        ("count", "9007199254740992.0", "may be rounded"),
         ("count", "1_000", "no integer"),
         ("price", '"1,5"', "--decimal-mark ,"),
         ("price", "$5", "no number"),
@@ -259,6 +261,62 @@ def test_validators_and_index_functions_run(db: MemoryClient, shell: Shell) -> N
     assert "line 3: column 'balance': Input should be greater" in invalid
     assert "line 4: ZeroDivisionError" in failing and "stopped after 2 rows" in failing
     assert [account.id for account in table.find("share")] == [1, 3]
+
+
+class Part(pydantic.BaseModel):
+    size: int
+    token: UUID = pydantic.Field(default_factory=uuid4)
+
+
+class Open(pydantic.BaseModel, extra="allow"):
+    id: int
+    is_active: bool = True
+    at: datetime | None = None
+    prices: list[Decimal] = []
+    parts: list[Part] = []
+    host: IPv4Address | None = None
+
+    @pydantic.field_validator("*", mode="before")
+    @classmethod
+    def stripped(cls, value):
+        return value.strip() if isinstance(value, str) else value
+
+
+@pytest.fixture
+def models(db: MemoryClient) -> Any:
+    table = nokv.Table(db, "models", nokv.Json(Open), key="id")
+    table.create()
+    return table
+
+
+def test_the_cells_of_a_model_follow_the_same_rules(models, shell: Shell) -> None:
+    assert shell.imports(models, 'id,Is Active,prices,host\n1,f,"[12345678901234567.89]",10.0.0.1\n')[0] == 0
+    assert models.get(1) == Open(id=1, is_active=False, prices=["12345678901234567.89"], host="10.0.0.1")
+    assert "is no time" in shell.imports(models, "id,at\n2,20300131\n")[1]
+
+
+def test_a_nested_generated_default_does_not_stop_a_repetition(models, shell: Shell) -> None:
+    lines = [json.dumps({"id": 1, "parts": [{"size": size}]}) for size in (1, 1, 2)]
+
+    assert [shell.imports(models, line)[0] for line in lines] == [0, 0, 3]
+
+
+def test_the_defaults_of_missing_columns_are_stored(items, shell: Shell) -> None:
+    shell.imports(items, "id\n1\n")
+
+    assert shell.get(items, 1)["record"]["note"] == "none yet"
+
+
+def test_a_replacement_by_a_rounded_integer_is_refused(items, shell: Shell) -> None:
+    items.put(Item(1, count=1234567890123456789))
+
+    code, output = shell.imports(items, '{"id": 1, "count": 1234567890123456800}', "--replace")
+
+    assert code == 3 and "rounded form" in output
+
+
+def test_an_encoding_without_its_byte_order_is_explained(items, shell: Shell) -> None:
+    assert "utf-16-le" in shell.imports(items, "id\n1\n".encode("utf-16-le"), "--encoding", "utf-16")[1]
 
 
 def test_untyped_records_need_json(db: MemoryClient, shell: Shell) -> None:

@@ -5,6 +5,7 @@ import math
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
+from ipaddress import IPv4Address
 from typing import Annotated, Any, Literal, NamedTuple, NotRequired, TypedDict
 from uuid import UUID
 
@@ -140,6 +141,27 @@ class Aliased(pydantic.BaseModel):
         return data
 
 
+class Card(pydantic.BaseModel):
+    id: int
+    card: str | None = None
+
+
+class Bank(pydantic.BaseModel):
+    id: int
+    iban: str
+
+
+class Encoded(pydantic.BaseModel):
+    id: int
+    data: pydantic.Base64Bytes
+    host: IPv4Address | None
+    price: Annotated[
+        Decimal,
+        pydantic.BeforeValidator(lambda cents: Decimal(cents) / 100 if isinstance(cents, int) else cents),
+        pydantic.PlainSerializer(lambda price: int(price * 100)),
+    ]
+
+
 class Pair(NamedTuple):
     id: int
     name: str = "a"
@@ -172,6 +194,8 @@ ALIASED = {"ID": 1, "home": {"zip": "007"}, "born": "01.02.2003", "site": "https
         (nokv.Json(Created | Moved), [Created(1), Created(2, "", None), Moved(3, None), Moved(4, "x", "1")]),
         (nokv.Json(Cat | Dog), [Cat(id=1, name=None), Dog(id=2, tricks=["sit"])]),
         (nokv.Json(Aliased), [Aliased(**ALIASED)]),
+        (nokv.Json(Card | Bank), [Bank(id=1, iban="DE89"), Card(id=2)]),
+        (nokv.Json(Encoded), [Encoded(id=1, data=b"YWJjZA==", host="10.0.0.1", price=1250)]),
         (nokv.Json(Pair), [Pair(1), Pair(2, "")]),
         (nokv.Json(Sparse), [{"id": 1}, {"id": 2, "name": ""}]),
         (nokv.Json(dict[str, str]), [{"id": "1", "a": ""}, {"a": "=", "id": "2"}]),

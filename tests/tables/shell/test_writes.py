@@ -351,6 +351,7 @@ def test_an_import_can_keep_definitions(export: list[str], db: MemoryClient, she
 
 def test_an_import_warns_if_a_definition_will_expire(export: list[str], shell: Shell) -> None:
     assert 'the definition of table "users" expires too' in imported(shell, export, "--ttl", "1h")[1]
+    assert imported(shell, export, "--ttl", "1h", "--keep-definitions")[0] == 3
     assert "expires" not in imported(shell, export[-1:], "--ttl", "1h")[1]
 
 

@@ -46,7 +46,7 @@ COMPUTATIONS_AT_ONCE = 40
 STEP_S_MAX = 1200.0
 """Limit for one command. Most commands take less than a minute, so one that exceeds the limit hangs."""
 LOAD_S_MAX = 2400.0
-"""Limit for a simulation with `--load`, which needs up to 17 minutes of CPU time and shares its core with the other
+"""Limit for a simulation with `--load`, which needs up to six minutes of CPU time and shares its core with the other
 lane. The simulation has its own limits in virtual time."""
 NO_TESTS = 5
 """Exit code of pytest if a file has no test of the chosen kind."""

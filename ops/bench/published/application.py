@@ -1,14 +1,22 @@
-"""The blocks about the calls of an application, which are compared with PostgreSQL."""
+"""The blocks about the calls of an application, which are compared with PostgreSQL, and the README's table."""
 
 from typing import Final
 
 from ops.bench.comparison.cases import APPLICATION_CALLS
-from ops.bench.published.markdown import Block, failures, number, of_part, rate, table
+from ops.bench.published.markdown import Block, failures, number, of_part, of_parts, paragraph, rate, rounds, table
 from ops.bench.published.run import Report
 
 POSTGRES: Final = "postgres"
 SYSTEMS: Final = {"nokv": "NoKV", POSTGRES: "PostgreSQL"}
 CLIENTS: Final = {"8b": "blocking", "8c": "asyncio"}
+SUMMARY_CALLS: Final = {
+    "get": "read by key",
+    "find": "read by index",
+    "page": "read a page of 20 records",
+    "insert": "insert",
+    "update": "read, then update",
+    "job": "add, take and finish a job",
+}
 
 
 def calls(report: Report) -> str:
@@ -26,6 +34,27 @@ def calls(report: Report) -> str:
     return "\n\n".join([*tables, failures(report)])
 
 
+def summary(one_node: Report, three_nodes: Report) -> str:
+    """For the README: the throughput of the main calls, with titles that need no further page."""
+    columns = {
+        "1 node, asyncio": (one_node, "8c-1n"),
+        "1 node, blocking": (one_node, "8b-1n"),
+        "3 nodes, asyncio": (three_nodes, "8c-3n"),
+        "3 nodes, blocking": (three_nodes, "8b-3n"),
+        "3 nodes, blocking, data in 8 shards": (one_node, "8b-3n-8r"),
+    }
+
+    def cell(report: Report, case: str) -> str:
+        return rate(report, case, "nokv") if case in report["medians"] else "not measured"
+
+    rows = [
+        (title, *(cell(report, f"{call}-{suffix}") for report, suffix in columns.values()))
+        for call, title in SUMMARY_CALLS.items()
+    ]
+    text = f"Medians of {rounds(one_node)}, compared with {one_node['about']}. Above 1, NoKV is faster."
+    return f"{table(('calls per second (ratio to PostgreSQL)', *columns), rows)}\n\n{paragraph(text)}"
+
+
 def _nodes(report: Report) -> int:
     return int(report["cases"][0]["layout"]["nodes"])
 
@@ -39,5 +68,6 @@ def cpu_time(report: Report, case: str, system: str) -> str:
 BLOCKS: Final[dict[str, Block]] = {
     "application-1": of_part("application-1", calls),
     "application-3": of_part("application-3", calls),
+    "regions-summary": of_parts(["application-1", "application-3"], summary),
 }
 """The blocks by the names in their markers."""

@@ -47,6 +47,11 @@ def failed_calls(report: Report) -> str:
     return f"Failed calls and wrong answers in all cases: {errors:,}."
 
 
+def rounds(report: Report) -> str:
+    """The number and the length of the rounds of a comparison."""
+    return f"{report['rounds']} rounds of {report['seconds']:g} s"
+
+
 def of_parts(names: Sequence[str], show: Callable[..., str]) -> Block:
     """The block that `show` makes of the reports of some parts."""
     return lambda run: show(*(run.parts[name].report for name in names))

@@ -8,15 +8,6 @@ from ops.bench.published.markdown import Block, number, of_parts, rate, table
 from ops.bench.published.run import Report
 
 LAYOUTS: Final = {"1n": "one node, 1 region", "1n-8r": "one node, 8 regions", "3n-8r": "three nodes, 8 regions"}
-SUMMARY: Final = {"get": "read by key", "find": "read by index", "insert": "insert", "update": "read, then update"}
-
-
-def summary(report: Report) -> str:
-    """For the README: the rates of table calls, with titles that need no further page."""
-    cases = {"8c-1n": f"{LAYOUTS['1n']}, 8 processes x 8 tasks"}
-    cases |= {f"8b-{layout}": f"{name}, 8 blocking processes" for layout, name in LAYOUTS.items()}
-    rows = [(name, *(rate(report, f"{call}-{case}", "nokv") for call in SUMMARY)) for case, name in cases.items()]
-    return table(("records of a table, compared with PostgreSQL", *SUMMARY.values()), rows)
 
 
 def rates(report: Report) -> str:
@@ -57,7 +48,6 @@ def _cpu_us(report: Report, call: str, layout: str) -> float:
 
 
 BLOCKS: Final[dict[str, Block]] = {
-    "regions-summary": of_parts(["application-1"], summary),
     "application-regions": of_parts(["application-1"], calls),
 }
 """The blocks by the names in their markers."""

@@ -1,4 +1,4 @@
-"""The blocks of docs/performance.md and of the README about keys, data, regions and failures."""
+"""The blocks of docs/performance.md about keys, data, regions and failures."""
 
 import statistics
 from typing import Final
@@ -97,21 +97,6 @@ def latency(report: Report) -> str:
         for percentile in ("p50", "p99")
     ]
     return table(("latency", *(SYSTEMS[system] for system in systems)), rows)
-
-
-def summary(one: Report, eight: Report) -> str:
-    """For the README: the rates of puts and gets with one region and with eight."""
-
-    def cell(report: Report, case: str) -> str:
-        return rate(report, case, "nokv") if case in report["medians"] else ""
-
-    columns = [(report, call, regions) for call in ("put", "get") for report, regions in ((one, 1), (eight, 8))]
-    rows = [
-        (f"three nodes, {title}", *(cell(report, f"{call}-{clients}-{regions}r") for report, call, regions in columns))
-        for clients, title in CLIENTS.items()
-    ]
-    header = ("single keys, compared with etcd", "put, 1 region", "put, 8 regions", "get, 1 region", "get, 8 regions")
-    return table(header, rows)
 
 
 # ---- the other parts ------------------------------------------------------------------------------------------------
@@ -306,7 +291,6 @@ def overload(report: Report) -> str:
 
 BLOCKS: Final[dict[str, Block]] = {
     "conditions": conditions,
-    "summary": of_parts(["etcd-1", "etcd-8"], summary),
     "etcd-1": of_part("etcd-1", single_keys),
     "latency": of_parts(["etcd-1"], latency),
     "etcd-8": of_part("etcd-8", single_keys),

@@ -462,7 +462,7 @@ class AsyncTxn:
 
         If the time has passed, the value expires after 1 ms. A time in 1970, such as 0 or a time in seconds, also
         causes a RuntimeWarning. With an older data format, the value may expire later, by up to the commit's duration:
-        see docs/operate/upgrades.md.
+        see docs/reference/compatibility.md.
 
         Args:
             kept: the key has this expiry already. With an older data format, the value may then also expire a little

@@ -23,10 +23,11 @@ import redis
 
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE
 from ops.cluster_tests.program import SKIPPED, Skipped
-from ops.cluster_tests.upgrade.rolling import LAST_RELEASE, Version, extract
+from ops.cluster_tests.upgrade.rolling import Version, extract
 from ops.redis_programs import servers
 from ops.redis_programs.catalog import NODE, PYTHON
 from ops.redis_programs.libraries import CACHE
+from ops.release.commits import LAST_RELEASE
 
 PROGRAMS: Final = {
     "rq": (PYTHON, "python", "rq_backlog.py"),

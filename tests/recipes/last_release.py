@@ -6,7 +6,8 @@ from importlib import import_module
 from pathlib import Path
 from types import ModuleType
 
-from ops.cluster_tests.upgrade.rolling import LAST_RELEASE, extract
+from ops.cluster_tests.upgrade.rolling import extract
+from ops.release.commits import LAST_RELEASE
 
 NAME = "last_nokv"
 

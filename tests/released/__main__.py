@@ -17,8 +17,9 @@ from pathlib import Path
 
 from ops.cluster_tests.program import SKIPPED, Skipped
 from ops.cluster_tests.upgrade.rolling import extract
+from ops.release.commits import RELEASES
 from tests.released.interface import GATEWAY_MODULE, Interface
-from tests.released.selection import RELEASES, Selection, Verdict, read_amendments, read_exclusions
+from tests.released.selection import Selection, Verdict, read_amendments, read_exclusions
 from tests.released.sources import Sources
 
 ROOT = Path(__file__).parents[2]

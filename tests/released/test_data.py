@@ -8,10 +8,10 @@ import pytest
 
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.ports import PortLease
+from ops.release.commits import RELEASES
 from tests.processes.waiting import wait_until
 from tests.released.data import probes
 from tests.released.data.probes import Probe, Session, differences, read_probes
-from tests.released.selection import RELEASES
 
 pytestmark = pytest.mark.processes
 

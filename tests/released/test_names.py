@@ -6,8 +6,8 @@ import pytest
 
 import nokv
 from nokv.cli.data import data
+from ops.release.commits import RELEASES
 from tests.released.names.checking import broken
-from tests.released.selection import RELEASES
 
 pytestmark = pytest.mark.pure_python  # compiled functions have no signatures
 

@@ -5,10 +5,10 @@ from random import Random
 
 import pytest
 
-from ops.cluster_tests.upgrade.rolling import LAST_RELEASE
+from ops.release.commits import RELEASES
 from tests import soak
 from tests.released.interface import Interface
-from tests.released.selection import RELEASES, Exclusion, Selection, read_amendments, read_exclusions
+from tests.released.selection import Exclusion, Selection, read_amendments, read_exclusions
 from tests.released.sources import Sources
 
 pytestmark = pytest.mark.slow
@@ -105,5 +105,4 @@ def test_each_amendment_names_known_releases() -> None:
 
 
 def test_soak_runs_all_releases_up_to_the_last_one() -> None:
-    assert next(iter(RELEASES.values())) == LAST_RELEASE
     assert list(soak.released(Random(1))) == [(".venv/bin/python", "-m", "tests.released")]

@@ -28,8 +28,9 @@ from ops.cluster_tests.load import POLL_S, SHOWN, WAIT_S
 from ops.cluster_tests.program import Log, Program
 from ops.cluster_tests.tables import versions_client
 from ops.cluster_tests.upgrade.rolling import ROOT, Version, extract
+from ops.release.commits import RELEASES
 
-RELEASES: Final = {"0.3": "9df431ee532ccb5e75a379a88a3fa9b4d03b13cb", "0.4": "74f2cbc868dd23819743861f65f6a756c533f58a"}
+OLD_CLIENTS: Final = {name: RELEASES[name] for name in ("0.3", "0.4")}
 WORKERS: Final = 2
 WRITERS: Final = 2
 BORDERS: Final = [
@@ -124,7 +125,7 @@ def run(options: Options, *, log: Log) -> Report:
     """Run on a new cluster. Raises ClusterError and Skipped."""
     with TemporaryDirectory() as directory:
         versions, journal = [Version("current", ROOT)], Path(directory, "journal")
-        for name, commit in RELEASES.items():
+        for name, commit in OLD_CLIENTS.items():
             (package := Path(directory, name)).mkdir()
             extract(commit, package)
             versions.append(Version(name, package))

@@ -22,7 +22,8 @@ import nokv
 from nokv.testing.cluster import ClusterError, LocalCluster
 from ops.cluster_tests.load import SHOWN, WAIT_S
 from ops.cluster_tests.program import Log, Program
-from ops.cluster_tests.upgrade.rolling import LAST_RELEASE, Version, extract, restart
+from ops.cluster_tests.upgrade.rolling import Version, extract, restart
+from ops.release.commits import LAST_RELEASE
 
 PREFIX: Final = b"key/"
 CHANGED_SHARE: Final = 0.1

@@ -38,9 +38,8 @@ from nokv.testing.ports import PortLease
 from ops.cluster_tests.load import POLL_S, SHOWN, WAIT_S, unequal_regions
 from ops.cluster_tests.program import Log, Program, Skipped
 from ops.cluster_tests.upgrade import new_features, redis_collections
+from ops.release.commits import LAST_RELEASE as LAST_RELEASE
 
-LAST_RELEASE: Final = "5f0071686403be275629cca22e695a2f4bf7e096"
-"""The commit of version 0.9.0. Each release replaces this commit with its own."""
 ROOT: Final = Path(__file__).parents[3]
 CLIENT: Final = Path(__file__).with_name("client.py")
 HOLD_VARIABLE: Final = variable_of(HOLD_SETTING)

@@ -10,7 +10,8 @@
     storage      stored, deleted and overwritten keys
     profiles     where a call spends its CPU time
     published    measures and renders the results in the manual
+    catalog      the list of all benchmarks, also of those in other places: `./run bench --list`
 
-Most `.py` files beside these packages are symbolic links. They keep the short commands, such as
-`python -m ops.bench.contention` and `python ops/bench/contention.py`. Import a module from its package.
+Most `.py` files beside these packages are symbolic links. They keep released commands working, such as
+`python -m ops.bench.contention` and `python ops/bench/contention.py`. A new program gets no link.
 """

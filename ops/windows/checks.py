@@ -14,6 +14,7 @@ import os
 import re
 import shlex
 import shutil
+import socket
 import subprocess
 import sys
 import sysconfig
@@ -50,6 +51,26 @@ def readme() -> None:
     assert README_URL in example
     program = example.replace(README_URL, os.environ["NOKV_URL"])
     subprocess.run([sys.executable, "-c", program], cwd=HERE, check=True, timeout=CALL_S_MAX)
+
+
+def unreachable() -> None:
+    """Both clients open their sockets, and give up on a port without a node."""
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        url = f"nokv://127.0.0.1:{closed.getsockname()[1]}?timeout=1s"
+
+        async def get_asynchronously() -> None:
+            async with nokv.AsyncClient(url) as db:
+                await db.get(b"k")
+
+        def get() -> None:
+            with nokv.Client(url) as db:
+                db.get(b"k")
+
+        for call in (get, lambda: asyncio.run(get_asynchronously())):
+            with suppress(nokv.ConnectError):
+                call()
+                raise AssertionError("a call without a node has succeeded")
 
 
 def blocking() -> None:
@@ -311,7 +332,7 @@ else:
 
 CHECKS: Final = {
     check.__name__: check
-    for check in (readme, blocking, asynchronous, watch, jobs, memory, commands, terminal, uvicorn)
+    for check in (readme, unreachable, blocking, asynchronous, watch, jobs, memory, commands, terminal, uvicorn)
 }
 
 

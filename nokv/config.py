@@ -3,7 +3,9 @@
 A limit in one place has a name, a unit and a reason, and `check` can refuse limits that contradict each other before a
 node starts.
 
-- No value means "unlimited". Names end in their unit.
+- A number must be above 0, unless its `Traits` allow 0. If 0 has a special meaning, such as "automatic" or
+  "no limit", the docstring of the setting says so.
+- Names end in their unit.
 - The field of a setting declares its range and whether it can change, with `Traits`.
 - Each process of a node reads the effective configuration as JSON and checks it.
 - nokv.node.settings merges the sources of settings. nokv.runtime.topology describes the cluster.
@@ -93,6 +95,7 @@ class Traits(NamedTuple):
     is_amount: bool = True
     """False for a number that has no useful range, such as an id."""
     may_be_zero: bool = False
+    """Whether 0 is valid. Other numbers must be above 0."""
     is_changeable: bool = False
     """Whether a running node accepts a new value. The processes must then build no long-lived objects from it. All
     settings of `schedule` are changeable."""
@@ -402,7 +405,7 @@ class RouterSection(Struct, frozen=True, forbid_unknown_fields=True):
     """A connection to another store is closed when what it has sent is not acknowledged for this long. However slowly a
     large message travels, it does not count as silence."""
     linger_ms: Annotated[int, Traits(may_be_zero=True)] = 500
-    """Time that a socket has to send what is left when it is closed."""
+    """Time in which a closed socket may send its remaining messages. 0: they are dropped."""
     backlog: int = 1024
     """TCP connections that wait to be accepted."""
     send_hwm: int = 4096
@@ -568,8 +571,8 @@ class ScheduleSection(Struct, frozen=True, forbid_unknown_fields=True):
     split_by_size: bool = True
     """Split regions with more than `schedule.split_bytes` or `schedule.split_keys` in the middle."""
     split_bytes: Annotated[int, Traits(useful=("1M", "64G"))] = 256 * MIB
-    """Keys and values of a region that `schedule.split_by_size` allows. A region of this size is copied to another node
-    in seconds."""
+    """Keys and values of a region that `schedule.split_by_size` allows. Idle nodes copy a full region of small
+    records in under 10 s. A copy yields to requests, so under load it can take a minute or more."""
     split_keys: Annotated[int, Traits(useful=("10000", "1e9"))] = 4_000_000
     """Keys of a region that `schedule.split_by_size` allows, however small they are."""
     structure_bytes: Annotated[int, Traits(useful=("1M", "64G"))] = 1024 * MIB
@@ -874,7 +877,7 @@ def check(config: NodeConfig) -> None:
 
 
 def _check_positive(config: NodeConfig) -> None:
-    """Numbers must be above 0, so that no limit means "unlimited". 0 is allowed for what can be switched off."""
+    """Numbers must be finite and above 0. Only settings with `Traits.may_be_zero` may be 0."""
     for section_name in config.__struct_fields__:
         section: Struct = getattr(config, section_name)
         for name in section.__struct_fields__:

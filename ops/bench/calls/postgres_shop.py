@@ -52,7 +52,7 @@ def _row_of(user: User) -> tuple[object, ...]:
     return user.id, user.email, user.city, user.age, user.note
 
 
-def _attempts() -> Iterator[None]:
+def attempts() -> Iterator[None]:
     """Yields until the timeout of a call has passed, and then raises TimeoutError."""
     deadline = time.monotonic() + TIMEOUT_S
     while time.monotonic() < deadline:
@@ -92,7 +92,7 @@ class Blocking:
 
     def order(self) -> bool:
         order = self._shop.new_order()
-        for _ in _attempts():
+        for _ in attempts():
             with suppress(SerializationFailure):
                 with self._db.transaction():
                     if users := self._users(GET, order.buyer):
@@ -103,7 +103,7 @@ class Blocking:
 
     def job(self) -> bool:
         self._db.execute(ADD_JOB, (Jsonb(JOB),))
-        for _ in _attempts():  # other workers can lock all jobs that the statement sees
+        for _ in attempts():  # other workers can lock all jobs that the statement sees
             if (job := self._db.execute(TAKE_JOB).fetchone()) is not None:
                 number, body = job
                 break
@@ -147,7 +147,7 @@ class Task:
 
     async def order(self) -> bool:
         order = self._shop.new_order()
-        for _ in _attempts():
+        for _ in attempts():
             with suppress(SerializationFailure):
                 async with self._db.transaction():
                     if users := await self._users(GET, order.buyer):
@@ -158,7 +158,7 @@ class Task:
 
     async def job(self) -> bool:
         await self._db.execute(ADD_JOB, (Jsonb(JOB),))
-        for _ in _attempts():
+        for _ in attempts():
             if (job := await (await self._db.execute(TAKE_JOB)).fetchone()) is not None:
                 number, body = job
                 break

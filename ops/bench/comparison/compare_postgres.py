@@ -15,9 +15,10 @@ and waits for one. Both systems have default settings, sync every commit, and ar
 With "-8r", the tables of NoKV are cut into eight fixed regions, and with "-4w" these are spread over four workers.
 
 The columns "rate", "p50" and "CPU" are medians of the ratios to PostgreSQL in the same round. CPU time is that of one
-call, summed over the clients and all processes of all nodes.
+call, summed over the clients and all processes of all nodes. The client of PostgreSQL is plain psycopg. --orm adds
+the system "sqlalchemy", which makes the same calls through SQLAlchemy's ORM; ratios and limits still refer to psycopg.
 
-Needs PostgreSQL's server programs (apt install postgresql), and psycopg from the dependency group `bench`.
+Needs PostgreSQL's server programs (apt install postgresql), and the libraries of the extra `bench`.
 """
 
 import argparse
@@ -31,7 +32,7 @@ from ops.bench.comparison.cases import APPLICATION_CATALOG, Case, Layout
 from ops.bench.comparison.options import add_options, finish
 from ops.bench.comparison.rounds import MissingError, Samples
 from ops.bench.systems.nokv_peer import NokvPeer, add_versions, chosen_versions
-from ops.bench.systems.postgres_peer import PostgresPeer
+from ops.bench.systems.postgres_peer import OrmPeer, PostgresPeer
 
 RATE_RATIO_MIN: Final = {
     "get": 0.45,
@@ -55,12 +56,20 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = parse(arguments)
     try:
         postgres = PostgresPeer()
+        orms = [OrmPeer()] if options.orm else []
     except MissingError as error:
         print(f"error: {error}", file=sys.stderr)
         return EXIT_USAGE
-    samples = command.measure([postgres, *map(NokvPeer, options.versions)], options)
-    missed = low_rates(options.cases, samples) + high_costs(samples)
-    return command.report("nokv.compare-postgres.v1", options, samples, postgres.name, postgres.about(), missed)
+    samples = command.measure([postgres, *map(NokvPeer, options.versions), *orms], options)
+    limited = without(samples, [orm.name for orm in orms])
+    missed = low_rates(options.cases, limited) + high_costs(limited)
+    about = ", and with ".join(peer.about() for peer in (postgres, *orms))
+    return command.report("nokv.compare-postgres.v1", options, samples, postgres.name, about, missed)
+
+
+def without(samples: Samples, names: Sequence[str]) -> Samples:
+    """The samples of all other systems."""
+    return {case: {name: of[name] for name in of if name not in names} for case, of in samples.items()}
 
 
 def low_rates(cases: Sequence[Case], samples: Samples) -> list[str]:
@@ -100,9 +109,11 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         prog="./run bench --compare postgres", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add_versions(parser)
+    parser.add_argument("--orm", action="store_true", help="also measure PostgreSQL through SQLAlchemy's ORM")
     add_options(parser, APPLICATION_CATALOG)
     options = finish(parser, parser.parse_args(arguments), APPLICATION_CATALOG)
-    options.versions = chosen_versions(parser, options, others=[PostgresPeer.name])
+    others = [PostgresPeer.name, OrmPeer.name] if options.orm else [PostgresPeer.name]
+    options.versions = chosen_versions(parser, options, others=others)
     return options
 
 

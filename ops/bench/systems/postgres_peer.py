@@ -15,16 +15,21 @@ CLIENT: Final = "psycopg"
 CALLS: Final = "ops.bench.calls.postgres_shop"
 
 
+def _require(library: str) -> None:
+    if util.find_spec(library) is None:
+        raise MissingError(f"{library} is missing: run {sys.executable} -m pip install -e '.[bench]'")
+
+
 class PostgresPeer:
     """Clusters of PostgreSQL, one at a time."""
 
     name = "postgres"
+    calls = CALLS
 
     def __init__(self) -> None:
         """Raises MissingError if the server or its client is not installed."""
         self._programs = find_programs()
-        if util.find_spec(CLIENT) is None:
-            raise MissingError(f"{CLIENT} is missing: run {sys.executable} -m pip install -e '.[bench]'")
+        _require(CLIENT)
         self._cluster: PostgresCluster | None = None
         self._clients = python_clients.Launcher()
 
@@ -49,8 +54,8 @@ class PostgresPeer:
     def measure(self, case: Case, period: Period, seed: int) -> Sample:
         """Measure one case."""
         assert self._cluster is not None
-        meter = CpuTime({self.name: self._cluster.pids}, with_children=True)
-        spec = python_clients.Spec(CALLS, self._cluster.url, case, period, seed)
+        meter = CpuTime({PostgresPeer.name: self._cluster.pids}, with_children=True)
+        spec = python_clients.Spec(self.calls, self._cluster.url, case, period, seed)
         return sample_of(self._clients.run(spec, meter.watch), meter)
 
     def check(self, layout: Layout) -> None:
@@ -62,3 +67,20 @@ class PostgresPeer:
         if self._cluster is not None:
             self._cluster.stop()
             self._cluster = None
+
+
+class OrmPeer(PostgresPeer):
+    """The same with SQLAlchemy's ORM. It has its own servers, so that both clients find the same data."""
+
+    name = "sqlalchemy"
+    calls = "ops.bench.calls.orm_shop"
+
+    def __init__(self) -> None:
+        """Raises MissingError if the server or a library is not installed."""
+        super().__init__()
+        _require("sqlalchemy")
+        _require("greenlet")
+
+    def about(self) -> str:
+        """The version of the ORM."""
+        return f"the ORM of SQLAlchemy {metadata.version('sqlalchemy')}"

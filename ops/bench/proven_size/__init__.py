@@ -16,5 +16,7 @@ for each size:
 A backup or a drop is stopped after --sample-s if it would take more than ten minutes. Its times are then extrapolated
 and marked with *, like those of a load that has continued. In a scrub, the small calls end after --sample-s.
 The small calls reach one worker, and a backup is several times as fast on the other workers. So the sample of a backup
-can be too favourable. No step that ends within --sample-s is sampled.
+can be too favourable. No step that ends within --sample-s is sampled, so `--sample-s inf` samples none.
+
+Each small call that fails is logged and reported with its step, time and cause. --logs keeps the logs of the nodes.
 """

@@ -3,10 +3,11 @@
 import os
 import shutil
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, mkdtemp
 from typing import Annotated, Final
 
 from msgspec import Meta, Struct
@@ -14,9 +15,9 @@ from msgspec import Meta, Struct
 import nokv
 from nokv.testing.cluster import LocalCluster
 from ops.bench import proven_size
-from ops.bench.proven_size.observer import Observer
+from ops.bench.proven_size.observer import Observed, Observer
 from ops.bench.proven_size.service import Service, WrongResultError
-from ops.bench.proven_size.steps import READY_S, RECORDS_MIN, STEPS, Step, gets, load
+from ops.bench.proven_size.steps import READY_S, RECORDS_MIN, STEPS, Step, gets, load, pair_bytes
 from ops.bench.published.conditions import OtherWork
 from ops.cluster_tests.program import Log, Program, execute
 
@@ -33,6 +34,7 @@ class Options(Struct, frozen=True):
     sample_s: Annotated[float, Meta(gt=0)] = 180.0
     dir: str = ""
     resume: bool = False
+    logs: str = ""
 
 
 class Cost(Struct, frozen=True):
@@ -48,21 +50,51 @@ class Cost(Struct, frozen=True):
     """The cores that other processes of the machine have used meanwhile."""
 
 
+class Failure(Struct, frozen=True):
+    """A `FailedCall` with its step. The step of a call between two steps is named "before" the later one."""
+
+    records: int
+    step: str
+    call: str
+    time: str
+    after_s: float
+    took_s: float
+    cause: str
+
+
+class Size(Struct, frozen=True):
+    """The loaded table on the first node."""
+
+    pair_bytes: float
+    """The mean size of the key and the value of a record."""
+    file_bytes: int
+    regions: int
+
+
 class Report(Struct, frozen=True):
-    """The costs by the number of records and by step, and the wrong results."""
+    """The costs by the number of records and by step, the wrong results, and the small calls that have failed."""
 
     costs: dict[int, dict[str, Cost]]
     findings: list[str]
+    failures: list[Failure] = []
+    sizes: dict[int, Size] = {}
+    workers: int = 0
+    rounds: int = 1
 
     @property
     def passed(self) -> bool:
         """Whether all results were right."""
         return not self.findings
 
+    @property
+    def missed(self) -> list[str]:
+        """One line for each wrong result."""
+        return self.findings
+
 
 def run(options: Options, *, log: Log) -> Report:
     """Measure each size. Raises ClusterError."""
-    report = Report({records: {} for records in options.records}, [])
+    report = Report({records: {} for records in options.records}, [], workers=options.workers)
     with nullcontext(options.dir) if options.dir else TemporaryDirectory() as directory:
         for records in options.records:
             _measure_size(Path(directory) / str(records), records, options, report, log)
@@ -77,19 +109,32 @@ def _measure_size(directory: Path, records: int, options: Options, report: Repor
         _copy(kept, work)
 
     with (
+        _keeping_logs(work, options.logs, log),
         _cluster(work, options.workers) as cluster,
         nokv.Client(cluster.url) as db,
         closing(Observer(cluster.url)) as observer,
     ):
         service = Service(cluster, db, observer, records, options.sample_s)
 
+        def end_period(name: str) -> Observed:
+            observed = observer.take()
+            for call in observed.failed_calls:
+                report.failures.append(Failure(records, name, *call))
+                log(f"a small call has failed: {report.failures[-1]}")
+            return observed
+
         def measure(name: str, step: Step) -> None:
-            try:
-                cost = report.costs[records][name] = _cost_of(step, service)
-            except (WrongResultError, nokv.NokvError) as error:
-                report.findings.append(f"{name} with {records:,} records: {error}")
-                log(report.findings[-1])
-                return
+            with OtherWork() as other_work:
+                end_period(f"before {name}")
+                try:
+                    share = step(service) or 1.0
+                except (WrongResultError, nokv.NokvError) as error:
+                    report.findings.append(f"{name} with {records:,} records: {error}")
+                    log(report.findings[-1])
+                    return
+                finally:
+                    observed = end_period(name)
+            cost = report.costs[records][name] = _cost_of(observed, share, records, other_work.cores())
             log(f"{records:,} records, {name}: {cost}")
 
         if not kept.exists():
@@ -99,6 +144,8 @@ def _measure_size(directory: Path, records: int, options: Options, report: Repor
             if options.dir:
                 _keep(cluster, kept)
                 gets(service, 1)  # replaces the connection that the stop has ended
+                observer.take()  # the calls during this stop belong to no step
+        report.sizes[records] = _size_of(service)
         for name, step in STEPS.items():
             if name in options.steps or not options.steps:
                 measure(name, step)
@@ -120,19 +167,37 @@ def _cluster(directory: Path, workers: int) -> Iterator[LocalCluster]:
         cluster.stop()
 
 
-def _cost_of(step: Step, service: Service) -> Cost:
-    with OtherWork() as other_work:
-        service.observer.take()
-        share = step(service) or 1.0
-        observed = service.observer.take()
+@contextmanager
+def _keeping_logs(work: Path, logs: str, log: Log) -> Iterator[None]:
+    """After the block, copy the logs of the nodes to a new directory below `logs`, unless `logs` is empty."""
+    if not logs:
+        yield
+        return
+    Path(logs).mkdir(parents=True, exist_ok=True)
+    kept = mkdtemp(prefix=time.strftime("%Y-%m-%dT%H%M%SZ-", time.gmtime()), dir=logs)
+    try:
+        yield
+    finally:
+        for path in work.glob("*.log"):
+            shutil.copy(path, kept)
+        log(f"the logs of the nodes are in {kept}")
+
+
+def _size_of(service: Service) -> Size:
+    workers = service.cluster.status(service.cluster.nodes[0]).node.workers
+    file_bytes = sum(worker.stats.map_used_bytes for worker in workers if worker.stats is not None)
+    return Size(pair_bytes(service), file_bytes, len(service.db.cluster.regions()))
+
+
+def _cost_of(observed: Observed, share: float, records: int, other_cores: float) -> Cost:
     return Cost(
         seconds=round(observed.seconds / share, 2),
-        cpu_us_per_record=round(observed.cpu_s / share / service.records * 1e6, 2),
+        cpu_us_per_record=round(observed.cpu_s / share / records * 1e6, 2),
         memory_mib=observed.memory_mib,
         p99_ms=round(observed.p99_ms, 1),
-        failed_calls=observed.failed_calls,
+        failed_calls=len(observed.failed_calls),
         share=round(share, 3),
-        other_cores=round(other_work.cores(), 2),
+        other_cores=round(other_cores, 2),
     )
 
 
@@ -169,12 +234,13 @@ def _cells(cost: Cost) -> str:
     return f"{cost.seconds:11.1f}{mark}{cost.cpu_us_per_record:8.1f}{cost.memory_mib:8}{cost.p99_ms:8.0f}"
 
 
-ARGUMENTS: Final = {
+ARGUMENTS: Final[dict[str, dict[str, object]]] = {
     "records": {"nargs": "+", "type": int},
     "steps": {"nargs": "+", "choices": list(STEPS), "help": "default: all"},
-    "sample_s": {"help": "how long a step of more than ten minutes is measured"},
+    "sample_s": {"help": "how long a step of more than ten minutes is measured; inf: no step is sampled"},
     "resume": {"help": "run the steps on the data of an interrupted run, which may have a second node"},
     "dir": {"help": "where the data are kept; default: a temporary directory"},
+    "logs": {"help": "keep the logs of the nodes in a new directory below this one"},
 }
 PROGRAM: Final = Program("nokv.proven-size.v1", Options, run, proven_size.__doc__, ARGUMENTS)
 

@@ -5,6 +5,7 @@ import multiprocessing
 import os
 import time
 from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 from itertools import count
 from multiprocessing.connection import Connection
 from typing import Final, NamedTuple
@@ -21,6 +22,18 @@ END_PERIOD: Final = "period"
 END_CALLS: Final = "calls"
 
 
+class FailedCall(NamedTuple):
+    """A small call that has raised an error."""
+
+    call: str
+    time: str
+    """When the call began, in UTC like the logs of the nodes."""
+    after_s: float
+    """The same, counted from the beginning of the period."""
+    took_s: float
+    cause: str
+
+
 class Observed(NamedTuple):
     """The results of a period."""
 
@@ -28,7 +41,7 @@ class Observed(NamedTuple):
     cpu_s: float
     memory_mib: int
     p99_ms: float
-    failed_calls: int
+    failed_calls: list[FailedCall]
 
 
 class Observer:
@@ -93,13 +106,13 @@ def _period(db: nokv.Client, pipe: Connection) -> Observed:
     first_s = sampled_s = time.monotonic()
     usage = _Usage()
     durations_s = []
-    failed_calls = 0
+    failed_calls = []
     for number in count():
         began_s = time.monotonic()
         try:
             db.put(KEY, b"v") if number % 2 else db.get(KEY)
-        except nokv.NokvError:
-            failed_calls += 1
+        except nokv.NokvError as error:
+            failed_calls.append(_failed_call("put" if number % 2 else "get", error, began_s, first_s))
         durations_s.append(time.monotonic() - began_s)
 
         if began_s >= sampled_s + SAMPLE_S:
@@ -117,3 +130,15 @@ def _period(db: nokv.Client, pipe: Connection) -> Observed:
     usage.sample()
     p99_s = sorted(durations_s)[len(durations_s) * 99 // 100]
     return Observed(seconds, usage.cpu_s, usage.memory_bytes // MIB, p99_s * 1000, failed_calls)
+
+
+def _failed_call(call: str, error: nokv.NokvError, began_s: float, period_began_s: float) -> FailedCall:
+    took_s = time.monotonic() - began_s
+    began = datetime.now(UTC) - timedelta(seconds=took_s)
+    return FailedCall(
+        call=call,
+        time=began.isoformat(timespec="milliseconds"),
+        after_s=round(began_s - period_began_s, 2),
+        took_s=round(took_s, 2),
+        cause=f"{type(error).__name__}: {error}",
+    )

@@ -55,6 +55,13 @@ def _put_records(url: str, ids: range) -> None:
             table.put_many(map(reading, ids[at : at + BATCH_RECORDS]))
 
 
+def pair_bytes(service: Service) -> float:
+    """The mean size of a record's key and value, in a sample. It is 0 if the table has been dropped."""
+    ids = range(0, service.records, service.records // RECORDS_MIN)
+    pairs = service.db.get_many([service.table.partition_key(id_) for id_ in ids])
+    return round(sum(len(key) + len(value) for key, value in pairs.items()) / len(ids), 1)
+
+
 def gets(service: Service, count: int = GETS) -> None:
     """Read random records one by one."""
     for id_ in service.random.choices(range(service.records), k=count):

@@ -123,6 +123,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     us = {step: median(costs[step].seconds for costs in rounds) * 1e6 / options.records for step in rounds[0]}
     ratios = {step: us[step] / us[base] for step in us if (base := BASELINES.get(step.partition("_")[0]))}
     results = {
+        "records": options.records,
+        "rounds": options.rounds,
         "us_per_record": {step: round(cost, 1) for step, cost in us.items()},
         "ratios": {step: round(ratio, 2) for step, ratio in ratios.items()},
         "peak_mib": {step: round(max(costs[step].mebibytes for costs in rounds)) for step in ratios},

@@ -6,6 +6,7 @@ import subprocess
 import sys
 import threading
 import time
+from importlib.util import find_spec
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -14,15 +15,21 @@ from msgspec import structs, to_builtins
 
 from ops.bench.comparison.cpu_time import cpu_seconds
 from ops.bench.comparison.rounds import Sample
-from ops.bench.published import conditions, measure, render, versions
-from ops.bench.published.markdown import number, of_part
+from ops.bench.proven_size import __main__ as proven_size
+from ops.bench.proven_size.service import Service
+from ops.bench.proven_size.steps import STEPS
+from ops.bench.published import conditions, measure, render, sizing
+from ops.bench.published.markdown import number, of_part, rate_ratio
 from ops.bench.published.measure import PartError, main, measure_part, measure_parts
 from ops.bench.published.parts import PARTS, UNRECORDED
-from ops.bench.published.render import rendered
-from ops.bench.published.run import ROOT, Machine, Measurement, Report, Run, load, save
+from ops.bench.published.render import BLOCKS, rendered
+from ops.bench.published.run import RESULTS, ROOT, Machine, Measurement, Report, Run, load, save
 from ops.bench.systems.nokv_peer import parse_version
 
 pytestmark = pytest.mark.slow
+needs_postgres = pytest.mark.skipif(
+    not all(map(find_spec, ("psycopg", "sqlalchemy"))), reason="needs the extra bench, and PostgreSQL"
+)
 
 MACHINE = Machine("cpu", 2, 8, "ext4", "6.1", "3.11.2")
 COMMIT = "0123abcd"
@@ -229,7 +236,7 @@ def test_results_that_break_a_rule_are_not_rendered(
         ("workers", 1000, "need root for their control groups: workers"),
         ("workers", 0, "the chart needs matplotlib"),
         ("redis", 0, "redis-benchmark is missing"),
-        ("versions", 0, "name it with --oldest-python"),
+        ("proven-size", 0, "lower --proven-records"),
     ],
 )
 def test_no_part_runs_if_a_later_part_lacks_something(
@@ -246,7 +253,7 @@ def test_no_part_runs_if_a_later_part_lacks_something(
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(SystemExit):
-        main(["--output", str(results)])
+        main(["--output", str(results), "--proven-records", str(10**15)])
     assert message in capsys.readouterr().err
     assert not results.exists()
 
@@ -272,12 +279,115 @@ def test_a_part_may_be_missing_only_in_the_run_of_a_release_before_it(monkeypatc
     assert structs.replace(run, release="9.0").faults() == []
 
 
-def test_the_gain_over_a_version_is_the_median_of_the_ratios_in_the_rounds() -> None:
-    rates = {"nokv": (100, 120, 200), "NoKV-0.6": (50, 100, 100)}
+def test_a_block_keeps_its_text_until_the_run_has_all_its_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(UNRECORDED, "9.1", {"part"})
+    monkeypatch.setitem(BLOCKS, "block", of_part("part", lambda _report: "new"))
+    page = "<!-- results: block -->\nold\n<!-- end -->"
+
+    assert rendered(page, run_with()) == page
+    assert "new" in rendered(page, run_with(part=EARLIER))
+
+
+def test_the_ratio_of_two_systems_is_the_median_of_the_ratios_in_the_rounds() -> None:
+    rates = {"nokv": (100, 120, 200), "other": (50, 100, 100)}
     samples = {name: [Sample(per_s, 1, 1, 0, {}, {}) for per_s in rounds] for name, rounds in rates.items()}
-    medians = {name: rounds[1] for name, rounds in samples.items()}
-    report = {"cases": [{"name": "put-8c-1r"}], "samples": {"put-8c-1r": samples}, "medians": {"put-8c-1r": medians}}
-    assert "| 120 | 100 | 2.00 |" in versions.gains(to_builtins(report))
+    assert rate_ratio(to_builtins({"samples": {"put": samples}}), "put", "nokv", "other") == "2.00"
+
+
+def test_a_block_states_the_length_of_its_rounds() -> None:
+    part = structs.replace(EARLIER, command="python -m program --rounds 3 --seconds 2.5 --warmup 1")
+    text = of_part("part", lambda _report: "table")(run_with(part=part))
+    assert text.endswith("Measured in 3 rounds of 2.5 s by `python -m program`.")
+
+
+def test_the_time_to_replace_a_node_lies_between_independent_copies_and_a_shared_speed() -> None:
+    join = sizing.joining(records=1_000_000, pair_bytes=100, file_bytes=2e8, seconds=10)
+
+    text = sizing.copy_times([join], {"copies_max": 8, "split_bytes": 5e8})
+
+    results = [line.split(" | ")[1].removesuffix(" |") for line in text.splitlines()[3:]]
+    assert results == ["10 MB", "50 s", "600 GB", "62 minutes", "8.3 hours"]
+
+
+def small_run(arguments: dict[str, str]) -> Run:
+    """The recorded run, in which some parts are measured again with further arguments."""
+    run = load(RESULTS)
+    for name, further in arguments.items():
+        run.parts[name] = measure_part(f"{PARTS[name]} {further}", COMMIT, timeout_s=250.0)
+    return run
+
+
+@pytest.mark.soak
+@pytest.mark.processes
+@needs_postgres
+def test_the_tables_show_the_orm_after_plain_psycopg() -> None:
+    small = "--cases '*-1n' --procs 1 --in-flight 2 --keys 100 --rounds 1 --seconds 0.2 --warmup 0"
+
+    run = small_run({"application-1": small})
+
+    text = BLOCKS["application-1"](run)
+    assert "| blocking: NoKV | blocking: psycopg | blocking: ORM | asyncio: NoKV |" in text
+    assert "wrong answers in all cases: 0." in " ".join(text.split())
+    assert "with an ORM" in BLOCKS["regions-summary"](run)
+    assert not [line for line in run.parts["application-1"].missed if "sqlalchemy" in line]
+
+
+@pytest.mark.soak
+@pytest.mark.processes
+@needs_postgres
+def test_moving_a_table_is_shown_for_both_systems() -> None:
+    text = BLOCKS["movement"](small_run(dict.fromkeys(("movement", "movement-postgres"), "--records 5000")))
+
+    assert text.count(" µs |") == 8
+    assert "5,000 records" in text
+    assert "Measured in 3 rounds" in text
+
+
+@pytest.mark.soak
+@pytest.mark.processes
+def test_the_ratios_of_table_files_are_shown() -> None:
+    text = BLOCKS["table-files"](small_run({"table-files": "--records 2000 --rounds 1"}))
+    assert "| ratio of CPU time, 2,000 records | CSV | NDJSON |" in text
+
+
+@pytest.mark.soak
+@pytest.mark.processes
+@pytest.mark.usefixtures("good_conditions")
+def test_one_round_of_the_proven_size_is_published_at_the_given_size_with_its_logs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    results = tmp_path / "results.json"
+    monkeypatch.setitem(PARTS, "proven-size", f"{PARTS['proven-size']} --logs {tmp_path}")
+    monkeypatch.setattr(signal, "signal", lambda _number, _handler: None)
+
+    main(["--output", str(results), "--parts", "proven-size", "--proven-records", "20000"])
+
+    run = load(RESULTS)
+    run.parts.update(load(results).parts)
+    text = BLOCKS["proven-size"](run)
+    assert list(run.parts["proven-size"].report["costs"]["20000"]) == ["load", *STEPS]
+    assert "20,000 records" in text
+    assert "Measured in one round" in text
+    assert BLOCKS["sizing-copies"](run).count("| pairs of ") == 2
+    assert sorted(path.name for path in tmp_path.glob("*/*.log")) == ["node-1.log", "node-joined-1.log"]
+
+
+@pytest.mark.soak
+@pytest.mark.processes
+def test_a_failed_step_of_the_proven_size_is_shown_with_its_failed_small_calls(monkeypatch: pytest.MonkeyPatch) -> None:
+    def outage(service: Service) -> None:
+        service.cluster.nodes[0].kill()
+        service.table.get(0)
+
+    monkeypatch.setitem(STEPS, "restart", outage)
+
+    report = proven_size.run(proven_size.Options(records=(1000,), steps=("restart",)), log=print)
+
+    text = BLOCKS["proven-size"](run_with(**{"proven-size": measured(to_builtins(report, str_keys=True))}))
+    first = report.failures[0]
+    assert "**A step has failed:** `restart with 1,000 records" in text
+    assert f"| kill and restart | {first.call} at {first.after_s:.1f} s" in text
+    assert f"`{first.cause.partition(':')[0]}: " in text
 
 
 def test_the_time_limit_ends_a_part() -> None:

@@ -3,11 +3,24 @@
 from typing import Final
 
 from ops.bench.comparison.cases import APPLICATION_CALLS
-from ops.bench.published.markdown import Block, failures, number, of_part, of_parts, paragraph, rate, rounds, table
+from ops.bench.published.markdown import (
+    Block,
+    failures,
+    number,
+    of_part,
+    of_parts,
+    paragraph,
+    rate,
+    rate_ratio,
+    rounds,
+    table,
+)
 from ops.bench.published.run import Report
 
 POSTGRES: Final = "postgres"
+ORM: Final = "sqlalchemy"
 SYSTEMS: Final = {"nokv": "NoKV", POSTGRES: "PostgreSQL"}
+SYSTEMS_WITH_ORM: Final = {"nokv": "NoKV", POSTGRES: "psycopg", ORM: "ORM"}
 CLIENTS: Final = {"8b": "blocking", "8c": "asyncio"}
 SUMMARY_CALLS: Final = {
     "get": "read by key",
@@ -21,17 +34,36 @@ SUMMARY_CALLS: Final = {
 
 def calls(report: Report) -> str:
     """The rates and the CPU time of all calls with one number of nodes."""
-    columns = [(f"{clients}-{_nodes(report)}n", system) for clients in CLIENTS for system in SYSTEMS]
-    titles = [f"{clients}: {system}" for clients in CLIENTS.values() for system in SYSTEMS.values()]
+    systems = SYSTEMS_WITH_ORM if _has_orm(report) else SYSTEMS
+    columns = [(f"{clients}-{_nodes(report)}n", system) for clients in CLIENTS for system in systems]
+    titles = [f"{clients}: {system}" for clients in CLIENTS.values() for system in systems.values()]
     rates, times = (
         [
             (call, *(cell(report, f"{call}-{suffix}", system) for suffix, system in columns))
             for call in APPLICATION_CALLS
         ]
-        for cell in (rate, cpu_time)
+        for cell in (throughput, cpu_time)
     )
-    tables = table(("per second", *titles), rates), table(("CPU µs, clients + nodes", *titles), times)
+    tables = table((per_second(report), *titles), rates), table(("CPU µs, clients + nodes", *titles), times)
     return "\n\n".join([*tables, failures(report)])
+
+
+def throughput(report: Report, case: str, system: str) -> str:
+    """The calls per second. NoKV also has its ratio to plain psycopg, and then that to the ORM if it was measured."""
+    text = rate(report, case, system)
+    if system != "nokv" or not _has_orm(report):
+        return text
+    return f"{text.removesuffix(')')}; {rate_ratio(report, case, system, ORM)})"
+
+
+def per_second(report: Report) -> str:
+    """The title of a table of `throughput`."""
+    others = "PostgreSQL with psycopg; with an ORM" if _has_orm(report) else "PostgreSQL"
+    return f"calls per second (ratio to {others})"
+
+
+def _has_orm(report: Report) -> bool:
+    return any(ORM in of_case for of_case in report["medians"].values())
 
 
 def summary(one_node: Report, three_nodes: Report) -> str:
@@ -45,14 +77,14 @@ def summary(one_node: Report, three_nodes: Report) -> str:
     }
 
     def cell(report: Report, case: str) -> str:
-        return rate(report, case, "nokv") if case in report["medians"] else "not measured"
+        return throughput(report, case, "nokv") if case in report["medians"] else "not measured"
 
     rows = [
         (title, *(cell(report, f"{call}-{suffix}") for report, suffix in columns.values()))
         for call, title in SUMMARY_CALLS.items()
     ]
     text = f"Medians of {rounds(one_node)}, compared with {one_node['about']}. Above 1, NoKV is faster."
-    return f"{table(('calls per second (ratio to PostgreSQL)', *columns), rows)}\n\n{paragraph(text)}"
+    return f"{table((per_second(one_node), *columns), rows)}\n\n{paragraph(text)}"
 
 
 def _nodes(report: Report) -> int:

@@ -8,10 +8,8 @@ from pathlib import Path
 from typing import Final
 
 from ops.bench.comparison.rounds import MissingError
-from ops.bench.published.application import POSTGRES
-from ops.bench.published.markdown import Block, failures, of_part, rate, table
+from ops.bench.published.markdown import Block, failures, of_part, rate, rate_ratio, table
 from ops.bench.published.run import ROOT, Report
-from ops.bench.published.tables import ETCD
 
 BUILD: Final = Path("build/published/compiled")
 """It is relative to the checkout, because the command is published."""
@@ -28,13 +26,14 @@ def install() -> str:
     return str(BUILD)
 
 
-def rates(other: str, other_title: str, report: Report) -> str:
-    """The rates of both variants and of the other system."""
+def rates(other_title: str, report: Report) -> str:
+    """The throughput of the compiled modules. Other blocks have that of pure Python and of the other system."""
     rows = [
-        (_title(case), *(rate(report, case["name"], system) for system in ("nokv", "compiled", other)))
+        (_title(case), rate(report, case["name"], "compiled"), rate_ratio(report, case["name"], "compiled", "nokv"))
         for case in report["cases"]
     ]
-    return f"{table(('per second', 'pure', 'compiled', other_title), rows)}\n\n{failures(report)}"
+    header = ("compiled", f"per second (ratio to {other_title})", "ratio to pure Python")
+    return f"{table(header, rows)}\n\n{failures(report)}"
 
 
 def _title(case: Report) -> str:
@@ -44,7 +43,7 @@ def _title(case: Report) -> str:
 
 
 BLOCKS: Final[dict[str, Block]] = {
-    "compiled-postgres": of_part("compiled-postgres", partial(rates, POSTGRES, "PostgreSQL")),
-    "compiled-etcd": of_part("compiled-etcd", partial(rates, ETCD, "etcd")),
+    "compiled-postgres": of_part("compiled-postgres", partial(rates, "PostgreSQL")),
+    "compiled-etcd": of_part("compiled-etcd", partial(rates, "etcd")),
 }
 """The blocks by the names in their markers."""

@@ -1,14 +1,20 @@
 """What all generated blocks of the manual share. A block is a function from the results to Markdown."""
 
+import re
 import textwrap
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
+import msgspec
+
+from ops.bench.comparison.results import ratio
+from ops.bench.comparison.rounds import Sample
 from ops.bench.published.run import Report, Run
 
 Block = Callable[[Run], str]
 
 WIDTH: Final = 120
+ROUND_LENGTH: Final = " of {} s"
 
 
 def number(value: float, digits: int = 3) -> str:
@@ -36,15 +42,16 @@ def rate(report: Report, case: str, system: str) -> str:
     return f"{per_s} ({ratios['rate']:.2f})" if ratios else per_s
 
 
+def rate_ratio(report: Report, case: str, system: str, other: str) -> str:
+    """The ratio of the throughput of any two systems of a comparison: the median over the rounds."""
+    samples = msgspec.convert(report["samples"][case], dict[str, list[Sample]])
+    return f"{ratio(samples[system], samples[other], lambda sample: sample.per_s):.2f}"
+
+
 def failures(report: Report) -> str:
     """The other system of a comparison, and the number of failed calls."""
-    return paragraph(f"Compared with {report['about']}. {failed_calls(report)}")
-
-
-def failed_calls(report: Report) -> str:
-    """The sentence about the failed calls of a comparison."""
     errors = sum(median["errors"] for of_case in report["medians"].values() for median in of_case.values())
-    return f"Failed calls and wrong answers in all cases: {errors:,}."
+    return paragraph(f"Compared with {report['about']}. Failed calls and wrong answers in all cases: {errors:,}.")
 
 
 def rounds(report: Report) -> str:
@@ -54,15 +61,25 @@ def rounds(report: Report) -> str:
 
 def of_parts(names: Sequence[str], show: Callable[..., str]) -> Block:
     """The block that `show` makes of the reports of some parts."""
-    return lambda run: show(*(run.parts[name].report for name in names))
+    return lambda run: show(*(run.part(name).report for name in names))
 
 
-def of_part(name: str, show: Callable[[Report], str]) -> Block:
-    """The block that shows the report of one part, above its rounds and its program. The arguments name cases by codes
-    for developers, so only the file of the results has them."""
+def of_part(name: str, show: Callable[[Report], str], length: str = ROUND_LENGTH) -> Block:
+    """The block that shows the report of one part, above its rounds and its program."""
+    return with_source(name, of_parts([name], show), length)
 
-    def block(run: Run) -> str:
-        part = run.parts[name]
-        return f"{show(part.report)}\n\nMeasured in {part.rounds} rounds by `{part.command.partition(' --')[0]}`."
 
-    return block
+def with_source(name: str, block: Block, length: str = ROUND_LENGTH) -> Block:
+    """A block, and below it the rounds and the program of a part. `length` formats the program's `--seconds`.
+
+    The other arguments name cases by codes for developers, so only the file of the results has them.
+    """
+
+    def extended(run: Run) -> str:
+        part = run.part(name)
+        source = "one round" if part.rounds == 1 else f"{part.rounds} rounds"
+        if seconds := re.search(r" --seconds (\S+)", part.command):
+            source += length.format(seconds[1])
+        return f"{block(run)}\n\nMeasured in {source} by `{part.command.partition(' --')[0]}`."
+
+    return extended

@@ -2,7 +2,7 @@
 
 Each part is a program that prints a JSON report. A program without rounds of its own runs three times. The parts run
 one after the other, and each is saved at once. The pages are written when the file has all parts. The run needs root,
-etcd, PostgreSQL, Redis, and the oldest and newest supported Python: see docs/contributing/benchmarks.md.
+etcd, PostgreSQL and Redis: see docs/contributing/benchmarks.md.
 
 The program refuses uncommitted changes of the code, a file with results of another commit or machine, and a machine
 that has other work. It discards a part during which the code has changed or other processes have worked.
@@ -26,10 +26,22 @@ from typing import Final
 import msgspec
 
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE
+from nokv.version import __version__
 from ops.bench.comparison.options import argument
 from ops.bench.comparison.rounds import MissingError
-from ops.bench.published import compiled, conditions, render, versions, workers
-from ops.bench.published.parts import PARTS, WITH_COMPILED, WITH_ETCD, WITH_POSTGRES, WITH_ROOT
+from ops.bench.proven_size.steps import RECORDS_MIN
+from ops.bench.published import compiled, conditions, render, workers
+from ops.bench.published.parts import (
+    DATA,
+    PARTS,
+    PROVEN_DISK_BYTES,
+    PROVEN_RECORDS,
+    WITH_COMPILED,
+    WITH_ETCD,
+    WITH_ORM,
+    WITH_POSTGRES,
+    WITH_ROOT,
+)
 from ops.bench.published.run import (
     OTHER_CORES_MAX,
     RESULTS,
@@ -43,7 +55,7 @@ from ops.bench.published.run import (
 )
 from ops.bench.systems.etcd_load import BUILD, Benchmark, find_generator
 from ops.bench.systems.nokv_peer import parse_version
-from ops.bench.systems.postgres_peer import PostgresPeer
+from ops.bench.systems.postgres_peer import OrmPeer, PostgresPeer
 from ops.cluster_tests.program import log_to_stderr as log
 
 STOP_S: Final = 20.0
@@ -119,7 +131,7 @@ def measure_parts(run: Run, parts: Mapping[str, str], commit: str, path: Path, l
         log(f"== {name}: python -m {arguments}")
         try:
             part = measure_part(arguments, commit, left_s)
-            if faults := part.faults() + code_faults(commit):
+            if faults := part.faults(name) + code_faults(commit):
                 raise PartError("; ".join(faults))
         except PartError as error:
             log(f"== {name} is not measured: {error}")
@@ -131,8 +143,8 @@ def measure_parts(run: Run, parts: Mapping[str, str], commit: str, path: Path, l
     return missing
 
 
-def _check_needs(parts: Collection[str]) -> None:
-    """Raise MissingError if one of the parts lacks root, a library or a program."""
+def _check_needs(parts: Collection[str], proven_records: int) -> None:
+    """Raise MissingError if one of the parts lacks root, a library, a program or disk space."""
     if (limited := WITH_ROOT.intersection(parts)) and os.geteuid() != 0:
         raise MissingError(f"these parts need root for their control groups: {', '.join(sorted(limited))}")
     if "workers" in parts and find_spec("matplotlib") is None:
@@ -141,6 +153,13 @@ def _check_needs(parts: Collection[str]) -> None:
         raise MissingError("redis-server or redis-benchmark is missing: install the package redis-server")
     if WITH_POSTGRES.intersection(parts):
         PostgresPeer()
+    if WITH_ORM.intersection(parts):
+        OrmPeer()
+    needed_gb = proven_records * PROVEN_DISK_BYTES / 1e9
+    if "proven-size" in parts and (free_gb := shutil.disk_usage(DATA).free / 1e9) < needed_gb:
+        raise MissingError(
+            f"proven-size needs {needed_gb:.0f} GB, but {DATA} has {free_gb:.0f}: lower --proven-records"
+        )
     if WITH_ETCD.intersection(parts):
         find_generator("python")
     if "etcd-1" in parts and not isinstance(find_generator("generator"), Benchmark):
@@ -175,7 +194,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         default=RESULTS,
         help="another file than docs/performance.json; the pages stay as they are",
     )
-    parser.add_argument("--minutes", type=float, default=180.0, help="time limit of all parts together: default 180")
+    parser.add_argument("--minutes", type=float, default=360.0, help="time limit of all parts together: default 360")
     parser.add_argument("--parts", nargs="+", choices=list(PARTS), help="default: all")
     earlier = parser.add_mutually_exclusive_group()
     earlier.add_argument("--resume", action="store_true", help="skip the parts that the file has")
@@ -187,29 +206,33 @@ def main(arguments: Sequence[str] | None = None) -> int:
         help="an installation of this commit with compiled modules, for all comparisons with etcd; saves their build",
     )
     parser.add_argument(
-        "--oldest-python",
-        default=f"python{versions.OLDEST_PYTHON}",
-        metavar="PATH",
-        help="the interpreter that is compared with the present one: default %(default)s",
+        "--proven-records",
+        type=int,
+        default=PROVEN_RECORDS,
+        metavar="N",
+        help=f"the size of the table in the part proven-size: default {PROVEN_RECORDS:,}",
     )
+    parser.add_argument("--oldest-python", help=argparse.SUPPRESS)  # released command lines give it; no part uses it
     options = parser.parse_args(arguments)
+    if options.proven_records < RECORDS_MIN:
+        parser.error(f"--proven-records {options.proven_records} is too low: give at least {RECORDS_MIN}")
     machine, commit = conditions.this_machine(), conditions.present_commit()
     if faults := code_faults(commit):
         parser.error(faults[0])
     if options.output.exists() and not options.new:
         run = load(options.output)
     else:
-        run = Run(machine, release=versions.release_of(ROOT))
+        run = Run(machine, release=".".join(__version__.split(".")[:2]))
     if run.machine != machine:
         parser.error(f"{options.output} has results of {run.machine}, but this is {machine}: drop them with --new")
     if others := [one for one in run.commits if one != commit]:
         parser.error(f"{options.output} has results of commit {others[0]}, but this is {commit}: drop them with --new")
     done = run.parts.keys() if options.resume else ()
     parts = {name: text for name, text in PARTS.items() if name in (options.parts or PARTS) and name not in done}
+    if "proven-size" in parts:
+        parts["proven-size"] += f" --records {options.proven_records}"
     try:
-        _check_needs(parts)
-        if "versions" in parts:
-            parts["versions"] += f" {versions.install(options.oldest_python)}"
+        _check_needs(parts, options.proven_records)
         _add_compiled(parts, options.compiled)
     except MissingError as error:
         parser.error(str(error))

@@ -1,6 +1,6 @@
 """The parts of the published results, and the program that measures each.
 
-The parameters are chosen so that all parts together take about two hours on two slow cores.
+The parameters are chosen so that the parts take about two hours on two slow cores, and the proven size as long again.
 """
 
 from pathlib import Path
@@ -11,15 +11,13 @@ DATA: Final = Path("/tmp")
 COMPARISON: Final = f"--json --dir {DATA} --rounds 3 --seconds 3 --warmup 0.3"
 PARTS: Final = {
     # The cases with eight regions are compared with those on one node, so they share their rounds.
-    "application-1": f"ops.bench.compare_postgres --cases '*-1n,*-8r*' {COMPARISON}",
-    "application-3": f"ops.bench.compare_postgres --cases '*-3n' {COMPARISON}",
+    "application-1": f"ops.bench.compare_postgres --cases '*-1n,*-8r*' --orm {COMPARISON}",
+    "application-3": f"ops.bench.compare_postgres --cases '*-3n' --orm {COMPARISON}",
     "etcd-1": f"ops.bench.compare_etcd --cases '*b-1r,put-8c-1r,get-8c-1r' {COMPARISON}",
     # With one size of values, the cases with many keys need no clusters of their own.
     "etcd-8": "ops.bench.compare_etcd --cases '*-16b-8r,put-8c-8r,get-8c-8r,txn-1c-8r,scan,*-many' --value 128 "
     f"--etcd-load python {COMPARISON}",
-    # `measure` adds the versions to these three parts.
-    "versions": "ops.bench.compare_versions --cases '*-16b-1r,put-8c-1r,get-8c-1r,get-8c-1n,insert-8c-1n,"
-    f"get-8b-1n,find-8b-1n,page-8b-1n,insert-8b-1n,update-8b-1n,order-8b-1n,job-8b-1n,lock-8b-1n' {COMPARISON}",
+    # `measure` adds the compiled modules to these two parts.
     "compiled-postgres": "ops.bench.compare_postgres --cases "
     f"'get-8?-1n,insert-8?-1n,update-8c-1n,job-8c-1n' {COMPARISON}",
     "compiled-etcd": f"ops.bench.compare_etcd --cases 'put-8c-?r,get-8c-?r' --etcd-load python {COMPARISON}",
@@ -31,6 +29,9 @@ PARTS: Final = {
     "busy-regions": "ops.bench.scaling.replicated --json --rounds 3 --share 0.35 --load put --load owned 3:1:1 3:1:48",
     "changing-nodes": "ops.bench.scaling.changing_nodes",
     "bulk": "ops.bench.bulk",
+    "movement": "ops.bench.storage.movement",
+    "movement-postgres": "ops.bench.storage.movement --postgres",
+    "table-files": "ops.bench.table_files --records 500000 --rounds 3",
     "batch-jobs": "ops.bench.neighbours --json --rounds 3",
     "table-changes": "ops.bench.table_changes --json --rounds 3 --records 20000",
     "overload": "ops.bench.overload --json update --factors 10",
@@ -43,13 +44,21 @@ PARTS: Final = {
     "crash-one": "ops.cluster_tests crashes --kill child --rounds 3",
     "zone-loss": "ops.cluster_tests zone-loss --losses 4 --seconds 1",
     "watches": "ops.cluster_tests watch-cost --parts puts --rounds 3 --seconds 3",
+    # `measure` adds the number of records. This part is the last one, so that a time limit ends no other part.
+    "proven-size": "ops.bench.proven_size --sample-s inf --logs build/published/proven-size",
 }
 """The arguments of `python -m` for each part, in the order of the run."""
-UNRECORDED: Final[dict[str, set[str]]] = {}
+PROVEN_RECORDS: Final = 50_000_000
+PROVEN_DISK_BYTES: Final = 500
+"""The disk space that the proven size needs for each record, for two nodes, their logs and a backup."""
+SINGLE_ROUND: Final = {"proven-size"}
+"""The parts that take too long for several rounds."""
+UNRECORDED: Final[dict[str, set[str]]] = {"0.9": {"movement", "movement-postgres", "table-files", "proven-size"}}
 """By release, the parts that were added after its run. Their blocks keep their text until the next release's run."""
 WITH_ROOT: Final = {"workers", "schedulers", "replicated", "busy-regions", "changing-nodes"}
 """The parts that limit workers by control groups."""
-WITH_POSTGRES: Final = {"application-1", "application-3", "compiled-postgres", "bulk"}
+WITH_POSTGRES: Final = {"application-1", "application-3", "compiled-postgres", "bulk", "movement-postgres"}
+WITH_ORM: Final = {"application-1", "application-3"}
 WITH_ETCD: Final = {"etcd-1", "etcd-8", "compiled-etcd"}
 WITH_COMPILED: Final = {"compiled-postgres", "compiled-etcd"}
 """The parts that need these systems, or compiled modules."""

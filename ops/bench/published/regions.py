@@ -3,20 +3,20 @@
 from typing import Final
 
 from ops.bench.comparison.cases import TABLE_CALLS
-from ops.bench.published.application import cpu_time
-from ops.bench.published.markdown import Block, number, of_parts, rate, table
+from ops.bench.published.application import cpu_time, per_second, throughput
+from ops.bench.published.markdown import Block, number, of_part, table
 from ops.bench.published.run import Report
 
-LAYOUTS: Final = {"1n": "one node, 1 region", "1n-8r": "one node, 8 regions", "3n-8r": "three nodes, 8 regions"}
+LAYOUTS: Final = {"1n-8r": "one node, 8 regions", "3n-8r": "three nodes, 8 regions"}
 
 
 def rates(report: Report) -> str:
     """The calls per second in each layout."""
     rows = [
-        (name, *(rate(report, f"{call}-8b-{layout}", "nokv") for call in TABLE_CALLS))
+        (name, *(throughput(report, f"{call}-8b-{layout}", "nokv") for call in TABLE_CALLS))
         for layout, name in LAYOUTS.items()
     ]
-    return table(("per second (ratio to PostgreSQL)", *TABLE_CALLS), rows)
+    return table((per_second(report), *TABLE_CALLS), rows)
 
 
 def calls(report: Report) -> str:
@@ -48,6 +48,6 @@ def _cpu_us(report: Report, call: str, layout: str) -> float:
 
 
 BLOCKS: Final[dict[str, Block]] = {
-    "application-regions": of_parts(["application-1"], calls),
+    "application-regions": of_part("application-1", calls),
 }
 """The blocks by the names in their markers."""

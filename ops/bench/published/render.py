@@ -2,7 +2,7 @@
 
 The program replaces the text between `<!-- results: NAME -->` and `<!-- end -->` with the block of that name, and
 draws the charts. It refuses results that are incomplete, of different commits, of a commit that the branch does not
-contain, of a loaded machine, or have fewer than three rounds.
+contain, of a loaded machine, or have too few rounds.
 """
 
 import argparse
@@ -12,17 +12,17 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
-from ops.bench.published import application, compiled, regions, sizing, tables, versions, workers
+from ops.bench.published import application, compiled, large_tables, regions, sizing, tables, workers
 from ops.bench.published.conditions import is_in_history
-from ops.bench.published.run import RESULTS, ROOT, Run, load
+from ops.bench.published.run import RESULTS, ROOT, Run, UnrecordedError, load
 
 BLOCKS: Final = (
     application.BLOCKS
     | compiled.BLOCKS
+    | large_tables.BLOCKS
     | regions.BLOCKS
     | tables.BLOCKS
     | sizing.BLOCKS
-    | versions.BLOCKS
     | workers.BLOCKS
 )
 PAGES: Final = (ROOT / "README.md", ROOT / "docs" / "performance.md", ROOT / "docs" / "operate" / "sizing.md")
@@ -30,12 +30,14 @@ MARKED: Final = re.compile(r"^<!-- results: (\S+) -->\n.*?^<!-- end -->$", re.DO
 
 
 def rendered(page: str, run: Run) -> str:
-    """The text of a page with the results of `run` between its markers."""
+    """The text of a page with the results of `run` between its markers. A block that needs an unrecorded part keeps
+    its text."""
 
     def block(found: re.Match[str]) -> str:
-        if found[1] in run.unrecorded:
+        try:
+            return f"<!-- results: {found[1]} -->\n\n{BLOCKS[found[1]](run)}\n\n<!-- end -->"
+        except UnrecordedError:
             return found[0]
-        return f"<!-- results: {found[1]} -->\n\n{BLOCKS[found[1]](run)}\n\n<!-- end -->"
 
     return MARKED.sub(block, page)
 

@@ -1,7 +1,7 @@
 """The file with the published results: the machine, and the reports of each program that has run on it.
 
-Results can only be published if all parts are of one commit, each has ROUNDS_MIN rounds, and the machine had no other
-work.
+Results can only be published if all parts are of one commit, each has ROUNDS_MIN rounds unless it is in SINGLE_ROUND,
+and the machine had no other work.
 """
 
 import statistics
@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
-from ops.bench.published.parts import PARTS, UNRECORDED
+from ops.bench.published.parts import PARTS, SINGLE_ROUND, UNRECORDED
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 RESULTS: Final = ROOT / "docs" / "performance.json"
@@ -22,6 +22,10 @@ OTHER_CORES_MAX: Final = 0.2
 
 Report = dict[str, Any]
 """The JSON object that a program prints."""
+
+
+class UnrecordedError(Exception):
+    """A part was added after the run."""
 
 
 class Machine(Struct, frozen=True):
@@ -66,10 +70,10 @@ class Measurement(Struct, frozen=True):
         failed = [report for report in self.reports if not report.get("passed", True)]
         return list(dict.fromkeys(line for report in failed for line in report.get("missed") or unnamed))
 
-    def faults(self) -> list[str]:
-        """The reasons why this measurement cannot be published."""
+    def faults(self, name: str) -> list[str]:
+        """The reasons why this measurement cannot be published as the part `name`."""
         found = []
-        if self.rounds < ROUNDS_MIN:
+        if self.rounds < ROUNDS_MIN and name not in SINGLE_ROUND:
             found.append(f"it has {self.rounds} rounds instead of at least {ROUNDS_MIN}")
         if self.other_cores > OTHER_CORES_MAX:
             found.append(f"other processes used {self.other_cores:g} cores instead of at most {OTHER_CORES_MAX:g}")
@@ -100,6 +104,12 @@ class Run(Struct, frozen=True):
         """The parts that did not exist at the time of the run."""
         return UNRECORDED.get(self.release, set())
 
+    def part(self, name: str) -> Measurement:
+        """The results of a part. Raises UnrecordedError."""
+        if name in self.unrecorded and name not in self.parts:
+            raise UnrecordedError(name)
+        return self.parts[name]
+
     @property
     def commits(self) -> list[str]:
         """The commits of all parts."""
@@ -107,7 +117,7 @@ class Run(Struct, frozen=True):
 
     def faults(self) -> list[str]:
         """The reasons why these results cannot be published."""
-        found = [f"{name}: {fault}" for name, part in self.parts.items() for fault in part.faults()]
+        found = [f"{name}: {fault}" for name, part in self.parts.items() for fault in part.faults(name)]
         if len(self.commits) > 1:
             found.append(f"the results are of different commits: {', '.join(self.commits)}")
         if missing := [name for name in PARTS if name not in self.parts and name not in self.unrecorded]:

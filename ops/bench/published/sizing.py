@@ -1,12 +1,14 @@
 """The blocks of docs/operate/sizing.md: numbers that are calculated from the measured results.
 
-The settings and limits that the calculations use are part of the reports, so a page depends only on the results file.
+The settings and limits that the calculations use are part of the reports. The formula for memory is that of the nodes.
 """
 
 import statistics
 from math import ceil
-from typing import Final
+from typing import Final, NamedTuple
 
+from nokv.config import NodeConfig
+from nokv.node.memory import BUFFER_BYTES_MIN, needed_bytes
 from ops.bench.published.markdown import Block, number, of_parts, paragraph, table
 from ops.bench.published.run import Report
 from ops.bench.published.workers import READS, TITLES
@@ -29,6 +31,17 @@ TABLE_CALLS_PER_S: Final = {"owned-get": 5000, "owned-find": 5000, "owned": 1000
 LARGE_NODES: Final = 100
 LARGE_WORKERS: Final = 8
 LARGE_DATA_GB: Final = 10_000
+LARGE_NODE_GB: Final = LARGE_DATA_GB * REPLICAS / LARGE_NODES
+
+
+class Copying(NamedTuple):
+    """What one published result says about records of one size."""
+
+    source: str
+    pair_bytes: float
+    disk_bytes_per_pair: float
+    bytes_per_s: float
+    """The keys and values that the cluster has copied in a second."""
 
 
 def about(value: float) -> str:
@@ -95,9 +108,8 @@ def example(comparison: Report, data: Report, idle: Report, control: Report) -> 
     old_gb = PUTS_PER_S * control["gc_lifetime_s"] * data["pair_bytes"] / GB
     stored_gb = (DATA_GB + old_gb) * REPLICAS * data["disk_bytes_per_pair"] / data["pair_bytes"]
     replicas = DATA_GB * GB / (control["split_bytes"] / 2) * REPLICAS / left
-    counts = {"supervisor": 1, "manifest": 1, "router": routers, "worker": workers}
-    processes_mib = sum(count * data["loaded_mib"][kind] for kind, count in counts.items())
-    memory_mib = processes_mib + replicas * replica_kib(idle, data) / 1024
+    buffers = BUFFER_BYTES_MIN, NodeConfig().node.buffer_bytes
+    least_mib, most_mib = (needed_bytes(workers, buffer_bytes=size) // MIB for size in buffers)
     task = (
         f"{NODES} nodes hold {DATA_GB} GB in pairs of {data['pair_bytes']} bytes. Blocking processes make "
         f"{GETS_PER_S:,} gets and {PUTS_PER_S:,} puts per second, on keys of all regions. After the loss of a node, "
@@ -114,7 +126,12 @@ def example(comparison: Report, data: Report, idle: Report, control: Report) -> 
             f"{about(stored_gb / left / DISK_SHARE)} GB",
         ),
         ("replicas, at most", about(replicas * left), about(replicas)),
-        ("memory of the processes, without the page cache", "", f"{about(memory_mib)} MiB"),
+        ("their memory", "", f"{about(replicas * replica_kib(idle, data) / 1024)} MiB"),
+        (
+            f"[memory](#memory) with buffers of {buffers[0] // MIB} to {buffers[1] // MIB} MiB, before connections",
+            "",
+            f"{least_mib:,} to {most_mib:,} MiB",
+        ),
     ]
     return f"{paragraph(task)}\n\n{table(('calculated', 'the cluster uses', 'each node needs'), rows)}"
 
@@ -145,22 +162,66 @@ def large_cluster(control: Report, data: Report, idle: Report) -> str:
     return table(("calculated", "full regions", "half-full regions"), rows)
 
 
-def large_network(control: Report, data: Report) -> str:
-    """Connections, messages and copies of many nodes. They do not depend on the number of regions."""
+def large_network(control: Report) -> str:
+    """Connections and messages of many nodes. They do not depend on the number of regions."""
     others = LARGE_NODES - 1
     heartbeats_per_s = others * LARGE_WORKERS * 1000 / control["worker_heartbeat_ms"]
-    node_gb = LARGE_DATA_GB * REPLICAS / LARGE_NODES
-    copies = control["copies_max"]
     rows = [
         ("connections from a node to other nodes, and as many to it", f"{2 * others * (LARGE_WORKERS + 1):,}"),
         ("heartbeats per second that each worker receives", about(heartbeats_per_s)),
-        ("keys and values of each node", f"{about(node_gb)} GB"),
-        (
-            f"time to replace the replicas of a node, with {copies} copies at a time",
-            f"{about(node_gb * 1000 / data['copy_mb_per_s'] / copies / 60)} minutes",
-        ),
     ]
     return table(("calculated", ""), rows)
+
+
+def replacement(proven: Report, data: Report, control: Report) -> str:
+    """The time to copy a region and a node, for the small records of the proven size and for larger ones."""
+    pair_bytes = data["pair_bytes"]
+    source = "[idle cluster](../performance.md#loading-and-copying-data)"
+    results = [Copying(source, pair_bytes, data["disk_bytes_per_pair"], data["copy_mb_per_s"] * 1e6)]
+    ((records, costs),) = proven["costs"].items()
+    if "join" in costs:  # a step with a wrong result has no cost
+        size = proven["sizes"][records]
+        results.insert(0, joining(int(records), size["pair_bytes"], size["file_bytes"], costs["join"]["seconds"]))
+    return copy_times(results, control)
+
+
+def joining(records: int, pair_bytes: float, file_bytes: float, seconds: float) -> Copying:
+    """The result of the proven size's join."""
+    source = "[join beside other calls](../performance.md#proven-size)"
+    return Copying(source, pair_bytes, file_bytes / records, records * pair_bytes / seconds)
+
+
+def copy_times(results: list[Copying], control: Report) -> str:
+    """A column for each result."""
+    copies = control["copies_max"]
+    titles = (
+        "derived from",
+        "keys and values copied per second",
+        "copy of a full region",
+        f"data files of a node with {LARGE_NODE_GB:.0f} GB of keys and values",
+        f"replacing this node, if each of {copies} parallel copies has that speed",
+        "the same, if they share that speed",
+    )
+    columns = [
+        (
+            one.source,
+            f"{about(one.bytes_per_s / 1e6)} MB",
+            duration(control["split_bytes"] / one.bytes_per_s),
+            f"{about(LARGE_NODE_GB * one.disk_bytes_per_pair / one.pair_bytes)} GB",
+            duration(LARGE_NODE_GB * GB / one.bytes_per_s / copies),
+            duration(LARGE_NODE_GB * GB / one.bytes_per_s),
+        )
+        for one in results
+    ]
+    header = ("calculated", *(f"pairs of {about(one.pair_bytes)} bytes" for one in results))
+    return table(header, zip(titles, *columns, strict=True))
+
+
+def duration(seconds: float) -> str:
+    """A calculated time, in a unit that suits it."""
+    if seconds < 120:
+        return f"{about(seconds)} s"
+    return f"{about(seconds / 60)} minutes" if seconds < 7200 else f"{about(seconds / 3600)} hours"
 
 
 BLOCKS: Final[dict[str, Block]] = {
@@ -168,6 +229,7 @@ BLOCKS: Final[dict[str, Block]] = {
     "sizing-ceilings": of_parts(["etcd-1"], ceilings),
     "sizing-example": of_parts(["etcd-8", "data", "idle", "control-plane"], example),
     "sizing-regions": of_parts(["control-plane", "data", "idle"], large_cluster),
-    "sizing-nodes": of_parts(["control-plane", "data"], large_network),
+    "sizing-nodes": of_parts(["control-plane"], large_network),
+    "sizing-copies": of_parts(["proven-size", "data", "control-plane"], replacement),
 }
 """The blocks by the names in their markers."""

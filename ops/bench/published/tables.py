@@ -292,7 +292,7 @@ def overload(report: Report) -> str:
 BLOCKS: Final[dict[str, Block]] = {
     "conditions": conditions,
     "etcd-1": of_part("etcd-1", single_keys),
-    "latency": of_parts(["etcd-1"], latency),
+    "latency": of_part("etcd-1", latency),
     "etcd-8": of_part("etcd-8", single_keys),
     "many-keys": of_parts(["etcd-8"], many_keys),
     "data": of_part("data", data),
@@ -303,8 +303,8 @@ BLOCKS: Final[dict[str, Block]] = {
     "watches": of_part("watches", watches),
     "crash-all": of_part("crash-all", crashes),
     "crash-one": of_part("crash-one", crashes),
-    "zone-loss": of_part("zone-loss", zone_loss),
-    "redis": of_part("redis", redis),
+    "zone-loss": of_part("zone-loss", zone_loss, length=""),  # its seconds are the time between two losses
+    "redis": of_part("redis", redis, length=" of about {} s"),
     "batch-jobs": of_part("batch-jobs", batch_jobs),
     "bulk": of_part("bulk", bulk),
     "table-changes": of_part("table-changes", table_changes),

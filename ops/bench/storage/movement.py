@@ -71,6 +71,7 @@ class Report(Struct, frozen=True):
     steps: dict[str, Step]
     disk_bytes_per_record: float
     backup_bytes_per_record: float
+    options: Options
 
 
 class Reading(Struct):
@@ -232,7 +233,7 @@ def cpu_of(cluster: LocalCluster) -> Callable[[], float]:
     return lambda: sum(map(cpu_seconds, pids))
 
 
-def table_in(db: nokv.Client) -> "nokv.Table[Reading]":
+def table_in(db: nokv.Client) -> "nokv.Table[int, Reading]":
     return nokv.Table(db, "readings", nokv.Json(Reading), key="id")
 
 
@@ -286,7 +287,8 @@ def measure_nokv(options: Options, directory: Path, watch: Stopwatch) -> Report:
     while wanted:
         wanted = measure_restored(options, backup, watch, wanted, start_cpu_s)
     backup_bytes = sum(file.stat().st_size for file in backup.iterdir())
-    return Report(f"NoKV {nokv.__version__}", watch.steps, disk_bytes / options.records, backup_bytes / options.records)
+    sizes = disk_bytes / options.records, backup_bytes / options.records
+    return Report(f"NoKV {nokv.__version__}", watch.steps, *sizes, options)
 
 
 # ---- PostgreSQL -----------------------------------------------------------------------------------------------------
@@ -300,7 +302,7 @@ def measure_postgres(options: Options, directory: Path, watch: Stopwatch) -> Rep
     server = PostgresCluster(programs, directory / "server", 1)
 
     def tool(name: str, *arguments: object, text: str = "") -> str:
-        words = [programs / name, *map(str, arguments)]
+        words = [str(programs / name), *map(str, arguments)]
         return subprocess.run(words, input=text, stdout=subprocess.PIPE, text=True, check=True).stdout
 
     def sql(statement: str, text: str = "") -> str:
@@ -328,7 +330,8 @@ def measure_postgres(options: Options, directory: Path, watch: Stopwatch) -> Rep
         assert int(sql("SELECT count(*) FROM readings")) == options.records
     finally:
         server.stop()
-    return Report(version(programs), watch.steps, disk_bytes / options.records, dump.stat().st_size / options.records)
+    sizes = disk_bytes / options.records, dump.stat().st_size / options.records
+    return Report(version(programs), watch.steps, *sizes, options)
 
 
 def run(options: Options, *, log: Log) -> Report:

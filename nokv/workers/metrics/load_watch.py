@@ -219,7 +219,7 @@ class LoadWatch:
         known = self._known.get(RegionId(frame.region_id))
         if known is None or not known.leads:
             return
-        work: float = footprint.calls
+        work = float(footprint.calls)
         if frame.kind not in READ_KINDS:
             work = WRITE_WORK * footprint.calls + BYTE_WORK * (frame.end - frame.start)
         known.page_work -= work

@@ -49,21 +49,29 @@ def prepare(root: Path, today: date) -> str:
 
 
 def check_tag(root: Path, tag: str) -> None:
-    """Raises ReleaseError unless a checkout is the prepared release that a tag names."""
-    version = version_in(root)
-    if not _RELEASE.fullmatch(version) or f"\n## {version} (" not in _read(root / CHANGELOG):
-        raise ReleaseError(f"{version} is not prepared: run ./run release prepare, and tag its commit")
+    """Raises ReleaseError unless a checkout is the prepared release that a tag names. The tag need not exist yet."""
+    version = _prepared_version(root)
     if tag != f"v{version}":
         raise ReleaseError(f"the tag is {tag}, but the version is {version}: name the tag v{version}")
+
+    commit = _tagged_commit(root, tag)
+    if commit is not None and commit != _git(root, "rev-parse", "HEAD"):
+        raise ReleaseError(
+            f"{tag} is on another commit, {commit[:8]}: check it out, or run git tag -d {tag} if it is not pushed"
+        )
 
 
 def released_commit(root: Path) -> str:
     """The commit that has the tag of the present version. Raises ReleaseError."""
-    tag = f"v{version_in(root)}"
-    check_tag(root, tag)
-    if not _git(root, "tag", "--list", tag):
+    version = _prepared_version(root)
+    tag = f"v{version}"
+    commit = _tagged_commit(root, tag)
+    if commit is None:
         raise ReleaseError(f"there is no tag {tag}: tag the released commit first")
-    return _git(root, "rev-parse", f"{tag}^{{commit}}")
+
+    if version not in _VERSION.findall(_git(root, "show", f"{commit}:{VERSION_FILE}")):
+        raise ReleaseError(f"{tag} is on {commit[:8]}, which has another version: move the tag to the prepared commit")
+    return commit
 
 
 def begin_next(root: Path, commit: str) -> str:
@@ -73,6 +81,20 @@ def begin_next(root: Path, commit: str) -> str:
     _replace(root / CHANGELOG, "\n## ", f"\n{UNRELEASED}\n## ")
     _set_version(root, version := f"{major}.{int(minor) + 1}.0.dev0")
     return version
+
+
+def _prepared_version(root: Path) -> str:
+    version = version_in(root)
+    if not _RELEASE.fullmatch(version) or f"\n## {version} (" not in _read(root / CHANGELOG):
+        raise ReleaseError(f"{version} is not prepared: run ./run release prepare, and tag its commit")
+    return version
+
+
+def _tagged_commit(root: Path, tag: str) -> str | None:
+    """The commit of a tag, or None if there is no such tag."""
+    if not _git(root, "tag", "--list", tag):
+        return None
+    return _git(root, "rev-parse", f"refs/tags/{tag}^{{commit}}")
 
 
 def _set_version(root: Path, version: str) -> None:

@@ -66,6 +66,27 @@ def test_steps_in_the_wrong_order_are_refused(root: Path) -> None:
             step()
 
 
+def test_a_tag_that_was_set_before_the_commit_of_the_version_is_refused(root: Path) -> None:
+    versions.prepare(root, date(2030, 1, 31))
+    git(root, "tag", "v1.9.0")
+    git(root, "commit", "-am", "release")
+
+    with pytest.raises(ReleaseError, match="has another version"):
+        versions.released_commit(root)
+
+
+def test_an_existing_tag_is_built_only_from_its_own_commit(root: Path) -> None:
+    versions.prepare(root, date(2030, 1, 31))
+    git(root, "commit", "-am", "release")
+    git(root, "tag", "-am", "release", "v1.9.0")
+    versions.check_tag(root, "v1.9.0")
+
+    git(root, "commit", "--allow-empty", "-m", "late fix")
+
+    with pytest.raises(ReleaseError, match="is on another commit"):
+        versions.check_tag(root, "v1.9.0")
+
+
 @pytest.mark.soak
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(not shutil.which("dpkg-deb") or not (ROOT / ".git").exists(), reason="needs dpkg-deb and a clone")

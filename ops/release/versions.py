@@ -39,6 +39,7 @@ def prepare(root: Path, today: date) -> str:
     version, is_development, _number = current.partition(".dev")
     if not is_development:
         raise ReleaseError(f"{current} is prepared already: build it, or begin the next version")
+    clean_commit(root)  # the commit of the release would include the changes
     changelog = _read(root / CHANGELOG)
     if not changelog.partition(UNRELEASED)[2].partition("\n## ")[0].strip():
         raise ReleaseError(f"{CHANGELOG} has no entry under {UNRELEASED.strip()!r}: write what users will notice")

@@ -46,6 +46,7 @@ def test_a_release_is_dated_and_listed_and_the_next_version_begins(root: Path) -
     listed = runpy.run_path(str(root / versions.COMMITS_FILE))
     assert listed["RELEASES"]["1.9"] == listed["LAST_RELEASE"] == commit
     assert "\n## Unreleased\n\n## 1.9.0 (2030-01-31)\n\n- New.\n" in (root / versions.CHANGELOG).read_text()
+    git(root, "commit", "-am", "next")
     with pytest.raises(ReleaseError, match="no entry"):
         versions.prepare(root, date(2030, 2, 1))
 
@@ -85,6 +86,15 @@ def test_an_existing_tag_is_built_only_from_its_own_commit(root: Path) -> None:
 
     with pytest.raises(ReleaseError, match="is on another commit"):
         versions.check_tag(root, "v1.9.0")
+
+
+def test_a_checkout_with_changes_is_not_prepared(root: Path) -> None:
+    (root / versions.COMMITS_FILE).write_text("untested")
+
+    with pytest.raises(ReleaseError, match="has changes"):
+        versions.prepare(root, date(2030, 1, 31))
+
+    assert versions.version_in(root) == "1.9.0.dev0"
 
 
 @pytest.mark.soak

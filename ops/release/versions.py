@@ -40,11 +40,10 @@ def prepare(root: Path, today: date) -> str:
     if not is_development:
         raise ReleaseError(f"{current} is prepared already: build it, or begin the next version")
     clean_commit(root)  # the commit of the release would include the changes
-    changelog = _read(root / CHANGELOG)
-    if not changelog.partition(UNRELEASED)[2].partition("\n## ")[0].strip():
+    if not _has_unreleased_entries(root):
         raise ReleaseError(f"{CHANGELOG} has no entry under {UNRELEASED.strip()!r}: write what users will notice")
 
-    _write(root / CHANGELOG, changelog.replace(UNRELEASED, f"## {version} ({today})\n", 1))
+    _replace(root / CHANGELOG, UNRELEASED, f"## {version} ({today})\n")
     _set_version(root, version)
     return version
 
@@ -84,8 +83,14 @@ def begin_next(root: Path, commit: str) -> str:
     return version
 
 
+def _has_unreleased_entries(root: Path) -> bool:
+    return bool(_read(root / CHANGELOG).partition(UNRELEASED)[2].partition("\n## ")[0].strip())
+
+
 def _prepared_version(root: Path) -> str:
     version = version_in(root)
+    if ".dev" in version and not _has_unreleased_entries(root):
+        raise ReleaseError(f"{version} has begun already: to build the last release again, check out its tag")
     if not _RELEASE.fullmatch(version) or f"\n## {version} (" not in _read(root / CHANGELOG):
         raise ReleaseError(f"{version} is not prepared: run ./run release prepare, and tag its commit")
     return version

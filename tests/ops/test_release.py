@@ -97,6 +97,16 @@ def test_a_checkout_with_changes_is_not_prepared(root: Path) -> None:
     assert versions.version_in(root) == "1.9.0.dev0"
 
 
+def test_a_step_after_the_last_one_says_that_the_next_version_has_begun(root: Path) -> None:
+    versions.prepare(root, date(2030, 1, 31))
+    versions.begin_next(root, "commit")
+
+    with pytest.raises(ReleaseError, match="has begun already"):
+        versions.released_commit(root)
+    with pytest.raises(ReleaseError, match="has begun already"):
+        versions.check_tag(root, "v1.9.0")
+
+
 @pytest.mark.soak
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(not shutil.which("dpkg-deb") or not (ROOT / ".git").exists(), reason="needs dpkg-deb and a clone")

@@ -7,6 +7,7 @@ pip would prefer a compiled wheel, so these stay out of the index. The container
 """
 
 import hashlib
+import shlex
 import shutil
 import subprocess
 import sys
@@ -149,6 +150,8 @@ def _run(*command: str | Path, is_quiet: bool = False) -> None:
     only after a failure."""
     output = subprocess.PIPE if is_quiet else sys.stderr
     done = subprocess.run(command, cwd="/", stdout=output, stderr=subprocess.STDOUT, text=True, check=False)
-    if done.returncode and is_quiet:
+    if not done.returncode:
+        return
+    if is_quiet:
         log(done.stdout)
-    done.check_returncode()
+    raise ReleaseError(f"exit code {done.returncode} of {shlex.join(map(str, command))}: its output is above")

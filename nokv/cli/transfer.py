@@ -41,7 +41,7 @@ from nokv.client.key_range import KeyRange
 from nokv.proto.key_text import TextError as CodedTextError
 from nokv.proto.key_text import coded, decode, encode, text_of
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_UNEXPECTED
-from nokv.runtime.files import copy_owner
+from nokv.runtime.files import copy_owner, exclusive_file
 from nokv.tables.definition import TABLES
 from nokv.tables.records.versions import Versions
 
@@ -205,20 +205,36 @@ def opened(path: Path | None) -> Iterator[IO[str]]:
                 yield file
             return
         whole = path.resolve()
-        part = whole.with_name(f"{whole.name}.{os.getpid()}.part")  # another export may write the same file
-        open_file = gzip.open if path.name.lower().endswith(".gz") else open
-        try:
-            with open_file(part, "wt", encoding="utf-8", newline="") as file:
-                if whole.exists():
-                    copy_owner(whole.stat(), file.fileno())
-                yield file
-            os.replace(part, whole)
-        finally:
-            part.unlink(missing_ok=True)
+        with _replacement(whole) as part:
+            if whole.exists():
+                copy_owner(whole.stat(), part.fileno())
+            sink = gzip.GzipFile(whole.name, "wb", fileobj=part) if path.name.lower().endswith(".gz") else part
+            with io.TextIOWrapper(sink, "utf-8", newline="") as text:
+                yield text
     except nokv.NokvError:  # some client errors are also OSErrors, and must not be reported as errors of the file
         raise
     except OSError as error:
         raise CommandError(f"{path or '-'}: {error.strerror}", EXIT_UNEXPECTED) from error
+
+
+@contextmanager
+def _replacement(whole: Path) -> Iterator[BinaryIO]:
+    """A new file that replaces `whole` after the block, unless the block fails.
+
+    It has the same name in each export, so that the next export removes the file of a killed export. Only while another
+    export holds that name, the name also has the process id.
+    """
+    part = whole.with_name(f"{whole.name}.part")
+    with exclusive_file(part) as handle:
+        if handle is None:
+            part = whole.with_name(f"{whole.name}.{os.getpid()}.part")
+        try:
+            with open(part if handle is None else os.dup(handle), "wb") as file:
+                yield file
+            os.replace(part, whole)
+        except BaseException:
+            part.unlink(missing_ok=True)
+            raise
 
 
 # ---- reading files --------------------------------------------------------------------------------------------------

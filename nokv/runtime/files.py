@@ -4,7 +4,8 @@ single command that root runs would leave files that the usual user can neither 
 import os
 import stat
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from mmap import mmap
 from pathlib import Path
 from typing import Final
@@ -75,6 +76,39 @@ def replace_file(path: Path, content: bytes | mmap, *, fresh: Path | None = None
         files.sync_file(file.fileno())
     os.replace(fresh, path)
     sync_directory(path.parent)
+
+
+@contextmanager
+def exclusive_file(path: Path) -> Iterator[int | None]:
+    """Create or empty a file, and yield a descriptor for writing. It is locked until the block or the process ends.
+
+    Yields None if another process has the lock or the file cannot be opened, and always on Windows. A file system
+    without locks gives the file to every caller. Raises OSError.
+    """
+    with ExitStack() as stack:
+        handle = None
+        with suppress(FileNotFoundError, PermissionError):
+            handle = _open_locked(path, stack)
+        yield handle
+
+
+def _open_locked(path: Path, stack: ExitStack) -> int | None:
+    if sys.platform == "win32":
+        return None
+    else:  # noqa: RET505 - type checkers for Windows skip only a branch
+        import fcntl
+
+        handle = os.open(path, os.O_WRONLY | os.O_CREAT, 0o666)
+        stack.callback(os.close, handle)
+        try:
+            fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            if isinstance(error, BlockingIOError):
+                return None
+        if not os.path.samestat(os.fstat(handle), path.stat()):  # the last holder has renamed the file meanwhile
+            return None
+        os.ftruncate(handle, 0)
+        return handle
 
 
 def sync_directory(path: str | os.PathLike[str]) -> None:

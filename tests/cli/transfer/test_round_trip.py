@@ -123,6 +123,45 @@ def test_a_failed_export_keeps_the_previous_file(tmp_path: Path) -> None:
 
 @pytest.mark.processes
 @pytest.mark.soak
+def test_an_export_removes_the_file_that_a_killed_export_has_left(tmp_path: Path) -> None:
+    path = tmp_path / "all.ndjson"
+    killed = f"""
+import os, pathlib
+from nokv.cli import transfer
+with transfer.opened(pathlib.Path({str(path)!r})) as file:
+    file.write("x" * 100_000)
+    os._exit(0)
+"""
+    subprocess.run([sys.executable, "-c", killed], check=True, timeout=60)
+
+    with transfer.opened(path) as file:
+        file.write("new")
+
+    assert {one.name: one.read_text() for one in tmp_path.iterdir()} == {"all.ndjson": "new"}
+
+
+def test_two_exports_to_one_file_do_not_mix_their_lines(tmp_path: Path) -> None:
+    path = tmp_path / "all.ndjson"
+
+    with transfer.opened(path) as slow:
+        slow.write("slow")
+        slow.flush()
+        with transfer.opened(path) as quick:
+            quick.write("quick export")
+        assert path.read_text() == "quick export"
+
+    assert {one.name: one.read_text() for one in tmp_path.iterdir()} == {"all.ndjson": "slow"}
+
+
+def test_an_export_accepts_a_name_of_250_bytes(tmp_path: Path) -> None:
+    path = tmp_path / ("x" * 250)
+
+    with transfer.opened(path) as file:
+        file.write("new")
+
+    assert path.read_text() == "new"
+
+
 def test_a_closed_output_pipe_is_no_error() -> None:
     """In a shell with pipefail, `nokv scan | head -1` must succeed."""
     with LocalCluster(nodes=1, workers=1) as cluster, nokv.Client(cluster.url) as db:

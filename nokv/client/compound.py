@@ -55,16 +55,15 @@ class CompoundCall:
             error._parts = Parts(self._is_partly_applied, self._unknown, self._remedy)
 
     @contextmanager
-    def program_code(self, *, keeps_not_applied: bool = False) -> Iterator[None]:
+    def program_code(self) -> Iterator[None]:
         """A block that runs code of the program. An error with the outcome "unknown" leaves the call unchanged.
 
-        Other errors describe the whole call unless `keeps_not_applied` is set, because "not_applied" would invite the
-        program to repeat a call that is partly applied.
+        Other errors describe the whole call, because "not_applied" would tell the program that nothing is done.
         """
         try:
             yield
         except NokvError as error:
-            if keeps_not_applied or error.outcome == "unknown":
+            if error.outcome == "unknown":
                 self._program_error = error
             raise
 

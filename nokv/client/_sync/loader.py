@@ -84,7 +84,7 @@ class Loader:
         """Write all pairs and return their number. The load fails if it makes no progress for the client's `timeout`.
 
         Args:
-            on_progress: called with `written` after each round. Its errors end the call, and stay unchanged.
+            on_progress: called with `written` after each round. Its errors end the call.
 
         Raises:
             NokvError: a part of the pairs is stored, see `written`. Calling `run` again continues without a gap.
@@ -121,7 +121,7 @@ class Loader:
             self.written = self._round.end
             self._round = _Round()
             if on_progress is not None:
-                with call.program_code(keeps_not_applied=True):  # the round is complete, so the load has not failed
+                with call.program_code():
                     on_progress(self.written)
 
     def _abandon_requests(self) -> None:

@@ -100,20 +100,12 @@ async def test_an_asynchronous_loader_keeps_the_error_of_a_write_of_the_program(
         assert (await db.resolve(caught.value) is not None) == (await db.get(b"position") == b"1")
 
 
-@pytest.mark.parametrize(
-    ("call", "outcome"),
-    [
-        ("loader's progress", "not_applied"),
-        ("loader's source", "unknown"),
-        ("update's progress", "unknown"),
-        ("delete's progress", "unknown"),
-    ],
-)
-def test_a_refusal_in_the_program_does_not_hide_the_work_of_a_failed_call(db, call, outcome):
+@pytest.mark.parametrize("call", ["loader's progress", "loader's source", "update's progress", "delete's progress"])
+def test_a_refusal_in_the_program_does_not_hide_the_work_of_a_failed_call(db, call):
     def refuse():
         raise nokv.BusyError("busy")
 
     with pytest.raises(nokv.BusyError) as caught:
         CALLS[call](db, refuse)
 
-    assert caught.value.outcome == outcome
+    assert caught.value.outcome == "unknown"

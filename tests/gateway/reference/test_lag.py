@@ -104,6 +104,17 @@ async def test_a_long_group_of_version_0_9_keeps_its_lag_after_a_trim_of_read_en
     assert await lags(gateway) == [(10, 10), (15, 15)]
 
 
+async def test_xsetid_of_version_0_9_does_not_make_the_lag_negative(gateway):
+    await gateway(*(f"XADD s {number} f v" for number in range(1, 21)), "XREADGROUP GROUP a c COUNT 19 STREAMS s >")
+    await gateway("XTRIM s MAXLEN 5")
+    groups = {pair.key: pair.value async for pair in gateway.db.scan() if pair.key.endswith(GROUPS + b"a")}
+
+    await gateway("XSETID s 20 ENTRIESADDED 10")
+    await gateway.db.put_many(groups)  # 0.9 does not write the groups
+
+    assert await lags(gateway) == [(1, 1), (5, 5)]
+
+
 async def test_a_long_stream_that_was_trimmed_past_a_group_needs_no_count(gateway, monkeypatch):
     monkeypatch.setattr(stream, "COUNTED_ENTRIES_MAX", 0)
     await gateway(*(f"XADD s {number} f v" for number in range(1, 21)), "XREADGROUP GROUP a c COUNT 2 STREAMS s >")

@@ -173,7 +173,8 @@ class Group:
             return stream.length
         if self.state.passed == UNKNOWN or stream.has_deletions_from(self.state.last + 1):
             return None
-        return stream.state.added - self.state.passed
+        unread = stream.state.added - self.state.passed
+        return unread if 0 <= unread <= stream.length else None  # XSETID of a gateway of 0.9 does not reset `passed`
 
     # ---- consumers --------------------------------------------------------------------------------------------------
 

@@ -19,6 +19,7 @@ from ops.bench.proven_size.observer import Observed, Observer
 from ops.bench.proven_size.service import Service, WrongResultError
 from ops.bench.proven_size.steps import READY_S, RECORDS_MIN, STEPS, Step, gets, load, pair_bytes
 from ops.bench.published.conditions import OtherWork
+from ops.bench.storage import data_files
 from ops.cluster_tests.program import Log, Program, execute
 
 SETTINGS: Final = {"schedule.scrub_interval_s": 0}
@@ -184,9 +185,7 @@ def _keeping_logs(work: Path, logs: str, log: Log) -> Iterator[None]:
 
 
 def _size_of(service: Service) -> Size:
-    workers = service.cluster.status(service.cluster.nodes[0]).node.workers
-    file_bytes = sum(worker.stats.map_used_bytes for worker in workers if worker.stats is not None)
-    return Size(pair_bytes(service), file_bytes, len(service.db.cluster.regions()))
+    return Size(pair_bytes(service), data_files.used_bytes(service.cluster), len(service.db.cluster.regions()))
 
 
 def _cost_of(observed: Observed, share: float, records: int, other_cores: float) -> Cost:

@@ -17,6 +17,7 @@ from nokv.config import MIB
 from nokv.proto.ids import StoreId
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.local_node import KINDS, LocalNode
+from ops.bench.storage import data_files
 from ops.cluster_tests.growth import data
 from ops.cluster_tests.growth.data import MB, PAIR_BYTES
 from ops.cluster_tests.program import Log, Program, execute
@@ -68,7 +69,7 @@ def run(options: Options, *, log: Log) -> Report:
             db.cluster.add_peer(lacking[0].id, second)
             log(f"region {lacking[0].id} is copied after {time.monotonic() - began:.1f} s")
         copy_speed = options.megabytes / (time.monotonic() - began)
-        disk_bytes = db.cluster.stores()[0].used_bytes / keys
+        disk_bytes = data_files.used_bytes(cluster) / keys
     return Report(options.megabytes, PAIR_BYTES, load_speed, copy_speed, disk_bytes, empty, loaded)
 
 

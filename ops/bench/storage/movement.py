@@ -31,6 +31,7 @@ from msgspec.structs import asdict
 import nokv
 from nokv.testing.cluster import LocalCluster
 from ops.bench.comparison.cpu_time import children_seconds, cpu_seconds
+from ops.bench.storage import data_files
 from ops.bench.systems.postgres_cluster import PostgresCluster, find_programs, version
 from ops.cluster_tests.program import Log, Program, execute
 
@@ -280,7 +281,7 @@ def measure_nokv(options: Options, directory: Path, watch: Stopwatch) -> Report:
         while watch.measure("backup", back_up, cpu_of(cluster), start_cpu_s=start_cpu_s, caller=caller):
             pass
 
-        disk_bytes = cluster.status(cluster.nodes[0]).node.workers[0].stats.map_used_bytes
+        disk_bytes = data_files.used_bytes(cluster)
 
     backup = directory / "backup-0"
     wanted = {"restore", "copy", "scrub"}

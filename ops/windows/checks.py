@@ -57,7 +57,7 @@ def unreachable() -> None:
     """Both clients open their sockets, and give up on a port without a node."""
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
-        url = f"nokv://127.0.0.1:{closed.getsockname()[1]}?timeout=1s"
+        url = f"nokv://127.0.0.1:{closed.getsockname()[1]}?connect_timeout=1s&timeout={CALL_S_MAX}s"
 
         async def get_asynchronously() -> None:
             async with nokv.AsyncClient(url) as db:

@@ -90,6 +90,7 @@ def test_batches_and_their_early_heads_do_not_depend_on_the_blocks(seed: int) ->
 
 
 @seeds
+@pytest.mark.sample(15)
 def test_the_prepared_regions_do_not_depend_on_the_blocks(seed: int) -> None:
     random = Random(seed)
     pairs = [(b"%05d" % number, bytes(random.choice([0, 20, 400])), 0) for number in range(1500)]

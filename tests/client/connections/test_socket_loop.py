@@ -99,7 +99,7 @@ def test_a_process_that_cannot_start_the_thread_gets_an_error_of_the_client(
     monkeypatch.setattr(socket_loop, "start_hidden", lambda _work: False)
 
     async def main() -> None:
-        async with nokv.AsyncClient(nodes.url, timeout=LONG_S) as db:
+        async with nokv.AsyncClient(nodes.url, timeout=LONG_S, connect_timeout=0.5) as db:
             await db.get(b"a")
 
     with pytest.raises(nokv.ConnectError, match="no thread can be started"):

@@ -71,7 +71,7 @@ async def gateway():
 
 @pytest.mark.parametrize("may_count", [True, False], ids=["short", "too long to count"])
 @pytest.mark.parametrize("seed", SEEDS[:6])
-@pytest.mark.sample(4)
+@pytest.mark.slow
 async def test_the_lag_is_the_number_of_unread_entries_or_unknown(gateway, monkeypatch, seed, may_count):
     if not may_count:
         monkeypatch.setattr(stream, "COUNTED_ENTRIES_MAX", 0)

@@ -173,6 +173,7 @@ def test_a_default_that_the_table_adds_for_other_releases_is_no_edit(db: MemoryC
     assert shell.put(tables[0], {"name": "boiler"})[0] == 0
 
 
+@pytest.mark.slow
 def test_the_commands_need_no_ctypes() -> None:
     modules = "nokv.cli.transfer, nokv.cli.records.imports, nokv.cli.records.exports"
     program = f"import sys; sys.modules['_ctypes'] = None; import {modules}"
@@ -180,6 +181,7 @@ def test_the_commands_need_no_ctypes() -> None:
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
 
 
+@pytest.mark.slow
 def test_a_module_with_models_of_django_can_be_imported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "site_settings.py").write_text("INSTALLED_APPS = ['django.contrib.contenttypes']\n")
     (tmp_path / "site_store.py").write_text(

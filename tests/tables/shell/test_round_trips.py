@@ -90,6 +90,7 @@ def copied(db: MemoryClient, shell: Shell, codec: Any, records: list[Any], form:
     return messages
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", CLASSES)
 @settings(max_examples=25, deadline=None, suppress_health_check=list(HealthCheck))
 @given(rows=ROWS, form=st.sampled_from(FORMS), codec=st.sampled_from([nokv.Json, nokv.Msgpack]))

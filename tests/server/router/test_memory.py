@@ -51,7 +51,8 @@ def test_the_workers_learn_when_a_client_falls_behind_and_when_it_has_caught_up(
 
         for _ in range(8):
             worker.send(address, encode(Kind.OK, 1, 1, bytes(3 * MIB)))
-        assert next_report().behind == {address}
+        # The client catches up for a moment if its socket takes the first replies before the others have arrived.
+        wait_until(lambda: next_report().behind == {address}, "the client is behind")
 
         for _ in range(8):
             receive(client)

@@ -148,6 +148,19 @@ def test_the_pages_are_written_when_all_parts_are_measured_and_missed_limits_are
     assert "missed limit in data: too slow" in capsys.readouterr().err
 
 
+@pytest.mark.usefixtures("good_conditions")
+def test_a_retired_part_is_skipped_with_a_warning_and_the_other_parts_are_measured(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    save(run_with(**dict.fromkeys(PARTS, EARLIER)), results := tmp_path / "results.json")
+    monkeypatch.setattr(signal, "signal", lambda _number, _handler: None)
+    monkeypatch.setitem(PARTS, "data", printing('{"rounds": 4}', tmp_path))
+
+    assert main(["--output", str(results), "--parts", "versions", "data", "--oldest-python", "python3.11"]) == 0
+    assert capsys.readouterr().err.count("./run bench --compare versions") == 2
+    assert load(results).parts["data"].reports == [{"rounds": 4}]
+
+
 def test_a_process_that_is_not_a_descendant_counts_as_other_work() -> None:
     program = (
         "from ops.bench.published.conditions import OtherWork\n"

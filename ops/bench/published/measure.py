@@ -36,6 +36,7 @@ from ops.bench.published.parts import (
     PARTS,
     PROVEN_DISK_BYTES,
     PROVEN_RECORDS,
+    RETIRED,
     WITH_COMPILED,
     WITH_ETCD,
     WITH_ORM,
@@ -195,7 +196,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         help="another file than docs/performance.json; the pages stay as they are",
     )
     parser.add_argument("--minutes", type=float, default=360.0, help="time limit of all parts together: default 360")
-    parser.add_argument("--parts", nargs="+", choices=list(PARTS), help="default: all")
+    parser.add_argument(
+        "--parts", nargs="+", choices=[*PARTS, *RETIRED], metavar="PART", help=f"default: all of {', '.join(PARTS)}"
+    )
     earlier = parser.add_mutually_exclusive_group()
     earlier.add_argument("--resume", action="store_true", help="skip the parts that the file has")
     earlier.add_argument("--new", action="store_true", help="drop all earlier results")
@@ -212,8 +215,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         metavar="N",
         help=f"the size of the table in the part proven-size: default {PROVEN_RECORDS:,}",
     )
-    parser.add_argument("--oldest-python", help=argparse.SUPPRESS)  # released command lines give it; no part uses it
+    parser.add_argument("--oldest-python", help=argparse.SUPPRESS)  # only the retired part `versions` used it
     options = parser.parse_args(arguments)
+    for name in RETIRED.keys() & (options.parts or ()):
+        log(f"warning: the part {name} is not published, so it is skipped. Measure it with `{RETIRED[name]}`.")
+    if options.oldest_python:
+        log(f"warning: --oldest-python has no effect. Compare interpreters with `{RETIRED['versions']}`.")
     if options.proven_records < RECORDS_MIN:
         parser.error(f"--proven-records {options.proven_records} is too low: give at least {RECORDS_MIN}")
     machine, commit = conditions.this_machine(), conditions.present_commit()

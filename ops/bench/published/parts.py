@@ -48,6 +48,8 @@ PARTS: Final = {
     "proven-size": "ops.bench.proven_size --sample-s inf --logs build/published/proven-size",
 }
 """The arguments of `python -m` for each part, in the order of the run."""
+RETIRED: Final = {"versions": "./run bench --compare versions"}
+"""The parts that released command lines may still name, and the command that measures each."""
 PROVEN_RECORDS: Final = 50_000_000
 PROVEN_DISK_BYTES: Final = 500
 """The disk space that the proven size needs for each record, for two nodes, their logs and a backup."""

@@ -285,6 +285,38 @@ def test_no_page_is_written_without_matplotlib(
     assert "stale" in page.read_text()
 
 
+def test_a_proven_size_of_another_machine_is_shown_with_that_machine() -> None:
+    other = Run(structs.replace(MACHINE, cpu="other cpu"), {"proven-size": structs.replace(EARLIER, other_cores=0.1)})
+
+    run = run_with(idle=EARLIER).with_proven_size(other)
+
+    first, second = BLOCKS["conditions"](run).splitlines()[2:]
+    assert first == "| 9.1 | 2030-01-02 | 2 cores, cpu | 8 GiB | ext4 | 6.1 | 3.11.2 | 0.00 cores |"
+    assert second.startswith("| 9.1, [proven size](#proven-size) | 2030-01-02 | 2 cores, other cpu |")
+    assert second.endswith("| 0.10 cores |")
+
+
+@pytest.mark.parametrize(
+    ("parts", "message"),
+    [
+        ({"proven-size": structs.replace(EARLIER, commit="4567cdef")}, "different commits: 0123abcd, 4567cdef"),
+        ({"proven-size": structs.replace(EARLIER, other_cores=8.0)}, "proven-size: other processes used 8 cores"),
+        ({"idle": EARLIER}, "has no part proven-size"),
+    ],
+)
+def test_a_proven_size_that_breaks_a_rule_is_not_added(
+    parts: dict[str, Measurement], message: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    save(run_with(idle=EARLIER), results := tmp_path / "results.json")
+    save(run_with(**parts), other := tmp_path / "other.json")
+
+    with pytest.raises(SystemExit):
+        render.main(["--input", str(results), "--proven-size", str(other)])
+
+    assert message in capsys.readouterr().err
+    assert list(load(results).parts) == ["idle"]
+
+
 def test_a_part_may_be_missing_only_in_the_run_of_a_release_before_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(UNRECORDED, "9.0", {"redis"})
     run = run_with(**dict.fromkeys(PARTS.keys() - {"redis"}, EARLIER))

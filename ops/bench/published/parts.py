@@ -1,6 +1,6 @@
 """The parts of the published results, and the program that measures each.
 
-The parameters are chosen so that the parts take about two hours on two slow cores, and the proven size as long again.
+The parameters are chosen so that the parts before the proven size take about 2.5 hours on two slow cores.
 """
 
 from pathlib import Path
@@ -55,7 +55,7 @@ PROVEN_DISK_BYTES: Final = 500
 """The disk space that the proven size needs for each record, for two nodes, their logs and a backup."""
 SINGLE_ROUND: Final = {"proven-size"}
 """The parts that take too long for several rounds."""
-UNRECORDED: Final[dict[str, set[str]]] = {"0.9": {"movement", "movement-postgres", "table-files", "proven-size"}}
+UNRECORDED: Final[dict[str, set[str]]] = {}
 """By release, the parts that were added after its run. Their blocks keep their text until the next release's run."""
 WITH_ROOT: Final = {"workers", "schedulers", "replicated", "busy-regions", "changing-nodes"}
 """The parts that limit workers by control groups."""

@@ -14,7 +14,7 @@ from typing import Final
 
 from ops.bench.published import application, compiled, large_tables, regions, sizing, tables, workers
 from ops.bench.published.conditions import is_in_history
-from ops.bench.published.run import RESULTS, ROOT, Run, UnrecordedError, load
+from ops.bench.published.run import RESULTS, ROOT, Run, UnrecordedError, load, save
 
 BLOCKS: Final = (
     application.BLOCKS
@@ -46,12 +46,26 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Run the command."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--input", type=Path, help="default: docs/performance.json")
-    run = load(parser.parse_args(arguments).input or RESULTS)
+    parser.add_argument(
+        "--proven-size", type=Path, metavar="FILE", help="first add this part from the results of another machine"
+    )
+    options = parser.parse_args(arguments)
+    path = options.input or RESULTS
+    run = load(path)
+    if options.proven_size:
+        other = load(options.proven_size)
+        if "proven-size" not in other.parts:
+            parser.error(f"{options.proven_size} has no part proven-size")
+        run = run.with_proven_size(other)
+
     lost = [f"this branch does not contain the commit {one}" for one in run.commits if not is_in_history(one)]
     if faults := run.faults() + lost:
         parser.error(f"the results must be measured again: {'; '.join(faults)}")
     if find_spec("matplotlib") is None:
         parser.error(workers.NO_MATPLOTLIB)
+
+    if options.proven_size:
+        save(run, path)
     texts = {page: rendered(page.read_text(encoding="utf-8"), run) for page in PAGES}
     for page, text in texts.items():
         page.write_text(text, encoding="utf-8")

@@ -39,7 +39,7 @@ class Machine(Struct, frozen=True):
     python: str
 
 
-class Measurement(Struct, frozen=True):
+class Measurement(Struct, frozen=True, omit_defaults=True):
     """The results of one program. `command` contains its parameters."""
 
     command: str
@@ -50,6 +50,8 @@ class Measurement(Struct, frozen=True):
     took_s: float
     reports: list[Report]
     """A single report if the program has rounds of its own, and else one report for each execution."""
+    machine: Machine | None = None
+    """The machine of this part, if it is not that of the run."""
 
     @property
     def rounds(self) -> int:
@@ -109,6 +111,13 @@ class Run(Struct, frozen=True):
         if name in self.unrecorded and name not in self.parts:
             raise UnrecordedError(name)
         return self.parts[name]
+
+    def with_proven_size(self, other: "Run") -> "Run":
+        """These results with the proven size of another run. Only this part is compared with no other part."""
+        part = other.parts["proven-size"]
+        if other.machine != self.machine:
+            part = msgspec.structs.replace(part, machine=part.machine or other.machine)
+        return msgspec.structs.replace(self, parts=self.parts | {"proven-size": part})
 
     @property
     def commits(self) -> list[str]:

@@ -4,7 +4,7 @@ import statistics
 from typing import Final
 
 from ops.bench.published.markdown import Block, failures, number, of_part, of_parts, rate, table
-from ops.bench.published.run import Report, Run
+from ops.bench.published.run import Machine, Measurement, Report, Run
 
 ETCD: Final = "etcd-python"
 SYSTEMS: Final = {
@@ -32,19 +32,24 @@ PROCESSES: Final = {"client": "clients", "router": "routers", "worker": "workers
 
 
 def conditions(run: Run) -> str:
-    """Release, dates and machine."""
-    machine = run.machine
-    row = {
-        "NoKV": run.release,
-        "date": ", ".join(sorted({part.date for part in run.parts.values()})),
-        "CPU": f"{machine.cores} cores, {machine.cpu}",
-        "memory": f"{machine.memory_gib} GiB",
-        "file system": machine.file_system,
-        "Linux": machine.kernel,
-        "Python": machine.python,
-        "other work, at most": f"{max(part.other_cores for part in run.parts.values()):.2f} cores",
-    }
-    return table(list(row), [list(row.values())])
+    """Release, dates and machine, and a second row if the proven size has its own machine."""
+
+    def row(results: str, machine: Machine, parts: list[Measurement]) -> dict[str, str]:
+        return {
+            "NoKV": results,
+            "date": ", ".join(sorted({part.date for part in parts})),
+            "CPU": f"{machine.cores} cores, {machine.cpu}",
+            "memory": f"{machine.memory_gib} GiB",
+            "file system": machine.file_system,
+            "Linux": machine.kernel,
+            "Python": machine.python,
+            "other work, at most": f"{max(part.other_cores for part in parts):.2f} cores",
+        }
+
+    rows = [row(run.release, run.machine, [part for part in run.parts.values() if part.machine is None])]
+    if (proven := run.parts.get("proven-size")) and proven.machine:
+        rows.append(row(f"{run.release}, [proven size](#proven-size)", proven.machine, [proven]))
+    return table(list(rows[0]), [list(one.values()) for one in rows])
 
 
 # ---- the comparison with etcd ---------------------------------------------------------------------------------------

@@ -572,7 +572,7 @@ class ScheduleSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Split regions with more than `schedule.split_bytes` or `schedule.split_keys` in the middle."""
     split_bytes: Annotated[int, Traits(useful=("1M", "64G"))] = 256 * MIB
     """Keys and values of a region that `schedule.split_by_size` allows. Idle nodes copy a full region of small
-    records in under 10 s. A copy yields to requests, so under load it can take a minute or more."""
+    records in about 10 s. A copy yields to requests, so under load it can take a minute or more."""
     split_keys: Annotated[int, Traits(useful=("10000", "1e9"))] = 4_000_000
     """Keys of a region that `schedule.split_by_size` allows, however small they are."""
     structure_bytes: Annotated[int, Traits(useful=("1M", "64G"))] = 1024 * MIB

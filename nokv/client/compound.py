@@ -15,6 +15,7 @@ error still describes the program's own commit. The `update` of a selection must
 `resolve` returns None, which would change records twice.
 """
 
+import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final, Self
@@ -23,6 +24,8 @@ from nokv.client.errors import CommitUnknownError, NokvError, Part, Parts, Timeo
 from nokv.client.outcome import Outcome, report
 
 PART_MAY_BE_DONE: Final = "a part of the call may be done, and repeating the call is safe"
+
+_log: Final = logging.getLogger("nokv.client")
 
 
 class CompoundCall:
@@ -42,7 +45,10 @@ class CompoundCall:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
         is_of_program = error is self._program_error
         self._program_error = None  # the error's traceback refers to this object
-        if is_of_program or not isinstance(error, NokvError):
+        if not isinstance(error, NokvError):
+            return
+        if is_of_program:
+            _log.warning("a write of the program has ended a load early; resolve() describes that write, not the load")
             return
         self.note_failure(error, Part())
         may_be_applied = self._is_partly_applied or any(part.has_effect for part in self._unknown.values())

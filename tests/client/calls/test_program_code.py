@@ -70,6 +70,20 @@ def test_an_unanswered_commit_of_the_program_can_be_resolved(db, call, commits):
     assert caught.value.resolve() == db.resolve(caught.value) == (tx.commit_ts if commits else None)
 
 
+@pytest.mark.parametrize("call", ["loader's progress", "loader's source"])
+def test_a_load_that_a_write_of_the_program_ends_is_logged_as_incomplete(db, call, caplog):
+    def save():
+        raise nokv.CommitUnknownError("no answer", start_ts=1, primary=b"position", client=db)
+
+    CALLS[call](db, lambda: None)
+    assert "ended a load early" not in caplog.text
+
+    with pytest.raises(nokv.CommitUnknownError):
+        CALLS[call](db, save)
+
+    assert caplog.text.count("ended a load early") == 1
+
+
 @pytest.mark.parametrize("call", ["update's progress", "delete's progress"])
 def test_a_lost_commit_of_the_program_does_not_hide_the_work_of_a_selection(db, call):
     with db.begin() as tx:

@@ -29,7 +29,7 @@ from nokv.proto.vitals import FRESH_MS
 from nokv.testing.cluster import FIXED_LAYOUT
 from tests.server.control.model import Model
 
-SEEDS = range(5)
+SEEDS = [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (2, 3, 4))]
 QUIET = 60
 
 

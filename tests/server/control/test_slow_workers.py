@@ -130,7 +130,7 @@ class Scenario:
             self.best_calls += model.best * passed_ms
 
 
-@pytest.mark.parametrize("seed", range(2000))
+@pytest.mark.parametrize("seed", [*range(1000), *(pytest.param(n, marks=pytest.mark.slow) for n in range(1000, 2000))])
 @pytest.mark.sample(20)
 def test_any_mix_of_slow_workers_costs_little_throughput_and_the_operations_end(seed, record_property) -> None:
     scenario = Scenario(seed)

@@ -46,6 +46,7 @@ def block_in(model, start, end, records_max, bytes_max):
     return first_block(pairs, records_max, bytes_max)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("long_share", [0, 0.03])
 @pytest.mark.parametrize("seed", range(3))
 def test_a_block_has_the_first_records_of_its_range(tmp_path, seed, long_share):

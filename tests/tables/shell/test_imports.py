@@ -192,6 +192,7 @@ def test_a_replacement_warns_of_the_columns_that_it_resets(users: Users, shell: 
     assert code == 0 and "the file has no column city" in output and users.get(1) == User(1, "b", "Oslo", 2)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_batches")
 @pytest.mark.parametrize("seed", range(4))
 def test_random_imports_agree_with_a_dict_and_with_their_dry_runs(users: Users, shell: Shell, seed: int) -> None:

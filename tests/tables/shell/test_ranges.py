@@ -33,6 +33,7 @@ def readings(db: MemoryClient):
     return table
 
 
+@pytest.mark.slow
 def test_a_range_has_the_records_of_the_selection(readings, shell: Shell) -> None:
     random = Random(3)
     bounds = {"sensor": ["0", "1", "2"], "at": [BEGIN + timedelta(hours=n) for n in range(31)], "level": range(-6, 7)}

@@ -188,6 +188,7 @@ class Single(msgspec.Struct):
 ALIASED = {"ID": 1, "home": {"zip": "007"}, "born": "01.02.2003", "site": "https://example.com/", "more": "1"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize(
     ("codec", "records"),

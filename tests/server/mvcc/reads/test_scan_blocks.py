@@ -58,6 +58,7 @@ def all_pages(engine, start, end, read_ts, limit, **options):
     pytest.fail("the scan does not advance")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unusual", [0, 0.05, 0.6])
 @pytest.mark.parametrize("seed", range(3))
 def test_blocks_give_the_same_pairs_expiries_and_locks(seed, unusual):

@@ -513,6 +513,7 @@ def test_collection_keeps_up_with_writes_that_are_faster_than_its_settings() -> 
     assert 50 <= count(cluster, 1, ColumnFamily.WRITE) <= 10 * 50
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys_per_turn", "is_deleted", "serves", "step_keys"),
     [(256, True, False, 1024), (256, True, True, 256), (256, False, False, 64), (400, True, False, 100)],

@@ -126,6 +126,7 @@ def test_a_single_pass_through_a_region_is_not_its_load(
     assert load.reads_per_s == pytest.approx(101, rel=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("marked", "unmarked", "share"), [(10, 0, 0.0), (0, 10, 1.0), (5, 5, 0.5)])
 def test_marked_writes_are_no_load_on_any_of_three_nodes(marked: int, unmarked: int, share: float) -> None:
     cluster, leader = written({b"a": b"1"})

@@ -296,13 +296,15 @@ def test_all_requests_of_a_client_with_heartbeats_fit_into_its_receive_queue() -
     """libzmq does not read a connection whose queue is full, and can then abort. So the end of the connection must be
     reported although the router has read none of the requests."""
     with Rig() as rig:
-        client = rig.client(heartbeat_ivl=1, sndhwm=0, linger=int(DEADLINE_S * 1000))
+        deadline_ms = int(DEADLINE_S * 1000)
+        # By default the timeout equals the interval, so the client would end the connection after one late answer.
+        client = rig.client(heartbeat_ivl=1, heartbeat_timeout=deadline_ms, sndhwm=0, linger=deadline_ms)
         wait_until(lambda: rig.stats.clients == 1, "the router has counted the client")
         rig.pause()
         for number in range(1024):  # the default of max_inflight
             client.send(encode(Kind.PING, number + 1, 0))
         client.close()
-        assert rig.sockets.client_events.poll(int(DEADLINE_S * 1000))
+        assert rig.sockets.client_events.poll(deadline_ms)
         assert recv_monitor_message(rig.sockets.client_events)["event"] == zmq.EVENT_DISCONNECTED
 
 

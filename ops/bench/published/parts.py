@@ -1,6 +1,6 @@
 """The parts of the published results, and the program that measures each.
 
-The parameters are chosen so that the parts before the proven size take about 2.5 hours on two slow cores.
+Without the proven size, the parts take about 2.5 hours on two slow cores.
 """
 
 from pathlib import Path

@@ -113,7 +113,7 @@ class Run(Struct, frozen=True):
         return self.parts[name]
 
     def with_proven_size(self, other: "Run") -> "Run":
-        """These results with the proven size of another run. Only this part is compared with no other part."""
+        """These results with the proven size of another run. No ratio uses this part, so its machine may differ."""
         part = other.parts["proven-size"]
         if other.machine != self.machine:
             part = msgspec.structs.replace(part, machine=part.machine or other.machine)

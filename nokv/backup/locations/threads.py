@@ -37,8 +37,13 @@ def read_ahead(read: Callable[[S], T], items: Sequence[S], jobs: int) -> Iterato
     """Like `map`, with `jobs` calls at once. The pool's threads do not retry. A failed call is repeated in the caller's
     thread instead, where the retries can be cancelled."""
     (cancelled := Event()).set()
-    with ThreadPoolExecutor(jobs, "nokv-read", CANCELLED.set, (cancelled,)) as pool:
+    pool = ThreadPoolExecutor(jobs, "nokv-read", CANCELLED.set, (cancelled,))
+    try:
         running = deque(pool.submit(read, item) for item in items[:jobs])
         for ahead, item in enumerate(items, start=jobs):
             yield read(item) if (first := running.popleft()).exception() else first.result()
             running.extend(pool.submit(read, later) for later in items[ahead : ahead + 1])
+    finally:
+        # After an error of the caller, the garbage collector closes this generator. That can happen in any thread, also
+        # while it holds a lock of `threading` that a join needs. The threads only read, so they may end later.
+        pool.shutdown(wait=False)

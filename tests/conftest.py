@@ -10,9 +10,11 @@
 - A test leaves logging as it has found it.
 - Processes that tests start obey SIGINT, even if the tests run in the background.
 - With `--dist each`, each process collects and runs only its own share of the modules.
+- If the teardown of a failed test hangs, the process prints its stacks and ends.
 - The garbage collector skips the collected tests, and runs seldom.
 """
 
+import faulthandler
 import gc
 import logging
 import os
@@ -47,12 +49,33 @@ def pytest_configure(config: pytest.Config) -> None:
     config.option.loadscopereorder = False  # xdist would start with the groups that have the most tests
     if config.getoption("dist", None) == "each":
         config.pluginmanager.register(OwnModules())
+    config.pluginmanager.register(TeardownLimit())
     settings.register_profile("nokv", derandomize=False, deadline=None, database=None, print_blob=True)
     settings.load_profile("nokv")
     config.addinivalue_line("markers", "seeded: has a parameter `seed`; set by tests/conftest.py")
     # A shell ignores SIGINT for jobs in the background. Their children inherit that, but not a handler.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+class TeardownLimit:
+    """Limits the teardown of a failed test, because pytest-timeout stops its timer at the failure. After a deadlock,
+    the teardown usually hangs too, and the run would end without naming the test."""
+
+    def __init__(self) -> None:
+        self._stderr = os.dup(2)  # pytest captures the descriptor itself while a test runs
+
+    @pytest.hookimpl(trylast=True)  # after the debugger of --pdb has ended
+    def pytest_exception_interact(self, node: pytest.Item | pytest.Collector) -> None:
+        if isinstance(node, pytest.Item):
+            faulthandler.dump_traceback_later(float(node.config.getini("timeout")), file=self._stderr, exit=True)
+
+    def pytest_runtest_logfinish(self) -> None:
+        faulthandler.cancel_dump_traceback_later()
+
+    def pytest_unconfigure(self) -> None:
+        faulthandler.cancel_dump_traceback_later()
+        os.close(self._stderr)
 
 
 FIRST_STEP: Final = "not slow and not soak"

@@ -121,7 +121,8 @@ class Pacer:
         """Whether the quota should be read again, because work has asked for a share since the last time."""
         self.low_priority_ms = 0
         self.low_priority_requests = 0
-        """The large requests with a low priority in the current period, and the duration of their passes."""
+        """The large requests with a low priority in the current period, counted like `requests` of `tick`, and the
+        duration of their passes."""
         self._has_few_requests = False
         self.spare_users: Final[dict[object, int]] = {}
         """The kinds of work that use SPARE_SHARE, each with the time of its last step."""
@@ -150,7 +151,8 @@ class Pacer:
         """Measure the load.
 
         Args:
-            requests: the total number of requests so far.
+            requests: the total number of requests so far. A request counts for each call that a client has combined
+                in it, and a write counts once more when it is applied.
             busy_us: the total time in which the loop did not sleep.
         """
         has_requests = requests - self._window_requests >= SERVING_REQUESTS_MIN
@@ -173,7 +175,7 @@ class Pacer:
     def _are_few(self, requests: int, period_ms: int, loop_share: float) -> bool:
         """Whether the requests of a period, except those with a low priority, have left time to spare."""
         request_share = self.request_share - self.low_priority_ms / period_ms
-        others = requests - 2 * self.low_priority_requests  # a write counts when it arrives, and when it is applied
+        others = requests - self.low_priority_requests
         if others * REQUEST_MS_MAX / period_ms < SPARE_REQUEST_SHARE_MAX:
             request_share -= (loop_share - request_share) * OVERHEAD_PER_STEP_TIME
         return request_share < SPARE_REQUEST_SHARE_MAX

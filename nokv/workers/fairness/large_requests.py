@@ -21,7 +21,7 @@ from nokv.mvcc.evaluate import NEEDS_COMMIT_TS
 from nokv.mvcc.footprint import Footprint, footprint_of
 from nokv.mvcc.scan import BLOCK_SPEEDUP
 from nokv.proto.frame import HEADER, Frame, Kind
-from nokv.proto.kv import CheckedScan, DeleteRangeRequest, ScanRequest
+from nokv.proto.kv import READ_KINDS, CheckedScan, DeleteRangeRequest, ScanRequest
 from nokv.workers.base.effects import Effects
 from nokv.workers.base.pacing import NOTHING_DUE_MS, Pacer
 from nokv.workers.fairness.costs import SMALL_COST_MAX, page_cost
@@ -61,6 +61,13 @@ The first limit is about 150 ms of writes. The second limit, about 20 ms, applie
 """
 IDLE_MS_MAX: Final = 50
 """A request no longer counts as in flight when the worker has been idle for this long since its admission."""
+ALONE_KEYS_PER_MS: Final = 80
+"""In a worker with time to spare, a large write with a low priority stays alone in flight for 1 ms of idle time per
+this many keys, unless it is answered sooner.
+
+With the larger share, a small write would otherwise often wait behind two such writes (ops/bench/storage/movement.py).
+The wait is about as long as the pause of the usual share, so the writes still overlap if replicas or disks are slow.
+"""
 PAGE_COST_MAX: Final = 10_000
 """Highest assumed cost of a page. The limit in the request is not validated yet, so it may have any value."""
 YIELDING_PAGE_KEYS: Final = 334
@@ -126,6 +133,7 @@ class _InFlight(NamedTuple):
     cost: int
     has_low_priority: bool
     idle_until_ms: int  # on a clock that stands still while the worker is busy
+    alone_until_ms: int  # on the same clock
 
 
 class LargeRequests:
@@ -186,7 +194,11 @@ class LargeRequests:
         counted = [one for one in self._in_flight.values() if one.idle_until_ms + self._busy_ms > now_ms]
         if sum(one.cost for one in counted) >= (YIELDING_IN_FLIGHT_COST_MAX if yields else IN_FLIGHT_COST_MAX):
             return counted[0].idle_until_ms + self._busy_ms
-        return max(min(self._pause_until_ms, self._yield_until_ms), self._pacer.held_until_ms)
+
+        pause_until_ms = self._pause_until_ms
+        if counted:
+            pause_until_ms = max(pause_until_ms, counted[-1].alone_until_ms + self._busy_ms)
+        return max(min(pause_until_ms, self._yield_until_ms), self._pacer.held_until_ms)
 
     def admit_next(self, now_ms: int) -> None:
         """Admit one request if it is due."""
@@ -202,9 +214,17 @@ class LargeRequests:
             footprint = _shortened(request, has_low_priority=frame.has_low_priority)
             cost = YIELDING_PAGE_KEYS
         self._pass_priorities.add(frame.has_low_priority)
-        self._pacer.low_priority_requests += frame.has_low_priority
-        idle_until_ms = now_ms - self._busy_ms + IDLE_MS_MAX
-        self._in_flight[held.address, frame.request_id] = _InFlight(cost, frame.has_low_priority, idle_until_ms)
+
+        idle_ms = now_ms - self._busy_ms
+        alone_until_ms = 0
+        if frame.has_low_priority:
+            is_write = frame.kind not in READ_KINDS
+            self._pacer.low_priority_requests += footprint.calls + is_write
+            if is_write and self._pacer.has_spare_time:
+                alone_until_ms = idle_ms + min(cost // ALONE_KEYS_PER_MS, IDLE_MS_MAX)
+        in_flight = _InFlight(cost, frame.has_low_priority, idle_ms + IDLE_MS_MAX, alone_until_ms)
+        self._in_flight[held.address, frame.request_id] = in_flight
+
         if footprint.page:
             self._pages[held.address, frame.request_id] = frame, footprint
         self._admit(held.address, frame, footprint, held.arrived_ms, now_ms)

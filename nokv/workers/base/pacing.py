@@ -52,6 +52,9 @@ MOVE_SHARE: Final = 0.5
 """Share of a saturated worker for a move to another worker. The move is urgent, because it relieves the source."""
 SCRUB_SHARE: Final = 0.08
 """Share of the time for a scrub while the node serves requests. No scrub is urgent (`python -m ops.bench.scrub`)."""
+SCRUB_SHARE_SPARE: Final = 0.3
+"""The most that each part of a requested scrub takes of SPARE_SHARE. All replicas of a region are scrubbed at once, so
+a write can meet a step on each of them (ops/bench/storage/movement.py)."""
 SCRUB_SHARE_IDLE: Final = 0.5
 DISK_SHARE: Final = 0.5
 """Share of the time in which checkpoints with copied data may run while the node serves requests."""
@@ -258,7 +261,7 @@ class Pacer:
         """The share of the time for one kind of a scrub's work: checking files, or comparing replicas."""
         if not self.yields:
             return SCRUB_SHARE_IDLE
-        return self.share_of(kind, SCRUB_SHARE) if is_requested else SCRUB_SHARE
+        return min(self.share_of(kind, SCRUB_SHARE), SCRUB_SHARE_SPARE) if is_requested else SCRUB_SHARE
 
     def low_priority_share(self) -> float:
         """The share of the time for large requests with a low priority, while there are small requests too."""

@@ -10,6 +10,7 @@ from nokv.workers.base.pacing import (
     NOTHING_DUE_MS,
     PAUSE_MS_MAX,
     SCRUB_SHARE,
+    SCRUB_SHARE_SPARE,
     SHARE_MAX,
     SHARE_MIN,
     SPARE_SHARE,
@@ -69,6 +70,12 @@ def test_all_work_that_somebody_waits_for_shares_the_spare_time() -> None:
     assert sum(share() for share in kinds) == pytest.approx(SPARE_SHARE)
     machine.now_ms += 1000
     assert pacer.receive_share() == SPARE_SHARE
+
+
+def test_a_requested_scrub_alone_gets_only_a_part_of_the_spare_time() -> None:
+    pacer = Machine(requests=50, busy=0.05).pacer
+
+    assert SCRUB_SHARE < pacer.scrub_share("check", is_requested=True) == SCRUB_SHARE_SPARE < SPARE_SHARE
 
 
 def test_periodic_scrubs_and_upkeep_get_no_spare_time() -> None:

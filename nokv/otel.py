@@ -32,7 +32,7 @@ class Tracing(Observer):
     def __init__(self, tracer_provider: otel.TracerProvider | None = None) -> None:
         self._tracer = otel.get_tracer("nokv", tracer_provider=tracer_provider)
 
-    def for_server(self, address: str) -> "Tracing":
+    def for_server(self, address: str) -> Tracing:
         host, _, port = address.rpartition(":")
         server: dict[str, str | int] = {"server.address": host.strip("[]"), "server.port": int(port)}
         tracing = self if self._server in (None, server) else copy(self)

@@ -35,7 +35,6 @@ from msgspec import Struct
 
 from ops.cluster_tests.program import SKIPPED
 from ops.redis_programs.catalog import PROGRAMS as REDIS_PROGRAMS
-from tests.other_versions import installed_pythons, other_pythons
 
 ROOT = Path(__file__).parents[1]
 SEED_MAX = 1_000_000_000
@@ -275,12 +274,6 @@ def long_tests(rng: Random) -> Iterator[Command]:
         yield ".venv/bin/pytest", "-q", *names
 
 
-def other_versions(_rng: Random) -> Iterator[Command]:
-    """Run a part of the tests with the oldest dependencies, and with each other Python of this machine."""
-    for variant in ("oldest", *map(str, other_pythons(installed_pythons()))):
-        yield ".venv/bin/python", "-m", "tests.other_versions", variant
-
-
 def tests_marked(expression: str) -> list[list[str]]:
     """The names of the tests whose marks match an expression of pytest, grouped by file."""
     command = (".venv/bin/pytest", "-q", "--collect-only", "-m", expression)
@@ -315,7 +308,6 @@ WITH_PROCESSES: Mapping[str, Kind] = {
     "redis copy": redis_copy,
     "chaos": chaos,
     "long tests": long_tests,
-    "other versions": other_versions,
 }
 
 

@@ -2,7 +2,6 @@
 
 import os
 import signal
-import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice, repeat
@@ -13,7 +12,7 @@ import pytest
 
 from ops.cluster_tests.__main__ import PROGRAMS, program_of
 from ops.cluster_tests.program import SKIPPED, parse
-from tests import other_versions, soak
+from tests import soak
 from tests.soak import Command, Outcome
 
 pytestmark = pytest.mark.slow
@@ -60,20 +59,6 @@ def test_a_command_that_exceeds_its_limit_is_killed_with_its_children(tmp_path: 
         code, output = soak.run_limited(("sh", "-c", f"sleep 200 >{pipe} & wait"), limit_s=1)
 
         assert (code, output, written.result(timeout=60)) == (-signal.SIGKILL, "\nstopped after 1 s", "")
-
-
-def test_the_oldest_dependency_is_the_lower_bound() -> None:
-    assert other_versions.oldest("lmdb>=1.5,!=2.2.0; os_name == 'posix'") == 'lmdb==1.5; os_name == "posix"'
-
-
-def test_other_pythons_are_the_supported_versions_that_work_and_are_not_running(tmp_path: Path) -> None:
-    versions = {"old": "3 10 13", "next": "3 98 1", "same": "3 98 1", "newest": "3 99 0"}
-    for name, version in versions.items():
-        (tmp_path / name).write_text(f"#!/bin/sh\necho {version}\n")
-        (tmp_path / name).chmod(0o755)
-    candidates = [*map(Path, ("false", "no-such-python", sys.executable)), *(tmp_path / name for name in versions)]
-
-    assert other_versions.other_pythons(candidates) == [tmp_path / "newest", tmp_path / "next"]
 
 
 def test_work_for_an_idle_machine_runs_after_the_time_of_the_lanes(capsys: pytest.CaptureFixture[str]) -> None:

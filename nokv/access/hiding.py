@@ -15,7 +15,7 @@ Clients of all versions work with the results, because the replies keep their ty
 
 import re
 from collections.abc import Iterator, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec import Struct
 from msgspec.structs import asdict, replace
@@ -31,8 +31,6 @@ HIDDEN: Final = b"(hidden)"
 
 _KEY_IN_TEXT: Final = re.compile(r'"([^"]*)(?:"|$)|hex:((?:[0-9a-f]{2})*)[0-9a-f]?')
 """Matches the forms in which proto.region.printable writes a key, even if the text was truncated."""
-
-S = TypeVar("S", bound=Struct)
 
 
 def shown_region(region: Region, readable: KeySet) -> Region | None:
@@ -88,7 +86,7 @@ def shown_lock(lock: KeyIsLocked, rights: Rights) -> KeyIsLocked:
     return replace(lock, primary=lock.primary if may_resolve(lock, rights) else lock.key, txn_size=1)
 
 
-def shown_report(report: S, readable: KeySet) -> S:
+def shown_report[S: Struct](report: S, readable: KeySet) -> S:
     """A status, or another reply for monitoring, without the keys that are not readable.
 
     Every field of type bytes counts as a key, and so do quoted and hexadecimal parts of texts. So fields that are added

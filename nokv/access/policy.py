@@ -17,7 +17,7 @@ Records (values in msgpack)::
 
 import re
 from collections.abc import Collection, Iterable
-from typing import Final, TypeVar, assert_never
+from typing import Final, assert_never
 
 import msgspec
 from msgspec.structs import replace
@@ -59,8 +59,6 @@ _FLAGS: Final = ("monitor", "admin", "gateway")
 _NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@-]{0,63}")
 _decode_role: Final = msgspec.msgpack.Decoder(Role).decode
 _decode_user: Final = msgspec.msgpack.Decoder(User).decode
-
-T = TypeVar("T", bound=str | bytes)
 
 
 class PolicyError(ValueError):
@@ -243,7 +241,7 @@ def _checked_name(field: str, name: str) -> str:
     return name
 
 
-def _edited(present: Iterable[T], added: Iterable[T], removed: Collection[T]) -> tuple[T, ...]:
+def _edited[T: str | bytes](present: Iterable[T], added: Iterable[T], removed: Collection[T]) -> tuple[T, ...]:
     return tuple(item for item in sorted(dict.fromkeys((*present, *added))) if item not in removed)
 
 

@@ -13,7 +13,7 @@ The rules protect the keys of others against reading, changing and blocking:
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -41,8 +41,6 @@ more than about half of this number. Routers limit the sum of a user's requests 
 SHOWN_KEY_BYTES_MAX: Final = 80
 """Longer keys are cut in refusals and logs."""
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Rule:
@@ -58,7 +56,7 @@ class Rule:
     logged: Any = Any
 
 
-def _rule(body: type[T], check: Callable[[Rights, T], str]) -> Rule:
+def _rule[T](body: type[T], check: Callable[[Rights, T], str]) -> Rule:
     return Rule(check, msgspec.msgpack.Decoder(body).decode)
 
 

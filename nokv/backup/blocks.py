@@ -20,7 +20,7 @@ from itertools import accumulate
 from mmap import mmap
 from operator import add, itemgetter, lt
 from struct import Struct as Layout
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 from google_crc32c import extend
@@ -39,7 +39,6 @@ BLOCK_BYTES: Final = 512 << 10
 """`in_blocks` ends a block at BLOCK_CHANGES changes or BLOCK_BYTES bytes. Both limits are low, because a merge of many
 files keeps one block of each file in memory."""
 
-T = TypeVar("T")
 
 Change = tuple[bytes, bytes | None, int]
 """Key, value (None: deleted) and expiry time (0: never)."""
@@ -69,7 +68,7 @@ def size_of(change: Change) -> int:
 
 def sizes_of(pairs: Sequence[Pair]) -> Iterator[int]:
     """`size_of` for each pair."""
-    return map(add, map(len, map(KEY, pairs)), map(len, map(VALUE, pairs)))
+    return map(add, map(len, map(KEY, pairs)), map(len, map(VALUE, pairs)), strict=True)
 
 
 def offsets_of(sizes: Iterable[int]) -> list[int]:
@@ -82,7 +81,7 @@ def may_have(block: Sequence[Change], prefix: bytes) -> bool:
     return block[0][0][: len(prefix)] <= prefix <= block[-1][0]
 
 
-def in_blocks(changes: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
+def in_blocks[T](changes: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
     """Divide changes into blocks."""
     block: list[T] = []
     block_bytes = 0
@@ -179,7 +178,7 @@ class Scan:
         keys = list(map(KEY, changes))
         if self.last_key is not None:
             keys.insert(0, self.last_key)
-        if not all(map(lt, keys, keys[1:])):
+        if not all(map(lt, keys, keys[1:], strict=False)):
             changes = self._without_repetitions(at, changes)
         if changes:
             self._last = changes[-1]

@@ -39,7 +39,7 @@ class ClusterTime(NamedTuple):
         return datetime.fromtimestamp(self.wall_ms // 1000, UTC).strftime(MADE_FORMAT)
 
 
-async def cluster_time(db: "nokv.AsyncClient") -> ClusterTime:
+async def cluster_time(db: nokv.AsyncClient) -> ClusterTime:
     """Read the time of a cluster. If the oracle's node gives no status, this machine's clock is used instead of the
     nodes' clocks.
 

@@ -53,7 +53,7 @@ Progress = Callable[[str, int, int], None]
 
 
 async def back_up(
-    db: "nokv.AsyncClient",
+    db: nokv.AsyncClient,
     path: Path | Location,
     *,
     since: Path | Location | None = None,
@@ -120,7 +120,7 @@ async def back_up(
 
 
 async def _index(
-    db: "nokv.AsyncClient",
+    db: nokv.AsyncClient,
     directory: Directory,
     setup: Setup,
     parents: Chain,
@@ -192,7 +192,7 @@ def _check_continuation(
 
 
 async def _dump_part(
-    snapshot: "nokv.AsyncSnapshot",
+    snapshot: nokv.AsyncSnapshot,
     directory: Directory,
     part: Part,
     *,
@@ -224,7 +224,7 @@ async def _dump_part(
         writer.close()
 
 
-async def _pages(scan: "nokv.AsyncScan") -> AsyncGenerator[list[Pair], None]:
+async def _pages(scan: nokv.AsyncScan) -> AsyncGenerator[list[Pair]]:
     """The pages of a scan. The node reads the next page while the caller compresses the current page."""
     reading = asyncio.create_task(next_page(scan))
     try:

@@ -88,7 +88,7 @@ class BackupIndex(Struct, frozen=True, forbid_unknown_fields=True):
         """The ranges that the parts cover, with adjacent parts joined."""
         return outside(self.missing)
 
-    def with_part(self, part: Part) -> "BackupIndex":
+    def with_part(self, part: Part) -> BackupIndex:
         """A copy with one part replaced."""
         parts = tuple(part if known.file == part.file else known for known in self.parts)
         return msgspec.structs.replace(self, parts=parts)

@@ -35,7 +35,7 @@ Sample = tuple[bytes, float]
 
 
 @asynccontextmanager
-async def prepared_regions(db: "nokv.AsyncClient", blocks: Iterable[Sequence[Pair]]) -> AsyncIterator[None]:
+async def prepared_regions(db: nokv.AsyncClient, blocks: Iterable[Sequence[Pair]]) -> AsyncIterator[None]:
     """Prepare the regions for `blocks`, which are in key order, and keep them from being merged until the exit."""
     starts: list[bytes] = []
     with suppress(nokv.NokvError):
@@ -53,7 +53,7 @@ async def prepared_regions(db: "nokv.AsyncClient", blocks: Iterable[Sequence[Pai
         await asyncio.wait((renewal,))
 
 
-async def _renew(db: "nokv.AsyncClient", starts: Sequence[bytes]) -> None:
+async def _renew(db: nokv.AsyncClient, starts: Sequence[bytes]) -> None:
     while starts:
         await asyncio.sleep(LOAD_HOLD_MS / 1000 / 4)
         with suppress(nokv.NokvError):

@@ -19,12 +19,12 @@ class Renaming(NamedTuple):
     new: bytes
 
     @staticmethod
-    def of_table(old: str, new: str) -> "Renaming":
+    def of_table(old: str, new: str) -> Renaming:
         """Another name for a table. Raises nokv.UsageError if a name is invalid."""
         return Renaming(Layout(old).definition, Layout(new).definition)
 
     @property
-    def inverse(self) -> "Renaming":
+    def inverse(self) -> Renaming:
         """The renaming that turns keys of the cluster back into keys of the backup."""
         return Renaming(self.new, self.old)
 

@@ -75,7 +75,7 @@ def verify(path: Directory) -> Chain:
 
 
 async def restore(
-    db: "nokv.AsyncClient",
+    db: nokv.AsyncClient,
     directory: Directory,
     *,
     at: Ts | None = None,
@@ -112,7 +112,7 @@ async def restore(
 
 
 async def carry_out(
-    db: "nokv.AsyncClient", plan: RestorePlan, *, jobs: int, progress: Progress | None = None
+    db: nokv.AsyncClient, plan: RestorePlan, *, jobs: int, progress: Progress | None = None
 ) -> Restored:
     """Make the changes of a plan.
 
@@ -169,7 +169,7 @@ class _BatchWriter:
 
     def __init__(
         self,
-        db: "nokv.AsyncClient",
+        db: nokv.AsyncClient,
         plan: RestorePlan,
         boundaries: Sequence[bytes],
         shift_ms: int,
@@ -234,7 +234,7 @@ async def _wait_until_free(lock: asyncio.Lock) -> None:
     lock.release()
 
 
-async def _changed(tx: "nokv.AsyncTxn", batch: Sequence[Pair], shift_ms: int) -> list[Pair]:
+async def _changed(tx: nokv.AsyncTxn, batch: Sequence[Pair], shift_ms: int) -> list[Pair]:
     """The pairs whose value or expiry differs from the cluster's. The caller must still delete the fences
     (restore_order.py) of the unchanged pairs."""
     found = await tx.lookup(Query([pair[0] for pair in batch]), isolation="snapshot")
@@ -244,7 +244,7 @@ async def _changed(tx: "nokv.AsyncTxn", batch: Sequence[Pair], shift_ms: int) ->
 
 
 async def _write_batch(
-    db: "nokv.AsyncClient", batch: Sequence[Pair], shift_ms: int, *, compares: bool
+    db: nokv.AsyncClient, batch: Sequence[Pair], shift_ms: int, *, compares: bool
 ) -> tuple[int, int]:
     """Write a batch in one commit, with its expiry times moved by `shift_ms`. If `compares` is set, unchanged keys are
     left out.
@@ -256,7 +256,7 @@ async def _write_batch(
         await db.put_many({key: value for key, value, _expire_ms in batch})
         return len(batch), 0
 
-    async def put_all(tx: "nokv.AsyncTxn") -> tuple["nokv.AsyncTxn", int, int]:
+    async def put_all(tx: nokv.AsyncTxn) -> tuple[nokv.AsyncTxn, int, int]:
         pairs = await _changed(tx, batch, shift_ms) if compares else batch
         now_ms = physical_ms(Ts(tx.start_ts)) - shift_ms
         written = len(batch) - len(pairs)
@@ -281,14 +281,14 @@ async def _write_batch(
     return written, expiring
 
 
-async def _advance_oracle(db: "nokv.AsyncClient", above: Ts) -> None:
+async def _advance_oracle(db: nokv.AsyncClient, above: Ts) -> None:
     try:
         await db.cluster.advance_timestamps(above)
     except nokv.UsageError as error:
         raise BackupRefusedError(f"{error}; or give --reset-clock (fencing tokens then decrease)") from error
 
 
-async def _delete_lacking(db: "nokv.AsyncClient", live: LivePairs, only: set[bytes]) -> int:
+async def _delete_lacking(db: nokv.AsyncClient, live: LivePairs, only: set[bytes]) -> int:
     """Delete the keys that the backup lacks, and return their number. If `only` is not empty, keys that are not in
     `only` stay."""
     batch: list[bytes] = []
@@ -356,7 +356,7 @@ def batches(blocks: Iterable[list[Pair]], boundaries: Sequence[bytes], limits: L
         sizes = sizes_of(block)
         if fences := _fences_of(block):
             counts = offsets_of(2 if fence else 1 for fence in fences)
-            sizes = map(add, sizes, map(len, fences))
+            sizes = map(add, sizes, map(len, fences), strict=True)
         offsets = offsets_of(sizes)
 
         at = 0

@@ -163,7 +163,7 @@ class LivePairs:
 
 
 async def plan_restore(
-    db: "nokv.AsyncClient",
+    db: nokv.AsyncClient,
     files: ExitStack,
     directory: Directory,
     *,
@@ -263,7 +263,7 @@ async def plan_restore(
     )
 
 
-async def timing_of(db: "nokv.AsyncClient", source: Source, *, is_own: bool, reset_clock: bool) -> Timing:
+async def timing_of(db: nokv.AsyncClient, source: Source, *, is_own: bool, reset_clock: bool) -> Timing:
     """Compare the clocks of the backup and the cluster. Raises NokvError and BackupDamagedError."""
     now = await cluster_time(db)
     target_ms = physical_ms(now.ts)
@@ -278,8 +278,8 @@ def is_unchanged(pair: Pair, shift_ms: int, value: bytes | None, expire_ms: int 
 
 
 async def cluster_keys(
-    db: "nokv.AsyncClient", live: LivePairs, *, keys_only: bool = True
-) -> AsyncIterator[tuple["nokv.KV", Pair | None]]:
+    db: nokv.AsyncClient, live: LivePairs, *, keys_only: bool = True
+) -> AsyncIterator[tuple[nokv.KV, Pair | None]]:
     """The keys of the cluster in the ranges of `live`, each with its pair in the backup, or None if the backup lacks
     the key."""
     pairs = (pair for block in live.blocks() for pair in block)
@@ -291,7 +291,7 @@ async def cluster_keys(
             yield found, known if known[0] == found.key else None
 
 
-def _keys_in(db: "nokv.AsyncClient", keys: KeyRange, *, keys_only: bool = True) -> AsyncIterator["nokv.KV"]:
+def _keys_in(db: nokv.AsyncClient, keys: KeyRange, *, keys_only: bool = True) -> AsyncIterator[nokv.KV]:
     return aiter(db.scan(keys.start, keys.end or None, keys_only=keys_only, page=PAGE))
 
 
@@ -333,7 +333,7 @@ def _selected(selection: Selection, ranges: Iterable[KeyRange]) -> list[KeyRange
 
 
 async def _check_selection(
-    db: "nokv.AsyncClient",
+    db: nokv.AsyncClient,
     directory: Directory,
     source: Source,
     selection: Selection,
@@ -346,7 +346,7 @@ async def _check_selection(
     await selection.check("the backup", in_backup, warn, target=partial(_first_in_cluster, db, ranges))
 
 
-async def _check_empty(db: "nokv.AsyncClient", ranges: Sequence[KeyRange]) -> None:
+async def _check_empty(db: nokv.AsyncClient, ranges: Sequence[KeyRange]) -> None:
     if await _first_in_cluster(db, ranges, EVERYTHING) is not None:
         raise BackupRefusedError(
             f"the cluster holds keys {'with this prefix ' if outside(ranges) else ''}already: restore into an empty "
@@ -354,7 +354,7 @@ async def _check_empty(db: "nokv.AsyncClient", ranges: Sequence[KeyRange]) -> No
         )
 
 
-async def _first_in_cluster(db: "nokv.AsyncClient", ranges: Sequence[KeyRange], keys: KeyRange) -> bytes | None:
+async def _first_in_cluster(db: nokv.AsyncClient, ranges: Sequence[KeyRange], keys: KeyRange) -> bytes | None:
     for inside in (keys.within(wanted.start, wanted.end) for wanted in ranges):
         if not inside.is_empty and (found := await first_key_in(db, inside)) is not None:
             return found
@@ -377,7 +377,7 @@ def _first_in_backup(directory: Directory, source: Source, selected: KeySet, key
 
 
 async def _plan_users_and_settings(
-    db: "nokv.AsyncClient", source: Source, warn: Warn, *, is_own: bool, users: bool, settings: bool
+    db: nokv.AsyncClient, source: Source, warn: Warn, *, is_own: bool, users: bool, settings: bool
 ) -> SetupPlan:
     """Plan which users, roles and settings to add. If the backup is from another cluster, warn of what this cluster
     will still lack afterwards."""
@@ -391,7 +391,7 @@ async def _plan_users_and_settings(
 
 
 async def _compare_with_cluster(
-    db: "nokv.AsyncClient",
+    db: nokv.AsyncClient,
     live: LivePairs,
     writes: _Writes,
     timing: Timing,
@@ -442,7 +442,7 @@ def _check_not_mixed(kept_key: bytes, collections: set[bytes]) -> None:
         )
 
 
-async def _check_life_outside(db: "nokv.AsyncClient", ranges: Sequence[KeyRange], jump_ms: int) -> None:
+async def _check_life_outside(db: nokv.AsyncClient, ranges: Sequence[KeyRange], jump_ms: int) -> None:
     """Apply `_check_life` to the keys outside the restored ranges, because a jump of the oracle affects all keys."""
     if jump_ms > JUMP_MS_MAX:
         for untouched in outside(ranges):
@@ -503,21 +503,21 @@ def _check_key(key: bytes, writable: KeySet) -> None:
         raise BackupRefusedError(f"{text}: restore under a shorter prefix")
 
 
-def _denied(verb: str, key: bytes) -> "nokv.PermissionDeniedError":
+def _denied(verb: str, key: bytes) -> nokv.PermissionDeniedError:
     return nokv.PermissionDeniedError(
         f"this user may not {verb} the key {escaped(key):.80}, so nothing was restored: select the user's keys with "
         "--prefix or --table, or restore as another user"
     )
 
 
-def _jump_denied(jump_ms: int) -> "nokv.PermissionDeniedError":
+def _jump_denied(jump_ms: int) -> nokv.PermissionDeniedError:
     return nokv.PermissionDeniedError(
         f"the backup's clock is {_rounded(jump_ms)} ahead of this cluster's clock, and advancing the clock needs "
         "the right admin: restore as an administrator, or give --reset-clock (fencing tokens then decrease)"
     )
 
 
-def _check_life(kept: "nokv.KV", jump_ms: int) -> None:
+def _check_life(kept: nokv.KV, jump_ms: int) -> None:
     """Raises BackupRefusedError if the jump of the oracle would cut the life of a key short."""
     if kept.expire_ms and jump_ms > JUMP_MS_MAX:
         raise BackupRefusedError(

@@ -48,7 +48,7 @@ class NeededSpace:
             if keys.has(pair[0]):
                 self._role_bytes[role.name] -= size_bytes
 
-    async def check(self, db: "nokv.AsyncClient") -> None:
+    async def check(self, db: nokv.AsyncClient) -> None:
         """Raise QuotaExceededError if a quota is too small, or UnavailableError if the disks are. The disks are checked
         only if the user has the right to monitor."""
         for role, _keys in self._roles:

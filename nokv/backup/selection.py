@@ -79,7 +79,7 @@ class Selection:
 ALL: Final = Selection()
 
 
-async def first_key_in(db: "nokv.AsyncClient", keys: KeyRange) -> bytes | None:
+async def first_key_in(db: nokv.AsyncClient, keys: KeyRange) -> bytes | None:
     """The lowest key of a cluster in a range, or None. Raises NokvError."""
     async for found in db.scan(keys.start, keys.end or None, limit=1, keys_only=True):
         return found.key

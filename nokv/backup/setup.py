@@ -44,7 +44,7 @@ class Setup(Struct, frozen=True):
         (directory / SETUP_NAME).update(lambda _present: msgspec.json.format(msgspec.json.encode(self)) + b"\n")
 
 
-async def setup_of(db: "nokv.AsyncClient", *, with_users: bool = False) -> Setup:
+async def setup_of(db: nokv.AsyncClient, *, with_users: bool = False) -> Setup:
     """The setup of a running cluster. Raises NokvError."""
     settings = None
     # The settings stay unknown if the user lacks the right monitor, or the nodes are too old for this request.

@@ -108,7 +108,7 @@ def _new_users(wanted: AccessPolicy, present: AccessPolicy, warn: Warn) -> Itera
             warn(f"the user {user.name} of this cluster differs from that in the backup, and stays as it is")
 
 
-async def change_settings(db: "nokv.AsyncClient", plan: SetupPlan) -> None:
+async def change_settings(db: nokv.AsyncClient, plan: SetupPlan) -> None:
     """Store the settings, and wait until the client has the new limits. Raises NokvError."""
     if plan.settings:
         await db.cluster.change_settings(plan.settings)
@@ -119,7 +119,7 @@ async def change_settings(db: "nokv.AsyncClient", plan: SetupPlan) -> None:
         await db.connect()
 
 
-async def change_policy(db: "nokv.AsyncClient", changes: Sequence[AccessChange]) -> None:
+async def change_policy(db: nokv.AsyncClient, changes: Sequence[AccessChange]) -> None:
     """Apply changes of the access policy. Users and roles are sent as whole records, so that all their fields are
     restored. Raises BackupRefusedError and NokvError."""
     for change in changes:

@@ -8,20 +8,20 @@ import codecs
 import os
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, redirect_stdout
 from datetime import datetime
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, cast
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 import click
 
 import nokv
 from nokv.cli.common.doubts import warn_of_key, warn_of_prefix
 from nokv.cli.common.entry import EXIT_CODES, CommandError, client_failure, exit_code_of, run, standard_input, unread
-from nokv.cli.common.options import NODES, Command, listen_address, prefix_option, table_option
+from nokv.cli.common.options import NODES, listen_address, prefix_option, table_option
 from nokv.cli.common.output import (
     counted,
     emit_json,
@@ -55,7 +55,7 @@ def data() -> None:
     """Read and write keys of a NoKV cluster."""
 
 
-def _connecting(command: Command) -> Command:
+def _connecting[Command: Callable[..., Any]](command: Command) -> Command:
     """Options of every command."""
     options = (
         click.option("--url", help=f"{NODES}  [default: $NOKV_URL, else the local node]"),
@@ -66,13 +66,13 @@ def _connecting(command: Command) -> Command:
     return command
 
 
-def _reaching(command: Command) -> Command:
+def _reaching[Command: Callable[..., Any]](command: Command) -> Command:
     """Options of every command whose output has no fixed format."""
     as_json = click.option("--json", "as_json", is_flag=True, help="Print JSON, one object on each line.")
     return _connecting(as_json(command))
 
 
-def _common(command: Command) -> Command:
+def _common[Command: Callable[..., Any]](command: Command) -> Command:
     """Options of every command that reads or writes single keys."""
     as_hex = click.option(
         "--hex", "as_hex", is_flag=True, help="Keys and values are hexadecimal, in arguments and output."
@@ -90,9 +90,7 @@ def _common(command: Command) -> Command:
     help="How to read: from the leader by its lease, from the leader after a quorum round, or from a follower.",
 )
 @_common
-def get(
-    key: str, read_mode: "ReadModeName", url: str | None, timeout: float | None, as_json: bool, as_hex: bool
-) -> None:
+def get(key: str, read_mode: ReadModeName, url: str | None, timeout: float | None, as_json: bool, as_hex: bool) -> None:
     """Print the value of KEY; exit code 3 if it has none."""
     wanted = key_from_argument(key, as_hex=as_hex)
     with _client(url, timeout) as db:
@@ -283,7 +281,7 @@ def _encoding(_ctx: click.Context, _param: click.Parameter, name: str | None) ->
             "".encode(name)  # refuses codecs that are not for text, such as hex
             codecs.getincrementaldecoder(name)
         return name
-    except (LookupError, UnicodeError):
+    except LookupError, UnicodeError:
         raise click.BadParameter(f"unknown encoding {name!r:.80}: try utf-8, utf-16, cp1252 or cp850") from None
 
 
@@ -402,7 +400,7 @@ _file_argument = click.argument("file", required=False, type=LocalPath(dir_okay=
 _RECORD_FORMS = click.Choice(["ndjson", "csv", "postgres"])
 
 
-def _bounded(command: Command) -> Command:
+def _bounded[Command: Callable[..., Any]](command: Command) -> Command:
     """Options that limit the field after those with given values."""
     options = (
         click.option("--start", metavar="VALUE", help="Lowest value of the next field."),
@@ -518,7 +516,7 @@ def export_records(
     name: str,
     file: Path | None,
     app: str | None,
-    form: "Form | None",
+    form: Form | None,
     index: str | None,
     value: tuple[str, ...],
     key: tuple[str, ...],
@@ -670,7 +668,7 @@ def show_queue(prefix: str, limit: int | None, url: str | None, timeout: float |
 @click.option("--limit", type=click.IntRange(min=1), help="Largest number of jobs.")
 @_reaching
 def list_jobs(
-    prefix: str, state: "JobState | None", limit: int | None, url: str | None, timeout: float | None, as_json: bool
+    prefix: str, state: JobState | None, limit: int | None, url: str | None, timeout: float | None, as_json: bool
 ) -> None:
     """Print the jobs with their attempts and last errors, in the order of the queue."""
     from nokv.cli import queue_reports
@@ -811,7 +809,7 @@ def cancel(
 
 
 @contextmanager
-def _client(url: str | None, timeout: float | None) -> "Iterator[Client]":
+def _client(url: str | None, timeout: float | None) -> Iterator[Client]:
     """A client whose errors end the command with a message and an exit code."""
     try:
         with nokv.Client(url, timeout=timeout, client_name="nokv-cli") as db:
@@ -820,7 +818,7 @@ def _client(url: str | None, timeout: float | None) -> "Iterator[Client]":
         raise client_failure(error) from error
 
 
-def _async_client(url: str | None, timeout: float | None) -> "nokv.AsyncClient":
+def _async_client(url: str | None, timeout: float | None) -> nokv.AsyncClient:
     return nokv.AsyncClient(url, timeout=timeout, client_name="nokv-cli")
 
 

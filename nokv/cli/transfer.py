@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import chain, islice
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, BinaryIO, Final, NamedTuple, TypeVar
+from typing import IO, TYPE_CHECKING, BinaryIO, Final, NamedTuple
 
 import click
 import msgspec
@@ -48,7 +48,6 @@ from nokv.tables.records.versions import Versions
 if TYPE_CHECKING:
     from nokv import Client
 
-T = TypeVar("T")
 
 HEADER = ["key", "value"]
 BATCH_KEYS = 500
@@ -101,7 +100,7 @@ class ImportStopped(CommandError):
 # ---- export ---------------------------------------------------------------------------------------------------------
 
 
-def check_export(db: "Client", selection: Selection, path: Path | None, form: str) -> None:
+def check_export(db: Client, selection: Selection, path: Path | None, form: str) -> None:
     """Warn about implausible options before the file is replaced.
 
     Raises:
@@ -125,7 +124,7 @@ def warn_of_ending(path: Path | None, form: str) -> None:
 
 
 def export_pairs(
-    db: "Client", selection: Selection, form: str, target: IO[str], *, separator: str = ",", records: bool = False
+    db: Client, selection: Selection, form: str, target: IO[str], *, separator: str = ",", records: bool = False
 ) -> int:
     """Write one snapshot of the selected keys, and return their number. With `records`, CSV also gets the column
     `record`."""
@@ -351,7 +350,7 @@ def count_rows(file: BinaryIO, source: Source) -> int | None:
 
 
 def import_pairs(
-    db: "Client", entries: Iterable[Entry], *, ttl: float | None = None, skip: int = 0, total: int | None = None
+    db: Client, entries: Iterable[Entry], *, ttl: float | None = None, skip: int = 0, total: int | None = None
 ) -> int:
     """Write the rows of a file, except the first `skip` ones. Returns how many were written.
 
@@ -364,7 +363,7 @@ def import_pairs(
     return _Import(db, ttl, skip, total).run(entries)
 
 
-def patiently(write: Callable[[], T]) -> T:
+def patiently[T](write: Callable[[], T]) -> T:
     """Repeat an idempotent write while the cluster does not answer, for at most PATIENCE_S."""
     give_up_s = time.monotonic() + PATIENCE_S
     waiting = False
@@ -386,7 +385,7 @@ def patiently(write: Callable[[], T]) -> T:
 class _Import:
     """The state of one import."""
 
-    def __init__(self, db: "Client", ttl: float | None, skip: int, total: int | None) -> None:
+    def __init__(self, db: Client, ttl: float | None, skip: int, total: int | None) -> None:
         self._db = db
         self._ttl = ttl
         self._skip = skip

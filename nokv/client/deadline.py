@@ -18,7 +18,7 @@ class Block:
 
     until: float
     """The deadline of the block. It becomes infinite when the block ends."""
-    outer: "Block | None"
+    outer: Block | None
 
 
 _block: Final[ContextVar[Block | None]] = ContextVar("nokv_deadline", default=None)

@@ -10,7 +10,7 @@ write may have been applied, because the caller cannot find that out alone.
 import builtins
 from collections.abc import Callable, Coroutine, Mapping
 from enum import IntEnum
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NamedTuple, Protocol, Self, TypeVar, assert_never
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NamedTuple, Protocol, Self, assert_never
 
 from nokv.client.base.forks import is_forked
 from nokv.proto import errors as wire
@@ -30,9 +30,6 @@ RESERVE_HINT: Final = "to limit the wait for a long transaction, give its client
 KEY_DESCRIPTIONS: Final[dict[bytes, Callable[[bytes], str | None]]] = {}
 """Maps a key prefix to a function that describes the keys with this prefix in error messages. Higher layers that encode
 their own keys register their prefixes here."""
-
-
-E = TypeVar("E", bound="NokvError")
 
 
 class Part(NamedTuple):
@@ -127,7 +124,7 @@ def is_disk_full(error: NokvError) -> bool:
     return getattr(error.__cause__ or error, "code", "") == "disk_full"
 
 
-def no_job_error() -> "TimeoutError":
+def no_job_error() -> TimeoutError:
     """The usual result of polling an empty queue. Programs see a plain TimeoutError, with its usual code."""
     error = TimeoutError("the queue had no free job within the timeout")
     error._is_no_job = True
@@ -139,7 +136,7 @@ def is_no_job(error: BaseException | None) -> bool:
     return isinstance(error, TimeoutError) and error._is_no_job
 
 
-def _rebuild(kind: type[E], args: tuple[object, ...], fields: Mapping[str, object]) -> E:
+def _rebuild[E: "NokvError"](kind: type[E], args: tuple[object, ...], fields: Mapping[str, object]) -> E:
     error = kind.__new__(kind, *args)
     error.args = args
     error.__dict__.update(fields)
@@ -312,20 +309,17 @@ class UnavailableError(UnreachableError):
 # ---- commits with an unknown outcome --------------------------------------------------------------------------------
 
 
-_Result_co = TypeVar("_Result_co", covariant=True)
+class _Locks[T](Protocol):
+    def outcome(self, primary: bytes, start_ts: int, *, timeout: float | None = None) -> T: ...
 
 
-class _Locks(Protocol[_Result_co]):
-    def outcome(self, primary: bytes, start_ts: int, *, timeout: float | None = None) -> _Result_co: ...
-
-
-class _Client(Protocol[_Result_co]):
+class _Client[T](Protocol):
     """A Client or an AsyncClient. Both import this module, so it cannot name them."""
 
     @property
-    def locks(self) -> _Locks[_Result_co]: ...
+    def locks(self) -> _Locks[T]: ...
 
-    def resolve(self, error: NokvError, *, timeout: float | None = None) -> _Result_co: ...
+    def resolve(self, error: NokvError, *, timeout: float | None = None) -> T: ...
 
 
 class CommitUnknownError(NokvError):

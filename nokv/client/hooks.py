@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from contextvars import Context, ContextVar
 from functools import partial, wraps
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 from nokv.client.errors import NokvError
 from nokv.client.limits import checked_seconds
@@ -23,7 +23,6 @@ from nokv.proto.key_text import escaped
 _log: Final = logging.getLogger("nokv.net")
 in_background: Final = ContextVar("nokv_background", default=False)
 
-C = TypeVar("C", bound=type)
 Describe = Callable[[Any, str], tuple[Any, ...]]
 """Takes an object and the name of its method. Returns the fields of `Call`."""
 
@@ -90,7 +89,7 @@ class Observer(Hooks):
         of `run`, or else one `with` block. A framework may end that block in another thread or context."""
         return nullcontext()
 
-    def for_server(self, address: str) -> "Observer":
+    def for_server(self, address: str) -> Observer:
         """The observer for a new client whose first node is at "host:port"."""
         return self
 
@@ -173,7 +172,7 @@ def background_context() -> Context:
     return context
 
 
-def observed(target: str, describe: Describe, **names: str | None) -> Callable[[C], C]:
+def observed[C: type](target: str, describe: Describe, **names: str | None) -> Callable[[C], C]:
     """Report the public methods of a class to the observers of the client, transaction or snapshot in the attribute
     `target`. `names` gives further methods a name, or excludes a method with None."""
 

@@ -40,7 +40,7 @@ class KeyRange(Struct, frozen=True):
         """Whether it contains a key."""
         return self.start <= key and (not self.end or key < self.end)
 
-    def within(self, start: bytes, end: bytes) -> "KeyRange":
+    def within(self, start: bytes, end: bytes) -> KeyRange:
         """The keys that also lie between two bounds."""
         return KeyRange(max(self.start, start), min(self.end or end, end or self.end))
 

@@ -47,7 +47,7 @@ class Limits(Struct, frozen=True):
     commit_keys_max: int = 1 << 20
 
     @classmethod
-    def from_hello(cls, limits: Mapping[str, int]) -> "Limits":
+    def from_hello(cls, limits: Mapping[str, int]) -> Limits:
         """The limits in a HelloReply. Unknown names are ignored. Missing and invalid ones keep their defaults."""
         known = {name: limits[name] for name in _NAMES if limits.get(name, 0) > 0}
         # Nodes of version 0.4 and older have the same limits for a transaction and for a request. They send no

@@ -26,7 +26,7 @@ class Query(NamedTuple):
     stable: bytes = b""
     """One of `keys` that many calls read and that seldom changes. Workers may hold a lease on its value."""
 
-    def without(self, keys: Container[bytes]) -> "Query":
+    def without(self, keys: Container[bytes]) -> Query:
         """The same query, except for these keys."""
         others = [key for key in self.keys if key not in keys]
         return Query(
@@ -38,7 +38,7 @@ class Query(NamedTuple):
         """The query's page, for a request that reads several pages."""
         return Page(self.range.start, self.range.end, self.limit, self.reverse)
 
-    def shares_request(self, other: "Query", region: Region) -> bool:
+    def shares_request(self, other: Query, region: Region) -> bool:
         """Whether a request for another query can read the page of this query too."""
         is_alike = self.keys == other.keys and self.follow == other.follow
         return is_alike and are_within(((self.range.start, self.range.end),), region.start, region.end)
@@ -61,7 +61,7 @@ class Found(NamedTuple):
         values = self.values
         return {key: value for key in keys if (value := values[key]) is not None}
 
-    def part(self, query: Query, pairs: list[KV]) -> "Found | None":
+    def part(self, query: Query, pairs: list[KV]) -> Found | None:
         """Extract the result of one query from a shared result. `pairs` is the query's page. Returns None if one of its
         keys was not read."""
         keys = (*query.keys, *query.follow.keys_of(pairs)) if query.follow is not None else query.keys

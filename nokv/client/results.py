@@ -1,7 +1,7 @@
 """The results of calls that return more than bytes. The CLI prints the same fields as JSON."""
 
 from collections.abc import Sequence
-from typing import Generic, Literal, NamedTuple, Self, TypeVar
+from typing import Literal, NamedTuple, Self
 
 import msgspec
 from msgspec import Struct
@@ -13,9 +13,6 @@ from nokv.proto.errors import decode_error
 from nokv.proto.frame import Kind
 from nokv.proto.kv import ScanReply
 from nokv.proto.stats import NodeStatus, has_control_leader
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
 class KV(NamedTuple):
@@ -49,7 +46,7 @@ class ExpiringKV(KV):
         return type(self), (self.key, self.value, self._expire_ms)
 
 
-class Change(NamedTuple, Generic[K, V]):
+class Change[K, V](NamedTuple):
     """A change of a `key`, as a watch returns it.
 
     `kind` is "put", "delete", "expire" (the value has expired), or "progress" (every change up to `commit_ts` was
@@ -83,7 +80,7 @@ class TxnStatus(Struct, frozen=True):
     ttl_left: float = 0.0
 
 
-class SpaceCas(NamedTuple, Generic[V]):
+class SpaceCas[V](NamedTuple):
     """The result of a space's `cas`. `swapped` says whether the call has written. `current` is the key's value now, or
     None."""
 

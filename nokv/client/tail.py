@@ -28,7 +28,7 @@ IDLE_S: Final = 0.5
 """Longest time between two reads."""
 
 
-async def history_of(db: "AsyncClient") -> tuple[Ts, Ts]:
+async def history_of(db: AsyncClient) -> tuple[Ts, Ts]:
     """The origin of the cluster's history (see nokv.client.timestamps), and a new timestamp of this history.
 
     Raises:
@@ -41,7 +41,7 @@ async def history_of(db: "AsyncClient") -> tuple[Ts, Ts]:
 class Tail:
     """The commits of the history that began at `origin`. All methods raise NokvError if the cluster fails."""
 
-    def __init__(self, db: "AsyncClient", origin: Ts) -> None:
+    def __init__(self, db: AsyncClient, origin: Ts) -> None:
         self._parts: Final = db._watches.parts
         self._reader: Final = RangeReader(self._parts, Subject(EVERYTHING, False, origin))
         self.read_at = 0.0

@@ -55,7 +55,7 @@ def checked_moment(moment: int | datetime) -> Ts | datetime:
     if isinstance(moment, datetime):
         try:
             return moment.astimezone(UTC)
-        except (OverflowError, OSError, ValueError):
+        except OverflowError, OSError, ValueError:
             raise UsageError(f"the time {moment} is out of range") from None
     if not isinstance(moment, int):
         raise TypeError(f"a timestamp must be an int, not {type(moment).__name__}: {_REMEDY}")

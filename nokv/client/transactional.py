@@ -10,7 +10,7 @@ There are two decorators so that both blocking and async functions keep exact ty
 
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import update_wrapper, wraps
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Protocol, overload
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.space_calls import AsyncView
@@ -23,32 +23,27 @@ from nokv.client.limits import Isolation, checked_isolation
 from nokv.client.transactions.retry_state import OnRetry
 from nokv.client.transactions.txn_function import check_async_def, check_blocking
 
-P = ParamSpec("P")
-R = TypeVar("R")
-Owner = TypeVar("Owner")
-"""The type of `self` in a method."""
-S = TypeVar("S", bound=View)
-A = TypeVar("A", bound=AsyncView)
-
 
 class Transactional(Protocol):
     """The type of the decorator for blocking functions."""
 
     # The first overload that fits counts: a transaction or a space as the first argument is never `self`.
     @overload
-    def __call__(  # type: ignore[overload-overlap]
+    def __call__[R, **P](  # type: ignore[overload-overlap]
         self, function: Callable[Concatenate[Txn, P], R], /
     ) -> Callable[Concatenate[Client | Txn, P], R]: ...
     @overload
-    def __call__(  # type: ignore[overload-overlap]
+    def __call__[R, S: View, **P](  # type: ignore[overload-overlap]
         self, function: Callable[Concatenate[S, P], R], /
     ) -> Callable[Concatenate[S, P], R]: ...
     @overload
-    def __call__(
+    def __call__[R, Owner, **P](
         self, function: Callable[Concatenate[Owner, Txn, P], R], /
     ) -> Callable[Concatenate[Owner, Client | Txn, P], R]: ...
     @overload
-    def __call__(self, function: Callable[Concatenate[Owner, S, P], R], /) -> Callable[Concatenate[Owner, S, P], R]: ...
+    def __call__[R, Owner, S: View, **P](
+        self, function: Callable[Concatenate[Owner, S, P], R], /
+    ) -> Callable[Concatenate[Owner, S, P], R]: ...
     @overload
     def __call__(
         self,
@@ -58,7 +53,7 @@ class Transactional(Protocol):
         on_retry: OnRetry | None = None,
         isolation: Isolation | None = None,
         lazy: bool = False,
-    ) -> "Transactional": ...
+    ) -> Transactional: ...
 
 
 class TransactionalAsync(Protocol):
@@ -66,19 +61,19 @@ class TransactionalAsync(Protocol):
 
     # See Transactional.
     @overload
-    def __call__(  # type: ignore[overload-overlap]
+    def __call__[R, **P](  # type: ignore[overload-overlap]
         self, function: Callable[Concatenate[AsyncTxn, P], Awaitable[R]], /
     ) -> Callable[Concatenate[AsyncClient | AsyncTxn, P], Coroutine[Any, Any, R]]: ...
     @overload
-    def __call__(  # type: ignore[overload-overlap]
+    def __call__[R, A: AsyncView, **P](  # type: ignore[overload-overlap]
         self, function: Callable[Concatenate[A, P], Awaitable[R]], /
     ) -> Callable[Concatenate[A, P], Coroutine[Any, Any, R]]: ...
     @overload
-    def __call__(
+    def __call__[R, Owner, **P](
         self, function: Callable[Concatenate[Owner, AsyncTxn, P], Awaitable[R]], /
     ) -> Callable[Concatenate[Owner, AsyncClient | AsyncTxn, P], Coroutine[Any, Any, R]]: ...
     @overload
-    def __call__(
+    def __call__[R, Owner, A: AsyncView, **P](
         self, function: Callable[Concatenate[Owner, A, P], Awaitable[R]], /
     ) -> Callable[Concatenate[Owner, A, P], Coroutine[Any, Any, R]]: ...
     @overload
@@ -90,7 +85,7 @@ class TransactionalAsync(Protocol):
         on_retry: OnRetry | None = None,
         isolation: Isolation | None = None,
         lazy: bool = False,
-    ) -> "TransactionalAsync": ...
+    ) -> TransactionalAsync: ...
 
 
 if TYPE_CHECKING:

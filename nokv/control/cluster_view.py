@@ -271,16 +271,16 @@ class ClusterView(Struct, frozen=True, dict=True):
         """Whether a region begins at a key."""
         return any(region.description.start == key for region in self.between(key, key + b"\0"))
 
-    def with_changed_region(self, changed: RegionView) -> "ClusterView":
+    def with_changed_region(self, changed: RegionView) -> ClusterView:
         """Replace one region. The order of the regions stays the same."""
         return msgspec.structs.replace(self, regions={**self.regions, changed.id: changed})
 
-    def with_leader(self, region_id: RegionId, store_id: StoreId) -> "ClusterView":
+    def with_leader(self, region_id: RegionId, store_id: StoreId) -> ClusterView:
         """Change the leader of a region."""
         region = self.regions.get(region_id)
         return self if region is None else self.with_changed_region(msgspec.structs.replace(region, leader=store_id))
 
-    def with_replica_moved(self, region_id: RegionId, *, gone: StoreId, new: StoreId) -> "ClusterView":
+    def with_replica_moved(self, region_id: RegionId, *, gone: StoreId, new: StoreId) -> ClusterView:
         """Move a replica from the store `gone` to the store `new`. If `gone` is 0, only add a replica. If `new` is 0,
         only remove one."""
         region = self.regions.get(region_id)
@@ -297,7 +297,7 @@ class ClusterView(Struct, frozen=True, dict=True):
         stores = self.stores if receiver is None else {**self.stores, new: after_copy(receiver, region)}
         return msgspec.structs.replace(self, stores=stores).with_changed_region(changed)
 
-    def with_replica_on_worker(self, region_id: RegionId, store_id: StoreId, worker_id: WorkerId) -> "ClusterView":
+    def with_replica_on_worker(self, region_id: RegionId, store_id: StoreId, worker_id: WorkerId) -> ClusterView:
         """Move a store's replica of a region to another worker of the same store. The replica may not exist yet."""
         store = self.stores.get(store_id)
         region = self.regions.get(region_id)
@@ -309,7 +309,7 @@ class ClusterView(Struct, frozen=True, dict=True):
             store = msgspec.structs.replace(store, loads=loads)
         return msgspec.structs.replace(self, stores={**self.stores, store_id: store}, unmeasured=unmeasured)
 
-    def with_busy_regions(self, region_ids: Iterable[RegionId]) -> "ClusterView":
+    def with_busy_regions(self, region_ids: Iterable[RegionId]) -> ClusterView:
         """Mark regions as busy."""
         regions = self.regions
         busy = {id_: msgspec.structs.replace(regions[id_], busy=True) for id_ in region_ids if id_ in regions}

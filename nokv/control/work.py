@@ -7,13 +7,11 @@ to pause. Other code runs in a pause, so the generator must not iterate over a c
 
 from collections.abc import Callable, Generator, Iterable, Iterator
 from heapq import heappop, heappush
-from typing import TypeVar
 
-T = TypeVar("T")
-Work = Generator[None, None, T]
+type Work[T] = Generator[None, None, T]
 
 
-def finish(work: Work[T]) -> T:
+def finish[T](work: Work[T]) -> T:
     """Run a computation without a pause."""
     try:
         while True:
@@ -23,7 +21,7 @@ def finish(work: Work[T]) -> T:
         return result
 
 
-def select(items: Iterable[T], is_wanted: Callable[[T], object]) -> Work[list[T]]:
+def select[T](items: Iterable[T], is_wanted: Callable[[T], object]) -> Work[list[T]]:
     """The wanted items, in their order."""
     found = []
     for item in items:
@@ -33,7 +31,7 @@ def select(items: Iterable[T], is_wanted: Callable[[T], object]) -> Work[list[T]
     return found
 
 
-def ranked(items: Iterable[T], rank: Callable[[T], tuple[float, ...]]) -> Work[Iterator[T]]:
+def ranked[T](items: Iterable[T], rank: Callable[[T], tuple[float, ...]]) -> Work[Iterator[T]]:
     """Like `sorted`. Most of the sorting is done while the result is read."""
     heap: list[tuple[tuple[float, ...], int, T]] = []
     for item in items:

@@ -86,7 +86,7 @@ def timeout_in(text: bytes) -> float:
     """
     try:
         seconds = float.fromhex(text.decode()) if b"x" in text else float(text)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         seconds = nan
     if isnan(seconds) or text != text.strip() or b"_" in text:
         raise CommandError("ERR timeout is not a float or out of range")

@@ -161,7 +161,7 @@ def _timeout_s_of(request: Request) -> float | None:
         if name.startswith(b"X"):
             return float(word) / 1000 if (word := _option(request, b"BLOCK")) else None
         return float(request[1 if name.endswith(b"MPOP") else -1])
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         return -1.0  # the command parses the timeout again, and reports an invalid value
 
 

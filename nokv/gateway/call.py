@@ -7,7 +7,7 @@ import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from nokv import AsyncClient
 from nokv.gateway.clients.libraries import Library
@@ -27,7 +27,7 @@ from nokv.gateway.resp import NoList, Reply
 from nokv.gateway.security.login import Login
 from nokv.gateway.waiting.channels import Channels, Outlet, Subscriber
 
-Request: TypeAlias = Sequence[bytes]
+type Request = Sequence[bytes]
 """A request: the name of the command and its arguments."""
 
 
@@ -70,7 +70,7 @@ class SessionState:
         share: Share,
         session_id: int,
         addresses: tuple[str, str],
-        sessions: "Mapping[int, SessionState] | None",
+        sessions: Mapping[int, SessionState] | None,
         started_ms: int,
         outlet: Outlet,
     ) -> None:
@@ -214,7 +214,7 @@ class Services:
     """Reads the elements that requests on loaded keys will probably need."""
     channels: Channels
     flushes: Mapping[str, asyncio.Lock]
-    run: "Callable[[Call, Request], Awaitable[Reply]]"
+    run: Callable[[Call, Request], Awaitable[Reply]]
     """Loads the keys of a checked request, and runs it as a part of the call's transaction."""
     execute: Callable[[SessionState, Request], Awaitable[Reply]]
     """Executes a checked request in a transaction of its own."""

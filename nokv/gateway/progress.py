@@ -26,7 +26,7 @@ class ClusterProgress:
         self._keys: Final[set[bytes]] = set()
         self._probe: asyncio.Task[bool] | None = None
 
-    def probe(self, keys: Iterable[bytes]) -> "asyncio.Task[bool]":
+    def probe(self, keys: Iterable[bytes]) -> asyncio.Task[bool]:
         """The running probe or a new probe. Its result says whether the cluster has answered."""
         if len(self._keys) < PROBED_KEYS_MAX:
             # Probe the successor of each key. It lies in the same region, but the command's own commit does not lock

@@ -423,7 +423,7 @@ class Connection(asyncio.Protocol):
         """Close the connection at once. The task ends after its current request."""
         self._transport.abort()
 
-    def stop(self) -> "asyncio.Task[None]":
+    def stop(self) -> asyncio.Task[None]:
         """Start no further request. Returns the task, which ends when the client has all replies."""
         self._session.is_closing = True
         self._presence.stop()

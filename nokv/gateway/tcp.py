@@ -34,7 +34,7 @@ def times_advance() -> bool:
             after = tcp.info(own, _LAST_ACK_RECEIVED.size)
         fields = _LAST_DATA_SENT, _LAST_ACK_RECEIVED
         return all(field.unpack_from(after) > field.unpack_from(before) for field in fields)
-    except (OSError, struct.error):  # there is no loopback interface, or `tcp_info` lacks the fields
+    except OSError, struct.error:  # there is no loopback interface, or `tcp_info` lacks the fields
         return False
 
 

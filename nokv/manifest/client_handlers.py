@@ -5,7 +5,7 @@ decodes a request, calls its handler, and sends or proposes the outcome.
 """
 
 from collections.abc import Callable
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 import msgspec
 from msgspec import Struct
@@ -16,8 +16,6 @@ from nokv.proto.errors import ErrorDetail
 from nokv.proto.frame import Frame
 from nokv.proto.replication.cluster_records import RECORDS_FORMAT
 from nokv.workers.base.effects import Effects
-
-R = TypeVar("R")
 
 
 class ClientCall(Struct, frozen=True):
@@ -54,7 +52,7 @@ Outcome = Proposal | RecordChange | ErrorDetail | Struct | None
 """Any other Struct is the reply. None means that the handler has sent the reply, or has queued the request."""
 
 
-class Handler(Generic[R]):
+class Handler[R]:
     """The type of a request, and the function that handles it."""
 
     def __init__(self, request_type: type[R], handle: Callable[[ClientCall, R], Outcome]) -> None:

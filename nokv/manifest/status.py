@@ -142,7 +142,7 @@ class NodeStatusBoard:
         self._loads: tuple[RegionLoad, ...] = ()
 
     @classmethod
-    def of_node(cls, config: NodeConfig, identity: StoreIdentity, pid: int, now_ms: int) -> "NodeStatusBoard":
+    def of_node(cls, config: NodeConfig, identity: StoreIdentity, pid: int, now_ms: int) -> NodeStatusBoard:
         """The status of a node whose manifest process starts now."""
         return cls(
             cluster_id=identity.cluster_id,

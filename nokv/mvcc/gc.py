@@ -273,7 +273,7 @@ class GcState(Struct, array_like=True, frozen=True):
     collected: Ts = NO_TS
     cursor: bytes | None = None
 
-    def after(self, request: GcRequest, reply: GcReply) -> "GcState":
+    def after(self, request: GcRequest, reply: GcReply) -> GcState:
         """The state after `request` was applied with this reply. A `limit` of 0 only sets the safe point."""
         safe_point = max(self.safe_point, request.safe_point)
         if not request.limit or request.safe_point < self.collected:
@@ -284,7 +284,7 @@ class GcState(Struct, array_like=True, frozen=True):
             return GcState(safe_point, request.safe_point, expected)
         return GcState(safe_point, request.safe_point, reply.resume or None)
 
-    def within(self, start: bytes, end: bytes) -> "GcState":
+    def within(self, start: bytes, end: bytes) -> GcState:
         """The state of a part of the region, `start <= key < end` (b"" as end: unbounded).
 
         The cursor is kept if it lies in this part.

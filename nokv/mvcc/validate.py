@@ -249,7 +249,7 @@ def _sequence(request: SequenceRequest, limits: Limits) -> Refusal | None:
     is_listed = claim is not None and claim.listed_ts != 0
     if bool(names) != is_listed or (claim is None) == (not request.appended):
         return InvalidArgument("claim", "the request must have appended items, a claim, or a listed claim with names")
-    if len(names) > LISTED_ITEMS_MAX or not all(map(lt, (b"", *names), names)):
+    if len(names) > LISTED_ITEMS_MAX or not all(map(lt, (b"", *names), names, strict=False)):
         return InvalidArgument("names", f"the {len(names)} names do not ascend, or are more than {LISTED_ITEMS_MAX}")
     mutations = [Mutation(MutationOp.PUT, request.prefix + name + suffix, value) for suffix, value in request.appended]
     mutations += [] if claim is None else claim.marks_of(name)

@@ -14,7 +14,7 @@ from collections.abc import Hashable, Mapping
 from contextlib import ExitStack, suppress
 from enum import Enum
 from math import ceil
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 import zmq
@@ -41,9 +41,6 @@ from nokv.runtime.socket_events import has_message
 
 TIMEOUT_MS: Final = 1000
 """Default timeout of a request. A local node answers a status request from memory."""
-
-Reply = TypeVar("Reply", bound=Struct)
-Key = TypeVar("Key", bound=Hashable)
 
 
 class Address(Struct, frozen=True):
@@ -121,7 +118,7 @@ _MONITORED: Final = (
 class _Connection:
     """The socket of one request, and what its monitor has reported about the last attempt to connect."""
 
-    def __init__(self, socket: "zmq.Socket[bytes]", host_port: str, request_id: int) -> None:
+    def __init__(self, socket: zmq.Socket[bytes], host_port: str, request_id: int) -> None:
         self.socket: Final = socket
         self.monitor: Final = socket.get_monitor_socket(_MONITORED, f"inproc://monitor-{request_id}")
         self.host_port: Final = host_port
@@ -136,7 +133,7 @@ class _Connection:
         with suppress(zmq.Again):  # the connection is refused already, and the monitor has the reason
             self.socket.send(message, zmq.NOBLOCK)
 
-    def result(self, reply_type: type[Reply]) -> Reply | AdminError | None:
+    def result[Reply: Struct](self, reply_type: type[Reply]) -> Reply | AdminError | None:
         """Read all that has arrived. Returns None if the request has no result yet."""
         while has_message(self.socket):
             if (answer := _answer(self.socket.recv(), self.request_id, reply_type)) is not None:
@@ -189,7 +186,7 @@ class AdminClient:
         self._context = zmq.Context(io_threads=IO_THREADS)
         self._request_ids = itertools.count(1)
 
-    def __enter__(self) -> "AdminClient":
+    def __enter__(self) -> AdminClient:
         return self
 
     def __exit__(self, *_exc: object) -> None:
@@ -199,7 +196,7 @@ class AdminClient:
         """Close all sockets. May be called twice."""
         self._context.destroy(linger=0)
 
-    def request_all(
+    def request_all[Reply: Struct, Key: Hashable](
         self, requests: Mapping[Key, AdminRequest], reply_type: type[Reply], *, timeout_ms: int = TIMEOUT_MS
     ) -> dict[Key, Reply | AdminError]:
         """Send all requests at once. Returns the result of each by its key, after `timeout_ms` at the latest."""
@@ -227,7 +224,9 @@ class AdminClient:
             answers[key] = one.timeout(timeout_ms)
         return answers
 
-    def request(self, request: AdminRequest, reply_type: type[Reply], *, timeout_ms: int = TIMEOUT_MS) -> Reply:
+    def request[Reply: Struct](
+        self, request: AdminRequest, reply_type: type[Reply], *, timeout_ms: int = TIMEOUT_MS
+    ) -> Reply:
         """Send one request.
 
         Raises:
@@ -306,7 +305,7 @@ def hash_request(
     return AdminRequest(address, Kind.REPLICA_HASH, body, region_id)
 
 
-def _answer(message: bytes, request_id: int, reply_type: type[Reply]) -> Reply | AdminError | None:
+def _answer[Reply: Struct](message: bytes, request_id: int, reply_type: type[Reply]) -> Reply | AdminError | None:
     """The result in a message; None if the message belongs to another request."""
     try:
         for part in frame.split(message):

@@ -101,7 +101,7 @@ def _read(client: str, address: str, headers: Mapping[str, str], timeout_s: floa
         answer = connection.getresponse()
         body = answer.read(PAGE_BYTES_MAX) if answer.status == http.HTTPStatus.OK else b""
         page = _decoder.decode(body)
-    except (OSError, http.client.HTTPException, msgspec.DecodeError):
+    except OSError, http.client.HTTPException, msgspec.DecodeError:
         return None  # no server, another program or no valid token: the caller sends an administrative request
     finally:
         connection.close()

@@ -137,7 +137,7 @@ class PinnedCpus:
             name.close()
         self._names.clear()
 
-    def __enter__(self) -> "PinnedCpus":
+    def __enter__(self) -> PinnedCpus:
         return self
 
     def __exit__(

@@ -54,7 +54,7 @@ def author(run_dir: Path) -> str:
     """The user of this machine who has made the last change."""
     try:
         return f"local user {(run_dir / FILE_NAME).owner()}"
-    except (OSError, KeyError):  # in a container, a user may have no name
+    except OSError, KeyError:  # in a container, a user may have no name
         return "a local user"
 
 

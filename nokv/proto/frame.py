@@ -318,7 +318,7 @@ class Frame:
         """Header and body as bytes."""
         return self.message[self.start : self.end]
 
-    def with_kind(self, kind: int, body: bytes | None = None) -> "Frame":
+    def with_kind(self, kind: int, body: bytes | None = None) -> Frame:
         """A copy of the frame that has another kind, and possibly another body.
 
         The copy loses LOW_PRIORITY, so call this method only after the worker has scheduled the request

@@ -30,7 +30,7 @@ def decode_key(text: str) -> bytes:
         raise ValueError(f"has {len(text)} characters instead of {KEY_CHARS}")
     try:
         return z85.decode(text)
-    except (KeyError, ValueError, struct.error):
+    except KeyError, ValueError, struct.error:
         raise ValueError("is not Z85") from None
 
 

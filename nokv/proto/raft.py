@@ -162,7 +162,7 @@ class Message(Struct, array_like=True, frozen=True, gc=False):
     reject: bool = False
     reject_hint: IndexField = NO_INDEX
     context: bytes = b""
-    responses: "tuple[Message, ...]" = ()
+    responses: tuple[Message, ...] = ()
 
 
 class ConfChange(Struct, array_like=True, frozen=True, gc=False):
@@ -172,7 +172,7 @@ class ConfChange(Struct, array_like=True, frozen=True, gc=False):
     peer_id: PeerField
     context: bytes = b""
 
-    def as_v2(self) -> "ConfChangeV2":
+    def as_v2(self) -> ConfChangeV2:
         """Return the change in the general form."""
         return ConfChangeV2(changes=(ConfChangeSingle(self.type, self.peer_id),), context=self.context)
 
@@ -191,7 +191,7 @@ class ConfChangeV2(Struct, array_like=True, frozen=True, gc=False):
     changes: tuple[ConfChangeSingle, ...] = ()
     context: bytes = b""
 
-    def as_v2(self) -> "ConfChangeV2":
+    def as_v2(self) -> ConfChangeV2:
         """Return the change itself, which already has the general form."""
         return self
 

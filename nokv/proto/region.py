@@ -105,7 +105,7 @@ class Region(Struct, array_like=True, frozen=True, gc=False):
         """Whether all `keys` are in this region's range."""
         return not keys or (self.covers(min(keys)) and self.covers(max(keys)))
 
-    def overlaps(self, other: "Region") -> bool:
+    def overlaps(self, other: Region) -> bool:
         """Whether the ranges of both regions have a key in common."""
         return (not self.end or other.start < self.end) and (not other.end or self.start < other.end)
 

@@ -44,7 +44,7 @@ class Campaign(Enum):
 # ---- transitions -----------------------------------------------------------------------------------------------------
 
 
-def become_follower(raft: "Raft", term: Term, lead: PeerId) -> None:
+def become_follower(raft: Raft, term: Term, lead: PeerId) -> None:
     """Become a follower of `lead`. `lead` is 0 if no leader is known."""
     _reset(raft, term)
     _enter(raft, Follower())
@@ -53,7 +53,7 @@ def become_follower(raft: "Raft", term: Term, lead: PeerId) -> None:
         raft.sink.info(f"{raft.id:x} became follower at term {raft.term}")
 
 
-def become_pre_candidate(raft: "Raft") -> None:
+def become_pre_candidate(raft: Raft) -> None:
     """Ask whether a campaign would succeed. Term and vote stay as they are."""
     assert raft.role is not Role.LEADER
     _enter(raft, PreCandidate())
@@ -62,7 +62,7 @@ def become_pre_candidate(raft: "Raft") -> None:
         raft.sink.info(f"{raft.id:x} became pre-candidate at term {raft.term}")
 
 
-def become_candidate(raft: "Raft") -> None:
+def become_candidate(raft: Raft) -> None:
     """Start a term and vote for this node."""
     assert raft.role is not Role.LEADER
     _reset(raft, Term(raft.term + 1))
@@ -72,7 +72,7 @@ def become_candidate(raft: "Raft") -> None:
         raft.sink.info(f"{raft.id:x} became candidate at term {raft.term}")
 
 
-def become_leader(raft: "Raft") -> None:
+def become_leader(raft: Raft) -> None:
     """Become leader and append an empty entry. Only entries of this term are committed by counting replicas (paper
     5.4.2), so the empty entry is needed to commit the entries of earlier terms."""
     assert raft.role is Role.CANDIDATE
@@ -88,12 +88,12 @@ def become_leader(raft: "Raft") -> None:
         raft.sink.info(f"{raft.id:x} became leader at term {raft.term}")
 
 
-def _enter(raft: "Raft", state: RoleState) -> None:
+def _enter(raft: Raft, state: RoleState) -> None:
     raft.state = state
     raft.role = state.role
 
 
-def _reset(raft: "Raft", term: Term) -> None:
+def _reset(raft: Raft, term: Term) -> None:
     if raft.term != term:
         assert raft.term < term, "terms do not go back"
         raft.term = term
@@ -112,7 +112,7 @@ def _reset(raft: "Raft", term: Term) -> None:
 # ---- campaigns -------------------------------------------------------------------------------------------------------
 
 
-def tick(raft: "Raft") -> None:
+def tick(raft: Raft) -> None:
     """Handle one tick of a node that is not the leader."""
     raft.election_elapsed += 1
     if raft.election_elapsed >= raft.election_timeout and membership.is_promotable(raft):
@@ -120,12 +120,12 @@ def tick(raft: "Raft") -> None:
         start(raft)
 
 
-def start(raft: "Raft") -> None:
+def start(raft: Raft) -> None:
     """Campaign, because the election timeout has passed or the owner has requested it."""
     _hup(raft, Campaign.PRE_ELECTION if raft.config.pre_vote else Campaign.ELECTION)
 
 
-def _hup(raft: "Raft", reason: Campaign) -> None:
+def _hup(raft: Raft, reason: Campaign) -> None:
     sink = raft.sink
     if raft.role is Role.LEADER:
         if sink is not None:
@@ -145,7 +145,7 @@ def _hup(raft: "Raft", reason: Campaign) -> None:
         _campaign(raft, reason)
 
 
-def _campaign(raft: "Raft", reason: Campaign) -> None:
+def _campaign(raft: Raft, reason: Campaign) -> None:
     assert membership.is_promotable(raft)
     if reason is Campaign.PRE_ELECTION:
         become_pre_candidate(raft)
@@ -174,7 +174,7 @@ def _campaign(raft: "Raft", reason: Campaign) -> None:
 # ---- votes -----------------------------------------------------------------------------------------------------------
 
 
-def ignored_by_lease(raft: "Raft", message: Message) -> bool:
+def ignored_by_lease(raft: Raft, message: Message) -> bool:
     """Whether a campaign in a later term is ignored because the leader was active within an election timeout (thesis
     4.2.3)."""
     if not (raft.config.check_quorum and raft.lead and raft.election_elapsed < raft.config.election_tick):
@@ -187,7 +187,7 @@ def ignored_by_lease(raft: "Raft", message: Message) -> bool:
     return True
 
 
-def on_vote_request(raft: "Raft", message: Message) -> None:
+def on_vote_request(raft: Raft, message: Message) -> None:
     """Answer a request for a vote or a pre-vote."""
     kind = message.type
     is_pre_vote = kind is MessageType.PRE_VOTE
@@ -212,7 +212,7 @@ def on_vote_request(raft: "Raft", message: Message) -> None:
         raft.send(answer, message.sender, term=raft.term, reject=True)
 
 
-def on_vote_response(raft: "Raft", message: Message) -> None:
+def on_vote_response(raft: Raft, message: Message) -> None:
     """Count a vote or a pre-vote."""
     state = raft.state
     sink = raft.sink
@@ -235,7 +235,7 @@ def on_vote_response(raft: "Raft", message: Message) -> None:
         become_follower(raft, raft.term, NO_PEER)
 
 
-def log_vote(raft: "Raft", outcome: str, message: Message, remark: str = "") -> None:
+def log_vote(raft: Raft, outcome: str, message: Message, remark: str = "") -> None:
     """Log the result of a vote request."""
     if raft.sink is None:
         return
@@ -251,7 +251,7 @@ def log_vote(raft: "Raft", outcome: str, message: Message, remark: str = "") -> 
 # ---- messages that end a leadership ----------------------------------------------------------------------------------
 
 
-def on_timeout_now(raft: "Raft", message: Message) -> None:
+def on_timeout_now(raft: Raft, message: Message) -> None:
     """Campaign, because the leader transfers its leadership to this node. The campaign has no pre-vote, because no
     node grants one while the leader is active."""
     if raft.sink is not None:
@@ -262,12 +262,12 @@ def on_timeout_now(raft: "Raft", message: Message) -> None:
     start_as_successor(raft)
 
 
-def start_as_successor(raft: "Raft") -> None:
+def start_as_successor(raft: Raft) -> None:
     """Campaign with the consent of the leader of this term."""
     _hup(raft, Campaign.TRANSFER)
 
 
-def ignore_timeout_now(raft: "Raft", message: Message) -> None:
+def ignore_timeout_now(raft: Raft, message: Message) -> None:
     """Do nothing, because a candidate already campaigns."""
     if raft.sink is not None:
         raft.sink.debug(
@@ -276,7 +276,7 @@ def ignore_timeout_now(raft: "Raft", message: Message) -> None:
         )
 
 
-def on_forget_leader(raft: "Raft", _message: Message) -> None:
+def on_forget_leader(raft: Raft, _message: Message) -> None:
     """Forget a leader that the owner knows to be dead. A node without a known leader may vote for other candidates
     without waiting for the election timeout."""
     if raft.config.read_only is ReadOnly.LEASE_BASED:
@@ -292,7 +292,7 @@ def on_forget_leader(raft: "Raft", _message: Message) -> None:
 # ---- leadership transfer ---------------------------------------------------------------------------------------------
 
 
-def on_transfer_request(raft: "Raft", message: Message) -> None:
+def on_transfer_request(raft: Raft, message: Message) -> None:
     """Transfer the leadership to the sender of the message."""
     leader = raft.leading
     target = message.sender
@@ -322,7 +322,7 @@ def on_transfer_request(raft: "Raft", message: Message) -> None:
     _start_transfer(raft, leader, target, progress)
 
 
-def _start_transfer(raft: "Raft", leader: Leader, target: PeerId, progress: Progress) -> None:
+def _start_transfer(raft: Raft, leader: Leader, target: PeerId, progress: Progress) -> None:
     raft.election_elapsed = 0  # The transfer must complete within one election timeout from now on.
     leader.transferee = target
     if progress.match == raft.log.last_index():
@@ -335,7 +335,7 @@ def _start_transfer(raft: "Raft", leader: Leader, target: PeerId, progress: Prog
         replication.send_append(raft, target, progress)
 
 
-def finish_transfer_if_caught_up(raft: "Raft", peer: PeerId, progress: Progress) -> None:
+def finish_transfer_if_caught_up(raft: Raft, peer: PeerId, progress: Progress) -> None:
     """Tell the transfer target to campaign if its acknowledgement shows that it has the whole log."""
     if raft.leading.transferee == peer and progress.match == raft.log.last_index():
         if raft.sink is not None:
@@ -343,7 +343,7 @@ def finish_transfer_if_caught_up(raft: "Raft", peer: PeerId, progress: Progress)
         raft.send(MessageType.TIMEOUT_NOW, peer)
 
 
-def forward_transfer_request(raft: "Raft", message: Message) -> None:
+def forward_transfer_request(raft: Raft, message: Message) -> None:
     """Forward a request for a leadership transfer to the leader."""
     if raft.lead:
         raft.post(Message(type=MessageType.TRANSFER_LEADER, to=raft.lead, sender=message.sender, term=raft.term))

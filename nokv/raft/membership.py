@@ -34,13 +34,13 @@ if TYPE_CHECKING:
 _LEAVE_JOINT: Final = Entry(term=NO_TERM, index=NO_INDEX, type=EntryType.CONF_CHANGE_V2)
 
 
-def is_promotable(raft: "Raft") -> bool:
+def is_promotable(raft: Raft) -> bool:
     """Whether this node may campaign: it is a voter, and no snapshot is about to replace its state."""
     progress = raft.tracker.progress.get(raft.id)
     return progress is not None and not progress.is_learner and not raft.log.has_snapshot()
 
 
-def has_unapplied_change(raft: "Raft") -> bool:
+def has_unapplied_change(raft: Raft) -> bool:
     """Whether a committed change is not applied yet. A campaign at such a time would use the old configuration."""
     log = raft.log
     if log.applied >= log.committed:
@@ -53,7 +53,7 @@ def has_unapplied_change(raft: "Raft") -> bool:
     )
 
 
-def admit(raft: "Raft", entry: Entry, position: int) -> "replication.Payload":
+def admit(raft: Raft, entry: Entry, position: int) -> replication.Payload:
     """Return the entry that the leader appends for a proposed change. An invalid change becomes an empty entry."""
     leader = raft.leading
     change = decode_conf_change(entry.type, entry.data)
@@ -69,7 +69,7 @@ def admit(raft: "Raft", entry: Entry, position: int) -> "replication.Payload":
     return entry.type, entry.data
 
 
-def _problem(raft: "Raft", pending_index: int, change: ConfChangeV2) -> str:
+def _problem(raft: Raft, pending_index: int, change: ConfChangeV2) -> str:
     """The reason why a change may not be proposed now, or "" if it may."""
     joint = raft.tracker.config.joint
     leaves = not change.changes
@@ -82,7 +82,7 @@ def _problem(raft: "Raft", pending_index: int, change: ConfChangeV2) -> str:
     return ""
 
 
-def apply(raft: "Raft", change: ConfChangeV2) -> ConfState:
+def apply(raft: Raft, change: ConfChangeV2) -> ConfState:
     """Apply a committed change.
 
     Raises:
@@ -101,7 +101,7 @@ def apply(raft: "Raft", change: ConfChangeV2) -> ConfState:
     return _switched(raft)
 
 
-def keep_before_snapshot(raft: "Raft") -> None:
+def keep_before_snapshot(raft: Raft) -> None:
     """Keep the current configuration before a snapshot is restored. Changes that were handed out before the snapshot
     still use this configuration."""
     if not raft.log.has_snapshot():
@@ -111,7 +111,7 @@ def keep_before_snapshot(raft: "Raft") -> None:
         )
 
 
-def restore(raft: "Raft", state: ConfState) -> ConfState:
+def restore(raft: Raft, state: ConfState) -> ConfState:
     """Use a stored configuration.
 
     Raises:
@@ -123,7 +123,7 @@ def restore(raft: "Raft", state: ConfState) -> ConfState:
     return _switched(raft)
 
 
-def _switched(raft: "Raft") -> ConfState:
+def _switched(raft: Raft) -> ConfState:
     tracker = raft.tracker
     config: Configuration = tracker.config
     if raft.sink is not None:
@@ -150,7 +150,7 @@ def _switched(raft: "Raft") -> ConfState:
     return state
 
 
-def leave_joint_if_due(raft: "Raft") -> None:
+def leave_joint_if_due(raft: Raft) -> None:
     """Propose to leave the joint configuration, if it has auto_leave and its entry has been applied."""
     config = raft.tracker.config
     if not config.auto_leave or raft.role is not Role.LEADER or raft.log.applied < raft.leading.pending_conf_index:

@@ -68,7 +68,7 @@ _STORAGE_APPLY_RESP: Final = _T.STORAGE_APPLY_RESP
 """Aliases for the code that runs for each log entry, because Python 3.11 looks up the members of an enum slowly."""
 
 
-def check_storage_response(raft: "Raft", message: Message) -> None:
+def check_storage_response(raft: Raft, message: Message) -> None:
     """Check the response of a local thread.
 
     Raises:
@@ -88,7 +88,7 @@ def check_storage_response(raft: "Raft", message: Message) -> None:
         raise StepMalformed(f"snapshot {snapshot.metadata.index} was stored, but {log.committed} is committed")
 
 
-def check(raft: "Raft", message: Message) -> None:
+def check(raft: Raft, message: Message) -> None:
     """Check a message of a peer, or a vote or acknowledgement that this node has sent to itself.
 
     Raises:
@@ -118,7 +118,7 @@ def check(raft: "Raft", message: Message) -> None:
         details(raft, message)
 
 
-def _check_append(raft: "Raft", message: Message) -> None:
+def _check_append(raft: Raft, message: Message) -> None:
     _check_no_rival(raft, message)
     term = message.log_term
     index: int = message.index
@@ -131,13 +131,13 @@ def _check_append(raft: "Raft", message: Message) -> None:
         raise StepMalformed(f"entry {index} of term {term} is out of range for a message of term {message.term}")
 
 
-def _check_heartbeat(raft: "Raft", message: Message) -> None:
+def _check_heartbeat(raft: Raft, message: Message) -> None:
     _check_no_rival(raft, message)
     if message.commit >= NUMBER_MAX:
         raise StepMalformed(f"commit {message.commit} is out of range")
 
 
-def _check_snapshot(raft: "Raft", message: Message) -> None:
+def _check_snapshot(raft: Raft, message: Message) -> None:
     _check_no_rival(raft, message)
     snapshot = message.snapshot
     if snapshot is None or not 0 < snapshot.metadata.index <= SNAPSHOT_INDEX_MAX:
@@ -148,19 +148,19 @@ def _check_snapshot(raft: "Raft", message: Message) -> None:
         raise StepMalformed("the snapshot has an invalid configuration")
 
 
-def _check_no_rival(raft: "Raft", message: Message) -> None:
+def _check_no_rival(raft: Raft, message: Message) -> None:
     if message.term == raft.term and raft.role is _LEADER:
         raise StepMalformed(f"{message.sender:x} claims to lead term {raft.term}, which this node leads")
 
 
-def _check_append_response(raft: "Raft", message: Message) -> None:
+def _check_append_response(raft: Raft, message: Message) -> None:
     if not message.reject and raft.role is _LEADER and message.term == raft.term:
         last = raft.log.last_index()
         if message.index > last:
             raise StepMalformed(f"entry {message.index} is acknowledged, but the log ends at {last}")
 
 
-def _check_proposal(_raft: "Raft", message: Message) -> None:
+def _check_proposal(_raft: Raft, message: Message) -> None:
     if not message.entries:
         raise StepMalformed("the proposal has no entries")
     for entry in message.entries:
@@ -171,12 +171,12 @@ def _check_proposal(_raft: "Raft", message: Message) -> None:
                 raise StepMalformed("the proposed configuration change cannot be decoded") from error
 
 
-def _check_read(_raft: "Raft", message: Message) -> None:
+def _check_read(_raft: Raft, message: Message) -> None:
     if len(message.entries) != 1 or not message.entries[0].data:
         raise StepMalformed("the ReadIndex message has no context, or more than one")
 
 
-_DETAILS: Final[dict[MessageType, "Callable[[Raft, Message], None]"]] = {
+_DETAILS: Final[dict[MessageType, Callable[[Raft, Message], None]]] = {
     _T.APP: _check_append,
     _T.HEARTBEAT: _check_heartbeat,
     _T.SNAP: _check_snapshot,

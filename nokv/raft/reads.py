@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from nokv.raft.core import Raft
 
 
-def on_request(raft: "Raft", message: Message) -> None:
+def on_request(raft: Raft, message: Message) -> None:
     """Handle a read of this node's owner or of a follower."""
     # A read waits for the first commit of this term even in a group with one node. The commit index is not synced, so
     # after a crash it may be too low.
@@ -31,7 +31,7 @@ def on_request(raft: "Raft", message: Message) -> None:
         raft.leading.early_reads.append(message)
 
 
-def release_early(raft: "Raft") -> None:
+def release_early(raft: Raft) -> None:
     """Start reads that came before the first commit of the term, if the commit index has now reached an entry of the
     current term."""
     leader = raft.leading
@@ -42,7 +42,7 @@ def release_early(raft: "Raft") -> None:
             _start(raft, message)
 
 
-def on_ack(raft: "Raft", peer: PeerId, context: bytes) -> None:
+def on_ack(raft: Raft, peer: PeerId, context: bytes) -> None:
     """Handle the response of a peer to a heartbeat with the context of a read."""
     reads = raft.leading.reads
     acks = reads.ack(context, peer)
@@ -51,11 +51,11 @@ def on_ack(raft: "Raft", peer: PeerId, context: bytes) -> None:
             _answer(raft, read.request, read.index)
 
 
-def _has_committed_in_term(raft: "Raft") -> bool:
+def _has_committed_in_term(raft: Raft) -> bool:
     return raft.log.term_or_zero(raft.log.committed) == raft.term
 
 
-def _start(raft: "Raft", message: Message) -> None:
+def _start(raft: Raft, message: Message) -> None:
     if raft.config.read_only is ReadOnly.LEASE_BASED or raft.tracker.is_only_voter(raft.id):
         _answer(raft, message, raft.log.committed)
         return
@@ -66,7 +66,7 @@ def _start(raft: "Raft", message: Message) -> None:
     replication.broadcast_heartbeat(raft, context)
 
 
-def _answer(raft: "Raft", request: Message, index: LogIndex) -> None:
+def _answer(raft: Raft, request: Message, index: LogIndex) -> None:
     context = request.entries[0].data
     if request.sender in (NO_PEER, raft.id):
         raft.read_states.append(ReadState(index, context))
@@ -83,7 +83,7 @@ def _answer(raft: "Raft", request: Message, index: LogIndex) -> None:
         )
 
 
-def forward(raft: "Raft", message: Message) -> None:
+def forward(raft: Raft, message: Message) -> None:
     """Forward a read to the leader."""
     if raft.lead:
         asker = message.sender or raft.id
@@ -92,6 +92,6 @@ def forward(raft: "Raft", message: Message) -> None:
         raft.sink.info(f"{raft.id:x} no leader at term {raft.term}; dropping index reading msg")
 
 
-def on_response(raft: "Raft", message: Message) -> None:
+def on_response(raft: Raft, message: Message) -> None:
     """Handle the leader's confirmation of a read that this node's owner has requested."""
     raft.read_states.append(ReadState(message.index, message.entries[0].data))

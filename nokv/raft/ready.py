@@ -86,13 +86,13 @@ class Status(NamedTuple):
     """Peer -> its progress. Empty unless this node is the leader."""
 
 
-def basic_status(raft: "Raft") -> BasicStatus:
+def basic_status(raft: Raft) -> BasicStatus:
     """Return the part of the status that is cheap to compute."""
     log = raft.log
     return BasicStatus(raft.id, raft.term, raft.vote, log.committed, log.applied, raft.lead, raft.role)
 
 
-def status(raft: "Raft") -> Status:
+def status(raft: Raft) -> Status:
     """Return the full status."""
     leads = raft.role is Role.LEADER
     progress = {

@@ -33,7 +33,7 @@ _APP_RESP: Final = MessageType.APP_RESP
 # ---- the leader: proposals -------------------------------------------------------------------------------------------
 
 
-def on_proposal(raft: "Raft", message: Message) -> None:
+def on_proposal(raft: Raft, message: Message) -> None:
     """Append entries that this node's owner or a follower proposes.
 
     Raises:
@@ -58,7 +58,7 @@ def on_proposal(raft: "Raft", message: Message) -> None:
     broadcast(raft)
 
 
-def append(raft: "Raft", payloads: Sequence[Payload]) -> bool:
+def append(raft: Raft, payloads: Sequence[Payload]) -> bool:
     """Append entries in this term. Returns False if too many bytes are uncommitted."""
     term = raft.term
     last = raft.log.last_index()
@@ -76,7 +76,7 @@ def append(raft: "Raft", payloads: Sequence[Payload]) -> bool:
     return True
 
 
-def _reserve_uncommitted(raft: "Raft", size_bytes: int) -> bool:
+def _reserve_uncommitted(raft: Raft, size_bytes: int) -> bool:
     leader = raft.leading
     limit = raft.config.max_uncommitted_entries_size
     # If there are no uncommitted entries, one proposal of any size is accepted. Empty entries are always accepted: the
@@ -91,7 +91,7 @@ def _reserve_uncommitted(raft: "Raft", size_bytes: int) -> bool:
     return True
 
 
-def release_uncommitted(raft: "Raft", size_bytes: int) -> None:
+def release_uncommitted(raft: Raft, size_bytes: int) -> None:
     """Reduce the size of uncommitted entries after entries were applied. Entries of an earlier leader were never
     counted, so the subtraction stops at 0."""
     leader = raft.leading
@@ -101,7 +101,7 @@ def release_uncommitted(raft: "Raft", size_bytes: int) -> None:
 # ---- the leader: sending ---------------------------------------------------------------------------------------------
 
 
-def broadcast(raft: "Raft") -> None:
+def broadcast(raft: Raft) -> None:
     """Send new entries, or a new commit index, to all peers."""
     own = raft.id
     for peer, progress in raft.tracker.progress.items():
@@ -109,7 +109,7 @@ def broadcast(raft: "Raft") -> None:
             send_append(raft, peer, progress)
 
 
-def send_append(raft: "Raft", peer: PeerId, progress: Progress, *, if_empty: bool = True) -> bool:
+def send_append(raft: Raft, peer: PeerId, progress: Progress, *, if_empty: bool = True) -> bool:
     """Send the next entries, or a snapshot if they are compacted. Returns whether anything was sent."""
     if progress.paused:
         return False
@@ -146,7 +146,7 @@ def send_append(raft: "Raft", peer: PeerId, progress: Progress, *, if_empty: boo
     return True
 
 
-def tick(raft: "Raft") -> None:
+def tick(raft: Raft) -> None:
     """Handle one tick of a leader."""
     leader = raft.leading
     config = raft.config
@@ -168,7 +168,7 @@ def tick(raft: "Raft") -> None:
         broadcast_heartbeat(raft, leader.reads.last_context())
 
 
-def check_quorum(raft: "Raft") -> None:
+def check_quorum(raft: Raft) -> None:
     """Step down if no quorum was active since the last call (thesis 6.2)."""
     if not raft.tracker.quorum_active():
         if raft.sink is not None:
@@ -179,7 +179,7 @@ def check_quorum(raft: "Raft") -> None:
             progress.begin_period()
 
 
-def broadcast_heartbeat(raft: "Raft", context: bytes) -> None:
+def broadcast_heartbeat(raft: Raft, context: bytes) -> None:
     """Send heartbeats. The responses to heartbeats confirm the read with this context and all earlier reads."""
     committed = raft.log.committed
     own = raft.id
@@ -197,7 +197,7 @@ def broadcast_heartbeat(raft: "Raft", context: bytes) -> None:
 # ---- the leader: answers ---------------------------------------------------------------------------------------------
 
 
-def on_append_response(raft: "Raft", message: Message) -> None:
+def on_append_response(raft: Raft, message: Message) -> None:
     """Handle the response of a peer, or of this node's own storage, that has stored or refused entries."""
     progress = raft.tracker.progress.get(message.sender)
     if progress is None:
@@ -211,7 +211,7 @@ def on_append_response(raft: "Raft", message: Message) -> None:
         _on_ack(raft, message, progress)
 
 
-def _on_rejection(raft: "Raft", message: Message, progress: Progress) -> None:
+def _on_rejection(raft: Raft, message: Message, progress: Progress) -> None:
     """Handle a rejected append. The logs differ at `message.index`. The peer's hint is the last index at which they
     may agree."""
     peer = message.sender
@@ -232,7 +232,7 @@ def _on_rejection(raft: "Raft", message: Message, progress: Progress) -> None:
         send_append(raft, peer, progress)
 
 
-def _on_ack(raft: "Raft", message: Message, progress: Progress) -> None:
+def _on_ack(raft: Raft, message: Message, progress: Progress) -> None:
     peer = message.sender
     log = raft.log
     if progress.flow is _PROBE:
@@ -262,7 +262,7 @@ def _on_ack(raft: "Raft", message: Message, progress: Progress) -> None:
         election.finish_transfer_if_caught_up(raft, peer, progress)
 
 
-def on_heartbeat_response(raft: "Raft", message: Message) -> None:
+def on_heartbeat_response(raft: Raft, message: Message) -> None:
     """Handle the response to a heartbeat: send missing entries to the peer, and count the response for
     waiting reads."""
     peer = message.sender
@@ -279,7 +279,7 @@ def on_heartbeat_response(raft: "Raft", message: Message) -> None:
         reads.on_ack(raft, peer, message.context)
 
 
-def maybe_commit(raft: "Raft") -> bool:
+def maybe_commit(raft: Raft) -> bool:
     """Commit the entries that a quorum has, if the last one belongs to this term (paper 5.4.2, figure 8). Returns
     whether the commit index has moved."""
     log = raft.log
@@ -287,7 +287,7 @@ def maybe_commit(raft: "Raft") -> bool:
     return index > log.committed and log.term_or_zero(index) == raft.term and log.commit_to(index)
 
 
-def unreachable(raft: "Raft", peer: PeerId) -> None:
+def unreachable(raft: Raft, peer: PeerId) -> None:
     """Handle the report that a message could not be delivered. Appends to this peer may be lost."""
     progress = raft.tracker.progress.get(peer)
     if raft.role is not Role.LEADER or progress is None:
@@ -303,7 +303,7 @@ def unreachable(raft: "Raft", peer: PeerId) -> None:
 # ---- the follower ----------------------------------------------------------------------------------------------------
 
 
-def on_append(raft: "Raft", message: Message) -> None:
+def on_append(raft: Raft, message: Message) -> None:
     """Handle entries from the leader."""
     raft.election_elapsed = 0
     raft.lead = message.sender
@@ -333,7 +333,7 @@ def on_append(raft: "Raft", message: Message) -> None:
     raft.send(_APP_RESP, leader, index=last_new)
 
 
-def on_heartbeat(raft: "Raft", message: Message) -> None:
+def on_heartbeat(raft: Raft, message: Message) -> None:
     """Handle a heartbeat."""
     raft.election_elapsed = 0
     raft.lead = message.sender
@@ -346,7 +346,7 @@ def on_heartbeat(raft: "Raft", message: Message) -> None:
     raft.send(MessageType.HEARTBEAT_RESP, message.sender, context=message.context)
 
 
-def learn_commit(raft: "Raft", commit: LogIndex) -> bool:
+def learn_commit(raft: Raft, commit: LogIndex) -> bool:
     """Commit up to an index that this follower has acknowledged to its leader. Returns False without any change if the
     log may not have the leader's entry at this index.
 
@@ -362,19 +362,19 @@ def learn_commit(raft: "Raft", commit: LogIndex) -> bool:
     return True
 
 
-def on_append_as_candidate(raft: "Raft", message: Message) -> None:
+def on_append_as_candidate(raft: Raft, message: Message) -> None:
     """Follow the node that was elected, and handle its message."""
     election.become_follower(raft, message.term, message.sender)
     on_append(raft, message)
 
 
-def on_heartbeat_as_candidate(raft: "Raft", message: Message) -> None:
+def on_heartbeat_as_candidate(raft: Raft, message: Message) -> None:
     """Follow the node that was elected, and handle its message."""
     election.become_follower(raft, message.term, message.sender)
     on_heartbeat(raft, message)
 
 
-def forward_proposal(raft: "Raft", message: Message) -> None:
+def forward_proposal(raft: Raft, message: Message) -> None:
     """Forward a proposal to the leader.
 
     Raises:
@@ -390,7 +390,7 @@ def forward_proposal(raft: "Raft", message: Message) -> None:
     raft.post(Message(type=MessageType.PROP, to=raft.lead, sender=message.sender, entries=message.entries))
 
 
-def drop_proposal(raft: "Raft", _message: Message) -> NoReturn:
+def drop_proposal(raft: Raft, _message: Message) -> NoReturn:
     """Refuse a proposal, because there is no leader.
 
     Raises:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from nokv.raft.core import Raft
 
 
-def send(raft: "Raft", peer: PeerId, progress: Progress) -> bool:
+def send(raft: Raft, peer: PeerId, progress: Progress) -> bool:
     """Send the newest snapshot. Returns False if this is impossible now."""
     sink = raft.sink
     log = raft.log
@@ -49,7 +49,7 @@ def send(raft: "Raft", peer: PeerId, progress: Progress) -> bool:
     return True
 
 
-def reported(raft: "Raft", peer: PeerId, *, ok: bool) -> None:
+def reported(raft: Raft, peer: PeerId, *, ok: bool) -> None:
     """Handle the owner's report that a snapshot has arrived or was lost. In both cases the next append waits for a
     response from the peer."""
     progress = raft.tracker.progress.get(peer)
@@ -66,7 +66,7 @@ def reported(raft: "Raft", peer: PeerId, *, ok: bool) -> None:
     progress.paused_after_append = True
 
 
-def on_snapshot(raft: "Raft", message: Message) -> None:
+def on_snapshot(raft: Raft, message: Message) -> None:
     """Handle a snapshot from the leader."""
     raft.election_elapsed = 0
     raft.lead = message.sender
@@ -83,13 +83,13 @@ def on_snapshot(raft: "Raft", message: Message) -> None:
     raft.send(MessageType.APP_RESP, message.sender, index=log.last_index() if restored else log.committed)
 
 
-def on_snapshot_as_candidate(raft: "Raft", message: Message) -> None:
+def on_snapshot_as_candidate(raft: Raft, message: Message) -> None:
     """Follow the node that was elected, and handle its snapshot."""
     election.become_follower(raft, message.term, message.sender)
     on_snapshot(raft, message)
 
 
-def _restore(raft: "Raft", snapshot: Snapshot) -> bool:
+def _restore(raft: Raft, snapshot: Snapshot) -> bool:
     """Restore a snapshot, unless the log already has all of its entries."""
     metadata = snapshot.metadata
     log = raft.log
@@ -117,7 +117,7 @@ def _restore(raft: "Raft", snapshot: Snapshot) -> bool:
     return True
 
 
-def _log_restored(raft: "Raft", what: str, snapshot: Snapshot) -> None:
+def _log_restored(raft: Raft, what: str, snapshot: Snapshot) -> None:
     if raft.sink is not None:
         last_term, last = raft.log.last_id()
         raft.sink.info(

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Iterable
 from datetime import datetime, timedelta
-from typing import Final, Protocol, TypeVar, cast
+from typing import Final, Protocol, cast
 
 from nokv.client.errors import UsageError
 from nokv.client.limits import VALUE_TTL_MS_MAX, checked_seconds
@@ -15,8 +15,6 @@ NAME_CHARACTERS_MAX: Final = 1000
 CLASS_HINT: Final = "with asyncio, use the classes that begin with Async, and otherwise none of them"
 WORK_HINT: Final = "use work() with a Queue and a plain function, or async_work() with an AsyncQueue and `async def`"
 
-T = TypeVar("T")
-
 
 class Event(Protocol):
     """An event of `threading`, `asyncio` or `multiprocessing`."""
@@ -25,7 +23,7 @@ class Event(Protocol):
         """Whether the event has happened."""
 
 
-def checked_kind(name: str, given: T, expected: type[T], *, hint: str = CLASS_HINT) -> T:
+def checked_kind[T](name: str, given: T, expected: type[T], *, hint: str = CLASS_HINT) -> T:
     """Check the argument `name`. An object of the program that wraps the expected kind is accepted.
 
     With the wrong kind of client or transaction, a blocking recipe would take the coroutine of an asynchronous call
@@ -41,7 +39,7 @@ def checked_kind(name: str, given: T, expected: type[T], *, hint: str = CLASS_HI
     return given
 
 
-def checked_queues(queues: T | Iterable[T], expected: type[T], *, hint: str) -> list[T]:
+def checked_queues[T](queues: T | Iterable[T], expected: type[T], *, hint: str) -> list[T]:
     """Check an argument that is one queue or several. Raises TypeError or UsageError."""
     # Recognise a single queue by its method `get_many`. A blocking queue is iterable like a list of queues, but
     # iterating over it would claim its jobs.

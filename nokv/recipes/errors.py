@@ -3,7 +3,6 @@
 import builtins
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from nokv.client.errors import (
     CommitUnknownError,
@@ -13,8 +12,6 @@ from nokv.client.errors import (
     TimeoutError,
     WatchCompactedError,
 )
-
-V = TypeVar("V")
 
 
 class LeaseLostError(NokvError):
@@ -64,7 +61,7 @@ def error_text(error: BaseException) -> str:
     return type(error).__name__
 
 
-def call_program(function: Callable[..., V], *arguments: object) -> V:
+def call_program[V](function: Callable[..., V], *arguments: object) -> V:
     """Call a function of the program, such as a decoder. Raises ValueError also for other errors of the function."""
     try:
         return function(*arguments)
@@ -74,7 +71,7 @@ def call_program(function: Callable[..., V], *arguments: object) -> V:
         raise ValueError(error_text(error)) from error
 
 
-def decoded_or_none(decode: Callable[[bytes], V], stored: bytes) -> V | None:
+def decoded_or_none[V](decode: Callable[[bytes], V], stored: bytes) -> V | None:
     """Call a decoder. Returns None if it fails."""
     try:
         return call_program(decode, stored)

@@ -7,7 +7,7 @@ reads raise an error.
 
 from collections.abc import Iterable, Mapping
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from nokv.client.base.guard import Guard
 from nokv.client.errors import UsageError
@@ -15,8 +15,6 @@ from nokv.client.errors import UsageError
 if TYPE_CHECKING:
     from _collections_abc import dict_items, dict_keys, dict_values
 
-K = TypeVar("K")
-V = TypeVar("V")
 
 _READS: Final = (
     *("__contains__", "__eq__", "__getitem__", "__iter__", "__len__", "__ne__", "__or__", "__reversed__", "__ror__"),
@@ -27,7 +25,7 @@ _PLACEHOLDER: Final[Any] = "<not started>"
 empty dict without calling the methods that raise the error."""
 
 
-class LocalCopy(dict[K, V]):
+class LocalCopy[K, V](dict[K, V]):
     """`keys`, `values`, `items` and `copy` show one moment, with complete transactions. A loop over the dict itself may
     end with a RuntimeError, because another thread changes it. It cannot be read before its first `_replace`."""
 
@@ -56,15 +54,15 @@ class LocalCopy(dict[K, V]):
         with self._changing:
             return dict(self)
 
-    def keys(self) -> "dict_keys[K, V]":
+    def keys(self) -> dict_keys[K, V]:
         """All keys of one moment."""
         return self.copy().keys()
 
-    def values(self) -> "dict_values[K, V]":
+    def values(self) -> dict_values[K, V]:
         """All values of one moment."""
         return self.copy().values()
 
-    def items(self) -> "dict_items[K, V]":
+    def items(self) -> dict_items[K, V]:
         """All pairs of one moment."""
         return self.copy().items()
 

@@ -63,11 +63,11 @@ class QueueCollector:
         self._limit = checked_limit(limit)
         self._timeout = _checked_time("timeout", timeout)
 
-    def describe(self) -> Iterator["Metric"]:
+    def describe(self) -> Iterator[Metric]:
         """The metrics without values. With this method, `register` sends no request."""
         return _metrics({})
 
-    def collect(self) -> Iterator["Metric"]:
+    def collect(self) -> Iterator[Metric]:
         """Count the jobs. The registry calls this method."""
         counted = dict[str, QueueStats | None].fromkeys(self._queues)
         hurry_at = time.monotonic() + self._timeout / 2
@@ -135,11 +135,11 @@ class AsyncQueueCollector:
             await helper.join()
         self._counted = dict.fromkeys(self._queues)
 
-    def describe(self) -> Iterator["Metric"]:
+    def describe(self) -> Iterator[Metric]:
         """The metrics without values."""
         return _metrics({})
 
-    def collect(self) -> Iterator["Metric"]:
+    def collect(self) -> Iterator[Metric]:
         """The last numbers. Any thread may call this method. Outside the block, `nokv_queue_up` is 0."""
         if self._helper is None:
             log.warning("the AsyncQueueCollector has no numbers outside its `async with` block")
@@ -171,7 +171,7 @@ def _log_failure(name: str, error: NokvError) -> None:
     log.warning("the jobs of %s cannot be counted: %s", name, error)
 
 
-def _metrics(counted: Mapping[str, QueueStats | None]) -> Iterator["Metric"]:
+def _metrics(counted: Mapping[str, QueueStats | None]) -> Iterator[Metric]:
     """The metrics of queues by their names. None stands for a queue that could not be counted."""
     from prometheus_client.core import GaugeMetricFamily
 

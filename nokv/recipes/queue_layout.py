@@ -32,7 +32,7 @@ from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from itertools import count
 from time import time
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 from zlib import crc32
 
 from msgspec import Struct, msgpack
@@ -65,7 +65,6 @@ ERROR_CHARACTERS_MAX: Final = 1000
 """The longest error text that is stored with a job."""
 EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
-V = TypeVar("V")
 
 _log: Final = logging.getLogger("nokv.recipes")
 _numbers: Final = count()
@@ -125,8 +124,8 @@ class QueueKeys:
         return b"%s%08x" % (_schedule_prefix(name), (time_ms // 1000 + crc32(self.jobs)) & 0xFFFFFFFF)
 
     def implied_history(
-        self, job_id: bytes, attempts: int, label: "Label | None" = None, *, was_moved: bool = False
-    ) -> "History":
+        self, job_id: bytes, attempts: int, label: Label | None = None, *, was_moved: bool = False
+    ) -> History:
         """The history of a job that has none stored, and has used `attempts`.
 
         The ID has the first due time unless the job has moved, which every second attempt does. A job with one attempt
@@ -246,11 +245,11 @@ class History(Struct, frozen=True, omit_defaults=True):
         """`due_ms` in UTC."""
         return None if self.due_ms is None else time_of(self.due_ms)
 
-    def after_failure(self, error: str) -> "History":
+    def after_failure(self, error: str) -> History:
         """The history after an attempt has failed."""
         return History(self.due_ms, self.key, _stored_text(error).decode())
 
-    def without_failure(self) -> "History":
+    def without_failure(self) -> History:
         """The history of a job that is dead, or begins again."""
         return History(self.due_ms, self.key)
 
@@ -315,7 +314,7 @@ def _checked_pause(pause: float | timedelta) -> float:
     return seconds
 
 
-class DeadJob(NamedTuple, Generic[V]):
+class DeadJob[V](NamedTuple):
     """A job that is not tried again, with its number of `attempts` and its last `error`."""
 
     id: str

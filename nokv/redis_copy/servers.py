@@ -50,7 +50,7 @@ class Server:
             options = {"password": password, "socket_timeout": TIMEOUT_S} | given | _RAW_REPLIES
             self.database: Final[int | None] = options.pop("db", None)
             self.connection: Final[Any] = options.pop("connection_class", Connection)(**options)
-        except (ValueError, TypeError, exceptions.RedisError):
+        except ValueError, TypeError, exceptions.RedisError:
             form = "redis://[USER:PASSWORD@]HOST:PORT[/DB], rediss://... or unix:///PATH"
             raise CopyError(f"the URL of the {role} is invalid: use {form}, and percent-encode the password") from None
         # Check the files here, because redis-py would report an unreadable file as a failed connection.

@@ -241,7 +241,7 @@ def _parse_entry(line: str) -> tuple[bytes | None, Allowed | None, str]:
         day, _, note = note[len("until=") :].partition(" ")
         try:
             end = datetime.combine(date.fromisoformat(day) + timedelta(days=1), datetime.min.time(), UTC)
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             return key, None, f"{day!r} is not a date like 2030-12-31"
         until_s = int(end.timestamp()) - 1
         note = note.strip()

@@ -69,7 +69,7 @@ class LinkQueue:
     )
 
     def __init__(
-        self, identity: bytes, limits: RouterSection, unsent: "dict[bytes, LinkQueue]", routers: int = 1
+        self, identity: bytes, limits: RouterSection, unsent: dict[bytes, LinkQueue], routers: int = 1
     ) -> None:
         """Create an empty queue for the process with this name. While the process accepts no messages, the configured
         limits are divided by the number of `routers`. The queue adds itself to the dictionary `unsent` while it has

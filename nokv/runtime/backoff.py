@@ -2,12 +2,9 @@
 
 from math import inf
 from random import Random
-from typing import Generic, TypeVar
-
-Duration = TypeVar("Duration", int, float)
 
 
-class Backoff(Generic[Duration]):
+class Backoff[Duration: (int, float)]:
     """Pauses that double from `first` up to `longest`, in the unit of these limits. `pause` is the next pause."""
 
     __slots__ = ("_first", "_longest", "pause")

@@ -83,7 +83,7 @@ def is_supervised(run_dir: Path) -> bool:
     """Whether the parent of this process is the supervisor of this run directory."""
     try:
         return int((run_dir / PID_NAME).read_bytes()) == os.getppid()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 
@@ -91,7 +91,7 @@ def running_code(run_dir: Path) -> RunningCode | None:
     """The record of the node to which this child process belongs; None if its supervisor has none."""
     try:
         record = msgspec.json.decode((run_dir / CODE_NAME).read_bytes(), type=RunningCode)
-    except (FileNotFoundError, msgspec.DecodeError):
+    except FileNotFoundError, msgspec.DecodeError:
         return None
     return record if record.supervisor == process_name(os.getppid()) else None
 

@@ -27,7 +27,7 @@ _lookups: Final[set[tuple[int, str]]] = set()
 whose threads do not run in the child."""
 
 
-def set_version(socket: "zmq.Socket[bytes]", address: str) -> None:
+def set_version(socket: zmq.Socket[bytes], address: str) -> None:
     """Prepare a socket for a connection to "host:port"."""
     uses_ipv6 = _uses_ipv6(address)
     socket.setsockopt(zmq.IPV6, uses_ipv6)
@@ -35,14 +35,14 @@ def set_version(socket: "zmq.Socket[bytes]", address: str) -> None:
         begin_lookup(address)  # the name may have got an IPv4 address
 
 
-def has_wrong_version(socket: "zmq.Socket[bytes]", address: str) -> bool:
+def has_wrong_version(socket: zmq.Socket[bytes], address: str) -> bool:
     """Whether the socket's IP version differs from the result of the last lookup of the host name. Also begins another
     lookup, whose result later calls use."""
     begin_lookup(address)
     return bool(socket.getsockopt(zmq.IPV6)) != _uses_ipv6(address)
 
 
-def connect_again(socket: "zmq.Socket[bytes]", address: str) -> None:
+def connect_again(socket: zmq.Socket[bytes], address: str) -> None:
     """Connect with the version of the last lookup. Queued messages are dropped."""
     with suppress(zmq.ZMQError):  # libzmq has given up the connection already
         socket.disconnect(f"tcp://{address}")

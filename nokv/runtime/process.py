@@ -110,7 +110,7 @@ def load_origins(run_dir: str) -> dict[str, str]:
     """Where each value of the effective configuration comes from. Empty if the supervisor has not recorded that."""
     try:
         return msgspec.json.decode((Path(run_dir) / ORIGINS_NAME).read_bytes(), type=dict[str, str])
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return {}
 
 
@@ -216,7 +216,7 @@ class ConsoleHandler(logging.Handler):
         """See logging.Handler."""
         try:
             self._console.write(f"{self.format(record)}\n", waits=record.levelno > logging.DEBUG)
-        except (TypeError, ValueError, RuntimeError):  # a library's wrong arguments, or a signal during a write
+        except TypeError, ValueError, RuntimeError:  # a library's wrong arguments, or a signal during a write
             self.handleError(record)
 
     def flush(self) -> None:

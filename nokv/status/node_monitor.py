@@ -13,7 +13,7 @@ from collections.abc import Callable, Container, Iterable, Mapping
 from heapq import nlargest
 from itertools import chain, starmap
 from operator import attrgetter
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -77,7 +77,6 @@ _KERNEL_STATES: Final = {
 _CONFLICTS: Final = (tag_of(WriteConflict), tag_of(AlreadyExists))
 _UNKNOWN: Final = tag_of(OutcomeUnknown)
 
-_Metrics = TypeVar("_Metrics")
 RaftPair = tuple[RaftMetrics, RaftMetrics]
 """The older and the newer metrics of a process."""
 
@@ -306,7 +305,7 @@ class NodeMonitor:
         cpu = interval.cpu_us_per_s / 1e6
         return replace(idle, clients=new.clients, commands_per_s=round(per_s, 1), cpu=round(cpu, 3))
 
-    def _metrics(self, names: Iterable[str], kind: type[_Metrics]) -> list[_Metrics]:
+    def _metrics[Metrics](self, names: Iterable[str], kind: type[Metrics]) -> list[Metrics]:
         """The newest metrics of the named processes. Processes that have written no status are left out."""
         return [one.metrics for one in map(self.status, names) if one is not None and isinstance(one.metrics, kind)]
 

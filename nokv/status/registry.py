@@ -24,15 +24,13 @@ kind of request and by outcome of transaction are tables in nokv/workers/base/me
 # ruff: noqa: RUF009 (the calls in defaults return dataclass fields)
 
 from dataclasses import dataclass, field, fields
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from msgspec import Struct
 
 from nokv.proto.stats import Histogram
 from nokv.status.buckets import Latency
 from nokv.status.process_status import RECORD_FIELDS
-
-_Record = TypeVar("_Record", bound=Struct)
 
 
 class Export(NamedTuple):
@@ -199,7 +197,7 @@ class Registry:
         value: int | Latency = getattr(self, name)
         return value.histogram() if isinstance(value, Latency) else value
 
-    def record(self, kind: type[_Record], **others: object) -> _Record:
+    def record[Record: Struct](self, kind: type[Record], **others: object) -> Record:
         """Build a record from `others`. Each remaining field gets the value of the metric with the same name."""
         return kind(**others, **{name: self.value(name) for name in kind.__struct_fields__ if name not in others})
 

@@ -134,7 +134,7 @@ class StatusFileReader:
     def _open(self) -> bool:
         try:
             mapped = _map(self._path, write=False)
-        except (OSError, ValueError):  # the file does not exist yet, or is still being created
+        except OSError, ValueError:  # the file does not exist yet, or is still being created
             return False
         if mapped[: len(_MAGIC) + 1] != _MAGIC + bytes([FORMAT]):
             mapped.close()

@@ -51,5 +51,5 @@ def _read(directory: Path) -> tuple[int, int, str]:
     try:
         ends, pid, text = (directory / DAMAGE_FILE).read_text().split("\n", 2)
         return int(ends), int(pid), text.rstrip("\n")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0, 0, ""

@@ -44,7 +44,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from enum import Enum
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from msgspec import Struct
@@ -88,8 +88,6 @@ BRING_BACK: Final = "mount or restore its volume; a node that is restarted witho
 _WORTHLESS: Final = files.SYSTEM_ENTRIES | {LOCK_FILE, STAMP_FILE_NEW}
 """Names that an unused directory may contain. They are left by a crash before the stamp was written, or by the
 operating system."""
-
-T = TypeVar("T")
 
 
 class DirectoryKind(Enum):
@@ -184,7 +182,7 @@ class DataDir:
         wait_s: float = 0,
         make: bool = True,
         joins: bool = False,
-    ) -> "DataDir":
+    ) -> DataDir:
         """Lock the directory. Create it if it is missing, empty, or was left incomplete by a crash.
 
         Args:
@@ -604,7 +602,7 @@ def _read_start(path: Path) -> _StartRecord:
     return _read_record(path, _StartRecord, remedy) or _StartRecord(0, b"")
 
 
-def _read_record(path: Path, kind: type[T], remedy: str) -> T | None:
+def _read_record[T](path: Path, kind: type[T], remedy: str) -> T | None:
     """The JSON record in a file, or None if the file is missing. Raises DamagedDataError, StorageError."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=kind)
@@ -753,7 +751,7 @@ def read_found(run_dir: str | os.PathLike[str]) -> tuple[StoreInfo, ...]:
     a file."""
     try:
         return _found_decoder.decode((Path(run_dir) / FOUND_FILE).read_bytes())
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return ()
 
 

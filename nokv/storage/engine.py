@@ -15,11 +15,9 @@ checkpoints. After a crash the Raft log replays what the transaction has lost.
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from enum import IntEnum
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from msgspec import DecodeError, Struct, msgpack
-
-T = TypeVar("T")
 
 
 class ColumnFamily(IntEnum):
@@ -107,7 +105,7 @@ class SnapshotExpiredError(Exception):
     again."""
 
 
-def raise_unless_guarded(engine: "Engine", error: CorruptionError) -> None:
+def raise_unless_guarded(engine: Engine, error: CorruptionError) -> None:
     """Handle damage that work has met which can do without the damaged records, such as the upkeep of an index.
 
     In a guarded engine the damage is known, so the work continues. Otherwise the error must end the process.
@@ -116,7 +114,7 @@ def raise_unless_guarded(engine: "Engine", error: CorruptionError) -> None:
         raise error
 
 
-def decode_stored(raw: bytes, kind: type[T], what: str) -> T:
+def decode_stored[T](raw: bytes, kind: type[T], what: str) -> T:
     """Decode a stored MessagePack value. Raises CorruptionError, whose text begins with `what`."""
     try:
         return msgpack.decode(raw, type=kind)
@@ -437,7 +435,7 @@ class Engine(Reader, Protocol):
         """Finish what `begin_checkpoint` started. It waits if necessary, and raises what `checkpoint` would raise."""
         ...
 
-    def snapshot(self) -> "Snapshot":
+    def snapshot(self) -> Snapshot:
         """A stable view of the last written checkpoint, which the caller must close. After `resume`, that checkpoint
         may not be durable yet."""
         ...

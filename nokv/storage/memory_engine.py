@@ -51,7 +51,7 @@ class _Tables:
 
     __slots__ = ("tables",)
 
-    def __init__(self, tables: "Sequence[SortedDict[bytes, bytes]]") -> None:
+    def __init__(self, tables: Sequence[SortedDict[bytes, bytes]]) -> None:
         self.tables = tables
 
     def get(self, cf: ColumnFamily, key: bytes) -> bytes | None:

@@ -120,7 +120,7 @@ def read_chunk(
 def encode_records(block: Block, head_of: Callable[[int, int], bytes]) -> bytes:
     """The records of a block, each as a head, its key and its value. `head_of` gets the lengths of key and value."""
     parts = block.keys * 3
-    parts[0::3] = map(head_of, map(len, block.keys), map(len, block.values))
+    parts[0::3] = map(head_of, map(len, block.keys), map(len, block.values), strict=True)
     parts[1::3] = block.keys
     parts[2::3] = block.values
     return b"".join(parts)
@@ -344,7 +344,7 @@ def checked_runs(data: bytes, extent: Extent) -> list[Run]:
     for run in runs:
         if run.family not in bounds:
             raise ValueError(f"column family {run.family.name} is not part of the snapshot")
-        if not all(map(lt, run.keys, run.keys[1:])):
+        if not all(map(lt, run.keys, run.keys[1:], strict=False)):
             raise ValueError("the keys of the chunk are not in order")
         low, high = bounds[run.family]
         first = run.keys[0]

@@ -131,7 +131,7 @@ else:
     def resident_bytes() -> int:
         try:
             return psutil.Process().memory_info().rss
-        except (psutil.Error, OSError):
+        except psutil.Error, OSError:
             return 0
 
     def resident_bytes_reader() -> Callable[[], int]:

@@ -15,7 +15,7 @@ the field to a further kind.
 
 from collections.abc import Iterable, Iterator
 from itertools import takewhile
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec import Struct
 
@@ -26,8 +26,6 @@ from nokv.proto.table_keys import column_end
 from nokv.tables import values
 from nokv.tables.indexes import Order, SearchedOrder
 from nokv.tables.placement import Place
-
-K = TypeVar("K")
 
 Range = tuple[bytes, bytes]
 Columns = tuple[object, ...]
@@ -68,7 +66,7 @@ class Selected(Struct, frozen=True):
     searched: KeyRange | None = None
     """For a SearchedOrder: the records that may have entries in the ranges."""
 
-    def has_keys_of(self, other: "Selected") -> bool:
+    def has_keys_of(self, other: Selected) -> bool:
         """Whether both lookups read the same keys."""
         return (self.base, self.ranges, self.searched) == (other.base, other.ranges, other.searched)
 
@@ -224,7 +222,7 @@ def type_probes(order: Order, rows: Iterable[Row]) -> Iterator[TypeProbe]:
                 yield TypeProbe(order, row.columns[:position], column)
 
 
-def listed_keys(keys: Iterable[K]) -> list[K]:
+def listed_keys[K](keys: Iterable[K]) -> list[K]:
     """The primary keys of a call for several records. Raises TypeError."""
     if isinstance(keys, str | bytes):
         raise TypeError(f"pass a list of keys, not {keys!r:.80}")

@@ -5,17 +5,15 @@ changed, `Schema.accept` creates a new `Accepted`, which discards everything tha
 """
 
 from dataclasses import dataclass, field
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from nokv.tables.definition import Definition
 from nokv.tables.history import History, Suspect
 from nokv.tables.indexes import Indexer, Order
 from nokv.tables.records.codec import NO_HISTORY, Pinned
 
-R = TypeVar("R")
 
-
-class Prepared(NamedTuple, Generic[R]):
+class Prepared[R](NamedTuple):
     """What a writer derives from a definition, its annex and its history."""
 
     definition: Definition
@@ -44,7 +42,7 @@ class Prepared(NamedTuple, Generic[R]):
 
 
 @dataclass
-class Accepted(Generic[R]):
+class Accepted[R]:
     """A stored definition that fits the program, and all results that hold only under this definition."""
 
     raw: bytes
@@ -59,7 +57,7 @@ class Accepted(Generic[R]):
 
 
 @dataclass
-class DefinitionCache(Generic[R]):
+class DefinitionCache[R]:
     """The state that all views of a `Table` object share, in any thread."""
 
     has_local_entries: bool

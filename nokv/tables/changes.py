@@ -5,7 +5,7 @@ values.
 """
 
 from collections.abc import Collection, Container, Mapping, Sequence
-from typing import Any, Final, Generic, Literal, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple
 
 from nokv.client.results import KV
 from nokv.client.transactions.txn_content import AnyTxn
@@ -19,13 +19,11 @@ from nokv.tables.indexes import BAD_RECORD, Indexer
 from nokv.tables.records.codec import NewRecord
 from nokv.tables.schema import Schema
 
-R = TypeVar("R")
-
 Values = dict[bytes, bytes | None]
 """Maps a key to its value, or to None if the key has no value."""
-Entries = dict[tuple[bytes, bytes], Indexer[R]]
+type Entries[R] = dict[tuple[bytes, bytes], Indexer[R]]
 """Maps (key of an entry, encoded primary key of its record) to the indexer of the entry's index."""
-Primaries = dict[Indexer[R], list[bytes]]
+type Primaries[R] = dict[Indexer[R], list[bytes]]
 """Maps an indexer to the encoded primary keys of some records."""
 
 Mode = Literal["put", "insert", "keep_ttl"]
@@ -56,7 +54,7 @@ def kept_expiry(tx: AnyTxn, key: bytes, stored_ms: int = 0) -> Expiry:
     return Expiry(at_ms=ttl_ms.expire_ms) if isinstance(ttl_ms, Until) else Expiry(ttl_ms / 1000 or None)
 
 
-class Plan(Generic[R]):
+class Plan[R]:
     """Replaces the stored records `old` by `puts` under one definition. Both are given by their encoded primary keys.
 
     Raises:
@@ -192,7 +190,7 @@ class Plan(Generic[R]):
                 raise self._schema.layout.record_error(record.primary, text, own.name)
 
 
-def planned(
+def planned[R](
     schema: Schema[Any, R], prepared: Prepared[R], puts: Mapping[bytes, NewRecord[R]], old: Mapping[bytes, bytes]
 ) -> Plan[R]:
     """Make a `Plan`.
@@ -210,7 +208,9 @@ def planned(
         raise cause from cause.__cause__
 
 
-def draft(schema: Schema[Any, R], accepted: Accepted[R] | None, puts: Mapping[bytes, NewRecord[R]]) -> Plan[R] | None:
+def draft[R](
+    schema: Schema[Any, R], accepted: Accepted[R] | None, puts: Mapping[bytes, NewRecord[R]]
+) -> Plan[R] | None:
     """The plan of an insert under a cached definition. Returns None if the caller has to read the definition first."""
     if accepted is None or accepted.verified is None:
         return None
@@ -221,7 +221,7 @@ def draft(schema: Schema[Any, R], accepted: Accepted[R] | None, puts: Mapping[by
         return None
 
 
-def is_predictable(plan: Plan[R]) -> bool:
+def is_predictable[R](plan: Plan[R]) -> bool:
     """Whether a write may rely on `plan.expected()` instead of reading its entries.
 
     During a build, a write must read them, because it does not know which records the builder has reached.
@@ -230,7 +230,9 @@ def is_predictable(plan: Plan[R]) -> bool:
     return are_distinct and not plan.unknown and not plan.prepared.is_building
 
 
-def entries_of(schema: Schema[Any, R], indexer: Indexer[R], records: Mapping[bytes, KV]) -> list[tuple[bytes, bytes]]:
+def entries_of[R](
+    schema: Schema[Any, R], indexer: Indexer[R], records: Mapping[bytes, KV]
+) -> list[tuple[bytes, bytes]]:
     """The entries of stored records, each with the encoded primary key. Raises BAD_RECORD."""
     found = []
     for primary, (_key, raw) in records.items():
@@ -241,7 +243,7 @@ def entries_of(schema: Schema[Any, R], indexer: Indexer[R], records: Mapping[byt
     return found
 
 
-def missing_entries(
+def missing_entries[R](
     indexer: Indexer[R], entries: list[tuple[bytes, bytes]], batch: Mapping[bytes, KV], stored: dict[bytes, bytes]
 ) -> tuple[Values, dict[bytes, KV]]:
     """Add the entries of a build to `stored`.
@@ -262,7 +264,7 @@ def missing_entries(
     return permanent, expiring
 
 
-def check_key_type(schema: Schema[Any, R], primary: bytes, raw: bytes) -> None:
+def check_key_type[R](schema: Schema[Any, R], primary: bytes, raw: bytes) -> None:
     """Raises TableError if this program reads the primary key of a stored record as another type."""
     try:
         own = schema.records.key_of(schema.records.decoded(primary, raw).typed)

@@ -13,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import Enum, auto
 from itertools import islice
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from nokv.client.errors import CodecError
 from nokv.client.results import KV
@@ -30,8 +30,6 @@ from nokv.tables.records.versions import OtherVersionError
 from nokv.tables.results import CheckReport, Difference, DifferenceKind
 from nokv.tables.schema import Schema
 from nokv.tables.values import shown
-
-R = TypeVar("R")
 
 BUCKETS: Final = 1 << 16
 """The number of buckets for each index. Their sums take up to 7 MB."""
@@ -121,7 +119,7 @@ class _Outcome(Enum):
     """The record exists, but this check cannot tell which value it has in the index."""
 
 
-class _IndexCheck(Generic[R]):
+class _IndexCheck[R]:
     """The state of the check of one ready index."""
 
     def __init__(self, indexer: Indexer[R] | None, reason: str = "") -> None:
@@ -140,7 +138,7 @@ class _IndexCheck(Generic[R]):
         self.wrong_entries: Final[list[tuple[Difference, Fact]]] = []
 
 
-class Findings(Generic[R]):
+class Findings[R]:
     """The state of one check. `_async/check.py` reads the records and entries, and adds them."""
 
     def __init__(self, schema: Schema[Any, R], definition: Definition, annex: Annex, *, has_type: bool = True) -> None:
@@ -368,7 +366,7 @@ class SeenEntries:
             marks[second] |= bit
 
 
-class Duplicates(Generic[R]):
+class Duplicates[R]:
     """A search for the records that have the same entry. `seen` is the result of the first pass, if there was one."""
 
     def __init__(self, schema: Schema[Any, R], indexer: Indexer[R], seen: SeenEntries | None) -> None:

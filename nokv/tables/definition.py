@@ -121,7 +121,7 @@ class IndexDefinition(Struct, frozen=True, forbid_unknown_fields=True, omit_defa
         """The same index in another state."""
         return structs.replace(self, state=state)
 
-    def describe(self, compared_with: "IndexDefinition | None" = None) -> str:
+    def describe(self, compared_with: IndexDefinition | None = None) -> str:
         """Describe the index for a message, without its state.
 
         The text says "global" only if `compared_with` is a local index.

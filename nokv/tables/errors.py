@@ -2,12 +2,9 @@
 
 import logging
 from collections.abc import Callable, Hashable
-from typing import Final, TypeVar
+from typing import Final
 
 from nokv.client.errors import AlreadyExistsError, CodecError, NokvError, UsageError
-
-A = TypeVar("A")
-R = TypeVar("R")
 
 log: Final = logging.getLogger("nokv.tables")
 
@@ -63,7 +60,7 @@ class ProgramError(CodecError):
     """A function of the program has raised the error in `__cause__`."""
 
 
-def call_program(function: Callable[[A], R], argument: A) -> R:
+def call_program[A, R](function: Callable[[A], R], argument: A) -> R:
     """Call a codec, migration or index function. Raises CodecError, so that the caller can name the record."""
     try:
         return function(argument)

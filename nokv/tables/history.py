@@ -75,7 +75,7 @@ class StoredType(Struct, frozen=True, omit_defaults=True):
         owner = path.rpartition(".")[0]
         return {other for other in self.fields if other.rpartition(".")[0] == owner}
 
-    def has_paths_of(self, other: "StoredType") -> bool:
+    def has_paths_of(self, other: StoredType) -> bool:
         """Whether both types have the same version and fields.
 
         NoKV 0.5 did not list the fields of some classes, such as a NamedTuple. So nested objects are compared only if
@@ -181,7 +181,7 @@ class History(Struct, frozen=True, omit_defaults=True):
         started_codes = self.started_codes | {index: started} if others else self.started_codes
         return structs.replace(self, index_codes=self.index_codes | {index: code}, started_codes=started_codes)
 
-    def with_findings_of(self, other: "History") -> Self:
+    def with_findings_of(self, other: History) -> Self:
         """This history, with the pinned and searched indexes and the suspects of another history too."""
         searched = self.searched.copy()
         for version, names in other.searched.items():

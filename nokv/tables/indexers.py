@@ -8,7 +8,7 @@ so a program cannot write unless it declares every index that has a function.
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from nokv.tables.cache import Prepared
 from nokv.tables.definition import DECODE_ERRORS, FORMATS, Annex, Definition, IndexDefinition, StoredField
@@ -21,8 +21,6 @@ from nokv.tables.records.fields import MissingFieldError, Rows, rows_reader, sto
 from nokv.tables.records.kinds import AbsentFields, only_new_kinds_lack
 from nokv.tables.schema import Schema
 
-R = TypeVar("R")
-
 
 class _IndexedField(NamedTuple):
     """A field of an index, as this program and as the annex describe it."""
@@ -33,7 +31,7 @@ class _IndexedField(NamedTuple):
     stored: StoredField
 
 
-class Indexers(Generic[R]):
+class Indexers[R]:
     """Makes the indexers of one program for one definition and its annex."""
 
     def __init__(self, schema: Schema[Any, R], definition: Definition, annex: Annex) -> None:
@@ -174,7 +172,7 @@ class Indexers(Generic[R]):
         return {}
 
 
-def replacement_order(schema: Schema[Any, R], definition: Definition, name: str) -> SearchedOrder | None:
+def replacement_order[R](schema: Schema[Any, R], definition: Definition, name: str) -> SearchedOrder | None:
     """An order that scans the records, for a lookup in an index that is being replaced (`Schema.replaced`).
 
     It applies to the old name, and to the new name until the new index is ready. Returns None for other indexes.
@@ -189,7 +187,7 @@ def replacement_order(schema: Schema[Any, R], definition: Definition, name: str)
     return None
 
 
-def probable_entries(schema: Schema[Any, R], indexer: Indexer[R], primary: bytes, raw: bytes) -> list[bytes] | None:
+def probable_entries[R](schema: Schema[Any, R], indexer: Indexer[R], primary: bytes, raw: bytes) -> list[bytes] | None:
     """Guess the entries of a record by decoding it without its type, both before and after the migrations.
 
     Returns None if no guess is possible.
@@ -211,7 +209,7 @@ def _document_rows(index: IndexDefinition, described: Mapping[str, StoredField])
     return _only_if(matches, rows_reader(index, described))
 
 
-def _typed_indexer(schema: Schema[Any, R], name: str, order: Order, stored: Mapping[str, StoredField]) -> Indexer[R]:
+def _typed_indexer[R](schema: Schema[Any, R], name: str, order: Order, stored: Mapping[str, StoredField]) -> Indexer[R]:
     """The indexer that reads the program's objects. `stored` has what the annex knows about the fields."""
     index = order.index
     absent = AbsentFields(schema.record_type, index, stored)

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum
-from typing import Any, Final, Generic, TypeVar, cast, overload
+from typing import Any, Final, cast, overload
 
 from nokv.client.errors import CodecError, LimitError, UsageError
 from nokv.proto.kv import Follow
@@ -25,16 +25,13 @@ from nokv.tables.records.field_types import UNKNOWN, FieldTypes
 from nokv.tables.records.fields import Fields, MissingFieldError, Rows, elements_of
 from nokv.tables.values import shown
 
-R = TypeVar("R")
-R_contra = TypeVar("R_contra", contravariant=True)
-
 BAD_RECORD: Final = (CodecError, LimitError, TableError)
 """The errors of a record whose entries cannot be computed."""
 UNSEEN: Final = IndexDefinition((), False, 0, "ready")
 """Stands for an index that the program does not declare, until it has read the definition."""
 
 
-class Index(Generic[R_contra]):
+class Index[R]:
     """An index on fields, on the result of a function of the record, or on fields and then a function.
 
         Index("email", unique=True)
@@ -64,7 +61,7 @@ class Index(Generic[R_contra]):
 
     @overload
     def __init__(
-        self: "Index[object]",
+        self: Index[object],
         field: str,
         /,
         *fields: str,
@@ -78,26 +75,26 @@ class Index(Generic[R_contra]):
     @overload
     def __init__(
         self,
-        function: Callable[[R_contra], object],
+        function: Callable[[R], object],
         /,
         *,
         unique: bool = False,
         version: int = 0,
         descending: Sequence[int] = (),
         each: bool = False,
-        where: Mapping[str, object] | Callable[[R_contra], object] | None = None,
+        where: Mapping[str, object] | Callable[[R], object] | None = None,
     ) -> None: ...
     @overload
     def __init__(
         self,
         field: str,
         /,
-        *sources: str | Callable[[R_contra], object],
+        *sources: str | Callable[[R], object],
         unique: bool = False,
         version: int = 0,
         descending: str | Sequence[str | int] = (),
         each: bool = False,
-        where: Mapping[str, object] | Callable[[R_contra], object] | None = None,
+        where: Mapping[str, object] | Callable[[R], object] | None = None,
         local: bool = False,
     ) -> None: ...
     def __init__(
@@ -110,10 +107,8 @@ class Index(Generic[R_contra]):
         where: Mapping[str, object] | Callable[[Any], object] | None = None,
         local: bool = False,
     ) -> None:
-        self.function: Final[Callable[[R_contra], object] | None] = (
-            sources[-1] if sources and callable(sources[-1]) else None
-        )
-        self.condition: Final[Callable[[R_contra], object] | None] = where if callable(where) else None
+        self.function: Final[Callable[[R], object] | None] = sources[-1] if sources and callable(sources[-1]) else None
+        self.condition: Final[Callable[[R], object] | None] = where if callable(where) else None
         has_function = self.function is not None
         names = sources[:-1] if has_function else sources
         fields = checked_fields("an index", names) if names or not has_function else ()
@@ -136,14 +131,14 @@ class Index(Generic[R_contra]):
     def __repr__(self) -> str:
         return f"<Index {self.definition.describe()}>"
 
-    def rows(self, record: R_contra) -> Rows:
+    def rows(self, record: R) -> Rows:
         """The results of the function."""
         assert self.function is not None
         result = call_program(self.function, record)
         results: Iterable[object] = call_program(tuple, elements_of(result)) if self.definition.each else (result,)
         return list(map(values.columns_of, results))
 
-    def matches(self, record: R_contra) -> bool:
+    def matches(self, record: R) -> bool:
         """The result of the function `where`."""
         assert self.condition is not None
         return bool(call_program(self.condition, record))
@@ -250,7 +245,7 @@ class Order:
             raise TableError(text, table=self.layout.name, index=self.name)
 
 
-class Indexer(Generic[R]):
+class Indexer[R]:
     """Computes the entries of one stored index."""
 
     def __init__(
@@ -299,7 +294,7 @@ class Indexer(Generic[R]):
         rows, entries = self._rows_and_entries(record)
         try:
             given = self._rows(record.given) if self._reads_fields else rows
-        except (MissingFieldError, TypeError):
+        except MissingFieldError, TypeError:
             if not codec.was_reused(record):
                 raise
             given = []

@@ -5,7 +5,7 @@ import hashlib
 import inspect
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from nokv.client.errors import UsageError
 from nokv.client.key_range import KeyRange
@@ -15,12 +15,10 @@ from nokv.tables.indexers import probable_entries
 from nokv.tables.indexes import Indexer
 from nokv.tables.schema import Schema
 
-R = TypeVar("R")
-
 Hit = tuple[bytes, bytes, bytes | None]
 """The key of an entry, its encoded primary key, and its stored record. The record may be missing during a restore."""
 
-Filter = Callable[[R], bool]
+type Filter[R] = Callable[[R], bool]
 
 _DIGEST_BYTES: Final = 6
 
@@ -48,7 +46,7 @@ def key_in_token(selected: Selected, token: str, *, reverse: bool) -> bytes:
     raise PageTokenError(f"{token!r:.80} is not a token of this lookup: {text}")
 
 
-def narrowed(earlier: Filter[R] | None, function: Callable[[R], object]) -> Filter[R]:
+def narrowed[R](earlier: Filter[R] | None, function: Callable[[R], object]) -> Filter[R]:
     """The filter for the records that pass an `earlier` filter and a function.
 
     Raises UsageError if the function is async. The filter raises UsageError if the function returns an awaitable or a
@@ -73,7 +71,7 @@ def narrowed(earlier: Filter[R] | None, function: Callable[[R], object]) -> Filt
     return matches
 
 
-def computed_entries(
+def computed_entries[R](
     schema: Schema[Any, R], indexer: Indexer[R], ranges: Sequence[KeyRange], primary: bytes, raw: bytes
 ) -> list[bytes]:
     """The entries that a stored record would have in some ranges of an index.

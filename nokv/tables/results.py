@@ -2,11 +2,9 @@
 
 from collections.abc import Callable
 from enum import Enum
-from typing import Final, Generic, Literal, NamedTuple, TypeVar
+from typing import Final, Literal, NamedTuple
 
 from msgspec import Struct
-
-R = TypeVar("R")
 
 
 class Unchanged(Enum):
@@ -23,7 +21,7 @@ UNCHANGED: Final = Unchanged.UNCHANGED
 """The function of an `update` returns this to leave its record as it is stored."""
 
 
-class Page(NamedTuple, Generic[R]):
+class Page[R](NamedTuple):
     """One page of `records`.
 
     Pass the URL-safe `next_token` as `after` for the next page. `next_token` is None on the last page.

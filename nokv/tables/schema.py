@@ -6,7 +6,7 @@ newer version may have renamed these fields.
 
 from collections.abc import Mapping, Sequence
 from functools import cached_property, partial
-from typing import Any, Final, Generic, Literal, TypeVar
+from typing import Any, Final, Literal
 
 from msgspec import structs
 
@@ -34,13 +34,10 @@ from nokv.tables.records.codec import PrimaryKey, RecordCodec, name_of
 from nokv.tables.records.field_types import field_types, lacks, stored_field
 from nokv.tables.records.versions import Migration, Migrations, Versions
 
-K = TypeVar("K")
-R = TypeVar("R")
-
 UnknownFields = Literal["keep", "drop"]
 
 
-class Schema(Generic[K, R]):
+class Schema[K, R]:
     """A table as one program declares it. All views of the table share this object, in any thread."""
 
     def __init__(
@@ -260,7 +257,7 @@ class Schema(Generic[K, R]):
                 names.add(name)
         return names
 
-    def without_conversions(self) -> "Schema[K, R]":
+    def without_conversions(self) -> Schema[K, R]:
         """The same declaration with migrations that do nothing, so that it reads records as they are stored."""
         empty = dict.fromkeys(self.versions.migrations, Migration(changes=()))
         return Schema(self.layout.name, self.codec, self.key.fields, self.indexes, empty, version=self.versions.newest)

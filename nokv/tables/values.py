@@ -117,7 +117,7 @@ def are_same(rows: Sequence[Iterable[object]], others: Sequence[Iterable[object]
     """
     try:
         return rows == others or set(map(encode, rows)) == set(map(encode, others))
-    except (TypeError, CodecError):
+    except TypeError, CodecError:
         return True
 
 

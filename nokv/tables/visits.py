@@ -3,7 +3,7 @@
 import inspect
 from collections.abc import Callable, Container, Mapping
 from contextvars import ContextVar
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final
 from weakref import WeakKeyDictionary
 
 from msgspec import UNSET
@@ -22,9 +22,7 @@ from nokv.tables.results import UNCHANGED, Unchanged
 from nokv.tables.schema import Schema
 from nokv.tables.values import shown
 
-R = TypeVar("R")
-
-Update = Callable[[R], R | Unchanged | None]
+type Update[R] = Callable[[R], R | Unchanged | None]
 """The function of an `update`."""
 
 
@@ -96,7 +94,7 @@ class PageSeries:
     writes have moved into this page.
     """
 
-    _open: ClassVar[WeakKeyDictionary[AnyTxn, dict[object, "PageSeries"]]] = WeakKeyDictionary()
+    _open: ClassVar[WeakKeyDictionary[AnyTxn, dict[object, PageSeries]]] = WeakKeyDictionary()
     """The unfinished series of each transaction, keyed by the lookup and the last key of a page.
 
     A selection cannot hold its series, because a program may call `find` again for each page.
@@ -115,7 +113,7 @@ class PageSeries:
     @classmethod
     def of_page(
         cls, tx: AnyTxn, selected: Selected, after: bytes | None, last: bytes | None, *, reverse: bool
-    ) -> "PageSeries":
+    ) -> PageSeries:
         """The series of the page that follows the key `after`. The next page follows `last`, unless that is None."""
         lookup = selected.order.name, tuple(selected.ranges), reverse
         open_series = cls._open.setdefault(tx, {})
@@ -153,7 +151,7 @@ def check_function(function: object, *, may_be_async: bool = False) -> None:
         raise UsageError(f"update takes a plain function of the record, not {function!r:.80}")
 
 
-def changed(
+def changed[R](
     schema: Schema[Any, R], primary: bytes, record: R, result: R | Unchanged | None
 ) -> NewRecord[R] | Unchanged:
     """A record for which the function of an `update` has returned `result`. Raises UsageError if it has another key."""
@@ -166,7 +164,7 @@ def changed(
     return new
 
 
-def changed_in(
+def changed_in[R](
     tx: AnyTxn, schema: Schema[Any, R], function: Update[R], primary: bytes, raw: bytes
 ) -> NewRecord[R] | Unchanged:
     """Like `changed`, but calls the function. The function may itself write the stored record `raw` in the same
@@ -188,7 +186,7 @@ def changed_in(
     return new
 
 
-def _check_own_write(
+def _check_own_write[R](
     schema: Schema[Any, R], read: bytes, written: bytes | None, new: NewRecord[R], nested: NestedCalls
 ) -> None:
     """Judge an `update` whose function has itself replaced the stored record `read` by `written`.

@@ -260,7 +260,7 @@ class LocalCluster:
 
     # ---- life ----
 
-    def __enter__(self) -> "LocalCluster":
+    def __enter__(self) -> LocalCluster:
         try:
             self.start()
             self.wait_ready()

@@ -75,7 +75,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 @pytest.hookimpl(hookwrapper=True)  # older versions of pytest do not know wrapper=True
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any]:
     """Add the last lines of the nodes' logs to the report of a failed test."""
     outcome = yield
     report: pytest.TestReport = outcome.get_result()
@@ -85,7 +85,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
 
 
 @pytest.fixture
-def nokv_clock() -> "ManualClock":
+def nokv_clock() -> ManualClock:
     """The clock of the store in memory. Time passes only when a test calls `advance`."""
     from nokv.testing.memory.clock import ManualClock
 
@@ -93,7 +93,7 @@ def nokv_clock() -> "ManualClock":
 
 
 @pytest.fixture
-def nokv_time(nokv_clock: "ManualClock", monkeypatch: pytest.MonkeyPatch) -> "Iterator[ManualClock]":
+def nokv_time(nokv_clock: ManualClock, monkeypatch: pytest.MonkeyPatch) -> Iterator[ManualClock]:
     """`nokv_clock`, which `time.time()` and `time.time_ns()` also read during the test."""
     # These modules keep `time.time`, and must get the same function whichever test imports them first.
     import_module("nokv.testing.memory.store")
@@ -109,7 +109,7 @@ def nokv_time(nokv_clock: "ManualClock", monkeypatch: pytest.MonkeyPatch) -> "It
 
 
 @pytest.fixture
-def nokv_store(nokv_clock: "ManualClock") -> "MemoryStore":
+def nokv_store(nokv_clock: ManualClock) -> MemoryStore:
     """An empty store in memory with three regions."""
     from nokv.testing.memory.store import MemoryStore
 
@@ -117,7 +117,7 @@ def nokv_store(nokv_clock: "ManualClock") -> "MemoryStore":
 
 
 @pytest.fixture
-def nokv_memory(nokv_store: "MemoryStore") -> "Iterator[MemoryClient]":
+def nokv_memory(nokv_store: MemoryStore) -> Iterator[MemoryClient]:
     """A client of the store in memory that `nokv_store` provides."""
     from nokv.testing.memory.clients import MemoryClient
 
@@ -126,7 +126,7 @@ def nokv_memory(nokv_store: "MemoryStore") -> "Iterator[MemoryClient]":
 
 
 @pytest.fixture
-def nokv_redirect(nokv_store: "MemoryStore") -> "Iterator[Callable[[Client | AsyncClient], None]]":
+def nokv_redirect(nokv_store: MemoryStore) -> Iterator[Callable[[Client | AsyncClient], None]]:
     """A function that lets a client of the program use `nokv_store` until the end of the test."""
     from nokv.testing.memory.clients import redirected
 
@@ -135,7 +135,7 @@ def nokv_redirect(nokv_store: "MemoryStore") -> "Iterator[Callable[[Client | Asy
 
 
 @pytest.fixture(scope="session")
-def nokv_session_cluster(pytestconfig: pytest.Config) -> "Iterator[Harness]":
+def nokv_session_cluster(pytestconfig: pytest.Config) -> Iterator[Harness]:
     """The cluster that the tests of a session share, for fixtures whose scope is larger than one test.
 
     This fixture neither deletes keys nor repairs faults.
@@ -145,7 +145,7 @@ def nokv_session_cluster(pytestconfig: pytest.Config) -> "Iterator[Harness]":
 
 
 @pytest.fixture
-def nokv_cluster(request: pytest.FixtureRequest) -> "Iterator[Harness]":
+def nokv_cluster(request: pytest.FixtureRequest) -> Iterator[Harness]:
     """A cluster of real processes, without keys and without faults.
 
     A test with the marker `nokv_cluster(...)` gets its own cluster. The marker takes the arguments of `LocalCluster`.
@@ -165,7 +165,7 @@ def nokv_cluster(request: pytest.FixtureRequest) -> "Iterator[Harness]":
     shared.heal()
 
 
-def _started(shape: dict[str, Any]) -> "Iterator[Harness]":
+def _started(shape: dict[str, Any]) -> Iterator[Harness]:
     from nokv.testing.cluster import LocalCluster
     from nokv.testing.harness import SETTINGS, Harness
 

@@ -26,7 +26,7 @@ class Users:
         self._files: Final = {ADMIN: cluster.keys.client_file}
         self.admin: Final = nokv.Client(cluster.url, timeout=TIMEOUT_S)
 
-    def __enter__(self) -> "Users":
+    def __enter__(self) -> Users:
         access = self.admin.access
         access.add_role(ADMIN, admin=True)
         access.add_user(ADMIN, keys=[self.keys[ADMIN].public.decode()], roles=[ADMIN])

@@ -124,7 +124,7 @@ class Caller(threading.Thread):
         self.calls = self.failed = 0
         self.longest_s = 0.0
 
-    def __enter__(self) -> "Caller":
+    def __enter__(self) -> Caller:
         self.start()
         return self
 

@@ -104,7 +104,7 @@ class MemoryGrowth:
 class LightLoad:
     """Some writers with pauses. Records the latencies."""
 
-    def __init__(self, db: "nokv.AsyncClient", writers: int) -> None:
+    def __init__(self, db: nokv.AsyncClient, writers: int) -> None:
         self._db = db
         self._writers = writers
         self._stopping = False
@@ -112,7 +112,7 @@ class LightLoad:
         self.latencies_ms: list[float] = []
         self.failed = 0
 
-    async def __aenter__(self) -> "LightLoad":
+    async def __aenter__(self) -> LightLoad:
         self._tasks = [asyncio.create_task(self._write(number)) for number in range(self._writers)]
         return self
 
@@ -206,7 +206,7 @@ async def _poll(
             await asyncio.sleep(POLL_S)
 
 
-async def _fill(db: "nokv.AsyncClient", options: Options, suffix: str) -> int:
+async def _fill(db: nokv.AsyncClient, options: Options, suffix: str) -> int:
     """Write `megabytes` of values under keys that end in `suffix`. Returns the number of bytes."""
     count = options.megabytes * MB // options.value_bytes
     numbers = iter(range(count))
@@ -232,7 +232,7 @@ def _applied(cluster: LocalCluster, store_id: int) -> int:
     """The applied index of the store's replica; 0 if the store does not answer."""
     try:
         return cluster.status(cluster.node(store_id)).regions[0].applied
-    except (AdminError, IndexError):
+    except AdminError, IndexError:
         return 0
 
 

@@ -53,7 +53,7 @@ class CheckedLoad:
         assert self._regions == {region.id for region in cluster.topology.regions}, "too few keys for the regions"
 
     @asynccontextmanager
-    async def running(self, db: "nokv.AsyncClient") -> AsyncIterator[LoadCounts]:
+    async def running(self, db: nokv.AsyncClient) -> AsyncIterator[LoadCounts]:
         """Run the load. The counts are complete when it has stopped."""
         ledger, counts = self.ledger, LoadCounts()
         before = ledger.acknowledged, ledger.refused, ledger.unknown
@@ -104,7 +104,7 @@ class CheckedLoad:
                 raise ClusterError(f"waited {WAIT_S:g} s for {what}\n{self._cluster.log_tails()}")
             await asyncio.sleep(POLL_S)
 
-    async def check_data(self, db: "nokv.AsyncClient") -> tuple[int, int]:
+    async def check_data(self, db: nokv.AsyncClient) -> tuple[int, int]:
         """Read every key and compare all replicas, without load. Returns the numbers of lost keys and unequal
         regions."""
         lost = await read_back(db, self.ledger)

@@ -133,7 +133,7 @@ class Disaster:
             watch.cancel()
             self._compare(await self._bank.read(db), report)
 
-    async def _lose_majority(self, db: "nokv.AsyncClient") -> None:
+    async def _lose_majority(self, db: nokv.AsyncClient) -> None:
         case, required, begun = self.result.case, self._acknowledged(), None
         await asyncio.sleep(REPLICATED_S)
         change = asyncio.create_task(self._change_regions(db))
@@ -155,7 +155,7 @@ class Disaster:
     async def _has_stalled(self) -> bool:
         return any("at fault site" in node.log_path.read_text() for node in self._survivors)
 
-    async def _change_regions(self, db: "nokv.AsyncClient") -> None:
+    async def _change_regions(self, db: nokv.AsyncClient) -> None:
         """Split the region with the most replicas on survivors. A merge joins its halves, which have the same nodes."""
         if self.result.case not in SITES:
             return
@@ -193,7 +193,7 @@ class Disaster:
         self.result.recover_s = round(time.monotonic() - began, 1)
         return reports[0]
 
-    async def _return_lost(self, survivors: "nokv.AsyncClient") -> None:
+    async def _return_lost(self, survivors: nokv.AsyncClient) -> None:
         """Start the lost nodes together, while a new client tries to write to them."""
         for node in self._lost:
             node.start()
@@ -211,7 +211,7 @@ class Disaster:
         if set(codes) != {EXIT_RETIRED}:
             self.result.faults.append(f"the lost nodes have returned and ended with {codes}")
 
-    async def _replace_lost(self, db: "nokv.AsyncClient") -> None:
+    async def _replace_lost(self, db: nokv.AsyncClient) -> None:
         for _ in range(3 - len(self._survivors)):
             await asyncio.to_thread(self._cluster.join)
 
@@ -250,7 +250,7 @@ async def _kill(nodes: Sequence[LocalNode]) -> None:
     await asyncio.gather(*(asyncio.to_thread(node.kill) for node in nodes))
 
 
-async def _watch_until_changed(db: "nokv.AsyncClient") -> None:
+async def _watch_until_changed(db: nokv.AsyncClient) -> None:
     with suppress(nokv.HistoryChangedError):
         async with db.watch(prefix=b"watched/") as watch:
             async for _change in watch:

@@ -129,7 +129,7 @@ class Follower:
 class Run:
     """The load, the faults and the measurements."""
 
-    def __init__(self, cluster: LocalCluster, db: "nokv.AsyncClient", options: Options, log: Log) -> None:
+    def __init__(self, cluster: LocalCluster, db: nokv.AsyncClient, options: Options, log: Log) -> None:
         self._db: Final = db
         self._options: Final = options
         self._log: Final = log
@@ -162,7 +162,7 @@ class Run:
     async def _transfers(self) -> None:
         random, report = self._random, self.report
 
-        async def transfer(tx: "nokv.AsyncTxn") -> None:
+        async def transfer(tx: nokv.AsyncTxn) -> None:
             source, target = map(_account, random.sample(range(self._options.accounts), 2))
             balances, amount = await tx.get_many([source, target]), random.randint(1, 10)
             await tx.put(source, b"%d" % (int(balances[source]) - amount))
@@ -248,7 +248,7 @@ def _account(number: int) -> bytes:
     return b"bank/%06d" % number
 
 
-async def moment_of(db: "nokv.AsyncClient", text: str, at: int | datetime | None) -> Moment:
+async def moment_of(db: nokv.AsyncClient, text: str, at: int | datetime | None) -> Moment:
     """Read all keys of a cluster at a moment."""
     digests, total = dict[bytes, bytes](), 0
     async with db.snapshot(at=at) as snapshot:

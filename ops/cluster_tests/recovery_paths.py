@@ -105,7 +105,7 @@ class _Target:
             try:
                 if holds():
                     return
-            except (AdminError, nokv.NokvError):
+            except AdminError, nokv.NokvError:
                 pass
             if time.monotonic() >= deadline:
                 raise ClusterError(f"waited {WAIT_S:g} s for {what}\n{self.cluster.log_tails()}")

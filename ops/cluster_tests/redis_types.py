@@ -122,7 +122,7 @@ class Client:
         self._records: Final = records
         self._connection: Final = Connection(host="127.0.0.1", port=port, socket_timeout=REPLY_S, protocol=2)
 
-    async def repeat(self, act: Callable[["Client"], Awaitable[None]], stop: asyncio.Event) -> None:
+    async def repeat(self, act: Callable[[Client], Awaitable[None]], stop: asyncio.Event) -> None:
         """Make calls until the end of the run."""
         while not stop.is_set():
             await act(self)

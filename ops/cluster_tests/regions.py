@@ -78,7 +78,7 @@ class Report(Struct):
 class Operators:
     """Changes regions at random."""
 
-    def __init__(self, db: "nokv.AsyncClient", options: Options, log: Log, *, prefix: bytes = b"") -> None:
+    def __init__(self, db: nokv.AsyncClient, options: Options, log: Log, *, prefix: bytes = b"") -> None:
         """`prefix`: regions are split at keys that begin with it."""
         self._db: Final = db
         self._prefix: Final = prefix
@@ -144,7 +144,7 @@ class Operators:
 class StrictReaders:
     """Reads and scans of written keys. Unlike in ops.cluster_tests.checks.readers, a failed read is a finding."""
 
-    def __init__(self, db: "nokv.AsyncClient", ledger: Ledger, seed: int) -> None:
+    def __init__(self, db: nokv.AsyncClient, ledger: Ledger, seed: int) -> None:
         self._db: Final = db
         self._ledger: Final = ledger
         self._rng: Final = Random(seed)

@@ -61,7 +61,7 @@ class S3Server:
         ]
         self._process = self._spawn()
 
-    def _spawn(self) -> "subprocess.Popen[bytes]":
+    def _spawn(self) -> subprocess.Popen[bytes]:
         with open(self._directory / "log", "ab") as log:
             return subprocess.Popen(self._command, cwd=self._directory, stdout=log, stderr=log)
 

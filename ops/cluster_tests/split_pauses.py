@@ -102,7 +102,7 @@ class DirectoryWatch(threading.Thread):
 class Load:
     """Writers that record the duration of each write."""
 
-    def __init__(self, clients: Sequence["nokv.AsyncClient"], keys: Sequence[bytes], report: Report) -> None:
+    def __init__(self, clients: Sequence[nokv.AsyncClient], keys: Sequence[bytes], report: Report) -> None:
         self._clients: Final = clients
         self._keys: Final = keys
         self._report: Final = report
@@ -123,7 +123,7 @@ class Load:
         self._stopping = True
         await asyncio.gather(*self._tasks)
 
-    async def _write(self, client: "nokv.AsyncClient", seed: int) -> None:
+    async def _write(self, client: nokv.AsyncClient, seed: int) -> None:
         rng = Random(seed)
         while not self._stopping:
             key, began = rng.choice(rng.choice((self._keys, self.next_region))), time.monotonic()

@@ -99,7 +99,7 @@ def watching(disks: Sequence[Path], report: Report) -> Iterator[None]:
 
     def watch() -> None:
         while not stopping.wait(0.02):
-            report.least_free_mib = list(map(min, report.least_free_mib, free_mib(disks)))
+            report.least_free_mib = list(map(min, report.least_free_mib, free_mib(disks), strict=True))
 
     thread = threading.Thread(target=watch, name="disks")
     thread.start()

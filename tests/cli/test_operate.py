@@ -32,7 +32,7 @@ MUCH = 1 << 53
 """More than any disk has free, and the most that a setting may be."""
 
 
-def nokv_node(*arguments: str, **environ: str) -> "subprocess.CompletedProcess[str]":
+def nokv_node(*arguments: str, **environ: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "nokv.cli.node", *arguments]
     return subprocess.run(
         command, capture_output=True, text=True, check=False, timeout=90, env={**os.environ, **environ}
@@ -347,7 +347,7 @@ def test_the_log_level_of_a_running_node_can_be_changed_until_it_ends() -> None:
 def test_disk_thresholds_and_schedulers_of_a_running_node_can_be_changed() -> None:
     """A value that contradicts other settings of the node is refused with the reason."""
 
-    def change(path: str, value: object) -> "subprocess.CompletedProcess[str]":
+    def change(path: str, value: object) -> subprocess.CompletedProcess[str]:
         return nokv_node("config", "set", path, str(value), "--url", cluster.url)
 
     with LocalCluster(nodes=1, workers=1) as cluster, nokv.Client(cluster.url) as db:

@@ -75,7 +75,7 @@ class Unanswered:
     def __init__(self, commit_ts: int | nokv.NokvError | None) -> None:
         self._commit_ts = commit_ts
 
-    def attempts(self, **_options: object) -> "Unanswered":
+    def attempts(self, **_options: object) -> Unanswered:
         return self
 
     async def run_expecting(self, *_arguments: object) -> None:

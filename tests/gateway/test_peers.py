@@ -41,7 +41,7 @@ class Gateway:
     async def replicas(self) -> list[bytes]:
         return [one[b"name"] for one in await self.ask("SENTINEL REPLICAS mymaster")]
 
-    async def run(self, *others: "Gateway", rounds: int = 2 * SILENT_ROUNDS) -> None:
+    async def run(self, *others: Gateway, rounds: int = 2 * SILENT_ROUNDS) -> None:
         for _ in range(rounds):
             self.store.clock.advance(ROUND_S)
             for gateway in (*others, self):

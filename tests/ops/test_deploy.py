@@ -50,7 +50,7 @@ def node_command(tmp_path: Path) -> str:
     return str(path)
 
 
-def script(name: str, *arguments: str, **environ: str) -> "subprocess.CompletedProcess[str]":
+def script(name: str, *arguments: str, **environ: str) -> subprocess.CompletedProcess[str]:
     command = [str(OPS / name), *arguments]
     return subprocess.run(
         command, capture_output=True, text=True, check=False, timeout=60, env={**os.environ, **environ}

@@ -45,7 +45,7 @@ class RawClient:
         self.socket.connect(f"tcp://{address}")
         self._ids = itertools.count(1)
 
-    def __enter__(self) -> "RawClient":
+    def __enter__(self) -> RawClient:
         return self
 
     def __exit__(

@@ -105,7 +105,7 @@ def replicas_are_equal(cluster: Harness) -> bool:
     return all(view.equal for view in views)
 
 
-def command(cluster: Harness, program: str, *words: str) -> "subprocess.CompletedProcess[str]":
+def command(cluster: Harness, program: str, *words: str) -> subprocess.CompletedProcess[str]:
     """Run `nokv` (data) or `nokv-node` (node) on the cluster."""
     line = [sys.executable, "-m", f"nokv.cli.{program}", *words, "--url", cluster.url]
     return subprocess.run(line, capture_output=True, text=True, timeout=90, check=False)

@@ -60,7 +60,7 @@ def eight(tmp_path: Path, ports: tuple[str, str]) -> Iterator[Single]:
     node.kill()
 
 
-def nokv_node(*arguments: str) -> "subprocess.CompletedProcess[str]":
+def nokv_node(*arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "nokv.cli.node", *arguments]
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 

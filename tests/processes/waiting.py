@@ -22,7 +22,7 @@ FREQUENT_CHECKPOINTS = {"storage.checkpoint_ms": 100}
 T = TypeVar("T")
 
 
-def wait_for(find: Callable[[], T | None], what: str, timeout_s: float = TIMEOUT_S, *, every_s: float = POLL_S) -> T:
+def wait_for[T](find: Callable[[], T | None], what: str, timeout_s: float = TIMEOUT_S, *, every_s: float = POLL_S) -> T:
     """The first result of `find` that is true. If a node does not answer, there is no result yet."""
     silent: Exception | None = None
     began = time.monotonic()
@@ -45,7 +45,7 @@ def wait_until(
     return time.monotonic() - began
 
 
-def settled(read: Callable[[], T]) -> T:
+def settled[T](read: Callable[[], T]) -> T:
     """The counts that nodes report, as soon as their heartbeats include everything that was done until now."""
     seen: list[T] = []
 
@@ -81,7 +81,7 @@ def region_at(cluster: LocalCluster, key: bytes) -> Region:
     return wait_for(only_owner, "the directory to know who owns a key")
 
 
-def start_and_wait(*arguments: str, environ: Mapping[str, str] | None = None) -> "subprocess.CompletedProcess[str]":
+def start_and_wait(*arguments: str, environ: Mapping[str, str] | None = None) -> subprocess.CompletedProcess[str]:
     """Run a `nokv-node start` that is expected to end by itself."""
     command = [sys.executable, "-m", "nokv.cli.node", "start", *arguments]
     return subprocess.run(command, capture_output=True, text=True, timeout=90, check=False, env=environ)

@@ -40,7 +40,7 @@ class _VirtualLoop(asyncio.SelectorEventLoop):
         return self._skipping.skipped_s
 
 
-def in_virtual_time(main: Coroutine[Any, Any, R]) -> R:
+def in_virtual_time[R](main: Coroutine[Any, Any, R]) -> R:
     """Run a coroutine in a loop that skips the time in which all tasks wait."""
     with asyncio.Runner(loop_factory=_VirtualLoop) as runner:
         return runner.run(main)

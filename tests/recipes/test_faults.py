@@ -44,7 +44,7 @@ def work_until(ended: threading.Event, db: nokv.Client) -> None:
         try:
             with queue.get(timeout=1) as job:
                 db.run(finish, job)
-        except (nokv.NokvError, LeaseLostError):
+        except nokv.NokvError, LeaseLostError:
             pass
 
 

@@ -23,7 +23,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 
-def virtual(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
+def virtual[**P](test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
     @functools.wraps(test)
     def run(*args: P.args, **kwargs: P.kwargs) -> None:
         in_virtual_time(test(*args, **kwargs))
@@ -50,7 +50,7 @@ class Store(MemoryStore):
         return super().receive(message)
 
 
-async def start_in_order(works: list[Coroutine[Any, Any, R]]) -> list[asyncio.Task[R]]:
+async def start_in_order[R](works: list[Coroutine[Any, Any, R]]) -> list[asyncio.Task[R]]:
     tasks = []
     for work in works:
         tasks.append(asyncio.create_task(work))

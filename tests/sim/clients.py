@@ -177,7 +177,7 @@ class Clients:
                     raise Broken(f"the snapshot at {ts} has changed from {before} to {after}")
             await asyncio.sleep(LOOK_BACK_EVERY_S)
 
-    def _task(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+    def _task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.Task(work, loop=self._loop)
         task.add_done_callback(self._loop.note_end)
         return task

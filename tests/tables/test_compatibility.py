@@ -131,7 +131,7 @@ def test_the_members_of_a_union_are_compared_one_by_one() -> None:
 
 def test_a_recursive_type_is_described() -> None:
     class Tree(pydantic.BaseModel):
-        children: list["Tree"]
+        children: list[Tree]
         extra: pydantic.JsonValue
 
     assert list(described(Tree).fields) == ["children", "extra"]

@@ -37,7 +37,7 @@ CONTAINERS = ["object", "list", "dict", "optional object"]
 class Field:
     kind: str
     has_default: bool = False
-    inner: "Shape | None" = None
+    inner: Shape | None = None
 
 
 @dataclasses.dataclass

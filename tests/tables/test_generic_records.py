@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, make_dataclass
 from decimal import Decimal
-from typing import Annotated, Generic, NamedTuple, TypeVar
+from typing import Annotated, NamedTuple, TypeVar
 
 import msgspec
 import pydantic
@@ -15,13 +15,13 @@ from nokv.tables.records.stored_types import Description
 T = TypeVar("T")
 
 
-class StructBox(msgspec.Struct, Generic[T], tag=True):
+class StructBox[T](msgspec.Struct, tag=True):
     id: int
     item: T
 
 
 @dataclass
-class DataBox(Generic[T]):
+class DataBox[T]:
     id: int
     item: T
 
@@ -29,31 +29,31 @@ class DataBox(Generic[T]):
         assert self.id
 
 
-class TupleBox(NamedTuple, Generic[T]):
+class TupleBox[T](NamedTuple):
     id: int
     item: T
 
 
-class DictBox(TypedDict, Generic[T]):
+class DictBox[T](TypedDict):
     id: int
     item: T
 
 
-class ModelBox(pydantic.BaseModel, Generic[T]):
+class ModelBox[T](pydantic.BaseModel):
     id: int
     item: T
 
 
 @pydantic.dataclasses.dataclass
-class ValidatedBox(Generic[T]):
+class ValidatedBox[T]:
     id: int
     item: T
 
 
-class Tree(msgspec.Struct, Generic[T], tag=True):
+class Tree[T](msgspec.Struct, tag=True):
     id: int
     item: T
-    children: "list[Tree[T]]" = []
+    children: list[Tree[T]] = []
 
 
 BOXES = [StructBox, DataBox, TupleBox, DictBox, ModelBox, ValidatedBox, Tree]

@@ -119,7 +119,7 @@ class _Tail(NamedTuple):
         """The log has all commits up to this timestamp, and no later commit."""
         return self.end.segment if self.change is None else self.change.commit_ts
 
-    def following(self) -> "_Tail":
+    def following(self) -> _Tail:
         """The segment for the next commit: this segment, or a new, empty segment if this segment is sealed."""
         if len(self.content) < SEALED_BYTES and self.blocks < SEALED_BLOCKS:
             return self

@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from google_crc32c import extend
@@ -44,8 +44,6 @@ WATCH_PAUSE_S: Final = 0.2
 """An object store has no lock that shows whether a follower runs. There, a follower counts as running if the position
 in span.json advances within WATCH_S. A wrong guess cannot damage the backup, because all writes are conditional."""
 
-T = TypeVar("T")
-
 
 class Witness(Struct, frozen=True, forbid_unknown_fields=True):
     """The last change in a log. If the cluster lacks this change, the cluster was rolled back. `value_checksum` is None
@@ -56,7 +54,7 @@ class Witness(Struct, frozen=True, forbid_unknown_fields=True):
     expire_ms: int
 
     @staticmethod
-    def of(change: KeyChange) -> "Witness":
+    def of(change: KeyChange) -> Witness:
         """The witness of a change."""
         return Witness(change.key, None if change.value is None else extend(0, change.value), change.expire_ms)
 
@@ -86,7 +84,7 @@ class SpanState(Struct, frozen=True, forbid_unknown_fields=True):
     witness: Witness | None = None
 
     @staticmethod
-    def new(origin: Ts, begin: ClusterTime, gap: str, previous: "Span | None") -> "SpanState":
+    def new(origin: Ts, begin: ClusterTime, gap: str, previous: Span | None) -> SpanState:
         """The state of a span with an empty log."""
         hold = f"backup-{os.urandom(8).hex()}" if previous is None else previous.state.hold
         end = empty_segment(begin.ts, int.from_bytes(os.urandom(4)))
@@ -313,7 +311,7 @@ class Archive:
         """Keep the pruner from removing files, if the storage has locks."""
         return nullcontext() if self.locks is None else self.locks.reading()
 
-    def read_spans(self, read: Callable[[list[Span]], T], *, strict: bool = False) -> T:
+    def read_spans[T](self, read: Callable[[list[Span]], T], *, strict: bool = False) -> T:
         """Call a function with all spans, and again if a pruner has hidden files meanwhile."""
         while True:
             marks = self.path.entries(_MARK).files.keys()
@@ -321,7 +319,7 @@ class Archive:
                 result = read(self.spans(strict=strict))
                 if self.path.entries(_MARK).files.keys() == marks:
                     return result
-            except (BackupDamagedError, BackupRefusedError, FileNotFoundError):
+            except BackupDamagedError, BackupRefusedError, FileNotFoundError:
                 if self.path.entries(_MARK).files.keys() == marks:
                     raise
 

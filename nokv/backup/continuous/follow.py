@@ -21,7 +21,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from operator import attrgetter
-from typing import Final, NoReturn, TypeVar
+from typing import Final, NoReturn
 
 from msgspec.structs import replace
 
@@ -83,7 +83,6 @@ CLOCK_STEP_S: Final = 0.25
 because the cluster's clock advances in ticks, and must have passed the moment of the request."""
 NEW_BASE_NAME: Final = "base.new"
 
-T = TypeVar("T")
 Tell = Callable[[str], None]
 
 _commit_ts: Final = attrgetter("commit_ts")
@@ -94,7 +93,7 @@ class _SpanEndedError(Exception):
 
 
 async def follow(
-    db: "nokv.AsyncClient",
+    db: nokv.AsyncClient,
     archive: Archive,
     stop: asyncio.Event,
     metrics: FollowerMetrics,
@@ -178,7 +177,7 @@ def _check_cluster(archive: Archive, index: BackupIndex | None, cluster_id: int)
 class _Follower:
     """Follows one span after the other."""
 
-    db: "nokv.AsyncClient"
+    db: nokv.AsyncClient
     archive: Archive
     disk: ThreadPoolExecutor
     """Has one thread, which makes all changes of span.json."""
@@ -265,11 +264,11 @@ class _Follower:
         begin = ClusterTime(ts, physical_ms(ts) - now.lead_ms)
         return await self.write(partial(self.archive.begin_span, previous, SpanState.new(origin, begin, gap, previous)))
 
-    async def write(self, change: Callable[[], T]) -> T:
+    async def write[T](self, change: Callable[[], T]) -> T:
         """Run a change of the files in the `disk` thread, and retry it after temporary errors."""
         return await self.persist("writing the backup", partial(in_thread, change, executor=self.disk))
 
-    async def persist(self, activity: str, step: Callable[[], Awaitable[T]]) -> T:
+    async def persist[T](self, activity: str, step: Callable[[], Awaitable[T]]) -> T:
         """Repeat a step until it succeeds or raises a permanent error."""
         has_failed = False
         while True:

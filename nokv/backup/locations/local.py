@@ -28,10 +28,10 @@ class LocalLocation(Location):
     def __str__(self) -> str:
         return str(self._path)
 
-    def __truediv__(self, relative: str) -> "LocalLocation":
+    def __truediv__(self, relative: str) -> LocalLocation:
         return LocalLocation(self._path / relative, self.cipher)
 
-    def resolve(self) -> "LocalLocation":
+    def resolve(self) -> LocalLocation:
         return LocalLocation(self._path.resolve(), self.cipher)
 
     def relative_to(self, start: Location) -> str | None:

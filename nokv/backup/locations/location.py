@@ -62,7 +62,7 @@ class Location(ABC):
         return self
 
     @abstractmethod
-    def relative_to(self, start: "Location") -> str | None:
+    def relative_to(self, start: Location) -> str | None:
         """The path from another directory to this one; None if it is in another storage."""
 
     @abstractmethod
@@ -82,11 +82,11 @@ class Location(ABC):
         for file, _size in self.walk():
             file.remove()
 
-    def draft(self, temporary: "Location") -> "Location":
+    def draft(self, temporary: Location) -> Location:
         """Where to write this new directory: in `temporary` if the storage can rename, and otherwise in place."""
         return self
 
-    def publish(self, draft: "Location") -> None:
+    def publish(self, draft: Location) -> None:
         """Give a complete draft this name durably, or discard it if the name exists."""
         assert str(draft) == str(self)
 

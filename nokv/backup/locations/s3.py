@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from threading import Event
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast, final
+from typing import TYPE_CHECKING, Any, Final, cast, final
 
 import boto3
 from botocore import exceptions
@@ -43,7 +43,6 @@ PAUSE_S_MAX: Final = 5.0
 REPORTED_FAILURE: Final = 3
 """A request is reported when it has failed this many times. Fewer failures are usual."""
 
-T = TypeVar("T")
 _CREDENTIALS: Final = "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
 _BROKEN_CONNECTION: Final = (exceptions.ConnectionError, exceptions.HTTPClientError, HTTPError)
 _BROKEN_REPLY: Final = (exceptions.IncompleteReadError, exceptions.FlexibleChecksumError, ResponseParserError)
@@ -51,7 +50,7 @@ _FIRST_KEYS: Final = 10
 _CONFIG: Final = Config(connect_timeout=5, read_timeout=30, retries={"total_max_attempts": 1}, max_pool_connections=64)
 
 
-def connect() -> "S3Client":
+def connect() -> S3Client:
     """A client as the AWS_* variables and files describe it. Raises BotoCoreError and ValueError."""
     return cast("S3Client", boto3.Session().client("s3", config=_CONFIG))
 
@@ -65,7 +64,7 @@ class Server:
     """Sends and repeats all requests. The retries of boto3 are off, because they handle neither interrupted downloads
     nor renewed credentials."""
 
-    def __init__(self, connect: Callable[[], "S3Client"] = connect, *, attempts: int = 0, jobs: int = 4) -> None:
+    def __init__(self, connect: Callable[[], S3Client] = connect, *, attempts: int = 0, jobs: int = 4) -> None:
         self._connect: Final = connect
         self._reconnect_at = 0.0
         try:
@@ -79,7 +78,7 @@ class Server:
         self.needs_bare_etags = False
         """Whether ETags are sent without quotes. Some versions of Ceph match If-Match only in this form."""
 
-    def call(self, url: str, request: Callable[["S3Client"], T]) -> T:
+    def call[T](self, url: str, request: Callable[[S3Client], T]) -> T:
         """Make a request, with retries. A failed attempt may have taken effect, so the request must be safe to repeat.
         Raises the errors of a Location."""
         failures = 0
@@ -170,7 +169,7 @@ class S3Location(Location):
     def __str__(self) -> str:
         return f"s3://{self._bucket}/{self._key}"
 
-    def __truediv__(self, relative: str) -> "S3Location":
+    def __truediv__(self, relative: str) -> S3Location:
         return S3Location(self._server, self._bucket, self._prefix + relative, self.cipher)
 
     def relative_to(self, start: Location) -> str | None:
@@ -253,7 +252,7 @@ class S3Location(Location):
         return self._server.call(str(self), lambda client: getattr(client, operation)(**self._object, **fields))
 
     def _fetch(self, consume: Callable[[Read], object]) -> str:
-        def download(client: "S3Client") -> str:
+        def download(client: S3Client) -> str:
             def read(size: int) -> bytes:
                 data = b""
                 while len(data) < size and (more := body.read(size - len(data))):
@@ -277,7 +276,7 @@ class S3Location(Location):
         except FileNotFoundError:
             raise WriteConflictError(f"another program has removed {self}") from None
 
-    def _store_in_chunks(self, client: "S3Client", content: Content, condition: dict[str, str]) -> str:
+    def _store_in_chunks(self, client: S3Client, content: Content, condition: dict[str, str]) -> str:
         size = max(UPLOAD_BYTES, len(content) // UPLOAD_CHUNKS_MAX + 1)
         upload = {"UploadId": self._send("create_multipart_upload")["UploadId"]}
         try:

@@ -7,10 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextvars import ContextVar, copy_context
 from threading import Event
-from typing import Final, TypeVar
-
-S = TypeVar("S")
-T = TypeVar("T")
+from typing import Final
 
 CANCELLED: Final = ContextVar[Event]("cancelled")
 """When the event is set, failed requests are not repeated."""
@@ -18,7 +15,7 @@ REPORT: Final = ContextVar[Callable[[Exception | None], object]]("report", defau
 """Receives the error of a request that keeps failing, and None when this request has succeeded."""
 
 
-async def in_thread(work: Callable[..., T], *arguments: object, executor: Executor | None = None) -> T:
+async def in_thread[T](work: Callable[..., T], *arguments: object, executor: Executor | None = None) -> T:
     """Use the storage without blocking the event loop. A cancelled call waits until its thread has ended, so that the
     thread cannot write after the caller has released a lock."""
     context = copy_context()
@@ -33,7 +30,7 @@ async def in_thread(work: Callable[..., T], *arguments: object, executor: Execut
         raise
 
 
-def read_ahead(read: Callable[[S], T], items: Sequence[S], jobs: int) -> Iterator[T]:
+def read_ahead[S, T](read: Callable[[S], T], items: Sequence[S], jobs: int) -> Iterator[T]:
     """Like `map`, with `jobs` calls at once. The pool's threads do not retry. A failed call is repeated in the caller's
     thread instead, where the retries can be cancelled."""
     (cancelled := Event()).set()

@@ -58,7 +58,7 @@ class Histogram(Struct):
         if value_us > self.max_us:
             self.max_us = value_us
 
-    def add(self, other: "Histogram") -> None:
+    def add(self, other: Histogram) -> None:
         """Add the counts of `other` to this histogram."""
         self.counts = [mine + theirs for mine, theirs in zip(self.counts, other.counts, strict=True)]
         self.count += other.count

@@ -96,7 +96,7 @@ class LoadResult(Struct):
 class Load:
     """The running load of one process."""
 
-    def __init__(self, spec: LoadSpec, db: "nokv.AsyncClient") -> None:
+    def __init__(self, spec: LoadSpec, db: nokv.AsyncClient) -> None:
         self._spec = spec
         self._db = db
         self._random = random.Random(spec.seed)

@@ -19,7 +19,7 @@ import nokv
 from nokv.access.policy import rights_text
 from nokv.cli.common.doubts import warn_of_prefix
 from nokv.cli.common.entry import CommandError, client_failure, exit_on
-from nokv.cli.common.options import Command, json_option, reach_options, timeout_option
+from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import emit_json, in_json, key_from_argument, table
 from nokv.cli.common.quantities import Size
 from nokv.cli.common.questions import ask_to_continue, warn, yes_option
@@ -36,13 +36,13 @@ TIMEOUT_S = 10.0
 NO_LIMIT = "none"
 
 
-def cluster_options(command: Command) -> Command:
+def cluster_options[Command: Callable[..., Any]](command: Command) -> Command:
     """Add the options whose values `connected` needs: --url, --topology and --timeout."""
     return reach_options(timeout_option(TIMEOUT_S)(command))
 
 
 @contextmanager
-def connected(url: str, topology: str, timeout: float) -> Iterator["Access"]:
+def connected(url: str, topology: str, timeout: float) -> Iterator[Access]:
     """The users and roles of a cluster. Errors of the client end the command."""
     try:
         with nokv.Client(url, topology=topology or None, timeout=timeout, client_name="nokv-access") as db:
@@ -53,7 +53,7 @@ def connected(url: str, topology: str, timeout: float) -> Iterator["Access"]:
         raise client_failure(error) from error
 
 
-def _confirm_own_loss(cluster: "Access", loses_admin: Callable[[User, set[str]], bool], *, yes: bool) -> None:
+def _confirm_own_loss(cluster: Access, loses_admin: Callable[[User, set[str]], bool], *, yes: bool) -> None:
     """Warn and ask for confirmation if a change takes the admin right from the current user, who then could not undo
     the change.
 
@@ -162,11 +162,11 @@ def _prefixes(ctx: click.Context, _param: click.Parameter, texts: tuple[str, ...
     return prefixes
 
 
-def _prefix_option(name: str, text: str) -> Callable[[Command], Command]:
+def _prefix_option[Command: Callable[..., Any]](name: str, text: str) -> Callable[[Command], Command]:
     return click.option(name, multiple=True, metavar="PREFIX", callback=_prefixes, help=text)
 
 
-def _rights_options(command: Command) -> Command:
+def _rights_options[Command: Callable[..., Any]](command: Command) -> Command:
     options: list[Callable[[Command], Command]] = [
         _prefix_option("--read", "Read the keys with this prefix (text, hex:... or b64:...); may be repeated."),
         _prefix_option("--write", "Read and write the keys with this prefix; may be repeated."),
@@ -218,7 +218,7 @@ def _size(ctx: click.Context, param: click.Parameter, text: str | None) -> int |
     return size_bytes
 
 
-def _limit_options(command: Command) -> Command:
+def _limit_options[Command: Callable[..., Any]](command: Command) -> Command:
     rate = f"Requests of all users of the role together, such as 500/s, 2k/s or {NO_LIMIT}."
     size = f"Stored bytes under the prefixes that the role may write, such as 10GiB or {NO_LIMIT}."
     command = click.option("--max-bytes", metavar="SIZE", callback=_size, help=size)(command)
@@ -297,7 +297,7 @@ def user() -> None:
     """Create, change and delete users."""
 
 
-def _user_options(command: Command) -> Command:
+def _user_options[Command: Callable[..., Any]](command: Command) -> Command:
     keys = click.option("--key", "keys", multiple=True, metavar="PUBLIC_KEY", help="A CURVE key; may be repeated.")
     roles = click.option("--role", "roles", multiple=True, metavar="ROLE", help="A role; may be repeated.")
     return keys(roles(command))

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, S
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import click
 
@@ -57,7 +57,6 @@ from nokv.runtime.exit_codes import (
 from nokv.settings.cluster import is_cluster_wide
 from nokv.system import clocks
 
-T = TypeVar("T")
 LINE_EVERY_S = 5.0
 MIB = 1 << 20
 url_option = click.option("--url", help=f"{NODES}  [default: $NOKV_URL, else the local node]")
@@ -442,7 +441,7 @@ def restore(
         warn("--overwrite has no effect beside --replace, which deletes the keys that the backup lacks")
     connect = partial(nokv.AsyncClient, url, timeout=timeout, client_name="nokv-restore")
 
-    async def check(db: "nokv.AsyncClient") -> RestorePlan:
+    async def check(db: nokv.AsyncClient) -> RestorePlan:
         return await plan_restore(
             db,
             files,
@@ -584,7 +583,7 @@ def _unless_finished(*steps: Callable[[], None]) -> Iterator[None]:
             raise
 
 
-def run_with_client(connect: Callable[[], "nokv.AsyncClient"], work: Callable[["nokv.AsyncClient"], Awaitable[T]]) -> T:
+def run_with_client[T](connect: Callable[[], nokv.AsyncClient], work: Callable[[nokv.AsyncClient], Awaitable[T]]) -> T:
     """Like `run_or_refuse`, for work that needs a new client."""
 
     async def connected() -> T:
@@ -594,7 +593,7 @@ def run_with_client(connect: Callable[[], "nokv.AsyncClient"], work: Callable[["
     return run_or_refuse(connected())
 
 
-def run_or_refuse(work: Coroutine[Any, Any, T]) -> T:
+def run_or_refuse[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a backup or restore, and turn every expected failure into a message and an exit code.
 
     Raises:
@@ -659,7 +658,7 @@ class Bars:
         """Whether any progress was reported."""
         return bool(self._totals)
 
-    def __enter__(self) -> "Bars":
+    def __enter__(self) -> Bars:
         if sys.stderr.isatty():
             from rich.console import Console
             from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn

@@ -31,7 +31,7 @@ a time."""
 
 
 async def run_follower(
-    db: "nokv.AsyncClient", archive: Archive, *, metrics_addr: str, metrics_hosts: str, jobs: int, with_users: bool
+    db: nokv.AsyncClient, archive: Archive, *, metrics_addr: str, metrics_hosts: str, jobs: int, with_users: bool
 ) -> None:
     """Follow until Ctrl-C or SIGTERM. Raises like `follow`, and CommandError if the address cannot be used."""
     stop = asyncio.Event()

@@ -157,7 +157,7 @@ def data_format(url: str, topology: str, raises: bool, timeout: float, as_json: 
     click.echo(table(("NODE", "VERSION", "KNOWS", "DIRECTORY", "HOLDS"), cells))
 
 
-def _formats_of(node: "nokv.NodeView") -> dict[str, object]:
+def _formats_of(node: nokv.NodeView) -> dict[str, object]:
     """The version and data formats of a node as JSON. A field is None if the node does not answer or is starting."""
     status = node.status
     return {

@@ -207,7 +207,7 @@ def need_keys_inside(listed: Sequence[Region], region_id: int, keys: Iterable[by
             raise CommandError(text, EXIT_USAGE)
 
 
-def may_still_finish(error: "NokvError") -> bool:
+def may_still_finish(error: NokvError) -> bool:
     """Whether a change of a region may take effect although its call has failed."""
     return error.outcome == "unknown" or isinstance(error, nokv.TimeoutError | nokv.UnavailableError)
 
@@ -298,7 +298,7 @@ def add_peer(ctx: click.Context, region_id: int, store: int, learner: bool, wait
         *([] if learner else ["promote the learner when it has caught up"]),
     ]
 
-    def act(db: "Client", tell: Callable[[str], None]) -> Region:
+    def act(db: Client, tell: Callable[[str], None]) -> Region:
         need_store(db, store)
         return db.cluster.add_peer(region_id, store, learner=learner, tell=tell)
 
@@ -318,7 +318,7 @@ def remove_peer(ctx: click.Context, region_id: int, store: int, wait: float) -> 
     """
     plan = [f"remove the replica on store {store}, after it has transferred its leadership if it leads"]
 
-    def act(db: "Client", tell: Callable[[str], None]) -> Region:
+    def act(db: Client, tell: Callable[[str], None]) -> Region:
         # If the region has a replica on the store, remove the replica even if the cluster does not know the store.
         # Otherwise only require that the store exists, so that a wrong id fails but a repeated removal succeeds.
         if not any(
@@ -343,14 +343,14 @@ def replace(ctx: click.Context, region_id: int, source: int, target: int, wait: 
     """Move a replica of a region to another node while the region is served."""
     plan = [f"learner on store {target}, which gets the data", f"in one step: promote it, remove store {source}"]
 
-    def act(db: "Client", tell: Callable[[str], None]) -> Region:
+    def act(db: Client, tell: Callable[[str], None]) -> Region:
         need_store(db, target)
         return db.cluster.replace_peer(region_id, source, target, tell=tell)
 
     carry_out(ctx, region_id, plan, wait, act)
 
 
-def need_store(db: "Client", store_id: int) -> None:
+def need_store(db: Client, store_id: int) -> None:
     """Check that a store can get a replica. Without the check, a region could get a member that can never start.
 
     Raises:
@@ -362,7 +362,7 @@ def need_store(db: "Client", store_id: int) -> None:
         raise CommandError(f"store {store_id} is {view.state.name} and accepts no replicas", EXIT_USAGE)
 
 
-def _find_store(db: "Client", store_id: int) -> StoreView:
+def _find_store(db: Client, store_id: int) -> StoreView:
     view = next((view for view in db.cluster.stores(gone=True) if view.info.id == store_id), None)
     if view is None:
         raise CommandError(f"there is no store {store_id}: see nokv-node stores", EXIT_USAGE)
@@ -388,7 +388,7 @@ def _is_listed(region: Region, rows: list[RegionRow]) -> bool:
     return any(row.id == region.id and row.version >= epoch.version and row.conf_ver >= epoch.conf_ver for row in rows)
 
 
-def carry_out(ctx: click.Context, region_id: int, plan: list[str], wait_s: float, act: "Callable[..., Region]") -> None:
+def carry_out(ctx: click.Context, region_id: int, plan: list[str], wait_s: float, act: Callable[..., Region]) -> None:
     """Print the plan of a change of replicas, make the change with `act`, and print the region."""
     place, as_json = _running_cluster(ctx, "replicas cannot be changed")
     said = ""

@@ -221,7 +221,7 @@ def replace(ctx: click.Context, region_id: int, store: int, source: int | None, 
         warn(f"node {store} has no voter of region {region_id}, and gets one")
     ask_to_continue(f"Delete the data of region {region_id} on node {store}?", yes=yes)
 
-    def act(db: "Client", tell: Callable[[str], None]) -> Region:
+    def act(db: Client, tell: Callable[[str], None]) -> Region:
         if source is not None:
             db.cluster.transfer_leader(region_id, source)
         db.cluster.remove_peer(region_id, store, tell=tell)

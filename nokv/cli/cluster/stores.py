@@ -102,14 +102,14 @@ def decommission(
         click.echo(f"store {store_id} is {state.name}")
 
 
-def warn_of_lost_majority(db: "Client", store_id: int) -> None:
+def warn_of_lost_majority(db: Client, store_id: int) -> None:
     """Print a warning if a store cannot leave, because some of its regions have no majority. Raises NokvError."""
     for view in db.cluster.stores():
         if view.info.id == store_id and RECOVER_REMEDY in view.waits:
             click.echo(f"store {store_id} cannot leave: {view.waits}", err=True)
 
 
-def left(db: "Client", store_id: int, *, deadline: float) -> StoreState:
+def left(db: Client, store_id: int, *, deadline: float) -> StoreState:
     """Wait until a store has left.
 
     Raises:

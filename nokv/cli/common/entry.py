@@ -56,7 +56,7 @@ class Outlet(io.FileIO):
     """The error because of which output is discarded. It stays None if the reader has closed the pipe, which is not an
     error."""
 
-    def write(self, data: "ReadableBuffer", /) -> int:
+    def write(self, data: ReadableBuffer, /) -> int:
         """Write or discard bytes, and return their number. A partial write is continued here, because an unbuffered
         text stream ignores the returned number and would lose the rest."""
         view = memoryview(data).cast("B")
@@ -180,7 +180,7 @@ def exit_on(*kinds: type[Exception], code: int, subject: str = "") -> Iterator[N
         raise CommandError(f"{subject}: {error}" if subject else str(error), code) from error
 
 
-def client_failure(error: "nokv.NokvError") -> CommandError:
+def client_failure(error: nokv.NokvError) -> CommandError:
     """The message and exit code of an error of the client."""
     unknown = " (outcome unknown: the request may have been applied)" if error.outcome == "unknown" else ""
     code = EXIT_UNEXPECTED
@@ -194,7 +194,7 @@ def client_failure(error: "nokv.NokvError") -> CommandError:
 @contextmanager
 def cluster_client(
     url: str, topology: str, timeout_s: float, failure: str, *refusals: type[Exception]
-) -> "Iterator[nokv.Client]":
+) -> Iterator[nokv.Client]:
     """Open a client for a command, and turn the errors of the block into exit codes.
 
     Args:
@@ -285,7 +285,7 @@ def _run(group: click.Group, name: str, given: Sequence[str]) -> int:
         if getattr(error.__cause__, "code", None) == "permission_denied":
             return EXIT_DENIED
         return error.ending if isinstance(error, CommandError) else EXIT_UNEXPECTED
-    except (click.Abort, KeyboardInterrupt):
+    except click.Abort, KeyboardInterrupt:
         return EXIT_INTERRUPTED
     except OSError as error:
         click.echo(f"error: {_explained(error)}", err=True)

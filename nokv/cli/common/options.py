@@ -2,14 +2,12 @@
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 from click.core import ParameterSource
 
 from nokv.cli.common.quantities import timeout_type
-
-Command = TypeVar("Command", bound=Callable[..., Any])
 
 NODES: Final = "Nodes of the cluster, as nokv://host:port,host:port."
 """Help text of every --url."""
@@ -37,7 +35,7 @@ table_option = click.option(
 )
 
 
-def timeout_option(default: float) -> Callable[[Command], Command]:
+def timeout_option[Command: Callable[..., Any]](default: float) -> Callable[[Command], Command]:
     """--timeout in seconds."""
     return click.option(
         "--timeout",
@@ -54,7 +52,7 @@ def _unless_topology(ctx: click.Context, param: click.Parameter, value: str) -> 
     return "" if guessed and ctx.params.get("topology") else value
 
 
-def reach_options(command: Command) -> Command:
+def reach_options[Command: Callable[..., Any]](command: Command) -> Command:
     """--url and --topology: where the cluster is."""
     url = click.option(
         "--url",
@@ -74,7 +72,7 @@ def reach_options(command: Command) -> Command:
     return url(topology(command))
 
 
-def config_options(command: Command) -> Command:
+def config_options[Command: Callable[..., Any]](command: Command) -> Command:
     """--config and --set: the settings of a node."""
     text = "Configuration file (TOML).  [default: $NOKV_CONFIG, else ./nokv.toml]"
     file = click.option("--config", "config_path", metavar="FILE", help=text)
@@ -84,7 +82,9 @@ def config_options(command: Command) -> Command:
     return file(sets(command))
 
 
-def stopped_node_option(*, exists: bool = False, required: bool = False) -> Callable[[Command], Command]:
+def stopped_node_option[Command: Callable[..., Any]](
+    *, exists: bool = False, required: bool = False
+) -> Callable[[Command], Command]:
     """--data-dir of a command that reads one stopped node."""
     path = click.Path(exists=exists, file_okay=False, path_type=Path)
     return click.option(

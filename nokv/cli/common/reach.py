@@ -77,7 +77,7 @@ class Reach:
         self.listed: Final = stores
         """The stores of the topology file, if there is one."""
 
-    def __enter__(self) -> "Reach":
+    def __enter__(self) -> Reach:
         return self
 
     def __exit__(self, *_exc: object) -> None:

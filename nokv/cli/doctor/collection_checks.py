@@ -14,7 +14,7 @@ NAMES_MAX: Final = 20
 """Maximum number of damaged collections that the finding names."""
 
 
-async def check_collections(db: "nokv.AsyncClient") -> list[Finding]:
+async def check_collections(db: nokv.AsyncClient) -> list[Finding]:
     """Count the elements of all collections in one snapshot, and close the client."""
     count = 0
     damaged = list[bytes]()

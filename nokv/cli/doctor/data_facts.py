@@ -102,7 +102,7 @@ def _process_ids(pid: int) -> set[int]:
     try:
         process = psutil.Process(pid)
         return {pid, *(child.pid for child in process.children(recursive=True))}
-    except (psutil.Error, ValueError):
+    except psutil.Error, ValueError:
         return {pid}
 
 

@@ -96,7 +96,7 @@ def _library(name: str, module: str) -> str:
     try:
         import_module(module)
         return version(name)
-    except (ImportError, PackageNotFoundError):
+    except ImportError, PackageNotFoundError:
         return ""
 
 

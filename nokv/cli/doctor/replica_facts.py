@@ -12,7 +12,7 @@ Without this comparison, differences between replicas go unnoticed until the lea
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from hashlib import sha256
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -36,8 +36,6 @@ CHANGES_MAX: Final = 3
 change all the time."""
 DIGEST_SUM_LIMIT: Final = 1 << 256
 
-Reply = TypeVar("Reply", bound=msgspec.Struct)
-
 
 class _RegionChangedError(Exception):
     """The region was merged, split or moved since it was listed. `routes`: the regions that have its keys now."""
@@ -54,7 +52,7 @@ class _Nodes:
         self.admin: Final = admin
         self.addresses: Final = dict(addresses)
 
-    def request(self, region: Region, request: AdminRequest, reply_type: type[Reply]) -> Reply:
+    def request[Reply: msgspec.Struct](self, region: Region, request: AdminRequest, reply_type: type[Reply]) -> Reply:
         """Send a request for a region once. Raises AdminError and _RegionChangedError."""
         try:
             return self.admin.request(request, reply_type, timeout_ms=HASH_TIMEOUT_MS)

@@ -140,7 +140,7 @@ def _file_figures(node: LocalNodeProcess) -> dict[str, object]:
     run_dir = None if node.router is None else run_dir_of(node.router)
     try:
         return {} if run_dir is None else file_figures(run_dir)
-    except (CommandError, OSError):
+    except CommandError, OSError:
         return {}
 
 

@@ -200,7 +200,7 @@ class Run:
                 await self._load(db)
             await self._verify(db)
 
-    async def _hello(self, db: "nokv.AsyncClient") -> None:
+    async def _hello(self, db: nokv.AsyncClient) -> None:
         began = time.monotonic()
         await db.put(b"hello", b"world")
         self._report.first_put_ms = (time.monotonic() - began) * 1000
@@ -208,7 +208,7 @@ class Run:
         assert value == b"world", "the get did not return the value of the put"
         self._say(f"put/get     hello -> world  ok   ({self._report.first_put_ms:.1f} ms)")
 
-    async def _load(self, db: "nokv.AsyncClient") -> None:
+    async def _load(self, db: nokv.AsyncClient) -> None:
         writers = Writers(db, self._ledger, count=WRITERS, keys_each=KEYS_EACH, on_ack=self._on_ack)
         self._began = time.monotonic()
         writers.start()
@@ -303,7 +303,7 @@ class Run:
 
     # ---- the verdict ----
 
-    async def _verify(self, db: "nokv.AsyncClient") -> None:
+    async def _verify(self, db: nokv.AsyncClient) -> None:
         findings = await read_back(db, self._ledger)
         self._conclude(findings, await asyncio.to_thread(self._compare_replicas))
 

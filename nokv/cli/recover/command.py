@@ -4,7 +4,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import click
 import msgspec
@@ -39,7 +39,6 @@ from nokv.runtime.key_files import KeyFileError
 from nokv.storage.datadir import DataDirLockedError, DataDirRefusedError
 from nokv.storage.engine import CorruptionError, OtherVersionError, StorageError
 
-Document = TypeVar("Document", Survey, Plan)
 _INPUT: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 _OUTPUT: Final = LocalPath(dir_okay=False, path_type=Path)
 
@@ -223,7 +222,7 @@ def _save(file: Path, document: Survey | Plan) -> None:
         raise CommandError(f"{file} cannot be written: {error.strerror}", EXIT_UNEXPECTED) from error
 
 
-def _load(file: Path, kind: type[Document]) -> Document:
+def _load[Document: (Survey, Plan)](file: Path, kind: type[Document]) -> Document:
     what = kind.__name__.lower()
     try:
         return msgspec.json.decode(file.read_bytes(), type=kind)

@@ -134,7 +134,7 @@ class _Header(NamedTuple):
     last: int
     text: str
 
-    def below(self, count: int) -> "_Header":
+    def below(self, count: int) -> _Header:
         """The same row after `count` further lines."""
         return self._replace(first=self.first + count, last=self.last + count)
 

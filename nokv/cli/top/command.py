@@ -95,7 +95,7 @@ def checked(view: View, *, fields: str, sort: str, wanted: str) -> tuple[tuple[C
         return view.fields(fields), sort or view.sort
 
 
-def run_batch(reach: Reach, output: "Output", *, delay_s: float, updates: int, timeout_ms: int) -> int:
+def run_batch(reach: Reach, output: Output, *, delay_s: float, updates: int, timeout_ms: int) -> int:
     """Print `updates` updates, or print until the command is interrupted if `updates` is 0. End if the output is not
     read."""
     before = take_sample(reach, timeout_ms=timeout_ms)

@@ -11,7 +11,7 @@ The name of a column is the same in -s, -f, -F and the CSV header. Its values ha
 import operator
 from collections.abc import Callable, Sequence
 from datetime import datetime
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec import Struct
 
@@ -25,7 +25,6 @@ SPARE: Final = ("pid", "proposals", "log", "map", "epoch", "batch", "frames", "r
 """The columns that a narrow screen leaves out, in this order."""
 Value = float | str
 Row = WorkerRow | RegionRow | TxnRow | NodeRow | UserRow | Event
-SomeRow = TypeVar("SomeRow", bound=Row)
 
 
 class FilterError(ValueError):
@@ -241,7 +240,7 @@ VIEWS: Final = {view.name: view for view in (WORKERS, REGIONS, TXNS, NODES, EVEN
 # ---- order and choice -----------------------------------------------------------------------------------------------
 
 
-def arrange(view: View, rows: Sequence[SomeRow], *, sort: str, wanted: str) -> list[SomeRow]:
+def arrange[SomeRow: Row](view: View, rows: Sequence[SomeRow], *, sort: str, wanted: str) -> list[SomeRow]:
     """The rows that pass the filter `wanted`, sorted by the column `sort` ("-name": descending, "": unchanged).
 
     Raises:

@@ -14,7 +14,7 @@ from itertools import repeat
 from os import PathLike
 from random import Random
 from types import TracebackType
-from typing import Concatenate, Literal, NoReturn, ParamSpec, Self, TypeVar, TypeVarTuple, overload
+from typing import Concatenate, Literal, NoReturn, Self, overload
 
 from nokv.client._async.admin.access import AsyncAccess
 from nokv.client._async.admin.cluster import AsyncCluster
@@ -81,13 +81,6 @@ from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.proto.kv import AtomicOp, Claim, Condition, Mutation, MutationOp, ReadMode, SequenceReply, are_within, name_at
 from nokv.proto.region import KEY_BYTES_MAX, prefix_end
 from nokv.proto.waiting.changes import AwaitChangeReply, AwaitChangeRequest, Turn, decode_await_reply
-
-D = TypeVar("D")
-K = TypeVar("K")
-V = TypeVar("V")
-P = ParamSpec("P")
-R = TypeVar("R")
-Args = TypeVarTuple("Args")
 
 
 class AsyncClient:
@@ -261,10 +254,10 @@ class AsyncClient:
         self, key: BytesLike, *, read_mode: ReadModeName | None = None, max_staleness: float | None = None
     ) -> bytes | None: ...
     @overload
-    async def get(
+    async def get[D](
         self, key: BytesLike, default: D, *, read_mode: ReadModeName | None = None, max_staleness: float | None = None
     ) -> bytes | D: ...
-    async def get(
+    async def get[D](
         self,
         key: BytesLike,
         default: D | None = None,
@@ -608,7 +601,7 @@ class AsyncClient:
             raise UsageError(f"concurrency must be an int above 0, not {concurrency!r:.80}")
         return await self._range_deletions.delete(self._begin, wanted, concurrency)
 
-    def space(self, prefix: BytesLike, *, key: Codec[K], value: Codec[V]) -> AsyncSpace[K, V]:
+    def space[K, V](self, prefix: BytesLike, *, key: Codec[K], value: Codec[V]) -> AsyncSpace[K, V]:
         """The keys that begin with `prefix`, with keys and values of Python types, which the two codecs convert.
 
         Raises:
@@ -631,14 +624,14 @@ class AsyncClient:
         return AsyncTxn(self._txn_parts, deadline=self._txn_deadline(timeout), isolation=self._isolation(isolation))
 
     @overload
-    async def run(
+    async def run[**P, R](
         self, function: Callable[Concatenate[AsyncTxn, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
     ) -> R: ...
     @overload
-    async def run(
+    async def run[*Args, R](
         self, function: Callable[[AsyncTxn, *Args], Awaitable[R]], /, *args: *Args, isolation: Isolation
     ) -> R: ...
-    async def run(  # type: ignore[misc]  # a ParamSpec cannot be combined with another keyword argument
+    async def run[**P, R](  # type: ignore[misc]  # a ParamSpec cannot be combined with another keyword argument
         self, function: Callable[Concatenate[AsyncTxn, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
     ) -> R:
         """Call `function(tx, *args, **kwargs)`, commit, and return its result. Repeats both after a conflict.

@@ -4,15 +4,10 @@ Each of these three kinds has its own `Renewals`, and thus its own task. So a sl
 kind.
 """
 
-from typing import Generic, TypeVar
-
 from nokv.client.background.async_task import AsyncBackgroundTask
 
-K = TypeVar("K")
-S = TypeVar("S")
 
-
-class Renewals(AsyncBackgroundTask, Generic[K, S]):
+class Renewals[K, S](AsyncBackgroundTask):
     """A background task whose step renews all objects that are due.
 
     Each sleep of the task must be short enough that an object added during the sleep still gets its first renewal in

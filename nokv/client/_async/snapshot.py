@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from datetime import datetime
 from functools import partial
 from types import TracebackType
-from typing import TypeVar, overload
+from typing import overload
 
 from nokv.client._async.lookups import Lookups
 from nokv.client._async.protected_timestamps import ProtectedTimestamps
@@ -22,8 +22,6 @@ from nokv.client.lookup import Found, Query
 from nokv.client.routing.scan_range import scan_range
 from nokv.client.timestamps import checked_moment, snapshot_ts
 from nokv.proto.ids import LATEST, Ts
-
-D = TypeVar("D")
 
 
 class AsyncSnapshot:
@@ -69,7 +67,7 @@ class AsyncSnapshot:
         """
         return self._reads.fences.give_out(self._entered_ts(), self._origin)
 
-    async def __aenter__(self) -> "AsyncSnapshot":
+    async def __aenter__(self) -> AsyncSnapshot:
         """Take the snapshot.
 
         Raises:
@@ -94,8 +92,8 @@ class AsyncSnapshot:
     @overload
     async def get(self, key: BytesLike) -> bytes | None: ...
     @overload
-    async def get(self, key: BytesLike, default: D) -> bytes | D: ...
-    async def get(self, key: BytesLike, default: D | None = None) -> bytes | D | None:
+    async def get[D](self, key: BytesLike, default: D) -> bytes | D: ...
+    async def get[D](self, key: BytesLike, default: D | None = None) -> bytes | D | None:
         """The value of a key, or `default`.
 
         Raises:

@@ -7,7 +7,7 @@ Arguments are checked before anything is sent.
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from copy import copy
 from datetime import datetime
-from typing import Any, Final, Literal, Protocol, Self, TypeVar, cast, overload
+from typing import Any, Final, Literal, Protocol, Self, cast, overload
 
 from nokv.client._async.loader import AsyncLoader
 from nokv.client._async.scan import COUNT_PAGE, count_pairs
@@ -23,11 +23,6 @@ from nokv.client.spaces.codecs import Codec, OnCodecError, check_reads_sums, cod
 from nokv.client.spaces.encoding import SpaceEncoding
 from nokv.client.spaces.round_trip import difference
 from nokv.proto.region import printable
-
-K = TypeVar("K")
-V = TypeVar("V")
-D = TypeVar("D")
-T = TypeVar("T")
 
 BATCH_KEYS: Final = 256
 """Keys per commit of `delete_range`, and per page of a scan with a small limit. This size applies only if the client
@@ -114,7 +109,7 @@ class _BoundedScan(AsyncIterator[KV]):
         raise StopAsyncIteration
 
 
-class _DecodedScan(AsyncIterator[T]):
+class _DecodedScan[T](AsyncIterator[T]):
     """The decoded results of a scan."""
 
     def __init__(
@@ -143,11 +138,11 @@ class _DecodedScan(AsyncIterator[T]):
         raise StopAsyncIteration
 
 
-class AsyncSpaceScan(_DecodedScan[tuple[K, V]]):
+class AsyncSpaceScan[K, V](_DecodedScan[tuple[K, V]]):
     """Decoded pairs of a space."""
 
 
-class AsyncKeyScan(_DecodedScan[K]):
+class AsyncKeyScan[K](_DecodedScan[K]):
     """Decoded keys of a space."""
 
 
@@ -169,7 +164,7 @@ class AsyncView:
         return self._target
 
 
-class AsyncSpaceCalls(AsyncView, SpaceEncoding[K, V]):
+class AsyncSpaceCalls[K, V](AsyncView, SpaceEncoding[K, V]):
     """The keys that begin with `prefix`, with typed keys and values."""
 
     def __init__(self, target: AsyncReadable, prefix: BytesLike, key: Codec[K], value: Codec[V]) -> None:
@@ -198,7 +193,7 @@ class AsyncSpaceCalls(AsyncView, SpaceEncoding[K, V]):
         isolation: Isolation | None = None,
     ) -> V | None: ...
     @overload
-    async def get(
+    async def get[D](
         self,
         key: K,
         default: V | D,
@@ -208,7 +203,7 @@ class AsyncSpaceCalls(AsyncView, SpaceEncoding[K, V]):
         for_update: bool = False,
         isolation: Isolation | None = None,
     ) -> V | D: ...
-    async def get(
+    async def get[D](
         self,
         key: K,
         default: V | D | None = None,

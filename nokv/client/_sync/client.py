@@ -17,7 +17,7 @@ from itertools import repeat
 from os import PathLike
 from random import Random
 from types import TracebackType
-from typing import Concatenate, Literal, NoReturn, ParamSpec, Self, TypeVar, TypeVarTuple, overload
+from typing import Concatenate, Literal, NoReturn, Self, overload
 
 from nokv.client._sync.admin.access import Access
 from nokv.client._sync.admin.cluster import Cluster
@@ -83,13 +83,6 @@ from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.proto.kv import AtomicOp, Claim, Condition, Mutation, MutationOp, ReadMode, SequenceReply, are_within, name_at
 from nokv.proto.region import KEY_BYTES_MAX, prefix_end
 from nokv.proto.waiting.changes import AwaitChangeReply, AwaitChangeRequest, Turn, decode_await_reply
-
-D = TypeVar("D")
-K = TypeVar("K")
-V = TypeVar("V")
-P = ParamSpec("P")
-R = TypeVar("R")
-Args = TypeVarTuple("Args")
 
 
 class Client:
@@ -263,10 +256,10 @@ class Client:
         self, key: BytesLike, *, read_mode: ReadModeName | None = None, max_staleness: float | None = None
     ) -> bytes | None: ...
     @overload
-    def get(
+    def get[D](
         self, key: BytesLike, default: D, *, read_mode: ReadModeName | None = None, max_staleness: float | None = None
     ) -> bytes | D: ...
-    def get(
+    def get[D](
         self,
         key: BytesLike,
         default: D | None = None,
@@ -610,7 +603,7 @@ class Client:
             raise UsageError(f"concurrency must be an int above 0, not {concurrency!r:.80}")
         return self._range_deletions.delete(self._begin, wanted, concurrency)
 
-    def space(self, prefix: BytesLike, *, key: Codec[K], value: Codec[V]) -> Space[K, V]:
+    def space[K, V](self, prefix: BytesLike, *, key: Codec[K], value: Codec[V]) -> Space[K, V]:
         """The keys that begin with `prefix`, with keys and values of Python types, which the two codecs convert.
 
         Raises:
@@ -633,14 +626,14 @@ class Client:
         return Txn(self._txn_parts, deadline=self._txn_deadline(timeout), isolation=self._isolation(isolation))
 
     @overload
-    def run(
+    def run[**P, R](
         self, function: Callable[Concatenate[Txn, P], R], *args: P.args, **kwargs: P.kwargs
     ) -> R: ...
     @overload
-    def run(
+    def run[*Args, R](
         self, function: Callable[[Txn, *Args], R], /, *args: *Args, isolation: Isolation
     ) -> R: ...
-    def run(  # type: ignore[misc]  # a ParamSpec cannot be combined with another keyword argument
+    def run[**P, R](  # type: ignore[misc]  # a ParamSpec cannot be combined with another keyword argument
         self, function: Callable[Concatenate[Txn, P], R], *args: P.args, **kwargs: P.kwargs
     ) -> R:
         """Call `function(tx, *args, **kwargs)`, commit, and return its result. Repeats both after a conflict.

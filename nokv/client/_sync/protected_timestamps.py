@@ -48,7 +48,7 @@ class Reader(NamedTuple):
     """An object that reads at the timestamp `ts`. `since` is when `protect` was called, in seconds on the client's
     clock. See `protect` for `old`."""
 
-    ref: "weakref.ref[object]"
+    ref: weakref.ref[object]
     ts: Ts
     since: float
     old: bool

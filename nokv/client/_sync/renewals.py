@@ -7,15 +7,10 @@ Each of these three kinds has its own `Renewals`, and thus its own task. So a sl
 kind.
 """
 
-from typing import Generic, TypeVar
-
 from nokv.client.background.blocking_task import BlockingBackgroundTask
 
-K = TypeVar("K")
-S = TypeVar("S")
 
-
-class Renewals(BlockingBackgroundTask, Generic[K, S]):
+class Renewals[K, S](BlockingBackgroundTask):
     """A background task whose step renews all objects that are due.
 
     Each sleep of the task must be short enough that an object added during the sleep still gets its first renewal in

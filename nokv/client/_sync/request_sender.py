@@ -21,7 +21,7 @@ parts that use it.
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from random import Random
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -58,8 +58,6 @@ from nokv.proto.ids import GROUP_ZERO, RegionId, StoreId
 from nokv.proto.kv import PLAIN_KINDS, REPLY_DECODERS, encode_request
 from nokv.proto.region import Region
 from nokv.proto.waiting.reservations import decode_reserve_reply
-
-T = TypeVar("T")
 
 Locate = Callable[[bytes], RegionRoute | None]
 """Finds the region of a key in the cache."""
@@ -157,7 +155,7 @@ class RequestSender:
             self.cache.leader_answered(route, store_id)
         return answer[1]
 
-    def call(
+    def call[T](
         self,
         ctx: CallContext,
         kind: int,
@@ -299,7 +297,7 @@ class RequestSender:
         now = self.net.now()
         return CallContext(name, now, now + timeout_s, self.random, trace=trace)
 
-    def call_control(self, ctx: CallContext, kind: int, body: bytes, decode: Decode[T]) -> T:
+    def call_control[T](self, ctx: CallContext, kind: int, body: bytes, decode: Decode[T]) -> T:
         """Send a request to the leader of group 0.
 
         Raises:
@@ -438,7 +436,7 @@ class RequestSender:
             self.was_throttled = True
         try:
             decision = classify(ctx, self.cache, failure)
-        except (LimitError, SnapshotTooOldError):
+        except LimitError, SnapshotTooOldError:
             # An operator may have lowered a limit or `gc.lifetime_ms`. Fetch the new values for the next call.
             self.refresh_limits(ctx)
             raise

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from datetime import datetime
 from functools import partial
 from types import TracebackType
-from typing import TypeVar, overload
+from typing import overload
 
 from nokv.client._sync.lookups import Lookups
 from nokv.client._sync.protected_timestamps import ProtectedTimestamps
@@ -25,8 +25,6 @@ from nokv.client.lookup import Found, Query
 from nokv.client.routing.scan_range import scan_range
 from nokv.client.timestamps import checked_moment, snapshot_ts
 from nokv.proto.ids import LATEST, Ts
-
-D = TypeVar("D")
 
 
 class Snapshot:
@@ -72,7 +70,7 @@ class Snapshot:
         """
         return self._reads.fences.give_out(self._entered_ts(), self._origin)
 
-    def __enter__(self) -> "Snapshot":
+    def __enter__(self) -> Snapshot:
         """Take the snapshot.
 
         Raises:
@@ -97,8 +95,8 @@ class Snapshot:
     @overload
     def get(self, key: BytesLike) -> bytes | None: ...
     @overload
-    def get(self, key: BytesLike, default: D) -> bytes | D: ...
-    def get(self, key: BytesLike, default: D | None = None) -> bytes | D | None:
+    def get[D](self, key: BytesLike, default: D) -> bytes | D: ...
+    def get[D](self, key: BytesLike, default: D | None = None) -> bytes | D | None:
         """The value of a key, or `default`.
 
         Raises:

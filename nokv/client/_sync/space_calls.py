@@ -10,7 +10,7 @@ Arguments are checked before anything is sent.
 from collections.abc import Iterator, Callable, Iterable, Mapping
 from copy import copy
 from datetime import datetime
-from typing import Any, Final, Literal, Protocol, Self, TypeVar, cast, overload
+from typing import Any, Final, Literal, Protocol, Self, cast, overload
 
 from nokv.client._sync.loader import Loader
 from nokv.client._sync.scan import COUNT_PAGE, count_pairs
@@ -26,11 +26,6 @@ from nokv.client.spaces.codecs import Codec, OnCodecError, check_reads_sums, cod
 from nokv.client.spaces.encoding import SpaceEncoding
 from nokv.client.spaces.round_trip import difference
 from nokv.proto.region import printable
-
-K = TypeVar("K")
-V = TypeVar("V")
-D = TypeVar("D")
-T = TypeVar("T")
 
 BATCH_KEYS: Final = 256
 """Keys per commit of `delete_range`, and per page of a scan with a small limit. This size applies only if the client
@@ -117,7 +112,7 @@ class _BoundedScan(Iterator[KV]):
         raise StopIteration
 
 
-class _DecodedScan(Iterator[T]):
+class _DecodedScan[T](Iterator[T]):
     """The decoded results of a scan."""
 
     def __init__(
@@ -146,11 +141,11 @@ class _DecodedScan(Iterator[T]):
         raise StopIteration
 
 
-class SpaceScan(_DecodedScan[tuple[K, V]]):
+class SpaceScan[K, V](_DecodedScan[tuple[K, V]]):
     """Decoded pairs of a space."""
 
 
-class KeyScan(_DecodedScan[K]):
+class KeyScan[K](_DecodedScan[K]):
     """Decoded keys of a space."""
 
 
@@ -172,7 +167,7 @@ class View:
         return self._target
 
 
-class SpaceCalls(View, SpaceEncoding[K, V]):
+class SpaceCalls[K, V](View, SpaceEncoding[K, V]):
     """The keys that begin with `prefix`, with typed keys and values."""
 
     def __init__(self, target: Readable, prefix: BytesLike, key: Codec[K], value: Codec[V]) -> None:
@@ -201,7 +196,7 @@ class SpaceCalls(View, SpaceEncoding[K, V]):
         isolation: Isolation | None = None,
     ) -> V | None: ...
     @overload
-    def get(
+    def get[D](
         self,
         key: K,
         default: V | D,
@@ -211,7 +206,7 @@ class SpaceCalls(View, SpaceEncoding[K, V]):
         for_update: bool = False,
         isolation: Isolation | None = None,
     ) -> V | D: ...
-    def get(
+    def get[D](
         self,
         key: K,
         default: V | D | None = None,

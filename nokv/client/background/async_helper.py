@@ -19,7 +19,7 @@ CANCEL_S: Final = END_S
 """How long to wait after `cancel`, so that the task can clean up."""
 
 
-_running: Final[set["asyncio.Task[None]"]] = set()
+_running: Final[set[asyncio.Task[None]]] = set()
 """Keeps the running tasks alive, because a loop has only weak references to its tasks."""
 
 

@@ -6,11 +6,8 @@ The lanes inherit the deadline and the priority of the call, and end with it.
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
 
 from nokv.client.connections.async_net import AsyncNet
-
-T = TypeVar("T")
 
 
 class AsyncLanes:
@@ -21,7 +18,7 @@ class AsyncLanes:
         self.is_ending = False
         """Whether a lane has failed. Long work checks this between its steps, and returns."""
 
-    async def run(self, work: Callable[[T], Awaitable[None]], items: Iterable[T]) -> None:
+    async def run[T](self, work: Callable[[T], Awaitable[None]], items: Iterable[T]) -> None:
         """Call `work` for each item. The first error is raised when all lanes have ended."""
         left = deque(items)
         errors: list[Exception] = []

@@ -10,12 +10,9 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from contextvars import copy_context
-from typing import TypeVar
 
 from nokv.client.background.blocking_helper import END_S, BlockingHelper
 from nokv.client.connections.blocking_net import BlockingNet
-
-T = TypeVar("T")
 
 
 class BlockingLanes:
@@ -26,7 +23,7 @@ class BlockingLanes:
         self.is_ending = False
         """Whether a lane has failed. Long work checks this between its steps, and returns."""
 
-    def run(self, work: Callable[[T], None], items: Iterable[T]) -> None:
+    def run[T](self, work: Callable[[T], None], items: Iterable[T]) -> None:
         """Call `work` for each item. The first error is raised when all lanes have ended.
 
         An interrupt, such as Ctrl-C, waits at most END_S. A lane that takes longer ends after its present step.

@@ -44,7 +44,7 @@ class ForkNotice(Forkable):
         self._method()
 
 
-_watched: "Final[WeakSet[Forkable]]" = WeakSet()
+_watched: Final[WeakSet[Forkable]] = WeakSet()
 _inherited: Final[list[object]] = []
 _first_pid: Final = os.getpid()
 _pid = _first_pid

@@ -26,7 +26,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from enum import Enum
 from operator import attrgetter
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from nokv.client.base.forks import Forkable
 from nokv.client.calls.attempt_timeout import ATTEMPT_S
@@ -56,9 +56,6 @@ TIME_LEFT_S_MIN: Final = 2 * ATTEMPT_S
 deadline, and would retry too late for these calls."""
 
 _DEADLINE: Final = attrgetter("deadline")
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 
 class _NoResult(Enum):
@@ -91,13 +88,13 @@ class _Round:
         self.unfinished = unfinished
 
 
-class _Call(Generic[T, R]):
+class _Call[T, R]:
     """A call that waits for its result."""
 
     __slots__ = ("ctx", "item", "key", "round", "tenant", "waiter", "weight")
 
     def __init__(
-        self, ctx: CallContext, key: bytes, item: T, weight: float, waiter: "asyncio.Future[R | _NoResult]"
+        self, ctx: CallContext, key: bytes, item: T, weight: float, waiter: asyncio.Future[R | _NoResult]
     ) -> None:
         self.ctx = ctx
         self.key = key
@@ -108,10 +105,10 @@ class _Call(Generic[T, R]):
         self.round: _Round | None = None
 
 
-class _Batch(Generic[T, R]):
+class _Batch[T, R]:
     """The calls of one request."""
 
-    def __init__(self, calls: "list[_Call[T, R]]", now: float) -> None:
+    def __init__(self, calls: list[_Call[T, R]], now: float) -> None:
         self.calls = calls
         contexts = [call.ctx for call in calls]
         latest = max(contexts, key=_DEADLINE)
@@ -177,15 +174,15 @@ class _Batch(Generic[T, R]):
             fail(call.waiter, error)
 
 
-PendingItems = Callable[[], tuple[T, ...]]
+type PendingItems[T] = Callable[[], tuple[T, ...]]
 """Returns the items to send. Several may have the same key. A later call may return fewer items, but never new ones."""
-SendBatch = Callable[[CallContext, PendingItems[T], OnRefusal], Awaitable[Mapping[bytes, R]]]
+type SendBatch[T, R] = Callable[[CallContext, PendingItems[T], OnRefusal], Awaitable[Mapping[bytes, R]]]
 """Sends items of one region as one request. Returns a result for each key."""
-SendOne = Callable[[CallContext, T], Awaitable[R]]
+type SendOne[T, R] = Callable[[CallContext, T], Awaitable[R]]
 """Sends one item as a separate request."""
 
 
-class AsyncCoalescer(Forkable, Generic[T, R]):
+class AsyncCoalescer[T, R](Forkable):
     """Batches the calls of one client that are of one kind: reads or writes."""
 
     batches: Final = True
@@ -196,8 +193,8 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
         self,
         net: AsyncNet,
         cache: RegionCache,
-        send_batch: "SendBatch[T, R]",
-        send_one: "SendOne[T, R]",
+        send_batch: SendBatch[T, R],
+        send_one: SendOne[T, R],
         *,
         writes: bool,
     ) -> None:
@@ -250,7 +247,7 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
             if call.round is self._round:
                 self._leave_round((call,))
 
-    def _leave_round(self, calls: "Sequence[_Call[T, R]]") -> None:
+    def _leave_round(self, calls: Sequence[_Call[T, R]]) -> None:
         """Record that these calls have their results. Calls of earlier rounds are ignored, because new calls wait only
         for the current round."""
         current = self._round
@@ -305,7 +302,7 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
                 weight += call.weight
             self._start(group[first:])
 
-    def _start(self, calls: "list[_Call[T, R]]") -> None:
+    def _start(self, calls: list[_Call[T, R]]) -> None:
         if len(calls) == 1:
             _send_separately(calls)
             return
@@ -314,12 +311,12 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
         batch.task = self._net.spawn(self._run(batch))
         batch.task.add_done_callback(lambda _task: self._finish(batch))
 
-    def _finish(self, batch: "_Batch[T, R]") -> None:
+    def _finish(self, batch: _Batch[T, R]) -> None:
         """Handle the end of a batch's task. The task may have been cancelled before it started."""
         self._in_flight.pop(batch).cancel()
         _send_separately(batch.calls)
 
-    def _expire(self, batch: "_Batch[T, R]") -> None:
+    def _expire(self, batch: _Batch[T, R]) -> None:
         """End the calls whose deadline has passed."""
         now = self._net.now() + EXPIRY_SLACK_S
         for call in batch.calls:
@@ -331,7 +328,7 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
             self._in_flight[batch] = self._net.loop.call_at(min(later), self._expire, batch)
         batch.cancel_if_abandoned()
 
-    async def _run(self, batch: "_Batch[T, R]") -> None:
+    async def _run(self, batch: _Batch[T, R]) -> None:
         try:
             while len(batch.calls) > 1:
                 try:
@@ -350,13 +347,13 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
                 report(error, Outcome.UNKNOWN)
             batch.fail(error)
             raise
-        except (ManyRegionsError, _SendSeparatelyError):
+        except ManyRegionsError, _SendSeparatelyError:
             pass  # nothing was written; the callers continue separately
         except NokvError as error:
             if error.outcome == "unknown":
                 batch.fail(error)
 
 
-def _send_separately(calls: "Sequence[_Call[T, R]]") -> None:
+def _send_separately[T, R](calls: Sequence[_Call[T, R]]) -> None:
     for call in calls:
         settle(call.waiter, _NoResult.SEND_SEPARATELY)

@@ -4,21 +4,18 @@ With a shared request, the sending thread would have to wake the other threads, 
 """
 
 from collections.abc import Callable, Mapping
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from nokv.client.calls.call_context import CallContext
 from nokv.client.connections.blocking_net import BlockingNet
 from nokv.client.routing.region_cache import RegionCache
 from nokv.client.routing.retry import OnRefusal
 
-T = TypeVar("T")
-R = TypeVar("R")
-
-SendBatch = Callable[[CallContext, Callable[[], tuple[T, ...]], OnRefusal], Mapping[bytes, R]]
-SendOne = Callable[[CallContext, T], R]
+type SendBatch[T, R] = Callable[[CallContext, Callable[[], tuple[T, ...]], OnRefusal], Mapping[bytes, R]]
+type SendOne[T, R] = Callable[[CallContext, T], R]
 
 
-class BlockingCoalescer(Generic[T, R]):
+class BlockingCoalescer[T, R]:
     """Has the interface of `AsyncCoalescer`."""
 
     batches: Final = False
@@ -27,8 +24,8 @@ class BlockingCoalescer(Generic[T, R]):
         self,
         net: BlockingNet,
         cache: RegionCache,
-        send_batch: "SendBatch[T, R]",
-        send_one: "SendOne[T, R]",
+        send_batch: SendBatch[T, R],
+        send_one: SendOne[T, R],
         *,
         writes: bool,
     ) -> None:

@@ -51,7 +51,7 @@ that expired calls cannot pile up without bound, however fast new calls arrive.
 _LOADS: Final = (type(None), BusyError)
 """A call puts load on the cluster if it has had no failure, or if its last failure was a BusyError. After other
 failures, the call mostly waits."""
-_enclosing: Final[ContextVar["ref[Enclosing] | None"]] = ContextVar("nokv_transaction", default=None)
+_enclosing: Final[ContextVar[ref[Enclosing] | None]] = ContextVar("nokv_transaction", default=None)
 
 
 class _Waiter(NamedTuple):

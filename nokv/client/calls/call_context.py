@@ -15,7 +15,7 @@ from operator import and_
 from random import Random
 from threading import get_ident
 from types import TracebackType
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 import msgspec
 
@@ -45,9 +45,8 @@ TRANSACTION_WEIGHT: Final = 4
 
 _NO_TS: Final = Ts(0)
 
-T = TypeVar("T")
 
-Decode = Callable[[bytes], T]
+type Decode[T] = Callable[[bytes], T]
 
 
 class TraceIds(Forkable):
@@ -98,10 +97,10 @@ class Enclosing(Protocol):
 class Admission(Protocol):
     """The queue of new calls. See calls/async_admission.py."""
 
-    def note_success(self, call: "CallContext") -> None:
+    def note_success(self, call: CallContext) -> None:
         """Record the duration of a call."""
 
-    def note_failure(self, call: "CallContext", error: NokvError) -> None:
+    def note_failure(self, call: CallContext, error: NokvError) -> None:
         """Record the error of a call. If the client is overloaded, add this fact to the error's message."""
 
     def is_open(self, now: float, weight: int) -> bool:
@@ -279,7 +278,7 @@ class CallContext:
         self._backoff: Backoff[float] | None = None
         self._last_now = now
 
-    def __enter__(self) -> "CallContext":
+    def __enter__(self) -> CallContext:
         if self._counter is not None:
             self._counter.calls[self] = get_ident()
         for hook in self._hooks:
@@ -306,7 +305,7 @@ class CallContext:
         for hook in self._hooks:
             hook.end(self.name, self._last_now - self.started, error, trace_text(self.trace))
 
-    async def __aenter__(self) -> "CallContext":
+    async def __aenter__(self) -> CallContext:
         if self._admission is not None and not self.is_in_transaction and not self._admission.is_open(self.started, 1):
             try:
                 self.admitted_s = await self._admission.wait(self.deadline, 1)
@@ -320,7 +319,7 @@ class CallContext:
     ) -> None:
         self.__exit__(kind, error, trace)
 
-    def child(self, name: str, now: float, *, batch: "Sequence[CallContext]" = ()) -> "CallContext":
+    def child(self, name: str, now: float, *, batch: Sequence[CallContext] = ()) -> CallContext:
         """A call inside this one, for a timestamp or a lock. It has the same deadline and its own history."""
         child = CallContext(name, now, self.deadline, self._random, (), None, self.trace)
         child._operation = self._operation
@@ -395,7 +394,7 @@ class CallContext:
             else:
                 hook.retry(*facts)
 
-    def inherit(self, other: "CallContext") -> None:
+    def inherit(self, other: CallContext) -> None:
         """Add the history of a shared call that this one waited for, so that its error has the real cause."""
         self.attempts += other.attempts
         if other.last is not None:
@@ -406,7 +405,7 @@ class CallContext:
 
     # ---- results ----------------------------------------------------------------------------------------------------
 
-    def decode(self, decode: Decode[T], body: bytes) -> T:
+    def decode[T](self, decode: Decode[T], body: bytes) -> T:
         """Decode the body of an answer.
 
         Raises:

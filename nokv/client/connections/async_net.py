@@ -21,7 +21,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import ExitStack, suppress
 from contextvars import Context
 from functools import partial, wraps
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from nokv.client.base.forks import Forkable, notice_fork, restart_after_fork
 from nokv.client.connections.async_write_window import WINDOW_IS_FULL, LargeWrite, WriteWindow
@@ -38,8 +38,6 @@ from nokv.proto.replication.memory import LARGE_BYTES, VALUE_KINDS
 RenewTimestamp = Callable[[], Awaitable[None]]
 """Takes a new timestamp for a request that has waited long; see `OnePhaseCommit`."""
 
-S = TypeVar("S")
-T = TypeVar("T")
 
 _READY: Final = LinkState.READY
 
@@ -146,7 +144,7 @@ class AsyncNet(Forkable):
         """Wait."""
         await asyncio.sleep(seconds)
 
-    async def wait(self, waiter: "asyncio.Future[T | None]", due: float) -> T | None:
+    async def wait[T](self, waiter: asyncio.Future[T | None], due: float) -> T | None:
         """The result of a future that only this caller awaits. At `due` the result becomes None."""
         self._deadlines[waiter] = due
         self._wake_at(due)
@@ -403,7 +401,7 @@ class AsyncNet(Forkable):
         if error is not None:
             raise error.copy() if isinstance(error, NokvError) else error
 
-    def spawn(self, work: Coroutine[Any, Any, None], context: Context | None = None) -> "asyncio.Task[None]":
+    def spawn(self, work: Coroutine[Any, Any, None], context: Context | None = None) -> asyncio.Task[None]:
         """Start a background task, which is cancelled when the net is closed."""
         task = self.loop.create_task(work, context=context)
         self._kept_tasks[task] = None
@@ -456,19 +454,19 @@ class AsyncNet(Forkable):
         return not self.is_closing and bool(self._links.by_address)
 
 
-def settle(waiter: "asyncio.Future[T]", result: T) -> None:
+def settle[T](waiter: asyncio.Future[T], result: T) -> None:
     """Give a future its result, unless it has ended, e.g. by cancellation."""
     if not waiter.done():
         waiter.set_result(result)
 
 
-def fail(waiter: "asyncio.Future[Any]", error: Exception) -> None:
+def fail(waiter: asyncio.Future[Any], error: Exception) -> None:
     """As `settle`, with a copy of an error. A shared exception would collect the tracebacks of all callers."""
     if not waiter.done():
         waiter.set_exception(error.copy() if isinstance(error, NokvError) else error)
 
 
-def _mark_retrieved(task: "asyncio.Task[None]") -> None:
+def _mark_retrieved(task: asyncio.Task[None]) -> None:
     """Retrieve the exception, so that the loop does not log it if all callers have ended before."""
     if not task.cancelled():
         task.exception()
@@ -479,11 +477,11 @@ def current_owner() -> object:
     return asyncio.current_task()
 
 
-class _AcrossLoops(AsyncGenerator[T, None]):
+class _AcrossLoops[T](AsyncGenerator[T]):
     """A generator that is not registered with an event loop. A loop closes its registered generators when it ends, so
     in the next loop the generator would seem to have no more items."""
 
-    def __init__(self, steps: AsyncGenerator[T, None]) -> None:
+    def __init__(self, steps: AsyncGenerator[T]) -> None:
         self._steps = steps
 
     def asend(self, value: None) -> Coroutine[Any, Any, T]:
@@ -503,6 +501,6 @@ async def let_others_run() -> None:
     await asyncio.sleep(0)
 
 
-def across_loops(method: Callable[[S], AsyncIterator[T]]) -> Callable[[S], AsyncIterator[T]]:
+def across_loops[S, T](method: Callable[[S], AsyncIterator[T]]) -> Callable[[S], AsyncIterator[T]]:
     """Let the generator of `__aiter__` continue in the next event loop."""
-    return wraps(method)(lambda self: _AcrossLoops(cast("AsyncGenerator[T, None]", method(self))))
+    return wraps(method)(lambda self: _AcrossLoops(cast("AsyncGenerator[T]", method(self))))

@@ -27,7 +27,7 @@ from contextlib import suppress
 from functools import partial
 from operator import setitem
 from queue import Empty, SimpleQueue
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from nokv.client.base.forks import Forkable, notice_fork, restart_after_fork
 from nokv.client.base.guard import Guard
@@ -54,15 +54,13 @@ OPEN_FILES_PER_SPARE: Final = 32
 """A process keeps one spare connection for this many files that it may open. A connection has four descriptors, so
 spare connections take an eighth of the limit of open files."""
 
-T = TypeVar("T")
-
 
 class _Slot:
     """The right to have a request in flight. If a signal handler raises, the finalizer returns the slot to the pool."""
 
     __slots__ = ("_others",)
 
-    def __init__(self, others: "weakref.ref[SimpleQueue[_Slot]]") -> None:
+    def __init__(self, others: weakref.ref[SimpleQueue[_Slot]]) -> None:
         self._others = others
 
     def __del__(self) -> None:
@@ -76,7 +74,7 @@ class _ThreadState:
 
     __slots__ = ("__weakref__", "free", "takes_slot")
 
-    def __init__(self, pool: "weakref.ref[_Pool]") -> None:
+    def __init__(self, pool: weakref.ref[_Pool]) -> None:
         self.free: list[tuple[ThreadLoop, Links]] = []
         """The connections that no request uses. There are several if signal handlers use the client. `pop` is
         atomic, so connections need no lock."""
@@ -97,12 +95,12 @@ class _Pool:
         weakref.finalize(self, _close_all, self.spare).atexit = False
 
 
-_recent_pools: Final[defaultdict[int, dict["weakref.ref[_Pool]", None]]] = defaultdict(dict)
+_recent_pools: Final[defaultdict[int, dict[weakref.ref[_Pool], None]]] = defaultdict(dict)
 """For each process id, the pools that may have spare connections. The pool that has received connections most recently
 comes last."""
 
 
-def _pass_on(free: list[tuple[ThreadLoop, Links]], reference: "weakref.ref[_Pool]") -> None:
+def _pass_on(free: list[tuple[ThreadLoop, Links]], reference: weakref.ref[_Pool]) -> None:
     """Move the connections of an ended thread to the pool, for reuse. The pool keeps at most one set of connections per
     running thread, or one set if no thread runs."""
     if (pool := reference()) is not None:
@@ -113,7 +111,7 @@ def _pass_on(free: list[tuple[ThreadLoop, Links]], reference: "weakref.ref[_Pool
     _close_all(free)
 
 
-def _limit_spare_connections(newest: "weakref.ref[_Pool]") -> None:
+def _limit_spare_connections(newest: weakref.ref[_Pool]) -> None:
     """Close the spare connections of the least recently used clients. A finalizer calls this, so it takes no lock."""
     recent = _recent_pools[os.getpid()]
     recent.pop(newest, None)
@@ -141,7 +139,7 @@ def _close_all(free: list[tuple[ThreadLoop, Links]], kept: int = 0) -> None:
 
 
 class _Local(threading.local):
-    def __init__(self, pool: "weakref.ref[_Pool]") -> None:
+    def __init__(self, pool: weakref.ref[_Pool]) -> None:
         self.state = _ThreadState(pool)
 
 
@@ -412,6 +410,6 @@ def let_others_run() -> None:
     between threads."""
 
 
-def across_loops(method: T) -> T:
+def across_loops[T](method: T) -> T:
     """Return the method unchanged, because the generator of a blocking client depends on no event loop."""
     return method

@@ -197,7 +197,7 @@ class Link:
     """The requests of one connection, and its Listener. `on_change` is called with each new state."""
 
     def __init__(
-        self, address: str, session: Session, on_change: "Callable[[Link], None]", hello_id: int, handshake_due: float
+        self, address: str, session: Session, on_change: Callable[[Link], None], hello_id: int, handshake_due: float
     ) -> None:
         # Constant
         self.address = address

@@ -60,7 +60,7 @@ class NetSettings:
     random: Random = field(default_factory=Random)
 
     @classmethod
-    def of(cls, config: ClientConfig, random: Random) -> "NetSettings":
+    def of(cls, config: ClientConfig, random: Random) -> NetSettings:
         """The settings from a client's configuration."""
         return cls(config.connect_timeout, config.max_inflight, config.curve, config.key_file, random)
 

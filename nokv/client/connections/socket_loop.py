@@ -99,7 +99,7 @@ class _ReaderThread:
             self._waker.send(b"\0")
 
 
-def _report(loop: asyncio.AbstractEventLoop, reference: "ref[_ReaderThread]", descriptor: int) -> None:
+def _report(loop: asyncio.AbstractEventLoop, reference: ref[_ReaderThread], descriptor: int) -> None:
     """Pass a readable descriptor to the loop. Raises RuntimeError if the loop is closed."""
 
     def run_callback() -> None:
@@ -129,5 +129,5 @@ def _wait(descriptors: set[int], wakeups: int) -> set[int]:
             selector.register(descriptor, selectors.EVENT_READ)
         try:
             return {key.fd for key, _events in selector.select()} - {wakeups}
-        except (OSError, ValueError):  # a descriptor was closed meanwhile, or there are more than `select` accepts
+        except OSError, ValueError:  # a descriptor was closed meanwhile, or there are more than `select` accepts
             return descriptors

@@ -21,7 +21,7 @@ POLL_MS_MAX: Final = 100
 
 
 class _Timer:
-    def __init__(self, callback: Callable[[], object], timers: "dict[_Timer, float]") -> None:
+    def __init__(self, callback: Callable[[], object], timers: dict[_Timer, float]) -> None:
         self.callback = callback
         self._timers = timers
 

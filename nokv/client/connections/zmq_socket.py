@@ -77,7 +77,7 @@ CONTEXT_DESCRIPTORS: Final = (IO_THREADS + 2) * (_DESCRIPTORS_PER_SIGNAL + 1)
 """File descriptors of the context and its threads."""
 _NO_DESCRIPTORS: Final = (errno.EMFILE, errno.ENFILE)
 
-_contexts: "Final[dict[int, zmq.Context[zmq.Socket[bytes]]]]" = {}
+_contexts: Final[dict[int, zmq.Context[zmq.Socket[bytes]]]] = {}
 
 
 class CurveKey(NamedTuple):
@@ -197,7 +197,7 @@ class ZmqConnection:
         self._timer = self._loop.call_later(LOOKUP_POLL_S, self._check_version)
 
 
-def shared_context() -> "zmq.Context[zmq.Socket[bytes]]":
+def shared_context() -> zmq.Context[zmq.Socket[bytes]]:
     """The context of this process. A forked child gets its own."""
     context = _contexts.get(os.getpid())
     if context is None:
@@ -211,7 +211,7 @@ def shared_context() -> "zmq.Context[zmq.Socket[bytes]]":
 
 def open_socket(
     endpoint: Endpoint, *, connect_ms: int, curve: CurveKey | None
-) -> "tuple[zmq.Socket[bytes], zmq.Socket[bytes]]":
+) -> tuple[zmq.Socket[bytes], zmq.Socket[bytes]]:
     """A DEALER socket that begins to connect, and the PAIR socket of its monitor. The caller closes both.
 
     Raises:
@@ -268,7 +268,7 @@ def failure_of(error: zmq.ZMQError | OSError) -> str:
     return NO_DESCRIPTORS if error.errno in _NO_DESCRIPTORS else f"cannot connect: {error}"
 
 
-def close_socket(dealer: "zmq.Socket[bytes]", monitor: "zmq.Socket[bytes]") -> None:
+def close_socket(dealer: zmq.Socket[bytes], monitor: zmq.Socket[bytes]) -> None:
     """Close both sockets. Unsent messages are dropped."""
     if not dealer.closed:
         dealer.disable_monitor()
@@ -276,7 +276,7 @@ def close_socket(dealer: "zmq.Socket[bytes]", monitor: "zmq.Socket[bytes]") -> N
     dealer.close(0)
 
 
-def _close_here(pid: int, dealer: "zmq.Socket[bytes]", monitor: "zmq.Socket[bytes]") -> None:
+def _close_here(pid: int, dealer: zmq.Socket[bytes], monitor: zmq.Socket[bytes]) -> None:
     """In a forked child the sockets belong to the parent, so they stay open."""
     if os.getpid() == pid:
         close_socket(dealer, monitor)
@@ -284,7 +284,7 @@ def _close_here(pid: int, dealer: "zmq.Socket[bytes]", monitor: "zmq.Socket[byte
         leave_to_parent(dealer, monitor)
 
 
-def read_progress(monitor: "zmq.Socket[bytes]") -> MonitorReport:
+def read_progress(monitor: zmq.Socket[bytes]) -> MonitorReport:
     """All that the monitor reports now, up to the end of the connection. Does not wait."""
     found = False
     while has_message(monitor):

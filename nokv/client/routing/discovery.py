@@ -45,7 +45,7 @@ refusal."""
 WAIT_MS: Final = 3000
 """Longest wait for the connection, and for each reply."""
 
-_newcomers: "Final[dict[int, SimpleQueue[_Client]]]" = {}
+_newcomers: Final[dict[int, SimpleQueue[_Client]]] = {}
 """For each process id: the clients that the thread does not serve yet."""
 
 
@@ -135,7 +135,7 @@ class _Client:
         return ()
 
 
-def _serve(newcomers: "SimpleQueue[_Client]") -> None:
+def _serve(newcomers: SimpleQueue[_Client]) -> None:
     clients: list[_Client] = []
     while True:
         while not clients or not newcomers.empty():
@@ -172,7 +172,7 @@ def _update(group: list[_Client]) -> None:
             client.cache.newest_stores = stores
 
 
-def _exchange(dealer: "zmq.Socket[bytes]", monitor: "zmq.Socket[bytes]", kind: Kind, request: msgspec.Struct) -> bytes:
+def _exchange(dealer: zmq.Socket[bytes], monitor: zmq.Socket[bytes], kind: Kind, request: msgspec.Struct) -> bytes:
     """Send a request, and return the body of its reply.
 
     Raises:

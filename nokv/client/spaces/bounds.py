@@ -35,7 +35,7 @@ class Bounds:
         try:
             key = self._codec.decode(encoded)
             return (self._start is None or self._start <= key) and (self._end is None or key < self._end)
-        except (CodecError, TypeError):
+        except CodecError, TypeError:
             return self._bytes.has(encoded)
 
     def ranges(self, low: bytes, high: bytes | None) -> list[KeyRange]:

@@ -29,7 +29,7 @@ from contextlib import suppress
 from datetime import date
 from functools import partial
 from types import ModuleType, NoneType, UnionType
-from typing import Any, Final, Generic, Literal, NoReturn, Protocol, TypeVar, cast, get_args, get_origin, overload
+from typing import Any, Final, Literal, NoReturn, Protocol, cast, get_args, get_origin, overload
 from uuid import UUID
 
 import msgspec
@@ -39,14 +39,8 @@ from nokv.client.spaces.conversions import Conversions, has_bytes, lossless_for_
 from nokv.client.spaces.pydantic_types import PydanticJson, uses_pydantic
 from nokv.client.spaces.round_trip import Convert, Path, difference, is_same_flat_model, leaves, place
 
-T = TypeVar("T")
-A = TypeVar("A")
-B = TypeVar("B")
-C = TypeVar("C")
-E = TypeVar("E")
 
-
-class Codec(Protocol[T]):
+class Codec[T](Protocol):
     """The interface of codecs. Programs may write their own."""
 
     def encode(self, value: T, /) -> bytes:
@@ -179,18 +173,20 @@ class Counter:
 _END: Final = b"\x00\x01"
 
 
-class Tuple(Generic[T]):
+class Tuple[T]:
     """Tuples of a fixed length. `Tuple(Utf8(), Int())` is for `tuple[str, int]`."""
 
     @overload
-    def __init__(self: "Tuple[tuple[A]]", first: Codec[A], /) -> None: ...
+    def __init__[A](self: Tuple[tuple[A]], first: Codec[A], /) -> None: ...
     @overload
-    def __init__(self: "Tuple[tuple[A, B]]", first: Codec[A], second: Codec[B], /) -> None: ...
+    def __init__[A, B](self: Tuple[tuple[A, B]], first: Codec[A], second: Codec[B], /) -> None: ...
     @overload
-    def __init__(self: "Tuple[tuple[A, B, C]]", first: Codec[A], second: Codec[B], third: Codec[C], /) -> None: ...
+    def __init__[A, B, C](
+        self: Tuple[tuple[A, B, C]], first: Codec[A], second: Codec[B], third: Codec[C], /
+    ) -> None: ...
     @overload
-    def __init__(
-        self: "Tuple[tuple[A, B, C, E]]", first: Codec[A], second: Codec[B], third: Codec[C], fourth: Codec[E], /
+    def __init__[A, B, C, E](
+        self: Tuple[tuple[A, B, C, E]], first: Codec[A], second: Codec[B], third: Codec[C], fourth: Codec[E], /
     ) -> None: ...
     def __init__(self, *elements: Codec[Any]) -> None:
         if not elements:
@@ -257,7 +253,7 @@ _FAILURES: Final = (ValueError, OverflowError, RecursionError, msgspec.MsgspecEr
 _PLAIN: Final = (dict, list, tuple, str, int, float, bool, bytes, NoneType, UnionType, Any)
 
 
-class _Typed(Generic[T]):
+class _Typed[T]:
     """The base of `Json` and `Msgpack`. It reads each value back before it returns the bytes."""
 
     def __init__(self, kind: type[T], encoding: ModuleType, *, strict: bool) -> None:
@@ -397,7 +393,7 @@ def _has_duplicate_keys(data: bytes) -> bool:
     return any(len(dict(pairs)) < len(pairs) for pairs in objects)
 
 
-class Json(_Typed[T]):
+class Json[T](_Typed[T]):
     """JSON of values of the type `kind`, e.g. `Json(dict[str, int])`, a msgspec Struct, a dataclass or a pydantic
     model. Other programs can read it. JSON has no NaN and no infinity: they are refused for a declared float, and else
     become null with a warning.
@@ -430,7 +426,7 @@ class Json(_Typed[T]):
         return result
 
 
-class Msgpack(_Typed[T]):
+class Msgpack[T](_Typed[T]):
     """MessagePack of values of the type `kind`, e.g. a msgspec Struct, a dataclass or a pydantic model. Compact.
 
     See `Json` for `strict`.
@@ -440,7 +436,7 @@ class Msgpack(_Typed[T]):
         super().__init__(cast("type[T]", kind), msgspec.msgpack, strict=strict)
 
 
-def round_trip_of(codec: Codec[T]) -> Callable[[T], tuple[bytes, T]]:
+def round_trip_of[T](codec: Codec[T]) -> Callable[[T], tuple[bytes, T]]:
     """A function that returns the bytes of a value, and the value that they are decoded to."""
     kind: type = type(codec)
     # Compare the exact type, because a subclass may override `encode` or `decode`.
@@ -454,7 +450,7 @@ def _is_plain(kind: object) -> bool:
     return (get_origin(kind) or kind) in _PLAIN and all(map(_is_plain, get_args(kind)))
 
 
-def _as_msgpack(form: Callable[[T], bytes], value: T) -> bytes:
+def _as_msgpack[T](form: Callable[[T], bytes], value: T) -> bytes:
     return msgspec.msgpack.encode(msgspec.json.decode(form(value)))
 
 

@@ -1,7 +1,5 @@
 """Converts the keys, values, ranges and changes of a space to and from stored bytes, without any request."""
 
-from typing import Generic, TypeVar
-
 from nokv.client.errors import CodecError, UsageError
 from nokv.client.limits import BytesLike, as_bytes, frozen
 from nokv.client.results import KV, Change
@@ -10,12 +8,8 @@ from nokv.client.spaces.bounds import Bounds
 from nokv.client.spaces.codecs import Codec, OnCodecError, codec_error_handler, keeps_order
 from nokv.client.watching.delivery import Decode
 
-K = TypeVar("K")
-V = TypeVar("V")
-D = TypeVar("D")
 
-
-class SpaceEncoding(Generic[K, V]):
+class SpaceEncoding[K, V]:
     """The prefix and the codecs of a space."""
 
     def __init__(self, prefix: BytesLike, key: Codec[K], value: Codec[V]) -> None:
@@ -65,7 +59,7 @@ class SpaceEncoding(Generic[K, V]):
             raise CodecError(str(error), key=raw_key) from error
         return encoded
 
-    def _decoded(self, codec: Codec[D], raw_key: bytes, raw: bytes) -> D:
+    def _decoded[D](self, codec: Codec[D], raw_key: bytes, raw: bytes) -> D:
         try:
             return codec.decode(raw)
         except ValueError as error:  # includes errors of custom codecs, e.g. JSONDecodeError

@@ -17,9 +17,7 @@ from decimal import Decimal
 from functools import cached_property, lru_cache
 from importlib import import_module
 from types import GenericAlias
-from typing import Any, Final, Generic, TypeVar, get_args, get_origin
-
-T = TypeVar("T")
+from typing import Any, Final, get_args, get_origin
 
 _BYTES: Final = "$base64"
 _PATH: Final = "$path"
@@ -59,7 +57,7 @@ def validated_default(model: Any, name: str) -> object:
     return list(value) if get_origin(field.annotation) is Sequence else value
 
 
-class PydanticJson(Generic[T]):
+class PydanticJson[T]:
     """The two forms of JSON of a type. All methods raise ValueError."""
 
     def __init__(self, kind: type[T]) -> None:

@@ -207,5 +207,5 @@ def _equal(given: object, read: object) -> bool | None:
     """The result of `==`, or None if the comparison has no truth value, as for arrays and for a signaling NaN."""
     try:
         return bool(given == read)
-    except (ValueError, ArithmeticError):
+    except ValueError, ArithmeticError:
         return None

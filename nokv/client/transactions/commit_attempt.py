@@ -88,7 +88,7 @@ class CommitAttempt(WriteContent, frozen=True):
 
     # ---- steps ------------------------------------------------------------------------------------------------------
 
-    def with_ttls(self, now_ts: Ts) -> "CommitAttempt":
+    def with_ttls(self, now_ts: Ts) -> CommitAttempt:
         """Replace each expiry time by the TTL that remains at `now_ts`. The request has to carry this timestamp."""
         now_ms = physical_ms(now_ts)
         mutations = [
@@ -97,11 +97,11 @@ class CommitAttempt(WriteContent, frozen=True):
         ]
         return replace(self, mutations=mutations, stamp_ts=now_ts)
 
-    def with_time_limit(self, commit_before: Ts) -> "CommitAttempt":
+    def with_time_limit(self, commit_before: Ts) -> CommitAttempt:
         """Let the region refuse a commit in one request from this timestamp on."""
         return replace(self, commit_before=commit_before)
 
-    def with_leases(self, region: Region, lease_end: Callable[[Condition], Ts]) -> "CommitAttempt":
+    def with_leases(self, region: Region, lease_end: Callable[[Condition], Ts]) -> CommitAttempt:
         """Let the leader of the region check the stable keys of other regions against its leases."""
         inside = list[Condition]()
         leased = [*self.leased]
@@ -109,11 +109,11 @@ class CommitAttempt(WriteContent, frozen=True):
             (inside if region.covers(one.key) else leased).append(one)
         return replace(self, stable=inside, leased=leased, leased_until=min(map(lease_end, leased)))
 
-    def at_snapshot(self, snapshot_ts: Ts, begun_s: float, *, yields: bool) -> "CommitAttempt":
+    def at_snapshot(self, snapshot_ts: Ts, begun_s: float, *, yields: bool) -> CommitAttempt:
         """Use another snapshot, which is also the start timestamp of the locks. With 0, the attempt is blind."""
         return replace(self, snapshot_ts=snapshot_ts, begun_s=begun_s, yields=yields)
 
-    def after_reads(self, *, has_new_snapshot: bool) -> "CommitAttempt":
+    def after_reads(self, *, has_new_snapshot: bool) -> CommitAttempt:
         """Drop the conditions, because they hold at the snapshot. The stable keys then count as ordinary reads.
 
         A snapshot that the commit has taken itself also serves as `stamp_ts`, unless the exact time matters.
@@ -125,7 +125,7 @@ class CommitAttempt(WriteContent, frozen=True):
         reads = self.reads.with_keys([one.key for one in self.stable])
         return replace(self, conditions=(), stable=(), reads=reads, stamp_ts=stamp_ts)
 
-    def without_reads(self, region: Region) -> "CommitAttempt | None":
+    def without_reads(self, region: Region) -> CommitAttempt | None:
         """Let the requests that write also check the conditions. Returns None if a condition needs a read.
 
         The last request checks the conditions inside `region`. Outside the region, a prewrite can check only that the
@@ -144,7 +144,7 @@ class CommitAttempt(WriteContent, frozen=True):
             return None
         return replace(self, mutations=[inserts.get(one.key, one) for one in self.mutations], conditions=inside)
 
-    def last_request(self, locked: Set[bytes], min_commit_ts: Ts, secondaries: Secondaries) -> "CommitAttempt":
+    def last_request(self, locked: Set[bytes], min_commit_ts: Ts, secondaries: Secondaries) -> CommitAttempt:
         """Keep the keys without a lock. Only a request that the leader stamps can name secondaries."""
         unlocked = [mutation for mutation in self.mutations if mutation.key not in locked]
         stamp_ts = Ts(0) if secondaries else self.stamp_ts

@@ -113,7 +113,7 @@ class ReadSpans(NamedTuple):
         """The ranges that were read, without the single keys."""
         return [(start, end) for start, end in self.spans if end is not None]
 
-    def with_keys(self, keys: Collection[bytes]) -> "ReadSpans":
+    def with_keys(self, keys: Collection[bytes]) -> ReadSpans:
         """A copy that also includes these keys."""
         if not keys:
             return self

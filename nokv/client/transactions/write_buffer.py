@@ -44,7 +44,7 @@ class WriteBuffer:
         """The keys that are written or locked."""
         return self._by_key.keys()
 
-    def copy(self, wanted: KeyRange) -> "WriteBuffer":
+    def copy(self, wanted: KeyRange) -> WriteBuffer:
         """The mutations in a range, for reads only."""
         part = WriteBuffer()
         part._by_key = {found.key: found for found in self._within(wanted, reverse=False)}

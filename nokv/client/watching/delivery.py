@@ -5,14 +5,13 @@ Both clients use it: the asynchronous one in its event loop, the blocking one in
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, Generic, Literal, TypeVar
+from typing import Any, Final, Literal
 
 from msgspec import Struct
 
 from nokv.client.errors import CodecError
 from nokv.client.results import Change
 
-T = TypeVar("T")
 Batches = bool | Literal["whole"]
 """The argument `batches` of a watch."""
 
@@ -34,7 +33,7 @@ def position_before(commits: Sequence[Commit], read_ts: int) -> int:
     return commits[0].ts - 1 if commits else read_ts
 
 
-class Delivery(Generic[T]):
+class Delivery[T]:
     """Hands out the changes of one watch. T is the type of a result: a `Change`, or with `batches` a tuple of
     changes."""
 
@@ -46,7 +45,7 @@ class Delivery(Generic[T]):
         """How many changes of the first commit were returned. With `batches`, how many were passed to the decoder."""
         self._decoded: list[Change[Any, Any] | None] = []
 
-    def decoded(self, decode: Decode) -> "Delivery[Any]":
+    def decoded(self, decode: Decode) -> Delivery[Any]:
         """A new `Delivery` that decodes its changes for a space."""
         assert not self._commits, "nothing was read yet"
         return Delivery(batches=self._batches, decode=decode)

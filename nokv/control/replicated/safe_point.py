@@ -68,13 +68,13 @@ class SafePoint(Struct, array_like=True, frozen=True):
         """The lowest timestamp that is held, or 0 if there is none."""
         return min((holder.ts for holder in self.holders), default=Ts(0))
 
-    def advanced(self, command: AdvanceSafePoint) -> "SafePoint":
+    def advanced(self, command: AdvanceSafePoint) -> SafePoint:
         """Remove the holds that have expired, and raise the safe point to the target or to the lowest hold."""
         holders = tuple(holder for holder in self.holders if holder.until_ms > command.now_ms)
         target = min((holder.ts for holder in holders), default=command.target)
         return SafePoint(max(self.ts, min(target, command.target)), self.collect_ts, holders)
 
-    def held(self, command: HoldSafePoint) -> "tuple[SafePoint, HoldOutcome]":
+    def held(self, command: HoldSafePoint) -> tuple[SafePoint, HoldOutcome]:
         """Add, renew or release a hold. Returns the new state and the reply to the holder."""
         others = tuple(holder for holder in self.holders if holder.name != command.name)
         if not command.ts:
@@ -86,7 +86,7 @@ class SafePoint(Struct, array_like=True, frozen=True):
         holders = sorted([*others, hold], key=lambda one: one.name)
         return SafePoint(self.ts, self.collect_ts, tuple(holders)), HoldSafePointReply(self.ts)
 
-    def collecting(self, command: AdvanceCollection) -> "SafePoint":
+    def collecting(self, command: AdvanceCollection) -> SafePoint:
         """Raise the collection's timestamp: every region is cleared up to `command.ts`."""
         return msgspec.structs.replace(self, collect_ts=max(self.collect_ts, min(command.ts, self.ts)))
 

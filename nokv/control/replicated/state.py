@@ -13,7 +13,7 @@ stored in the engine and kept in memory.
 """
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, TypeVar, assert_never
+from typing import Final, assert_never
 
 import msgspec
 
@@ -75,7 +75,6 @@ AllocIdsReply, and HoldSafePoint returns HoldOutcome. PutStore, PutRegion and Ra
 changed. RegisterStore returns the store with its id, and ChangeStore returns the new state of the store.
 ChangeRecords returns RecordsChanged. A Refusal means that the command had no effect."""
 
-T = TypeVar("T")
 
 _META: Final = ColumnFamily.META
 decode_command: Final[Callable[[bytes], ControlCommand]] = msgspec.msgpack.Decoder(ControlCommand).decode
@@ -141,7 +140,7 @@ class ControlState:
     @classmethod
     def seed(
         cls, engine: Engine, *, stores: Iterable[StoreInfo], regions: Sequence[Region], next_id: int = FIRST_ID
-    ) -> "ControlState":
+    ) -> ControlState:
         """Write the first state of a new cluster. All founding stores must use the same arguments.
 
         `next_id` is the first id to allocate. It is raised above all ids that the stores and regions use. REQUIRES:
@@ -451,7 +450,7 @@ def read_regions(reader: Reader) -> tuple[Region, ...]:
     )
 
 
-def _read(kind: type[T], reader: Reader, key: bytes, default: T) -> T:
+def _read[T](kind: type[T], reader: Reader, key: bytes, default: T) -> T:
     """The record at `key`, or `default` if there is none.
 
     Raises:
@@ -461,7 +460,7 @@ def _read(kind: type[T], reader: Reader, key: bytes, default: T) -> T:
     return default if value is None else _decode(kind, key, value)
 
 
-def _decode(kind: type[T], key: bytes, value: bytes) -> T:
+def _decode[T](kind: type[T], key: bytes, value: bytes) -> T:
     return decode_stored(value, kind, f"group 0 record {key!r}")
 
 

@@ -4,12 +4,8 @@ A node compares its lists of regions every second, and usually nothing has chang
 comparisons would be most of its work.
 """
 
-from typing import TypeVar
 
-T = TypeVar("T")
-
-
-def reuse_if_equal(old: tuple[T, ...], new: tuple[T, ...]) -> tuple[T, ...]:
+def reuse_if_equal[T](old: tuple[T, ...], new: tuple[T, ...]) -> tuple[T, ...]:
     """Return `old` if both lists are equal. A ChangeDetector compares identities, and so finds no change."""
     return old if old == new else new
 

@@ -155,7 +155,7 @@ class Transactions:
         """
         try:
             await self._commit(jobs, are_unrelated=True)
-        except (_SeparateError, nokv.NokvError):
+        except _SeparateError, nokv.NokvError:
             return False
         return True
 
@@ -234,7 +234,7 @@ class _Transaction:
 
     _store: Keyspace
     """The keyspace of the latest attempt."""
-    _keep_alive: "_KeepAlive"
+    _keep_alive: _KeepAlive
 
     def __init__(
         self,

@@ -12,7 +12,7 @@ from contextlib import suppress
 from enum import StrEnum
 from math import inf
 from time import monotonic
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import nokv
 from nokv.gateway.fairness.pools import EVERYBODY, Holding, Pool
@@ -45,8 +45,6 @@ EXECUTION_S: Final = 0.25
 """A command that still waits in a queue this long before its deadline is refused. A write that started later could time
 out during its commit, with an unknown outcome."""
 TOO_MANY_CONNECTIONS: Final = "ERR max number of clients reached"
-
-T = TypeVar("T")
 
 
 class Buffer(StrEnum):
@@ -101,7 +99,7 @@ class Resources:
         self._last_keys: Sequence[bytes] = ()
         self._keys_changed_s = self._user_changed_s = self._small_command_s = -inf
 
-    async def run(self, user: str, demand: Demand, left_s: float, execute: Callable[[], Awaitable[T]]) -> T:
+    async def run[T](self, user: str, demand: Demand, left_s: float, execute: Callable[[], Awaitable[T]]) -> T:
         """Call `execute` when the commands may start.
 
         Raises:
@@ -138,7 +136,7 @@ class Resources:
         """
         return monotonic() - self._keys_changed_s < ACTIVE_S
 
-    async def _start(
+    async def _start[T](
         self, user: str, demand: Demand, due_s: float, execute: Callable[[], Awaitable[T]], *, is_bulk: bool
     ) -> T:
         requests = len(demand.keys) or 1

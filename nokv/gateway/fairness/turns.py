@@ -11,7 +11,7 @@ from collections import OrderedDict, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextvars import ContextVar
 from time import perf_counter
-from typing import Final, TypeVar
+from typing import Final
 
 SLICE_S: Final = 0.0003
 """Time after which a loop over commands, keys or replies pauses. It is about the duration of a GET."""
@@ -25,7 +25,6 @@ The wait is limited, because these commands may themselves be waiting for a lock
 TURN_S_MIN: Final = 0.0006
 TURN_S_MAX: Final = 0.05
 
-T = TypeVar("T")
 
 _command: Final = ContextVar[object]("nokv_small_command", default=None)
 
@@ -42,7 +41,7 @@ class Turns:
         self._timer: asyncio.TimerHandle | None = None
         """Set while the next turn waits for small commands."""
 
-    async def run_small(self, execute: Callable[[], Awaitable[T]]) -> T:
+    async def run_small[T](self, execute: Callable[[], Awaitable[T]]) -> T:
         """Execute a small command at once, and let bulk work pause meanwhile."""
         _command.set(command := object())
         self._small_commands.add(command)
@@ -114,7 +113,7 @@ class TimeSlice:
         """Do not count time in which the loop has waited for the cluster."""
         self._end_s += waited_s
 
-    async def paced(self, items: Iterable[T]) -> AsyncIterator[T]:
+    async def paced[T](self, items: Iterable[T]) -> AsyncIterator[T]:
         """The items of a loop, which pauses whenever its slice is over."""
         for item in items:
             if self.is_over:

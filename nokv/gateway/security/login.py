@@ -67,7 +67,7 @@ class Login:
         account = self._account()
         return NO_RIGHTS if account is None else account.rights
 
-    def is_same_user(self, other: "Login") -> bool:
+    def is_same_user(self, other: Login) -> bool:
         """Whether both connections are logged in as one user."""
         return self._account() is not None and self._account() is other._account()
 

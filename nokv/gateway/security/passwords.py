@@ -59,7 +59,7 @@ def matches(password: bytes, password_hash: str) -> bool:
         return False
     try:
         key = _key(password, bytes.fromhex(parts[4]), int(parts[1]), int(parts[2]), int(parts[3]))
-    except (ValueError, TypeError, OverflowError):  # Python or OpenSSL refuses the parameters
+    except ValueError, TypeError, OverflowError:  # Python or OpenSSL refuses the parameters
         return False
     return hmac.compare_digest(key.hex(), parts[5])
 

@@ -1,13 +1,11 @@
 """Parses the count and cursor arguments of commands on collections, and divides long loops into chunks."""
 
 from collections.abc import AsyncIterator, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, ScanOptions, number_in, scan_options
 from nokv.gateway.call import Call, Request
 from nokv.proto.kv import INTEGER_MAX, INTEGER_MIN, integer_of
-
-T = TypeVar("T")
 
 CHUNK_ITEMS: Final = 256
 """Number of items that a loop handles before it checks whether it must pause for other connections."""
@@ -23,7 +21,7 @@ Such a count allows repeated elements, so the size of the collection does not li
 NO_KEYS: Final = "ERR numkeys should be greater than 0"
 
 
-async def chunks(call: Call, items: Sequence[T], size: int = CHUNK_ITEMS) -> AsyncIterator[Sequence[T]]:
+async def chunks[T](call: Call, items: Sequence[T], size: int = CHUNK_ITEMS) -> AsyncIterator[Sequence[T]]:
     """The items in chunks, between which other connections run."""
     time_slice = call.session.share.time_slice()
     for at in range(0, len(items), size):

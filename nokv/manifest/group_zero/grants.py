@@ -72,7 +72,7 @@ class Grants:
         replica: Replica,
         touch: Callable[[Replica], None],
         propose: Callable[[list[control.ControlCommand], Waiter], None],
-        relays: "Relays",
+        relays: Relays,
         clock_ms: Callable[[], int],
         note_request: Callable[[StoreId, int], None],
     ) -> None:

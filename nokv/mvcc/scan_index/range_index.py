@@ -95,7 +95,7 @@ _DeadKey = tuple[bytes, Ts]
 """An encoded key, and the timestamp from which on it has no value."""
 
 
-def index_of(engine: Engine) -> "RangeIndex":
+def index_of(engine: Engine) -> RangeIndex:
     """The index of an engine, which all its regions share. The first call of this function opens the index."""
     watcher = engine.watcher(_WRITE)
     return watcher if isinstance(watcher, RangeIndex) else RangeIndex(engine)

@@ -94,7 +94,7 @@ class GatewayService:
         self._page: Final = self._page_of(settings, insecure_bind=insecure_bind) if settings.metrics_addr else None
 
     @classmethod
-    def of_node(cls, config: NodeConfig) -> "GatewayService":
+    def of_node(cls, config: NodeConfig) -> GatewayService:
         """The gateway of a node with `listen.redis`."""
         return cls(config.listen.redis, config.redis, insecure_bind=config.listen.insecure_bind, in_node=True)
 
@@ -122,7 +122,7 @@ class GatewayService:
             runner.run(self._serve_until_signal(db, bulk_db, on_listening))
 
     async def _serve_until_signal(
-        self, db: "nokv.AsyncClient", bulk_db: "nokv.AsyncClient", on_listening: Callable[[str], Awaitable[None]]
+        self, db: nokv.AsyncClient, bulk_db: nokv.AsyncClient, on_listening: Callable[[str], Awaitable[None]]
     ) -> None:
         commands = Commands(
             db, self.metrics, clocks.wall_ms, bulk_db=bulk_db, identity=self._identity, worker_keys=self._worker_keys
@@ -169,7 +169,7 @@ class GatewayService:
             with suppress(asyncio.CancelledError):
                 await serving
 
-    async def _connect(self, db: "nokv.AsyncClient") -> None:
+    async def _connect(self, db: nokv.AsyncClient) -> None:
         for attempt in count(1):
             try:
                 await self._read_users(db)
@@ -182,7 +182,7 @@ class GatewayService:
                     log_event(log, serving.GATEWAY_WAITS, cause=error)
             await asyncio.sleep(min(OPERATION_S, attempt * RETRY_S))
 
-    async def _read_users(self, db: "nokv.AsyncClient") -> None:
+    async def _read_users(self, db: nokv.AsyncClient) -> None:
         await db.connect()
         for _ in range(START_ATTEMPTS - 1):
             with suppress(nokv.UnreachableError):

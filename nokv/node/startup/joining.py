@@ -18,7 +18,7 @@ The cluster assigns the store's id. Steps:
 import secrets
 import time
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -55,9 +55,6 @@ REQUEST_TIMEOUT_MS: Final = 2000
 CHECK_TIMEOUT_MS: Final = 500
 """Time that the other stores have to answer before this store starts. The time is short, because no store answers while
 a whole cluster starts."""
-
-
-Reply = TypeVar("Reply", bound=msgspec.Struct)
 
 
 class JoinError(Exception):
@@ -191,7 +188,7 @@ def _register(admin: AdminClient, target: ClientConfig, request: JoinRequest) ->
     return directory.cluster_id, ask_leader(admin, addresses, Kind.JOIN, encode_body(request), JoinReply)
 
 
-def ask_leader(
+def ask_leader[Reply: msgspec.Struct](
     admin: AdminClient, addresses: Mapping[StoreId, Address], kind: Kind, body: bytes, reply_type: type[Reply]
 ) -> Reply:
     """Send a request to the leader of group 0, which is found by asking one store after the other.

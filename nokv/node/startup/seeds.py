@@ -53,7 +53,7 @@ class SeedDiscovery:
                 own = admin.status(self._own, timeout_ms=ANSWER_MS)
                 if not own.node.control_leader:
                     write_found(self._run_dir, find_stores(admin, self._seeds, own.node.cluster_id))
-            except (AdminError, OSError):
+            except AdminError, OSError:
                 continue  # the node is starting or stopping
         admin.close()
 

@@ -55,7 +55,7 @@ def last_recovery(data_dir: Path) -> LastRecovery | None:
     """The last recovery of a directory. None if there was none, or its plan was removed."""
     try:
         return msgspec.json.decode((data_dir / PLAN_FILE).read_bytes(), type=LastRecovery)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
 
 

@@ -41,7 +41,7 @@ def activity_of(pid: int) -> Activity:
         process = psutil.Process(pid)
         times = process.cpu_times()
         busy = process.status() in (psutil.STATUS_RUNNING, psutil.STATUS_DISK_SLEEP)
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         return Activity(busy=True, cpu_ms=0)
     return Activity(busy, int((times.user + times.system) * 1000))
 

@@ -27,7 +27,7 @@ class SignalInbox:
         self._handlers: list[tuple[int, _Handler]] = []
         self._wakeup_fd = -1
 
-    def __enter__(self) -> "SignalInbox":
+    def __enter__(self) -> SignalInbox:
         self._wakeup_fd = signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
         for number in self._numbers:
             self._handlers.append((number, signal.signal(number, _do_nothing)))

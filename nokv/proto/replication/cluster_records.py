@@ -30,7 +30,7 @@ class ClusterRecords(Struct, array_like=True, frozen=True):
         """The records whose names begin with `prefix`, by the rest of their names."""
         return {name[len(prefix) :]: value for name, value in self.values.items() if name.startswith(prefix)}
 
-    def changed(self, changes: Mapping[str, bytes | None]) -> "ClusterRecords":
+    def changed(self, changes: Mapping[str, bytes | None]) -> ClusterRecords:
         """Return the next revision, with `changes` applied. A value of None deletes a record."""
         values = {name: value for name, value in sorted({**self.values, **changes}.items()) if value is not None}
         return ClusterRecords(self.revision + 1, values)

@@ -109,7 +109,7 @@ class Progress:
         """In SNAPSHOT: index of the snapshot in flight."""
         self._sent_commit = 0
 
-    def copy(self) -> "Progress":
+    def copy(self) -> Progress:
         """A copy that shares `inflights` with the original. Configuration changes are prepared on copies."""
         twin = Progress(
             match=self.match,

@@ -14,7 +14,7 @@ import math
 from asyncio import CancelledError
 from contextlib import AsyncExitStack, suppress
 from types import TracebackType
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.twins.space import AsyncSpace
@@ -38,9 +38,6 @@ from nokv.recipes._async.retries import log
 from nokv.recipes.errors import call_program
 from nokv.recipes.local_copy import LocalCopy
 
-K = TypeVar("K")
-V = TypeVar("V")
-
 RETRY_S: Final = 0.5
 """Pause after a transient failure. The failed request has already waited for the cluster."""
 DENIED_RETRY_S: Final = 2.0
@@ -49,7 +46,7 @@ MEASURE_S: Final = 0.25
 """Shortest time between two measurements of the age."""
 
 
-class AsyncCachedSpace(LocalCopy[K, V]):
+class AsyncCachedSpace[K, V](LocalCopy[K, V]):
     """A dict with all pairs of a space, which follows the changes of the store::
 
         async with AsyncCachedSpace(db.space(b"price:", key=Utf8(), value=Json(float))) as prices:
@@ -218,7 +215,7 @@ class AsyncCachedSpace(LocalCopy[K, V]):
         while not helper.is_ending:
             try:
                 await self._read_changes(helper)
-            except (WatchCompactedError, SnapshotTooOldError):
+            except WatchCompactedError, SnapshotTooOldError:
                 self._position = 0
             except CancelledError:
                 if not helper.is_ending:

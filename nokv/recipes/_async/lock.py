@@ -43,7 +43,7 @@ class Holding(NamedTuple):
 
     lease: AsyncLease
     turn: Place
-    caller: "ref[object]"
+    caller: ref[object]
     """The thread or task that has acquired the lock."""
     context: object
 

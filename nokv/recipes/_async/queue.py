@@ -7,7 +7,7 @@ claim: a lease (`claiming`). `job_keys` and `schedules` add jobs that have a nam
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from datetime import datetime, timedelta, tzinfo
 from functools import partial
-from typing import Final, Self, TypeVar, get_args
+from typing import Final, Self, get_args
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.interface import COUNT_PAGE, count_pairs
@@ -65,12 +65,9 @@ RETRIED_TOGETHER_MAX: Final = 64
 SHORT_QUEUE_JOBS: Final = 5000
 """`size` reads the keys of up to this many jobs in one page, before it lets the workers count."""
 
-R = TypeVar("R")
-V = TypeVar("V")
-
 
 @observed("_db", lambda self, call: ("queue", self._prefix, call), __anext__="get", _get_through="get")
-class AsyncQueue(AsyncIterator[AsyncJob[V]]):
+class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
     """Jobs for any number of workers::
 
         mails = AsyncQueue(db, b"queue:mail:", value=Json(Mail))
@@ -366,13 +363,13 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         """
         return await list_schedules(self._db, self._keys)
 
-    async def _add_labelled(self, tx: AsyncTxn | None, add: Callable[[AsyncTxn], Awaitable[R]]) -> R:
+    async def _add_labelled[R](self, tx: AsyncTxn | None, add: Callable[[AsyncTxn], Awaitable[R]]) -> R:
         self._sweeper.note_label()
         if tx is None:
             return await self._db.attempts(isolation=ISOLATION, lazy=True).run(add)
         return await add(checked_kind("tx", tx, AsyncTxn))
 
-    async def _remove_labelled(self, tx: AsyncTxn | None, remove: Callable[[AsyncTxn], Awaitable[R]]) -> R:
+    async def _remove_labelled[R](self, tx: AsyncTxn | None, remove: Callable[[AsyncTxn], Awaitable[R]]) -> R:
         """Run a removal. Unlike an addition, a removal may use the reserve of a full quota or disk."""
         if tx is None:
             return await transact(self._db, remove)

@@ -4,7 +4,7 @@ import os
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
-from typing import Generic, Self, TypeVar
+from typing import Self
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.twins.space import AsyncSpace
@@ -13,11 +13,8 @@ from nokv.recipes._async.leases.lease import AsyncLease, Keeper, remove_lease, r
 from nokv.recipes._async.retries import add_to, clean_up, transact
 from nokv.recipes.leases.lease_terms import TTL_S, Terms, checked_lease_ttl
 
-K = TypeVar("K")
-V = TypeVar("V")
 
-
-class AsyncRegistration(Generic[K, V]):
+class AsyncRegistration[K, V]:
     """A pair in a space that disappears `ttl` seconds after its program has died::
 
         workers = db.space(b"worker:", key=Utf8(), value=Json(Address))

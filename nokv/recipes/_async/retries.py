@@ -5,7 +5,7 @@ import math
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from random import Random
-from typing import Concatenate, Final, ParamSpec, Protocol, TypeVar
+from typing import Concatenate, Final, Protocol
 
 from msgspec.structs import astuple
 
@@ -32,13 +32,11 @@ ISOLATION: Final = "snapshot"
 depend on, and serializable scans of a queue would only add conflicts.
 """
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
 log: Final = logging.getLogger("nokv.recipes")
 
 
-async def transact(
+async def transact[**P, R](
     db: AsyncClient, function: Callable[Concatenate[AsyncTxn, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
 ) -> R:
     """Run a transaction that gets its timestamp only with its first read.
@@ -50,7 +48,7 @@ async def transact(
         return await db.attempts(isolation=ISOLATION, lazy=True).run(function, *args, **kwargs)
 
 
-async def transact_first(db: AsyncClient, function: Callable[[AsyncTxn], Awaitable[R]]) -> R:
+async def transact_first[R](db: AsyncClient, function: Callable[[AsyncTxn], Awaitable[R]]) -> R:
     """Like `transact`, but the transaction goes ahead of other transactions that have reserved its keys."""
     with Flagged(DRAINS_TRACE):
         attempts = db.attempts(isolation=ISOLATION, lazy=True)
@@ -160,7 +158,7 @@ class Retries:
         log.log(level, "%s continues after an error: %s", self._subject, error)
         await self.wait_for(lambda: False, pause_s)
 
-    async def run(self, attempt: Callable[[], Awaitable[R]]) -> R:
+    async def run[R](self, attempt: Callable[[], Awaitable[R]]) -> R:
         """Repeat a call until it succeeds. It must be safe to apply twice. Raises as `pause_after`."""
         while True:
             try:
@@ -169,7 +167,7 @@ class Retries:
                 await self.pause_after(error)
 
 
-async def clean_up(work: Callable[[], Awaitable[R]], *, after: BaseException, within_s: float) -> None:
+async def clean_up[R](work: Callable[[], Awaitable[R]], *, after: BaseException, within_s: float) -> None:
     """Run `work` in the background, where neither cancellation nor the program's `deadline` ends it.
 
     Args:

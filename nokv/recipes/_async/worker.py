@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Final, Generic, TypeVar, get_args, overload
+from typing import Any, Final, get_args, overload
 
 from nokv.client.background.async_helper import CANCEL_S, AsyncHelper
 from nokv.client.deadline import deadline
@@ -32,8 +32,6 @@ LEAVE_S: Final = 1.0
 DENIED_PAUSE_S: Final = 2.0
 """How often a worker asks a queue to which it has lost access."""
 
-V = TypeVar("V")
-
 
 # In a union with Iterable, mypy cannot infer a dict whose queues have different types.
 @overload
@@ -49,7 +47,7 @@ async def async_work(
     until_idle: bool = False,
 ) -> None: ...
 @overload
-async def async_work(
+async def async_work[V](
     queues: AsyncQueue[V] | Iterable[AsyncQueue[V]] | Mapping[AsyncQueue[Any], Callable[[Any], Awaitable[object]]],
     handler: Callable[[AsyncJob[V]], Awaitable[object]] | None = None,
     *,
@@ -60,7 +58,7 @@ async def async_work(
     stop: Event | None = None,
     until_idle: bool = False,
 ) -> None: ...
-async def async_work(
+async def async_work[V](
     queues: AsyncQueue[V] | Iterable[AsyncQueue[V]] | Mapping[AsyncQueue[Any], Callable[[Any], Awaitable[object]]],
     handler: Callable[[AsyncJob[V]], Awaitable[object]] | None = None,
     *,
@@ -111,7 +109,7 @@ async def async_work(
     await Worker(served, handlers, concurrency, timeout, order, stop, until_idle=until_idle).run(grace)
 
 
-def _checked_handler(
+def _checked_handler[V](
     handler: Callable[[AsyncJob[V]], Awaitable[object]] | None,
 ) -> Callable[[AsyncJob[V]], Awaitable[object]]:
     if not callable(handler):
@@ -120,7 +118,7 @@ def _checked_handler(
     return handler
 
 
-class Worker(Generic[V]):
+class Worker[V]:
     """One call of `async_work`."""
 
     def __init__(
@@ -166,7 +164,7 @@ class Worker(Generic[V]):
         with self._sigterm:
             try:
                 await self._supervise()
-            except (KeyboardInterrupt, SystemExit):
+            except KeyboardInterrupt, SystemExit:
                 await self._let_jobs_finish(grace_s)
                 raise
             else:

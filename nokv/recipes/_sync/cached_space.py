@@ -17,7 +17,7 @@ import math
 from asyncio import CancelledError
 from contextlib import ExitStack, suppress
 from types import TracebackType
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.twins.space import Space
@@ -41,9 +41,6 @@ from nokv.recipes._sync.retries import log
 from nokv.recipes.errors import call_program
 from nokv.recipes.local_copy import LocalCopy
 
-K = TypeVar("K")
-V = TypeVar("V")
-
 RETRY_S: Final = 0.5
 """Pause after a transient failure. The failed request has already waited for the cluster."""
 DENIED_RETRY_S: Final = 2.0
@@ -52,7 +49,7 @@ MEASURE_S: Final = 0.25
 """Shortest time between two measurements of the age."""
 
 
-class CachedSpace(LocalCopy[K, V]):
+class CachedSpace[K, V](LocalCopy[K, V]):
     """A dict with all pairs of a space, which follows the changes of the store::
 
         with CachedSpace(db.space(b"price:", key=Utf8(), value=Json(float))) as prices:
@@ -221,7 +218,7 @@ class CachedSpace(LocalCopy[K, V]):
         while not helper.is_ending:
             try:
                 self._read_changes(helper)
-            except (WatchCompactedError, SnapshotTooOldError):
+            except WatchCompactedError, SnapshotTooOldError:
                 self._position = 0
             except CancelledError:
                 if not helper.is_ending:

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from datetime import datetime
 from functools import cached_property, partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Final, Generic, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
@@ -34,8 +34,6 @@ DEFAULT_POLICY: Final = RetryPolicy(TTL_S)
 SHUTDOWNS: Final = (KeyboardInterrupt, SystemExit, CancelledError, WrongHandler)
 """Exceptions that stop a worker and say nothing about its job."""
 
-V = TypeVar("V")
-
 
 def _is_shutdown(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
@@ -56,7 +54,7 @@ class Postponement(NamedTuple):
 
 
 @observed("_db", lambda self, call: ("queue", self._key.rpartition(b"job:")[0], call), __exit__="end_job")
-class Job(Generic[V]):
+class Job[V]:
     """A job that this program has claimed, for a `with` block. The job is finished at the end of the block. During an
     outage, the end of the block waits until the cluster is back.
 
@@ -75,7 +73,7 @@ class Job(Generic[V]):
         *,
         policy: RetryPolicy = DEFAULT_POLICY,
         raises_if_lost: bool = True,
-        queue: "Queue[V] | None" = None,
+        queue: Queue[V] | None = None,
         history: History | None = None,
     ) -> None:
         """Programs get jobs from a queue. With `raises_if_lost`, the end of the block raises an error if the claim was
@@ -120,7 +118,7 @@ class Job(Generic[V]):
     # The following attributes are computed on first use, because most handlers need none of them.
 
     @cached_property
-    def queue(self) -> "Queue[V]":
+    def queue(self) -> Queue[V]:
         """The queue object that has returned the job."""
         if self._queue is None:
             raise UsageError("the job was not made by a queue")
@@ -373,7 +371,7 @@ class Job(Generic[V]):
         history_keys = self._histories.keys_to_delete(self._id) if self._id[MARK] == MOVED else ()
         keys += history_keys
         deletes = [*[Mutation(MutationOp.DELETE, key) for key in keys], *self._lease.terms.removal()]
-        write = Write(deletes, list(map(Condition, values, values.values())))
+        write = Write(deletes, list(map(Condition, values, values.values(), strict=True)))
         try:
             return commit_if(self._db, write)
         except REFUSALS as refusal:
@@ -404,7 +402,7 @@ class Job(Generic[V]):
             fail_job(tx, self._histories, self._policy, self._stored(value, uses_attempt=True), reason)
 
 
-class Jobs(list[Job[V]]):
+class Jobs[V](list[Job[V]]):
     """The list of jobs from `get_many`. The end of a `with` block frees the jobs that the program has not begun, and
     their attempt does not count.
 

@@ -46,7 +46,7 @@ class Holding(NamedTuple):
 
     lease: Lease
     turn: Place
-    caller: "ref[object]"
+    caller: ref[object]
     """The thread or task that has acquired the lock."""
     context: object
 

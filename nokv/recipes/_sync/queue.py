@@ -10,7 +10,7 @@ claim: a lease (`claiming`). `job_keys` and `schedules` add jobs that have a nam
 from collections.abc import Iterator, Awaitable, Callable, Iterable, Mapping
 from datetime import datetime, timedelta, tzinfo
 from functools import partial
-from typing import Final, Self, TypeVar, get_args
+from typing import Final, Self, get_args
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.interface import COUNT_PAGE, count_pairs
@@ -68,12 +68,9 @@ RETRIED_TOGETHER_MAX: Final = 64
 SHORT_QUEUE_JOBS: Final = 5000
 """`size` reads the keys of up to this many jobs in one page, before it lets the workers count."""
 
-R = TypeVar("R")
-V = TypeVar("V")
-
 
 @observed("_db", lambda self, call: ("queue", self._prefix, call), __next__="get", _get_through="get")
-class Queue(Iterator[Job[V]]):
+class Queue[V](Iterator[Job[V]]):
     """Jobs for any number of workers::
 
         mails = Queue(db, b"queue:mail:", value=Json(Mail))
@@ -369,13 +366,13 @@ class Queue(Iterator[Job[V]]):
         """
         return list_schedules(self._db, self._keys)
 
-    def _add_labelled(self, tx: Txn | None, add: Callable[[Txn], R]) -> R:
+    def _add_labelled[R](self, tx: Txn | None, add: Callable[[Txn], R]) -> R:
         self._sweeper.note_label()
         if tx is None:
             return self._db.attempts(isolation=ISOLATION, lazy=True).run(add)
         return add(checked_kind("tx", tx, Txn))
 
-    def _remove_labelled(self, tx: Txn | None, remove: Callable[[Txn], R]) -> R:
+    def _remove_labelled[R](self, tx: Txn | None, remove: Callable[[Txn], R]) -> R:
         """Run a removal. Unlike an addition, a removal may use the reserve of a full quota or disk."""
         if tx is None:
             return transact(self._db, remove)

@@ -7,7 +7,7 @@ import os
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
-from typing import Generic, Self, TypeVar
+from typing import Self
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.twins.space import Space
@@ -16,11 +16,8 @@ from nokv.recipes._sync.leases.lease import Lease, Keeper, remove_lease, run_rep
 from nokv.recipes._sync.retries import add_to, clean_up, transact
 from nokv.recipes.leases.lease_terms import TTL_S, Terms, checked_lease_ttl
 
-K = TypeVar("K")
-V = TypeVar("V")
 
-
-class Registration(Generic[K, V]):
+class Registration[K, V]:
     """A pair in a space that disappears `ttl` seconds after its program has died::
 
         workers = db.space(b"worker:", key=Utf8(), value=Json(Address))

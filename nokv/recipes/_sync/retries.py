@@ -8,7 +8,7 @@ import math
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from random import Random
-from typing import Concatenate, Final, ParamSpec, Protocol, TypeVar
+from typing import Concatenate, Final, Protocol
 
 from msgspec.structs import astuple
 
@@ -35,13 +35,11 @@ ISOLATION: Final = "snapshot"
 depend on, and serializable scans of a queue would only add conflicts.
 """
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
 log: Final = logging.getLogger("nokv.recipes")
 
 
-def transact(
+def transact[**P, R](
     db: Client, function: Callable[Concatenate[Txn, P], R], *args: P.args, **kwargs: P.kwargs
 ) -> R:
     """Run a transaction that gets its timestamp only with its first read.
@@ -53,7 +51,7 @@ def transact(
         return db.attempts(isolation=ISOLATION, lazy=True).run(function, *args, **kwargs)
 
 
-def transact_first(db: Client, function: Callable[[Txn], R]) -> R:
+def transact_first[R](db: Client, function: Callable[[Txn], R]) -> R:
     """Like `transact`, but the transaction goes ahead of other transactions that have reserved its keys."""
     with Flagged(DRAINS_TRACE):
         attempts = db.attempts(isolation=ISOLATION, lazy=True)
@@ -163,7 +161,7 @@ class Retries:
         log.log(level, "%s continues after an error: %s", self._subject, error)
         self.wait_for(lambda: False, pause_s)
 
-    def run(self, attempt: Callable[[], R]) -> R:
+    def run[R](self, attempt: Callable[[], R]) -> R:
         """Repeat a call until it succeeds. It must be safe to apply twice. Raises as `pause_after`."""
         while True:
             try:
@@ -172,7 +170,7 @@ class Retries:
                 self.pause_after(error)
 
 
-def clean_up(work: Callable[[], R], *, after: BaseException, within_s: float) -> None:
+def clean_up[R](work: Callable[[], R], *, after: BaseException, within_s: float) -> None:
     """Run `work` in the background, where neither cancellation nor the program's `deadline` ends it.
 
     Args:

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Final, Generic, TypeVar, get_args, overload
+from typing import Any, Final, get_args, overload
 
 from nokv.client.background.blocking_helper import CANCEL_S, BlockingHelper
 from nokv.client.deadline import deadline
@@ -35,8 +35,6 @@ LEAVE_S: Final = 1.0
 DENIED_PAUSE_S: Final = 2.0
 """How often a worker asks a queue to which it has lost access."""
 
-V = TypeVar("V")
-
 
 # In a union with Iterable, mypy cannot infer a dict whose queues have different types.
 @overload
@@ -52,7 +50,7 @@ def work(
     until_idle: bool = False,
 ) -> None: ...
 @overload
-def work(
+def work[V](
     queues: Queue[V] | Iterable[Queue[V]] | Mapping[Queue[Any], Callable[[Any], object]],
     handler: Callable[[Job[V]], object] | None = None,
     *,
@@ -63,7 +61,7 @@ def work(
     stop: Event | None = None,
     until_idle: bool = False,
 ) -> None: ...
-def work(
+def work[V](
     queues: Queue[V] | Iterable[Queue[V]] | Mapping[Queue[Any], Callable[[Any], object]],
     handler: Callable[[Job[V]], object] | None = None,
     *,
@@ -114,7 +112,7 @@ def work(
     Worker(served, handlers, concurrency, timeout, order, stop, until_idle=until_idle).run(grace)
 
 
-def _checked_handler(
+def _checked_handler[V](
     handler: Callable[[Job[V]], object] | None,
 ) -> Callable[[Job[V]], object]:
     if not callable(handler):
@@ -123,7 +121,7 @@ def _checked_handler(
     return handler
 
 
-class Worker(Generic[V]):
+class Worker[V]:
     """One call of `work`."""
 
     def __init__(
@@ -169,7 +167,7 @@ class Worker(Generic[V]):
         with self._sigterm:
             try:
                 self._supervise()
-            except (KeyboardInterrupt, SystemExit):
+            except KeyboardInterrupt, SystemExit:
                 self._let_jobs_finish(grace_s)
                 raise
             else:

@@ -6,14 +6,12 @@ import inspect
 import logging
 from collections.abc import Awaitable, Callable
 from functools import lru_cache
-from typing import Final, TypeVar
+from typing import Final
 
 from nokv.recipes.arguments import WORK_HINT
 from nokv.recipes.errors import WrongHandler, overdue
 
 log: Final = logging.getLogger("nokv.recipes")
-
-T = TypeVar("T")
 
 
 def check_handler(handler: object) -> None:
@@ -22,7 +20,7 @@ def check_handler(handler: object) -> None:
         raise TypeError("the handler is a generator: remove its `yield`")
 
 
-async def call_handler(handler: Callable[[T], Awaitable[object]], job: T, timeout_s: float | None) -> None:
+async def call_handler[T](handler: Callable[[T], Awaitable[object]], job: T, timeout_s: float | None) -> None:
     """Run a handler of the program, and cancel it after the timeout. It gets its own task, so that its context
     variables and cancellations do not reach the next job."""
 

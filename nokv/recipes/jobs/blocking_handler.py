@@ -4,13 +4,10 @@ import inspect
 from collections.abc import Callable
 from contextlib import nullcontext
 from contextvars import copy_context
-from typing import TypeVar
 
 from nokv.client.deadline import deadline
 from nokv.recipes.arguments import WORK_HINT
 from nokv.recipes.errors import WrongHandler
-
-T = TypeVar("T")
 
 
 def check_handler(handler: object) -> None:
@@ -19,7 +16,7 @@ def check_handler(handler: object) -> None:
         raise TypeError(f"the handler is an `async def` function: {WORK_HINT}")
 
 
-def call_handler(handler: Callable[[T], object], job: T, timeout_s: float | None) -> None:
+def call_handler[T](handler: Callable[[T], object], job: T, timeout_s: float | None) -> None:
     """Run a handler of the program. Its calls of NoKV fail after the timeout."""
     with nullcontext() if timeout_s is None else deadline(timeout_s):
         result = copy_context().run(handler, job)  # its context variables must not reach the next job

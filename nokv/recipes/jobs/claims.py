@@ -4,7 +4,7 @@
 import math
 from collections.abc import Sequence
 from enum import Enum, auto
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import astuple
@@ -22,8 +22,6 @@ SPARE_CLAIMS: Final = 16
 """In a queue with delayed jobs, a worker reads this many keys beyond those that it needed the last time."""
 
 _COUNT: Final = encode_steps((Add(1, None, None),))
-
-V = TypeVar("V")
 
 
 class Claims(NamedTuple):
@@ -80,7 +78,7 @@ class Hints(Struct):
     claims_page: int = PAGE
 
 
-class Claimed(Struct, Generic[V], frozen=True):
+class Claimed[V](Struct, frozen=True):
     """A job that was claimed."""
 
     job_id: bytes
@@ -99,7 +97,7 @@ class Undecodable(NamedTuple):
     is_dead: bool
 
 
-class Taken(NamedTuple, Generic[V]):
+class Taken[V](NamedTuple):
     """One try to take jobs. Its claims have the value `token`, and its commit locks the key `receipt`."""
 
     token: bytes
@@ -109,7 +107,7 @@ class Taken(NamedTuple, Generic[V]):
     """The key suffix of the ticket that the request adds if no job is free."""
 
     @staticmethod
-    def new(keys: QueueKeys, beside: bytes = b"", joins: bytes = b"") -> "Taken[V]":
+    def new(keys: QueueKeys, beside: bytes = b"", joins: bytes = b"") -> Taken[V]:
         """Begin a try that has no jobs yet. See `QueueKeys.new_receipt` for `beside`."""
         return Taken(b"%d" % new_token(), keys.new_receipt(beside), [], joins)
 

@@ -68,5 +68,5 @@ def _zone(name: str) -> tzinfo:
 
     try:
         return UTC if name == "UTC" else ZoneInfo(name)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         raise UsageError(f'the time zone {name!r:.80} is unknown: give a name such as "Europe/Oslo"') from None

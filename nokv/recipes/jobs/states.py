@@ -2,13 +2,11 @@
 
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Generic, Literal, TypeVar
+from typing import Literal
 
 from nokv.recipes.queue_layout import DELAYED
 
 JobState = Literal["ready", "running", "delayed", "retrying", "dead"]
-
-V = TypeVar("V")
 
 
 def state_of(claim: bytes | None, attempts: int) -> JobState:
@@ -43,7 +41,7 @@ class QueueStats:
 
 
 @dataclass(frozen=True)
-class QueuedJob(Generic[V]):
+class QueuedJob[V]:
     """A job in the result of `Queue.jobs`."""
 
     id: str

@@ -40,7 +40,7 @@ class Terms(NamedTuple):
         """For how many milliseconds the owner considers the lease valid."""
         return b"%d" % math.ceil(SAFE_PART * self.ttl * 1000)
 
-    def exclusive(self, marker: bytes, jump_s: float) -> "Terms":
+    def exclusive(self, marker: bytes, jump_s: float) -> Terms:
         """These terms with a marker added, unless the TTL is long enough to cover a jump of the oracle's clock by
         `jump_s`."""
         marker_ttl = SAFE_PART * self.ttl + jump_s

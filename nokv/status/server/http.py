@@ -146,7 +146,7 @@ class HttpServer:
         self._connections[writer] = task
         try:
             await self._serve_requests(reader, writer)
-        except (ConnectionError, TimeoutError, asyncio.IncompleteReadError):
+        except ConnectionError, TimeoutError, asyncio.IncompleteReadError:
             pass  # the client has left or was too slow
         finally:
             self._streams.pop(writer, None)

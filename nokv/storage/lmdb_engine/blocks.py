@@ -41,14 +41,14 @@ def read_block(
     inside = bisect_left(keys, end, first)
     del keys[inside + 1 :], stored[inside + 1 :]
     verify_all(cf, keys, stored)
-    if not all(map(lt, keys, islice(keys, 1, None))) or bisect_left(keys, start) != first:
+    if not all(map(lt, keys, islice(keys, 1, None), strict=False)) or bisect_left(keys, start) != first:
         raise misplaced(cf, keys[0])
 
     last = min(inside, first + records_max)
     block_keys = keys[first:last]
     values = [value[:-CHECKSUM_BYTES] for value in stored[first:last]]
     if sum(map(len, block_keys)) + sum(map(len, values)) >= bytes_max:
-        sizes = list(accumulate(map(add, map(len, block_keys), map(len, values))))
+        sizes = list(accumulate(map(add, map(len, block_keys), map(len, values), strict=True)))
         count = bisect_left(sizes, bytes_max) + 1
         del block_keys[count:], values[count:]
         last = first + count

@@ -116,7 +116,7 @@ class LmdbSnapshot(LmdbReads):
     __slots__ = ("_engine", "_expired")
     _copies: ClassVar[bool] = True
 
-    def __init__(self, engine: "LmdbEngine", txn: Any, dbs: tuple[Any, ...]) -> None:
+    def __init__(self, engine: LmdbEngine, txn: Any, dbs: tuple[Any, ...]) -> None:
         super().__init__(dbs, engine._ahead)
         self._engine = engine
         self._expired = False
@@ -149,11 +149,11 @@ class _Registry:
         self._inherited: list[object] = []
         os.register_at_fork(after_in_child=self._disown)
 
-    def add(self, path: Path, engine: "LmdbEngine") -> None:
+    def add(self, path: Path, engine: LmdbEngine) -> None:
         assert path not in self._open, f"{path} is already open in this process"
         self._open[path] = engine
 
-    def holds(self, path: Path, engine: "LmdbEngine") -> bool:
+    def holds(self, path: Path, engine: LmdbEngine) -> bool:
         return self._open.get(path) is engine
 
     def discard(self, path: Path) -> None:
@@ -429,7 +429,7 @@ class LmdbEngine(LmdbReads):
         note: Callable[[int, Sequence[int]], None],
     ) -> None:
         """Store and count ascending keys that do not exist. `note` counts their changes for the PageBound."""
-        sizes = list(map(add, map(len, keys), map(len, values)))
+        sizes = list(map(add, map(len, keys), map(len, values), strict=True))
         self._empty[cf] = False
         stored = seal_all(cf, keys, values)
         cursor = self._cursors[cf]
@@ -530,7 +530,7 @@ class LmdbEngine(LmdbReads):
         if cf is not _WRITE:
             return [False] * len(keys)
         encoded = [key[:-TS_BYTES] for key in keys]
-        marks = [True, *map(ne, encoded[1:], encoded)]
+        marks = [True, *map(ne, encoded[1:], encoded, strict=False)]
         for edge in (encoded[0], encoded[-1]):
             found = self.seek_key(cf, edge)
             if found is not None and found.startswith(edge):
@@ -647,7 +647,7 @@ class LmdbEngine(LmdbReads):
             tally.before_checkpoint()
         self._long_read_bytes = 0
 
-    def _begin_commit(self, written: "Future[Any]", on_written: Callable[[], None] | None) -> "Future[None]":
+    def _begin_commit(self, written: Future[Any], on_written: Callable[[], None] | None) -> Future[None]:
         self._store_derived_data()
         bytes_after = (self._last_page + 1 + self._bound.limit()) * self._page_bytes
         map_bytes = self._map_bytes
@@ -818,8 +818,8 @@ class LmdbEngine(LmdbReads):
         return copy.finish([self._txn.stat(db)["entries"] for db in self._dbs])
 
     def _begin_switch(
-        self, copy: FileCopy, written: "Future[Any]", on_written: Callable[[], None] | None
-    ) -> "Future[None]":
+        self, copy: FileCopy, written: Future[Any], on_written: Callable[[], None] | None
+    ) -> Future[None]:
         txn = self._take(AssertionError("a checkpoint is running"))
         self._old_file = (self._env, self._data_fd)
         self._old_snapshots = self._snapshots
@@ -833,7 +833,7 @@ class LmdbEngine(LmdbReads):
         self._ahead = ReadAhead(copy.fd, copy.env.info()["map_size"])
         return self._thread.submit(self._switch, txn, copy, written, on_written)
 
-    def _switch(self, txn: Any, copy: FileCopy, written: "Future[Any]", on_written: Callable[[], None] | None) -> None:
+    def _switch(self, txn: Any, copy: FileCopy, written: Future[Any], on_written: Callable[[], None] | None) -> None:
         """Run the checkpoint that replaces the file, in the engine's thread. `txn` belongs to the old file."""
         txn.abort()
         written.set_result(self._begin())
@@ -937,7 +937,7 @@ class LmdbEngine(LmdbReads):
         bytes_after: int,
         map_bytes: int,
         remap: bool,
-        written: "Future[Any]",
+        written: Future[Any],
         on_written: Callable[[], None] | None,
     ) -> None:
         """Run one checkpoint. `written` receives the next transaction before the last one is synced."""

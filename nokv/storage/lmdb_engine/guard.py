@@ -37,7 +37,7 @@ class GuardedTransaction:
         """The sizes of a database."""
         return self.unguarded.stat(db)
 
-    def cursor(self, db: Any) -> "GuardedCursor":
+    def cursor(self, db: Any) -> GuardedCursor:
         """A new cursor."""
         return GuardedCursor(self.unguarded.cursor(db), self._guards[db])
 
@@ -61,7 +61,7 @@ class GuardedTransaction:
 class GuardedCursor:
     """An LMDB cursor, with the methods that the engine uses."""
 
-    def __init__(self, cursor: Any, guard: "_Guard") -> None:
+    def __init__(self, cursor: Any, guard: _Guard) -> None:
         self._cursor: Final = cursor
         self._guard: Final = guard
         self.key: Final = cursor.key

@@ -164,7 +164,7 @@ class Pages:
 
     def check_order(self, number: int, low: bytes, keys: list[bytes], high: bytes) -> None:
         """Check that the keys of a page ascend, with low <= key < high."""
-        if keys and (keys[0] < low or any(map(ge, keys, [*keys[1:], high]))):
+        if keys and (keys[0] < low or any(map(ge, keys, [*keys[1:], high], strict=False))):
             raise self.damage(f"the keys of page {number} are out of order, or do not belong there")
 
     def nodes(self, number: int, kind: int) -> Nodes:

@@ -101,7 +101,7 @@ class LmdbReader(LmdbReads):
                 raise translate(error, f"opening {where}") from error
             self._resources = stack.pop_all()
 
-    def __enter__(self) -> "LmdbReader":
+    def __enter__(self) -> LmdbReader:
         return self
 
     def __exit__(self, *_exc: object) -> None:

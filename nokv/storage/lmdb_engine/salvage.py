@@ -111,7 +111,7 @@ class SalvageReader:
         metas.sort(reverse=True)
         return metas if is_newest_durable else metas[-1:]
 
-    def _best_commit(self, metas: Sequence[_Meta]) -> "_Commit | None":
+    def _best_commit(self, metas: Sequence[_Meta]) -> _Commit | None:
         """The newest commit with all records of META, or else the newest commit whose trees can be found."""
         readable = None
         for meta in metas:

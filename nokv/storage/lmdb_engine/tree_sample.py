@@ -47,7 +47,7 @@ def sample_tree(fd: int, tree: bytes, page_bytes: int) -> list[Bucket]:
         return []
     try:
         return _Tree(fd, page_bytes).sample(root, depth)
-    except (ValueError, OverflowError, struct.error):
+    except ValueError, OverflowError, struct.error:
         return [Bucket(b"", int((leaf_pages * PAGE_FILL + overflow_pages) * page_bytes), records, records, True)]
 
 

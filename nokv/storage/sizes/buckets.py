@@ -63,7 +63,7 @@ the transactions. An outdated stamp could then match a new number by chance.
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
-def buckets_of(engine: Engine) -> "Buckets":
+def buckets_of(engine: Engine) -> Buckets:
     """The buckets of an engine. The first call opens them, and should come before the first write."""
     tally = engine.tally()
     return tally if isinstance(tally, Buckets) else Buckets(engine)

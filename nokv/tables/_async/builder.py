@@ -8,7 +8,7 @@
   Writing only the new entry would not be enough: below data format 5, a write cannot name an exact expiry time.
 """
 
-from typing import Any, TypeVar
+from typing import Any
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
@@ -23,10 +23,8 @@ from nokv.tables.errors import UniqueError
 from nokv.tables.indexes import Indexer
 from nokv.tables.schema import Schema
 
-R = TypeVar("R")
 
-
-class Build(RecordJob[R]):
+class Build[R](RecordJob[R]):
     """The build of an index.
 
     Raises:
@@ -53,7 +51,7 @@ class Build(RecordJob[R]):
         return batch.position.records, is_ready
 
 
-async def find_duplicates(
+async def find_duplicates[R](
     db: AsyncClient, schema: Schema[Any, R], indexer: Indexer[R], seen: SeenEntries | None = None
 ) -> UniqueError | None:
     """Search a unique index for duplicate values.
@@ -72,7 +70,7 @@ async def find_duplicates(
     return search.error()
 
 
-async def _add_entries(
+async def _add_entries[R](
     tx: AsyncTxn, schema: Schema[Any, R], indexer: Indexer[R], indexers: list[Indexer[R]], batch: dict[bytes, KV]
 ) -> None:
     """Add the missing entries of records, which are given by their encoded primary keys."""

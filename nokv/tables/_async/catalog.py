@@ -9,7 +9,7 @@
 
 from collections.abc import Container, Iterable
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec import structs
 
@@ -36,8 +36,6 @@ from nokv.tables.releases.trial import Trial
 from nokv.tables.results import OnProgress
 from nokv.tables.schema import Schema
 
-R = TypeVar("R")
-
 TABLES_END: Final = prefix_end(TABLES)
 
 
@@ -60,7 +58,7 @@ async def may_write(db: AsyncClient, layout: Layout) -> bool:
     return any(own_rights(await db.access.read()).write.parts_of(layout.records, prefix_end(layout.records)))
 
 
-async def create(
+async def create[R](
     steps: Steps, schema: Schema[Any, R], on_progress: OnProgress, restored: set[str], *, is_strict: bool
 ) -> None:
     """Check that this release may use the table, and then call `define_and_build`.
@@ -74,7 +72,7 @@ async def create(
         await confirm(steps.db, schema)
 
 
-async def define_and_build(
+async def define_and_build[R](
     steps: Steps, trial: Trial[R], on_progress: OnProgress, restored: Container[str]
 ) -> Definition:
     """Store the table and the declared indexes that it lacks, and build these indexes. Of the dropped indexes, only
@@ -102,7 +100,7 @@ async def define_and_build(
             return await record(steps.db, trial, definition) if trial.suspects else definition
 
 
-async def _define(
+async def _define[R](
     tx: AsyncTxn, schema: Schema[Any, R], restored: Container[str], cleared: Container[str | None]
 ) -> tuple[Definition, Annex]:
     """Add what the stored definition lacks, unless a drop has to be finished first.
@@ -142,7 +140,7 @@ async def _define(
     return definition, annex
 
 
-async def _try_indexes(
+async def _try_indexes[R](
     tx: AsyncTxn, schema: Schema[Any, R], definition: Definition, annex: Annex, names: Container[str]
 ) -> None:
     """Compute the entries of these indexes for the first records, so that a faulty index raises its error now."""
@@ -165,7 +163,7 @@ async def _index_with_old_entries(
     return None
 
 
-async def _build_all(
+async def _build_all[R](
     steps: Steps, schema: Schema[Any, R], definition: Definition, annex: Annex, on_progress: OnProgress
 ) -> None:
     """Build the declared indexes that are not ready: all of them or none."""

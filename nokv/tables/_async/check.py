@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Container, Mapping
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client._async.space_calls import AsyncReadable
@@ -13,8 +13,6 @@ from nokv.tables.definition import Layout, primary_in
 from nokv.tables.placement import Place
 from nokv.tables.results import CheckReport
 from nokv.tables.schema import Schema
-
-R = TypeVar("R")
 
 PAGE: Final = 4000
 """Pairs in one request of a scan."""
@@ -30,7 +28,7 @@ OnRead = Callable[[int], object] | None
 """Gets the number of records and entries that were read since its last call."""
 
 
-async def check(
+async def check[R](
     snapshot: AsyncSnapshot, layout: Layout, schema: Schema[Any, R] | None = None, on_read: OnRead = None
 ) -> CheckReport:
     """Read all records, and compare all indexes that are ready. Raises TableError if there is no such table."""
@@ -44,7 +42,7 @@ async def check(
     return findings.report(snapshot.ts)
 
 
-async def compare(
+async def compare[R](
     snapshot: AsyncReadable, findings: Findings[R], names: Container[str], on_read: OnRead = None
 ) -> None:
     """Check the records, and the indexes with these names."""
@@ -72,7 +70,7 @@ async def _read_all(snapshot: AsyncReadable, place: Place, add: Callable[[KV], N
         on_read(count % PAGE)
 
 
-async def _follow_entries(snapshot: AsyncReadable, findings: Findings[R], name: str, on_read: OnRead) -> None:
+async def _follow_entries[R](snapshot: AsyncReadable, findings: Findings[R], name: str, on_read: OnRead) -> None:
     """Read the record of each entry of an index."""
     place = findings.places[name]
     records = findings.layout.records

@@ -28,7 +28,7 @@ reads the history again, to see whether another release still uses these fields.
 
 from collections.abc import Collection, Iterable
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.interface import run_shared
@@ -47,8 +47,6 @@ from nokv.tables.indexers import Indexers, replacement_order
 from nokv.tables.indexes import Order, SearchedOrder
 from nokv.tables.schema import Schema
 
-R = TypeVar("R")
-
 TRUSTED_HITS: Final = 16
 """After this many consecutive reads have found their records, `read_records` no longer reads the definition."""
 
@@ -56,12 +54,12 @@ TRUSTED_HITS: Final = 16
 # ---- reading the definition ------------------------------------------------------------------------------------------
 
 
-async def read(view: Target, schema: Schema[Any, R]) -> Accepted[R]:
+async def read[R](view: Target, schema: Schema[Any, R]) -> Accepted[R]:
     """Read only the definition. Raises TableError as `Schema.accept` does, like all functions here."""
     return schema.accept(await view.get(schema.layout.definition))
 
 
-async def lookup(
+async def lookup[R](
     view: Target, schema: Schema[Any, R], keys: Iterable[bytes], isolation: Isolation | None = None
 ) -> tuple[Found, Accepted[R]]:
     """Read keys and the definition in one round trip. `isolation` applies only to a transaction."""
@@ -73,7 +71,7 @@ async def lookup(
     return found, schema.accept(found.values[key])
 
 
-async def lookup_range(
+async def lookup_range[R](
     view: Target, schema: Schema[Any, R], keys: KeyRange, limit: int, follow: Follow | None, *, reverse: bool
 ) -> tuple[Found, Accepted[R]]:
     """Read the first pairs of a range, the records that they name, and the definition in one round trip."""
@@ -82,7 +80,7 @@ async def lookup_range(
     return found, schema.accept(found.values[key])
 
 
-async def read_with_position(tx: AsyncTxn, schema: Schema[Any, R], key: bytes) -> tuple[Accepted[R], bytes | None]:
+async def read_with_position[R](tx: AsyncTxn, schema: Schema[Any, R], key: bytes) -> tuple[Accepted[R], bytes | None]:
     """Read the definition and the position of a build or migration.
 
     This read takes no lease on the definition. The last batch of the job writes the definition, and would have to wait
@@ -92,7 +90,7 @@ async def read_with_position(tx: AsyncTxn, schema: Schema[Any, R], key: bytes) -
     return schema.accept(found.get(schema.layout.definition)), found.get(key)
 
 
-async def read_records(
+async def read_records[R](
     view: Target, schema: Schema[Any, R], keys: Collection[bytes], isolation: Isolation | None
 ) -> dict[bytes, bytes]:
     """Read records by their stored keys.
@@ -118,17 +116,17 @@ async def read_records(
     return records
 
 
-def unchanged(schema: Schema[Any, R], accepted: Accepted[R]) -> Condition:
+def unchanged[R](schema: Schema[Any, R], accepted: Accepted[R]) -> Condition:
     """The condition that the definition still has its cached bytes, for a commit that has not read the definition."""
     return Condition(schema.layout.definition, accepted.raw)
 
 
-async def read_history(tx: AsyncTxn, schema: Schema[Any, R]) -> History:
+async def read_history[R](tx: AsyncTxn, schema: Schema[Any, R]) -> History:
     """Read the current history. The history can change even if the definition does not."""
     return schema.layout.decoded_history(await tx.get(schema.layout.history, isolation="snapshot"))
 
 
-async def _read_annex(view: Target, schema: Schema[Any, R], accepted: Accepted[R]) -> tuple[Indexers[R], History]:
+async def _read_annex[R](view: Target, schema: Schema[Any, R], accepted: Accepted[R]) -> tuple[Indexers[R], History]:
     layout = schema.layout
     found = await peek(view, [layout.annex, layout.history])
     indexers = Indexers(schema, accepted.definition, layout.decoded_annex(found.get(layout.annex)))
@@ -138,7 +136,7 @@ async def _read_annex(view: Target, schema: Schema[Any, R], accepted: Accepted[R
 # ---- the first lookup under a definition -----------------------------------------------------------------------------
 
 
-async def order_of(view: Target, schema: Schema[Any, R], accepted: Accepted[R], name: str | None) -> Order:
+async def order_of[R](view: Target, schema: Schema[Any, R], accepted: Accepted[R], name: str | None) -> Order:
     """The `Order` for a lookup in the index `name`, or in the primary key if `name` is None.
 
     Raises IndexNotReadyError if the index is not built yet.
@@ -148,7 +146,7 @@ async def order_of(view: Target, schema: Schema[Any, R], accepted: Accepted[R], 
     return accepted.orders[name]
 
 
-async def _index_order(view: Target, schema: Schema[Any, R], accepted: Accepted[R], name: str) -> Order:
+async def _index_order[R](view: Target, schema: Schema[Any, R], accepted: Accepted[R], name: str) -> Order:
     definition = accepted.definition
     if replacement := replacement_order(schema, definition, name):
         return replacement
@@ -168,7 +166,9 @@ async def _index_order(view: Target, schema: Schema[Any, R], accepted: Accepted[
     return order
 
 
-async def check_empty_lookup(target: Target, schema: Schema[Any, R], accepted: Accepted[R], name: str | None) -> None:
+async def check_empty_lookup[R](
+    target: Target, schema: Schema[Any, R], accepted: Accepted[R], name: str | None
+) -> None:
     """Check on a sample of records that no pending migration changes the values of the index.
 
     Such a migration would make lookups miss records. So this check runs after the first lookup that finds nothing.
@@ -183,7 +183,7 @@ async def check_empty_lookup(target: Target, schema: Schema[Any, R], accepted: A
 # ---- the first write under a definition ------------------------------------------------------------------------------
 
 
-async def prepare(
+async def prepare[R](
     tx: AsyncTxn, schema: Schema[Any, R], accepted: Accepted[R], written: Collection[bytes] | None = None
 ) -> Prepared[R]:
     """Get the indexers for a write.
@@ -216,7 +216,7 @@ async def prepare(
     return prepared
 
 
-async def share_preparation(db: AsyncClient, schema: Schema[Any, R]) -> None:
+async def share_preparation[R](db: AsyncClient, schema: Schema[Any, R]) -> None:
     """Let concurrent first writes share one call of `prepare`.
 
     Errors are ignored here, because each write then repeats `prepare` and raises the error itself.

@@ -6,7 +6,7 @@ All branches are read in one snapshot. any_of.py defines the order of the merged
 from bisect import insort
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from nokv.tables._async import definitions
 from nokv.tables._async.entries import EntryReader
@@ -19,13 +19,11 @@ from nokv.tables.indexes import Order
 from nokv.tables.lookups import Hit
 from nokv.tables.schema import Schema
 
-R = TypeVar("R")
-
 COUNT_CHUNK: Final = 512
 """Records that a count fetches at once, if it has to merge the branches."""
 
 
-class MergedReader(Generic[R]):
+class MergedReader[R]:
     """The reader for bounds that contain `AnyOf`. Its methods are documented in EntryReader."""
 
     def __init__(
@@ -51,7 +49,7 @@ class MergedReader(Generic[R]):
         async with one_snapshot(target) as view:
             return await self.cursor(view, after, reverse=reverse).take(limit)
 
-    def cursor(self, view: Target, after: bytes | None, *, reverse: bool) -> "MergedCursor":
+    def cursor(self, view: Target, after: bytes | None, *, reverse: bool) -> MergedCursor:
         position = None if after is None else Position.decode(after[len(self.selected.base) :])
         return MergedCursor(self, view, position, reverse=reverse)
 
@@ -76,10 +74,10 @@ class MergedReader(Generic[R]):
         return count
 
 
-Reader = EntryReader[R] | MergedReader[R]
+type Reader[R] = EntryReader[R] | MergedReader[R]
 
 
-def reader_of(
+def reader_of[R](
     schema: Schema[Any, R], index: str | None, bounds: Bounds, on_error: Callable[[RecordError], object]
 ) -> Reader[R]:
     """The reader of a lookup. Raises UsageError, TypeError or CodecError if a bound is invalid."""

@@ -7,7 +7,7 @@ entries than an index stores. The samples detect the usual cases cheaply, but ca
 
 from collections.abc import Container, Iterable
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import PermissionDeniedError
@@ -19,8 +19,6 @@ from nokv.tables.history import Suspect
 from nokv.tables.indexes import BAD_RECORD, Indexer, Order
 from nokv.tables.schema import Schema
 
-R = TypeVar("R")
-
 SAMPLE_ENTRIES: Final = 16
 """How many stored entries of an index `check_entries` recomputes before a program's first write."""
 SAMPLE_RECORDS: Final = 32
@@ -30,7 +28,9 @@ While a migration is pending, `check_records` runs once, after the first lookup 
 """
 
 
-async def check_entries(tx: AsyncTxn, schema: Schema[Any, R], indexer: Indexer[R], ignored: Container[bytes]) -> None:
+async def check_entries[R](
+    tx: AsyncTxn, schema: Schema[Any, R], indexer: Indexer[R], ignored: Container[bytes]
+) -> None:
     """Check that this program computes the same first entries as the index stores.
 
     Raises TableError otherwise. Records whose primary keys are in `ignored` are skipped.
@@ -42,7 +42,7 @@ async def check_entries(tx: AsyncTxn, schema: Schema[Any, R], indexer: Indexer[R
         await _check_entry(tx, schema, indexer, key[len(prefix) :], raw, entries[key], is_stored=True)
 
 
-async def check_suspects(
+async def check_suspects[R](
     view: Target, schema: Schema[Any, R], indexer: Indexer[R], suspects: Iterable[Suspect]
 ) -> None:
     """Recompute the entries that `create` could not verify. Raises TableError if the stored index differs."""
@@ -58,7 +58,7 @@ async def check_suspects(
                     )
 
 
-async def check_records(view: Target, schema: Schema[Any, R], indexer: Indexer[R]) -> None:
+async def check_records[R](view: Target, schema: Schema[Any, R], indexer: Indexer[R]) -> None:
     """Raises TableError unless a ready index has the entries of the first and the last records."""
     expected = []
     with suppress(PermissionDeniedError):  # the user may read only some partitions
@@ -79,7 +79,7 @@ async def check_records(view: Target, schema: Schema[Any, R], indexer: Indexer[R
                 raise error
 
 
-async def _check_entry(
+async def _check_entry[R](
     view: Target,
     schema: Schema[Any, R],
     indexer: Indexer[R],
@@ -105,7 +105,7 @@ async def _check_entry(
     raise indexer.mismatch(own, primary)
 
 
-async def check_key_types(tx: AsyncTxn, schema: Schema[Any, R]) -> None:
+async def check_key_types[R](tx: AsyncTxn, schema: Schema[Any, R]) -> None:
     """Raises TableError if this program would write a stored record back under a key of another type."""
     async for key, raw in sample(tx, schema.layout.record_place, 1):
         changes.check_key_type(schema, key[len(schema.layout.records) :], raw)

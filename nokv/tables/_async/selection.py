@@ -4,7 +4,7 @@ import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import nullcontext
 from copy import copy
-from typing import Any, Final, Generic, Literal, NoReturn, TypeVar, cast, overload
+from typing import Any, Final, Literal, NoReturn, cast, overload
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.interface import across_loops
@@ -27,8 +27,6 @@ from nokv.tables.results import OnProgress, Page, Unchanged
 from nokv.tables.schema import Schema
 from nokv.tables.visits import Iteration, PageSeries, check_function
 
-R = TypeVar("R")
-
 FIRST_CHUNK: Final = 32
 CHUNK_MAX: Final = 512
 """How many records the first read of an iteration fetches, and the limit for later reads.
@@ -46,7 +44,7 @@ Without this limit, one page with a rarely matching filter could scan the whole 
 @observed(
     "_target", lambda self, call: ("table", self._schema.layout.name, call, self._index), _read="iterate", filter=None
 )
-class AsyncSelection(Generic[R]):
+class AsyncSelection[R]:
     """The result of `find` and `scan`. It reads when it is iterated with `async for`, or when a method is called.
 
     Raises:
@@ -112,7 +110,7 @@ class AsyncSelection(Generic[R]):
                     return
                 size = min(2 * size, CHUNK_MAX)
 
-    def filter(self, function: Callable[[R], object]) -> "AsyncSelection[R]":
+    def filter(self, function: Callable[[R], object]) -> AsyncSelection[R]:
         """A new selection of those records for which `function` is true.
 
         The function runs in this program, so the records that it rejects are fetched too. It may be called several

@@ -6,7 +6,7 @@ part of this transaction.
 
 from collections.abc import Callable, Iterable, Mapping, MutableSequence, MutableSet, Sequence, ValuesView
 from datetime import datetime
-from typing import Final, Generic, Literal, Self, TypeVar, cast, overload
+from typing import Final, Literal, Self, cast, overload
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.interface import Decode, let_others_run
@@ -46,9 +46,6 @@ from nokv.tables.results import UNCHANGED, BuildProgress, CheckReport, TableJob,
 from nokv.tables.schema import Schema, UnknownFields
 from nokv.tables.visits import changed_in, check_function, running_updates
 
-K = TypeVar("K")
-R = TypeVar("R")
-
 CONTAINERS: Final[tuple[type, ...]] = (list, tuple, frozenset, MutableSequence, MutableSet, ValuesView)
 """Iterables that already hold all their records, in contrast to generators."""
 
@@ -62,7 +59,7 @@ CONTAINERS: Final[tuple[type, ...]] = (list, tuple, frozenset, MutableSequence, 
     watch=None,
     partition_key=None,
 )
-class AsyncTable(AsyncView, Generic[K, R]):
+class AsyncTable[K, R](AsyncView):
     """Records of the type R with primary keys of the type K, and their indexes::
 
         users = nokv.AsyncTable[int, User](
@@ -599,7 +596,7 @@ class AsyncTable(AsyncView, Generic[K, R]):
         return self._target
 
 
-class _Records(AsyncSpaceCalls[K, R]):
+class _Records[K, R](AsyncSpaceCalls[K, R]):
     """The records as a space, whose watches leave out the entries of local indexes."""
 
     def _change_decoder(self, errors: OnCodecError, bounds: KeyBounds | None) -> Decode:

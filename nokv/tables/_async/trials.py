@@ -3,7 +3,7 @@
 This check is called a *trial*. This module reads its data from one snapshot, and the package `releases` judges it.
 """
 
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec import structs
 
@@ -26,14 +26,11 @@ from nokv.tables.releases.trial import Trial
 from nokv.tables.results import Difference
 from nokv.tables.schema import Schema
 
-R = TypeVar("R")
-
-
 SUSPECTS_PER_INDEX: Final = 16
 """The most entries of one index that a trial stores as `Suspect`. One wrong entry is enough to reveal a fault."""
 
 
-async def try_release(
+async def try_release[R](
     db: AsyncClient, schema: Schema[Any, R], restored: set[str], *, in_full: bool, is_strict: bool = False
 ) -> Trial[R]:
     """Collect the findings about a release. It reads the records only if `Release` needs them.
@@ -57,13 +54,13 @@ async def try_release(
     return trial
 
 
-async def _read_release(view: AsyncReadable, schema: Schema[Any, R], restored: set[str]) -> Release[R]:
+async def _read_release[R](view: AsyncReadable, schema: Schema[Any, R], restored: set[str]) -> Release[R]:
     layout = schema.layout
     found = await view.get_many([layout.definition, layout.annex, layout.history])
     return Release(schema, *stored_or_new(schema, found), restored)
 
 
-async def _collect(view: AsyncReadable, release: Release[R], *, with_dry_run: bool) -> Trial[R]:
+async def _collect[R](view: AsyncReadable, release: Release[R], *, with_dry_run: bool) -> Trial[R]:
     schema = release.schema
     inference = Inference(schema.versions, release.definition, release.history)
     dry_run = DryRun(release, inference.add)
@@ -89,7 +86,7 @@ async def _collect(view: AsyncReadable, release: Release[R], *, with_dry_run: bo
     return Trial(release, dry_run, inferred, mismatches, suspects, [], has_compared=has_compared, agreed=agreed)
 
 
-def _without_inherited(release: Release[R], mismatches: dict[str, Difference]) -> dict[str, Difference]:
+def _without_inherited[R](release: Release[R], mismatches: dict[str, Difference]) -> dict[str, Difference]:
     """Return the mismatches for which `create` refuses the release.
 
     A program may already have run with a mismatch under an older NoKV, and an upgrade must not stop it. So such a
@@ -107,7 +104,7 @@ def _without_inherited(release: Release[R], mismatches: dict[str, Difference]) -
     return refused
 
 
-def _suspects(schema: Schema[Any, R], findings: Findings[R], names: set[str]) -> list[Suspect]:
+def _suspects[R](schema: Schema[Any, R], findings: Findings[R], names: set[str]) -> list[Suspect]:
     """Evaluate a comparison of the indexes `names` that has not applied the migrations.
 
     An entry that differs is only a suspect, because it may agree with the record after the migrations.
@@ -122,7 +119,7 @@ def _suspects(schema: Schema[Any, R], findings: Findings[R], names: set[str]) ->
     ]
 
 
-async def record(db: AsyncClient, trial: Trial[R], definition: Definition, *, may_pass: bool = True) -> Definition:
+async def record[R](db: AsyncClient, trial: Trial[R], definition: Definition, *, may_pass: bool = True) -> Definition:
     """Add a release that has passed its trial to the history, and return the definition with its new `created_ts`.
 
     `Trial.recorded` describes `may_pass`.
@@ -159,7 +156,7 @@ async def record(db: AsyncClient, trial: Trial[R], definition: Definition, *, ma
     return definition
 
 
-async def confirm(db: AsyncClient, schema: Schema[Any, R]) -> None:
+async def confirm[R](db: AsyncClient, schema: Schema[Any, R]) -> None:
     """Compare the indexes that an earlier trial could not judge. Raises TableError for a wrong index."""
     trial = await try_release(db, schema, set(), in_full=False)
     if errors := trial.wrong_indexes():
@@ -167,7 +164,7 @@ async def confirm(db: AsyncClient, schema: Schema[Any, R]) -> None:
     await record(db, trial, trial.release.definition)
 
 
-async def retire(tx: AsyncTxn, schema: Schema[Any, R], *, of_all: bool) -> None:
+async def retire[R](tx: AsyncTxn, schema: Schema[Any, R], *, of_all: bool) -> None:
     """See `History.after_retirement`. Raises TableError."""
     layout = schema.layout
     found = await tx.get_many([layout.definition, layout.history], isolation="serializable")

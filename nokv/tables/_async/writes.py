@@ -13,7 +13,7 @@ A write depends on the definition, the old records and their entries.
 from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from nokv.client._async.interface import let_others_run
 from nokv.client._async.space_calls import AsyncReadable
@@ -35,8 +35,6 @@ from nokv.tables.records.unknown_fields import ErasingError
 from nokv.tables.schema import Schema
 from nokv.tables.visits import running_updates
 
-R = TypeVar("R")
-
 SEARCH_PAGE: Final = 4000
 """Entries in one request of the search for the entry of an unreadable record."""
 CONDITIONS_MAX: Final = 256
@@ -48,7 +46,7 @@ PART_RECORDS: Final = 500
 """The most records in one `Plan`. Such a plan takes a few MB, and less than 0.1 s of CPU time."""
 
 
-class _Read(NamedTuple, Generic[R]):
+class _Read[R](NamedTuple):
     """What a write knows after it has read the definition and the old records."""
 
     keys: dict[bytes, bytes]
@@ -63,7 +61,7 @@ class _Read(NamedTuple, Generic[R]):
     """The plan of an insert under the cached definition. `found` includes its entries."""
 
 
-class _Planned(NamedTuple, Generic[R]):
+class _Planned[R](NamedTuple):
     """The changes of a write that has passed its checks."""
 
     plan: Plan[R]
@@ -73,7 +71,7 @@ class _Planned(NamedTuple, Generic[R]):
     """The values of the entries if the write assumes them, otherwise None."""
 
 
-async def try_insert(
+async def try_insert[R](
     attempts: AsyncAttempts, schema: Schema[Any, R], puts: Mapping[bytes, NewRecord[R]], ttl: float | None
 ) -> bool:
     """Insert one record without a read. Returns False if nothing was written, so that `write` has to decide."""
@@ -89,7 +87,7 @@ async def try_insert(
     return await attempts.try_blindly(writes, ttl, conditions, [definitions.unchanged(schema, accepted)])
 
 
-async def write(
+async def write[R](
     tx: AsyncTxn,
     schema: Schema[Any, R],
     puts: Mapping[bytes, NewRecord[R]],
@@ -124,7 +122,7 @@ async def write(
     return len(read.old)
 
 
-async def _read_records(
+async def _read_records[R](
     tx: AsyncTxn,
     schema: Schema[Any, R],
     puts: Mapping[bytes, NewRecord[R]],
@@ -160,7 +158,7 @@ async def _read_records(
     return _Read(keys, found, prepared, old, expiries, draft)
 
 
-async def _plan_changes(
+async def _plan_changes[R](
     tx: AsyncTxn,
     schema: Schema[Any, R],
     puts: Mapping[bytes, NewRecord[R]],
@@ -188,7 +186,7 @@ async def _plan_changes(
     return _Planned(plan, writes, locks, stored if guess == "assume" else None)
 
 
-async def _apply_changes(
+async def _apply_changes[R](
     tx: AsyncTxn, layout: Layout, puts: Mapping[bytes, NewRecord[R]], read: _Read[R], planned: _Planned[R]
 ) -> None:
     """Add the locks, the writes and the assumption to the transaction."""
@@ -202,7 +200,7 @@ async def _apply_changes(
         tx.assumptions.append(Assumption(planned.assumed, planned.writes.keys() - read.keys.keys(), repair))
 
 
-async def _new_plan(
+async def _new_plan[R](
     tx: AsyncTxn,
     schema: Schema[Any, R],
     prepared: Prepared[R],
@@ -222,7 +220,7 @@ async def _new_plan(
     return changes.planned(schema, prepared._replace(history=history), puts, old)
 
 
-async def _entry_values(
+async def _entry_values[R](
     tx: AsyncTxn, layout: Layout, plan: Plan[R], expiring: Container[bytes], guess: Guess
 ) -> tuple[Values, Guess]:
     """Guess or read the stored values of the entries of a plan.
@@ -244,7 +242,7 @@ async def _entry_values(
     return await _read_entries(tx, plan), "never"
 
 
-async def write_in_parts(
+async def write_in_parts[R](
     tx: AsyncTxn,
     schema: Schema[Any, R],
     primaries: Sequence[bytes],
@@ -286,7 +284,7 @@ def _all_or_none(tx: AsyncTxn) -> Iterator[None]:
         raise
 
 
-async def _repair(
+async def _repair[R](
     tx: AsyncTxn, plan: Plan[R], records: Mapping[bytes, bytes], expiries: Mapping[bytes, Expiry]
 ) -> None:
     """Repeat a write with the stored entries. It keeps its plan, because the program may have changed the objects."""
@@ -295,7 +293,7 @@ async def _repair(
     await _write_with(tx, writes, records, expiries)
 
 
-async def _read_entries(tx: AsyncTxn, plan: Plan[R]) -> Values:
+async def _read_entries[R](tx: AsyncTxn, plan: Plan[R]) -> Values:
     """Read the stored entries of a plan. Correct the plan if the old records have other entries than it expects."""
     unknown = plan.unknown
     while True:
@@ -309,7 +307,7 @@ async def _read_entries(tx: AsyncTxn, plan: Plan[R]) -> Values:
             return stored
 
 
-async def _correct(tx: AsyncTxn, plan: Plan[R], indexer: Indexer[R], primaries: Set[bytes]) -> None:
+async def _correct[R](tx: AsyncTxn, plan: Plan[R], indexer: Indexer[R], primaries: Set[bytes]) -> None:
     """Give a plan the stored entries of old records for which this program cannot compute them.
 
     An entry names its record. So this tries the guesses of the plan, and scans the index only for the other records.

@@ -11,7 +11,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from functools import wraps
-from typing import Any, ClassVar, Concatenate, Final, Generic, NamedTuple, ParamSpec, TypeVar
+from typing import Any, ClassVar, Concatenate, Final, NamedTuple
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
@@ -32,10 +32,6 @@ from nokv.tables._sync.walks import Walk, count_in
 from nokv.tables.definition import BuildPosition, Layout
 from nokv.tables.results import BuildProgress, OnProgress
 from nokv.tables.schema import Schema
-
-P = ParamSpec("P")
-R = TypeVar("R")
-C = TypeVar("C")
 
 BATCH_RECORDS: Final = 200
 BATCH_BYTES: Final = 256 << 10
@@ -59,11 +55,13 @@ class Steps(CompoundCall):
         super().__init__(is_resumable=is_resumable, remedy=remedy)
         self.db: Final = db
 
-    def run(self, step: Callable[Concatenate[Txn, P], R], *args: P.args, **kwargs: P.kwargs) -> R:
+    def run[**P, R](
+        self, step: Callable[Concatenate[Txn, P], R], *args: P.args, **kwargs: P.kwargs
+    ) -> R:
         """Run `step` in a transaction, and retry it for up to STEP_TIMEOUT_S."""
         return self.run_part(lambda _result: Part(), step, *args, **kwargs)
 
-    def run_part(
+    def run_part[**P, R](
         self,
         part_of: Callable[[R], Part],
         step: Callable[Concatenate[Txn, P], R],
@@ -91,7 +89,7 @@ class Steps(CompoundCall):
         return result
 
 
-class BatchJob(ABC, Generic[C]):
+class BatchJob[C](ABC):
     """Work that takes many transactions. Each batch returns a *cursor* of the type C, which the next batch gets.
 
     The cursor lives in memory, and serves only as a cache and for progress reports. The position that is stored in the
@@ -115,7 +113,7 @@ class BatchJob(ABC, Generic[C]):
     def batch(self, tx: Txn, cursor: C, size: int) -> tuple[C, bool]:
         """Handle up to `size` keys. Returns the next cursor, and whether the job has ended."""
 
-    def committed(self, cursor: C, *, is_last: bool) -> None:
+    def committed(self, cursor: C, *, is_last: bool) -> None:  # noqa: B027 (optional hook)
         """A hook that runs after each committed batch, so that a job can report its progress."""
 
     def has_effect(self, cursor: C) -> bool:
@@ -162,7 +160,7 @@ class BatchJob(ABC, Generic[C]):
         return self.batch(tx, cursor, max(1, size >> (tx.attempt - 1)))
 
 
-class RecordJob(BatchJob[int], Generic[R]):
+class RecordJob[R](BatchJob[int]):
     """A job that visits all records.
 
     It builds the index `index`, or migrates the records if `index` is "". Its cursor is the number of records that it

@@ -11,7 +11,7 @@
   Writing only the new entry would not be enough: below data format 5, a write cannot name an exact expiry time.
 """
 
-from typing import Any, TypeVar
+from typing import Any
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
@@ -26,10 +26,8 @@ from nokv.tables.errors import UniqueError
 from nokv.tables.indexes import Indexer
 from nokv.tables.schema import Schema
 
-R = TypeVar("R")
 
-
-class Build(RecordJob[R]):
+class Build[R](RecordJob[R]):
     """The build of an index.
 
     Raises:
@@ -56,7 +54,7 @@ class Build(RecordJob[R]):
         return batch.position.records, is_ready
 
 
-def find_duplicates(
+def find_duplicates[R](
     db: Client, schema: Schema[Any, R], indexer: Indexer[R], seen: SeenEntries | None = None
 ) -> UniqueError | None:
     """Search a unique index for duplicate values.
@@ -75,7 +73,7 @@ def find_duplicates(
     return search.error()
 
 
-def _add_entries(
+def _add_entries[R](
     tx: Txn, schema: Schema[Any, R], indexer: Indexer[R], indexers: list[Indexer[R]], batch: dict[bytes, KV]
 ) -> None:
     """Add the missing entries of records, which are given by their encoded primary keys."""

@@ -12,7 +12,7 @@
 
 from collections.abc import Container, Iterable
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec import structs
 
@@ -39,8 +39,6 @@ from nokv.tables.releases.trial import Trial
 from nokv.tables.results import OnProgress
 from nokv.tables.schema import Schema
 
-R = TypeVar("R")
-
 TABLES_END: Final = prefix_end(TABLES)
 
 
@@ -63,7 +61,7 @@ def may_write(db: Client, layout: Layout) -> bool:
     return any(own_rights(db.access.read()).write.parts_of(layout.records, prefix_end(layout.records)))
 
 
-def create(
+def create[R](
     steps: Steps, schema: Schema[Any, R], on_progress: OnProgress, restored: set[str], *, is_strict: bool
 ) -> None:
     """Check that this release may use the table, and then call `define_and_build`.
@@ -77,7 +75,7 @@ def create(
         confirm(steps.db, schema)
 
 
-def define_and_build(
+def define_and_build[R](
     steps: Steps, trial: Trial[R], on_progress: OnProgress, restored: Container[str]
 ) -> Definition:
     """Store the table and the declared indexes that it lacks, and build these indexes. Of the dropped indexes, only
@@ -105,7 +103,7 @@ def define_and_build(
             return record(steps.db, trial, definition) if trial.suspects else definition
 
 
-def _define(
+def _define[R](
     tx: Txn, schema: Schema[Any, R], restored: Container[str], cleared: Container[str | None]
 ) -> tuple[Definition, Annex]:
     """Add what the stored definition lacks, unless a drop has to be finished first.
@@ -145,7 +143,7 @@ def _define(
     return definition, annex
 
 
-def _try_indexes(
+def _try_indexes[R](
     tx: Txn, schema: Schema[Any, R], definition: Definition, annex: Annex, names: Container[str]
 ) -> None:
     """Compute the entries of these indexes for the first records, so that a faulty index raises its error now."""
@@ -168,7 +166,7 @@ def _index_with_old_entries(
     return None
 
 
-def _build_all(
+def _build_all[R](
     steps: Steps, schema: Schema[Any, R], definition: Definition, annex: Annex, on_progress: OnProgress
 ) -> None:
     """Build the declared indexes that are not ready: all of them or none."""

@@ -5,7 +5,7 @@
 
 from collections.abc import Callable, Container, Mapping
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.space_calls import Readable
@@ -16,8 +16,6 @@ from nokv.tables.definition import Layout, primary_in
 from nokv.tables.placement import Place
 from nokv.tables.results import CheckReport
 from nokv.tables.schema import Schema
-
-R = TypeVar("R")
 
 PAGE: Final = 4000
 """Pairs in one request of a scan."""
@@ -33,7 +31,7 @@ OnRead = Callable[[int], object] | None
 """Gets the number of records and entries that were read since its last call."""
 
 
-def check(
+def check[R](
     snapshot: Snapshot, layout: Layout, schema: Schema[Any, R] | None = None, on_read: OnRead = None
 ) -> CheckReport:
     """Read all records, and compare all indexes that are ready. Raises TableError if there is no such table."""
@@ -47,7 +45,7 @@ def check(
     return findings.report(snapshot.ts)
 
 
-def compare(
+def compare[R](
     snapshot: Readable, findings: Findings[R], names: Container[str], on_read: OnRead = None
 ) -> None:
     """Check the records, and the indexes with these names."""
@@ -75,7 +73,7 @@ def _read_all(snapshot: Readable, place: Place, add: Callable[[KV], None], on_re
         on_read(count % PAGE)
 
 
-def _follow_entries(snapshot: Readable, findings: Findings[R], name: str, on_read: OnRead) -> None:
+def _follow_entries[R](snapshot: Readable, findings: Findings[R], name: str, on_read: OnRead) -> None:
     """Read the record of each entry of an index."""
     place = findings.places[name]
     records = findings.layout.records

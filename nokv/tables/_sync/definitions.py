@@ -31,7 +31,7 @@ reads the history again, to see whether another release still uses these fields.
 
 from collections.abc import Collection, Iterable
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.interface import run_shared
@@ -50,8 +50,6 @@ from nokv.tables.indexers import Indexers, replacement_order
 from nokv.tables.indexes import Order, SearchedOrder
 from nokv.tables.schema import Schema
 
-R = TypeVar("R")
-
 TRUSTED_HITS: Final = 16
 """After this many consecutive reads have found their records, `read_records` no longer reads the definition."""
 
@@ -59,12 +57,12 @@ TRUSTED_HITS: Final = 16
 # ---- reading the definition ------------------------------------------------------------------------------------------
 
 
-def read(view: Target, schema: Schema[Any, R]) -> Accepted[R]:
+def read[R](view: Target, schema: Schema[Any, R]) -> Accepted[R]:
     """Read only the definition. Raises TableError as `Schema.accept` does, like all functions here."""
     return schema.accept(view.get(schema.layout.definition))
 
 
-def lookup(
+def lookup[R](
     view: Target, schema: Schema[Any, R], keys: Iterable[bytes], isolation: Isolation | None = None
 ) -> tuple[Found, Accepted[R]]:
     """Read keys and the definition in one round trip. `isolation` applies only to a transaction."""
@@ -76,7 +74,7 @@ def lookup(
     return found, schema.accept(found.values[key])
 
 
-def lookup_range(
+def lookup_range[R](
     view: Target, schema: Schema[Any, R], keys: KeyRange, limit: int, follow: Follow | None, *, reverse: bool
 ) -> tuple[Found, Accepted[R]]:
     """Read the first pairs of a range, the records that they name, and the definition in one round trip."""
@@ -85,7 +83,7 @@ def lookup_range(
     return found, schema.accept(found.values[key])
 
 
-def read_with_position(tx: Txn, schema: Schema[Any, R], key: bytes) -> tuple[Accepted[R], bytes | None]:
+def read_with_position[R](tx: Txn, schema: Schema[Any, R], key: bytes) -> tuple[Accepted[R], bytes | None]:
     """Read the definition and the position of a build or migration.
 
     This read takes no lease on the definition. The last batch of the job writes the definition, and would have to wait
@@ -95,7 +93,7 @@ def read_with_position(tx: Txn, schema: Schema[Any, R], key: bytes) -> tuple[Acc
     return schema.accept(found.get(schema.layout.definition)), found.get(key)
 
 
-def read_records(
+def read_records[R](
     view: Target, schema: Schema[Any, R], keys: Collection[bytes], isolation: Isolation | None
 ) -> dict[bytes, bytes]:
     """Read records by their stored keys.
@@ -121,17 +119,17 @@ def read_records(
     return records
 
 
-def unchanged(schema: Schema[Any, R], accepted: Accepted[R]) -> Condition:
+def unchanged[R](schema: Schema[Any, R], accepted: Accepted[R]) -> Condition:
     """The condition that the definition still has its cached bytes, for a commit that has not read the definition."""
     return Condition(schema.layout.definition, accepted.raw)
 
 
-def read_history(tx: Txn, schema: Schema[Any, R]) -> History:
+def read_history[R](tx: Txn, schema: Schema[Any, R]) -> History:
     """Read the current history. The history can change even if the definition does not."""
     return schema.layout.decoded_history(tx.get(schema.layout.history, isolation="snapshot"))
 
 
-def _read_annex(view: Target, schema: Schema[Any, R], accepted: Accepted[R]) -> tuple[Indexers[R], History]:
+def _read_annex[R](view: Target, schema: Schema[Any, R], accepted: Accepted[R]) -> tuple[Indexers[R], History]:
     layout = schema.layout
     found = peek(view, [layout.annex, layout.history])
     indexers = Indexers(schema, accepted.definition, layout.decoded_annex(found.get(layout.annex)))
@@ -141,7 +139,7 @@ def _read_annex(view: Target, schema: Schema[Any, R], accepted: Accepted[R]) -> 
 # ---- the first lookup under a definition -----------------------------------------------------------------------------
 
 
-def order_of(view: Target, schema: Schema[Any, R], accepted: Accepted[R], name: str | None) -> Order:
+def order_of[R](view: Target, schema: Schema[Any, R], accepted: Accepted[R], name: str | None) -> Order:
     """The `Order` for a lookup in the index `name`, or in the primary key if `name` is None.
 
     Raises IndexNotReadyError if the index is not built yet.
@@ -151,7 +149,7 @@ def order_of(view: Target, schema: Schema[Any, R], accepted: Accepted[R], name: 
     return accepted.orders[name]
 
 
-def _index_order(view: Target, schema: Schema[Any, R], accepted: Accepted[R], name: str) -> Order:
+def _index_order[R](view: Target, schema: Schema[Any, R], accepted: Accepted[R], name: str) -> Order:
     definition = accepted.definition
     if replacement := replacement_order(schema, definition, name):
         return replacement
@@ -171,7 +169,9 @@ def _index_order(view: Target, schema: Schema[Any, R], accepted: Accepted[R], na
     return order
 
 
-def check_empty_lookup(target: Target, schema: Schema[Any, R], accepted: Accepted[R], name: str | None) -> None:
+def check_empty_lookup[R](
+    target: Target, schema: Schema[Any, R], accepted: Accepted[R], name: str | None
+) -> None:
     """Check on a sample of records that no pending migration changes the values of the index.
 
     Such a migration would make lookups miss records. So this check runs after the first lookup that finds nothing.
@@ -186,7 +186,7 @@ def check_empty_lookup(target: Target, schema: Schema[Any, R], accepted: Accepte
 # ---- the first write under a definition ------------------------------------------------------------------------------
 
 
-def prepare(
+def prepare[R](
     tx: Txn, schema: Schema[Any, R], accepted: Accepted[R], written: Collection[bytes] | None = None
 ) -> Prepared[R]:
     """Get the indexers for a write.
@@ -219,7 +219,7 @@ def prepare(
     return prepared
 
 
-def share_preparation(db: Client, schema: Schema[Any, R]) -> None:
+def share_preparation[R](db: Client, schema: Schema[Any, R]) -> None:
     """Let concurrent first writes share one call of `prepare`.
 
     Errors are ignored here, because each write then repeats `prepare` and raises the error itself.

@@ -156,7 +156,7 @@ class _Drop(_Batches):
         part = _Part(self.steps, self.layout, self.index, self.on_deleted, lanes_of(db, DROPPED_REGIONS_MAX))
         try:
             part.lanes.run(part.finish, [cursor._replace(rest=keys) for keys in parts])
-        except (TimeoutError, UnavailableError):
+        except TimeoutError, UnavailableError:
             # The parts may have overloaded the cluster themselves. So the next batch runs alone, and the drop fails
             # only if that batch fails too. In an outage, a single read fails sooner than that batch.
             if may_use_lanes(db):

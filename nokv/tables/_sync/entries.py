@@ -12,7 +12,7 @@ computed from the records; the callers of this module see no difference.
 from bisect import insort
 from collections.abc import Iterator, Callable
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
@@ -31,13 +31,11 @@ from nokv.tables.indexes import SearchedOrder
 from nokv.tables.lookups import Hit, computed_entries
 from nokv.tables.schema import Schema
 
-R = TypeVar("R")
-
 VISIT_PAGE: Final = 2000
 """The entries that one request reads for a visitor."""
 
 
-class EntryReader(Generic[R]):
+class EntryReader[R]:
     """Reads the entries of an index within some bounds. If `index` is None, it reads by primary key.
 
     Raises:
@@ -112,7 +110,7 @@ class EntryReader(Generic[R]):
             return [(key, key[len(prefix) :], raw) for key, raw in pairs]
         return [(key, primary_in(value), records[prefix + primary_in(value)]) for key, value in pairs]
 
-    def cursor(self, view: Target, after: bytes | None, *, reverse: bool) -> "EntryCursor":
+    def cursor(self, view: Target, after: bytes | None, *, reverse: bool) -> EntryCursor:
         """A cursor that calls `read` chunk by chunk, beginning after the key `after`."""
         return EntryCursor(self, view, after, reverse)
 

@@ -12,7 +12,7 @@ if programs of both versions have written it during its build. `_Cleaning` delet
 """
 
 from dataclasses import dataclass
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from msgspec import structs
 
@@ -33,10 +33,8 @@ from nokv.tables.releases.declaration import raised
 from nokv.tables.results import OnProgress
 from nokv.tables.schema import Schema
 
-R = TypeVar("R")
 
-
-def migrate(steps: Steps, schema: Schema[Any, R], on_progress: OnProgress) -> None:
+def migrate[R](steps: Steps, schema: Schema[Any, R], on_progress: OnProgress) -> None:
     """Raise the version, build the indexes that need this version, convert the records, and retire older releases."""
     is_older = (definitions.read(steps.db, schema)).definition.version < schema.versions.newest
     # Try all records first, because raising the version cannot be undone.
@@ -55,7 +53,7 @@ def migrate(steps: Steps, schema: Schema[Any, R], on_progress: OnProgress) -> No
     steps.run(retire, schema, of_all=False)
 
 
-def _raise_version(tx: Txn, schema: Schema[Any, R]) -> None:
+def _raise_version[R](tx: Txn, schema: Schema[Any, R]) -> None:
     layout = schema.layout
     accepted = definitions.read(tx, schema)
     if accepted.definition.version < schema.versions.newest:
@@ -67,7 +65,7 @@ def _raise_version(tx: Txn, schema: Schema[Any, R]) -> None:
         tx.put(layout.migration, BuildPosition().encode())
 
 
-class _Conversion(RecordJob[R]):
+class _Conversion[R](RecordJob[R]):
     """Writes the older records again."""
 
     def at_end(self, tx: Txn, definition: Definition) -> None:
@@ -95,7 +93,7 @@ class _Conversion(RecordJob[R]):
         return batch.position.records, False
 
 
-class _Completion(_Conversion[R]):
+class _Completion[R](_Conversion[R]):
     """Confirms that no older record is left, and marks the migration as complete.
 
     A write of the definition may have to wait until the readers' leases on it have ended. So the same transaction
@@ -114,7 +112,7 @@ class _CleaningCursor(NamedTuple):
 
 
 @dataclass
-class _Cleaning(BatchJob[_CleaningCursor], Generic[R]):
+class _Cleaning[R](BatchJob[_CleaningCursor]):
     """Deletes the surplus entries of an index in which each record must have exactly one entry.
 
     The job mostly reads, so it stores no position and starts over after a crash.

@@ -7,7 +7,7 @@ import inspect
 from collections.abc import Iterator, Awaitable, Callable, Iterator
 from contextlib import nullcontext
 from copy import copy
-from typing import Any, Final, Generic, Literal, NoReturn, TypeVar, cast, overload
+from typing import Any, Final, Literal, NoReturn, cast, overload
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.interface import across_loops
@@ -30,8 +30,6 @@ from nokv.tables.results import OnProgress, Page, Unchanged
 from nokv.tables.schema import Schema
 from nokv.tables.visits import Iteration, PageSeries, check_function
 
-R = TypeVar("R")
-
 FIRST_CHUNK: Final = 32
 CHUNK_MAX: Final = 512
 """How many records the first read of an iteration fetches, and the limit for later reads.
@@ -49,7 +47,7 @@ Without this limit, one page with a rarely matching filter could scan the whole 
 @observed(
     "_target", lambda self, call: ("table", self._schema.layout.name, call, self._index), _read="iterate", filter=None
 )
-class Selection(Generic[R]):
+class Selection[R]:
     """The result of `find` and `scan`. It reads when it is iterated with `for`, or when a method is called.
 
     Raises:
@@ -115,7 +113,7 @@ class Selection(Generic[R]):
                     return
                 size = min(2 * size, CHUNK_MAX)
 
-    def filter(self, function: Callable[[R], object]) -> "Selection[R]":
+    def filter(self, function: Callable[[R], object]) -> Selection[R]:
         """A new selection of those records for which `function` is true.
 
         The function runs in this program, so the records that it rejects are fetched too. It may be called several

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 from uuid import uuid4
 
 from nokv.client._sync.client import Client
@@ -30,8 +30,6 @@ from nokv.tables.records.codec import NewRecord
 from nokv.tables.results import UNCHANGED, BuildProgress, OnProgress, TableJob
 from nokv.tables.visits import changed, is_selected
 
-R = TypeVar("R")
-
 FUNCTION_S_MAX: Final = 0.5
 """The time that the user's function should take for one batch.
 
@@ -45,8 +43,8 @@ This bounds the waste if the function leaves most records unchanged.
 USE_A_JOB: Final = "check the records, and pass job=NAME to make an update or delete safe to repeat"
 
 
-def change_selection(
-    target: Target, change: "Change[R]", name: str | None, on_progress: OnProgress, *, once: bool | None = None
+def change_selection[R](
+    target: Target, change: Change[R], name: str | None, on_progress: OnProgress, *, once: bool | None = None
 ) -> int:
     """Apply a change to the selected records, and return their number. `name` is the name of the job."""
     report = _checked_callback(on_progress)
@@ -128,7 +126,7 @@ class _Applied(NamedTuple):
     written: int
 
 
-class Change(Generic[R]):
+class Change[R]:
     """Updates records in a transaction, or deletes them if `function` is None.
 
     It measures the bytes and the time per record, to choose the size of the next batch.
@@ -282,7 +280,7 @@ class _Cursor(NamedTuple):
     """Whether the batch has written a record, or the function has written to its transaction."""
 
 
-class _SelectionJob(BatchJob[_Cursor], Generic[R]):
+class _SelectionJob[R](BatchJob[_Cursor]):
     """One call of an `update` or `delete` that commits in batches.
 
     It first handles the records after the job's stored position, and then the records that earlier calls have skipped.

@@ -9,7 +9,7 @@ part of this transaction.
 
 from collections.abc import Callable, Iterable, Mapping, MutableSequence, MutableSet, Sequence, ValuesView
 from datetime import datetime
-from typing import Final, Generic, Literal, Self, TypeVar, cast, overload
+from typing import Final, Literal, Self, cast, overload
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.interface import Decode, let_others_run
@@ -49,9 +49,6 @@ from nokv.tables.results import UNCHANGED, BuildProgress, CheckReport, TableJob,
 from nokv.tables.schema import Schema, UnknownFields
 from nokv.tables.visits import changed_in, check_function, running_updates
 
-K = TypeVar("K")
-R = TypeVar("R")
-
 CONTAINERS: Final[tuple[type, ...]] = (list, tuple, frozenset, MutableSequence, MutableSet, ValuesView)
 """Iterables that already hold all their records, in contrast to generators."""
 
@@ -65,7 +62,7 @@ CONTAINERS: Final[tuple[type, ...]] = (list, tuple, frozenset, MutableSequence, 
     watch=None,
     partition_key=None,
 )
-class Table(View, Generic[K, R]):
+class Table[K, R](View):
     """Records of the type R with primary keys of the type K, and their indexes::
 
         users = nokv.Table[int, User](
@@ -602,7 +599,7 @@ class Table(View, Generic[K, R]):
         return self._target
 
 
-class _Records(SpaceCalls[K, R]):
+class _Records[K, R](SpaceCalls[K, R]):
     """The records as a space, whose watches leave out the entries of local indexes."""
 
     def _change_decoder(self, errors: OnCodecError, bounds: KeyBounds | None) -> Decode:

@@ -6,7 +6,7 @@
 This check is called a *trial*. This module reads its data from one snapshot, and the package `releases` judges it.
 """
 
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec import structs
 
@@ -29,14 +29,11 @@ from nokv.tables.releases.trial import Trial
 from nokv.tables.results import Difference
 from nokv.tables.schema import Schema
 
-R = TypeVar("R")
-
-
 SUSPECTS_PER_INDEX: Final = 16
 """The most entries of one index that a trial stores as `Suspect`. One wrong entry is enough to reveal a fault."""
 
 
-def try_release(
+def try_release[R](
     db: Client, schema: Schema[Any, R], restored: set[str], *, in_full: bool, is_strict: bool = False
 ) -> Trial[R]:
     """Collect the findings about a release. It reads the records only if `Release` needs them.
@@ -60,13 +57,13 @@ def try_release(
     return trial
 
 
-def _read_release(view: Readable, schema: Schema[Any, R], restored: set[str]) -> Release[R]:
+def _read_release[R](view: Readable, schema: Schema[Any, R], restored: set[str]) -> Release[R]:
     layout = schema.layout
     found = view.get_many([layout.definition, layout.annex, layout.history])
     return Release(schema, *stored_or_new(schema, found), restored)
 
 
-def _collect(view: Readable, release: Release[R], *, with_dry_run: bool) -> Trial[R]:
+def _collect[R](view: Readable, release: Release[R], *, with_dry_run: bool) -> Trial[R]:
     schema = release.schema
     inference = Inference(schema.versions, release.definition, release.history)
     dry_run = DryRun(release, inference.add)
@@ -92,7 +89,7 @@ def _collect(view: Readable, release: Release[R], *, with_dry_run: bool) -> Tria
     return Trial(release, dry_run, inferred, mismatches, suspects, [], has_compared=has_compared, agreed=agreed)
 
 
-def _without_inherited(release: Release[R], mismatches: dict[str, Difference]) -> dict[str, Difference]:
+def _without_inherited[R](release: Release[R], mismatches: dict[str, Difference]) -> dict[str, Difference]:
     """Return the mismatches for which `create` refuses the release.
 
     A program may already have run with a mismatch under an older NoKV, and an upgrade must not stop it. So such a
@@ -110,7 +107,7 @@ def _without_inherited(release: Release[R], mismatches: dict[str, Difference]) -
     return refused
 
 
-def _suspects(schema: Schema[Any, R], findings: Findings[R], names: set[str]) -> list[Suspect]:
+def _suspects[R](schema: Schema[Any, R], findings: Findings[R], names: set[str]) -> list[Suspect]:
     """Evaluate a comparison of the indexes `names` that has not applied the migrations.
 
     An entry that differs is only a suspect, because it may agree with the record after the migrations.
@@ -125,7 +122,7 @@ def _suspects(schema: Schema[Any, R], findings: Findings[R], names: set[str]) ->
     ]
 
 
-def record(db: Client, trial: Trial[R], definition: Definition, *, may_pass: bool = True) -> Definition:
+def record[R](db: Client, trial: Trial[R], definition: Definition, *, may_pass: bool = True) -> Definition:
     """Add a release that has passed its trial to the history, and return the definition with its new `created_ts`.
 
     `Trial.recorded` describes `may_pass`.
@@ -162,7 +159,7 @@ def record(db: Client, trial: Trial[R], definition: Definition, *, may_pass: boo
     return definition
 
 
-def confirm(db: Client, schema: Schema[Any, R]) -> None:
+def confirm[R](db: Client, schema: Schema[Any, R]) -> None:
     """Compare the indexes that an earlier trial could not judge. Raises TableError for a wrong index."""
     trial = try_release(db, schema, set(), in_full=False)
     if errors := trial.wrong_indexes():
@@ -170,7 +167,7 @@ def confirm(db: Client, schema: Schema[Any, R]) -> None:
     record(db, trial, trial.release.definition)
 
 
-def retire(tx: Txn, schema: Schema[Any, R], *, of_all: bool) -> None:
+def retire[R](tx: Txn, schema: Schema[Any, R], *, of_all: bool) -> None:
     """See `History.after_retirement`. Raises TableError."""
     layout = schema.layout
     found = tx.get_many([layout.definition, layout.history], isolation="serializable")

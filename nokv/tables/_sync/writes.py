@@ -16,7 +16,7 @@ A write depends on the definition, the old records and their entries.
 from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from nokv.client._sync.interface import let_others_run
 from nokv.client._sync.space_calls import Readable
@@ -38,8 +38,6 @@ from nokv.tables.records.unknown_fields import ErasingError
 from nokv.tables.schema import Schema
 from nokv.tables.visits import running_updates
 
-R = TypeVar("R")
-
 SEARCH_PAGE: Final = 4000
 """Entries in one request of the search for the entry of an unreadable record."""
 CONDITIONS_MAX: Final = 256
@@ -51,7 +49,7 @@ PART_RECORDS: Final = 500
 """The most records in one `Plan`. Such a plan takes a few MB, and less than 0.1 s of CPU time."""
 
 
-class _Read(NamedTuple, Generic[R]):
+class _Read[R](NamedTuple):
     """What a write knows after it has read the definition and the old records."""
 
     keys: dict[bytes, bytes]
@@ -66,7 +64,7 @@ class _Read(NamedTuple, Generic[R]):
     """The plan of an insert under the cached definition. `found` includes its entries."""
 
 
-class _Planned(NamedTuple, Generic[R]):
+class _Planned[R](NamedTuple):
     """The changes of a write that has passed its checks."""
 
     plan: Plan[R]
@@ -76,7 +74,7 @@ class _Planned(NamedTuple, Generic[R]):
     """The values of the entries if the write assumes them, otherwise None."""
 
 
-def try_insert(
+def try_insert[R](
     attempts: Attempts, schema: Schema[Any, R], puts: Mapping[bytes, NewRecord[R]], ttl: float | None
 ) -> bool:
     """Insert one record without a read. Returns False if nothing was written, so that `write` has to decide."""
@@ -92,7 +90,7 @@ def try_insert(
     return attempts.try_blindly(writes, ttl, conditions, [definitions.unchanged(schema, accepted)])
 
 
-def write(
+def write[R](
     tx: Txn,
     schema: Schema[Any, R],
     puts: Mapping[bytes, NewRecord[R]],
@@ -127,7 +125,7 @@ def write(
     return len(read.old)
 
 
-def _read_records(
+def _read_records[R](
     tx: Txn,
     schema: Schema[Any, R],
     puts: Mapping[bytes, NewRecord[R]],
@@ -163,7 +161,7 @@ def _read_records(
     return _Read(keys, found, prepared, old, expiries, draft)
 
 
-def _plan_changes(
+def _plan_changes[R](
     tx: Txn,
     schema: Schema[Any, R],
     puts: Mapping[bytes, NewRecord[R]],
@@ -191,7 +189,7 @@ def _plan_changes(
     return _Planned(plan, writes, locks, stored if guess == "assume" else None)
 
 
-def _apply_changes(
+def _apply_changes[R](
     tx: Txn, layout: Layout, puts: Mapping[bytes, NewRecord[R]], read: _Read[R], planned: _Planned[R]
 ) -> None:
     """Add the locks, the writes and the assumption to the transaction."""
@@ -205,7 +203,7 @@ def _apply_changes(
         tx.assumptions.append(Assumption(planned.assumed, planned.writes.keys() - read.keys.keys(), repair))
 
 
-def _new_plan(
+def _new_plan[R](
     tx: Txn,
     schema: Schema[Any, R],
     prepared: Prepared[R],
@@ -225,7 +223,7 @@ def _new_plan(
     return changes.planned(schema, prepared._replace(history=history), puts, old)
 
 
-def _entry_values(
+def _entry_values[R](
     tx: Txn, layout: Layout, plan: Plan[R], expiring: Container[bytes], guess: Guess
 ) -> tuple[Values, Guess]:
     """Guess or read the stored values of the entries of a plan.
@@ -247,7 +245,7 @@ def _entry_values(
     return _read_entries(tx, plan), "never"
 
 
-def write_in_parts(
+def write_in_parts[R](
     tx: Txn,
     schema: Schema[Any, R],
     primaries: Sequence[bytes],
@@ -289,7 +287,7 @@ def _all_or_none(tx: Txn) -> Iterator[None]:
         raise
 
 
-def _repair(
+def _repair[R](
     tx: Txn, plan: Plan[R], records: Mapping[bytes, bytes], expiries: Mapping[bytes, Expiry]
 ) -> None:
     """Repeat a write with the stored entries. It keeps its plan, because the program may have changed the objects."""
@@ -298,7 +296,7 @@ def _repair(
     _write_with(tx, writes, records, expiries)
 
 
-def _read_entries(tx: Txn, plan: Plan[R]) -> Values:
+def _read_entries[R](tx: Txn, plan: Plan[R]) -> Values:
     """Read the stored entries of a plan. Correct the plan if the old records have other entries than it expects."""
     unknown = plan.unknown
     while True:
@@ -312,7 +310,7 @@ def _read_entries(tx: Txn, plan: Plan[R]) -> Values:
             return stored
 
 
-def _correct(tx: Txn, plan: Plan[R], indexer: Indexer[R], primaries: Set[bytes]) -> None:
+def _correct[R](tx: Txn, plan: Plan[R], indexer: Indexer[R], primaries: Set[bytes]) -> None:
     """Give a plan the stored entries of old records for which this program cannot compute them.
 
     An entry names its record. So this tries the guesses of the plan, and scans the index only for the other records.

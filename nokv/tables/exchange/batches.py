@@ -32,7 +32,7 @@ class DryRun:
     `file` is an empty database. It keeps them on disk, so that the memory does not grow with the number of rows.
     """
 
-    def __init__(self, layout: Layout, file: "Connection") -> None:
+    def __init__(self, layout: Layout, file: Connection) -> None:
         self._layout = layout
         self._file = file
         file.execute("CREATE TABLE written (key BLOB PRIMARY KEY, value BLOB, owner BLOB) WITHOUT ROWID")
@@ -146,5 +146,5 @@ def _agree(given: object, again: object, kept: object) -> bool:
     if isinstance(given, dict) and isinstance(again, dict) and isinstance(kept, dict):
         return given.keys() == kept.keys() and all(_agree(given[key], again.get(key), kept[key]) for key in given)
     if isinstance(given, list) and isinstance(again, list) and isinstance(kept, list):
-        return len(given) == len(again) == len(kept) and all(map(_agree, given, again, kept))
+        return len(given) == len(again) == len(kept) and all(map(_agree, given, again, kept, strict=True))
     return not isinstance(given, dict | list)

@@ -201,7 +201,7 @@ def parse_json(text: str) -> msgspec.Raw:
     """A JSON text, unchanged."""
     try:
         return msgspec.json.decode(text, type=msgspec.Raw)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         if text.startswith("{") and ":" not in text:
             raise ValueError("is no JSON: export an array of PostgreSQL with to_json()") from None
         raise ValueError("is no JSON, which the type of this field needs: a text has double quotes in it") from None

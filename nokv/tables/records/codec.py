@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from functools import cached_property
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, cast
 
 from msgspec import Struct, structs
 
@@ -27,13 +27,10 @@ from nokv.tables.records.unknown_fields import erased, may_lose_fields, unknown_
 from nokv.tables.records.versions import Versions, header_of
 from nokv.tables.values import shown
 
-K = TypeVar("K")
-R = TypeVar("R")
-
 Pinned = Sequence[tuple[list[str], dict[int, Any]]]
 """The path and the defaults of each field that every write stores; see `History.pinned`."""
 
-Captured = tuple[R, Any, bytes, R]
+type Captured[R] = tuple[R, Any, bytes, R]
 """An object of the program, its primary key and its bytes at one moment, and the object decoded from these bytes."""
 
 NO_HISTORY: Final = History()
@@ -43,7 +40,7 @@ limit.
 """
 
 
-class Record(Struct, Generic[R], frozen=True):
+class Record[R](Struct, frozen=True):
     """A record with its encoded primary key, its stored bytes, and the object that these bytes are decoded to."""
 
     primary: bytes
@@ -51,7 +48,7 @@ class Record(Struct, Generic[R], frozen=True):
     typed: R
 
 
-class NewRecord(Record[R], frozen=True):
+class NewRecord[R](Record[R], frozen=True):
     """A record to write.
 
     Its index entries are computed from `typed`, not from `given`. A later writer has only the stored bytes, and must
@@ -66,7 +63,7 @@ class NewRecord(Record[R], frozen=True):
     """Whether `raw` has another version or more fields than `body`."""
 
 
-class PrimaryKey(Generic[K]):
+class PrimaryKey[K]:
     """The codec of the primary keys with these fields."""
 
     def __init__(self, fields: tuple[str, ...]) -> None:
@@ -94,7 +91,7 @@ class PrimaryKey(Generic[K]):
         return cast("K", values.value_of(values.decode(data)))
 
 
-class RecordCodec(Generic[K, R]):
+class RecordCodec[K, R]:
     """The codec of the stored records of one table."""
 
     def __init__(
@@ -198,7 +195,7 @@ class RecordCodec(Generic[K, R]):
         """Whether the program has changed its object since `encoded`, as a generator does that reuses one object."""
         try:
             body, stored = self._round_trip(record.given)
-        except (CodecError, TypeError):
+        except CodecError, TypeError:
             return True
         return body != record.body and difference(record.typed, stored) is not None
 
@@ -263,7 +260,7 @@ class RecordCodec(Generic[K, R]):
         try:
             known = self.known_fields(old)
             typed = self.decode(old)
-        except (CodecError, TypeError):  # a newer program may have written a value that this type does not have
+        except CodecError, TypeError:  # a newer program may have written a value that this type does not have
             fields = stored.items() if isinstance(stored, dict) else ()
             typed = None
             known = {name: one for name, one in fields if name in new or not lacks(self.record_type, str(name))}

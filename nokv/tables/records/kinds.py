@@ -8,13 +8,11 @@ index was created, or if the stored record has a value for the field.
 
 import types
 from collections.abc import Callable, Mapping
-from typing import Annotated, Any, Final, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Final, Union, get_args, get_origin
 
 from msgspec import Struct
 
 from nokv.tables.definition import IndexDefinition, StoredField, Tag
-
-T = TypeVar("T")
 
 
 def kinds_of(record_type: Any) -> dict[Tag, type[Struct]]:
@@ -62,7 +60,7 @@ class AbsentFields:
             if absent and not is_outdated:
                 self.by_kind[kind] = absent
 
-    def as_none(self, read: Callable[[Any], T]) -> Callable[[Any], T]:
+    def as_none[T](self, read: Callable[[Any], T]) -> Callable[[Any], T]:
         """Wrap `read` so that it sees None for each field that the record's Struct does not have."""
         if not self.by_kind:
             return read

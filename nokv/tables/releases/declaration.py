@@ -2,7 +2,7 @@
 
 from collections.abc import Container, Iterable, Mapping
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import structs
 
@@ -15,10 +15,8 @@ from nokv.tables.indexers import Indexers
 from nokv.tables.records.field_types import field_types, lacks, literal_values, unsupported_type
 from nokv.tables.schema import Schema
 
-R = TypeVar("R")
 
-
-def stored_or_new(schema: Schema[Any, R], found: Mapping[bytes, bytes]) -> tuple[Definition, Annex, History]:
+def stored_or_new[R](schema: Schema[Any, R], found: Mapping[bytes, bytes]) -> tuple[Definition, Annex, History]:
     """Decode a table's definition, annex and history from the keys in `found`.
 
     If the table does not exist, this describes a new table whose `created_ts` is 0. Raises TableError or UsageError.
@@ -35,7 +33,7 @@ def stored_or_new(schema: Schema[Any, R], found: Mapping[bytes, bytes]) -> tuple
     return definition, annex, layout.decoded_history(found.get(layout.history))
 
 
-def with_indexes(
+def with_indexes[R](
     schema: Schema[Any, R],
     definition: Definition,
     annex: Annex,
@@ -52,7 +50,7 @@ def with_indexes(
     return definition, annex
 
 
-def raised(schema: Schema[Any, R], definition: Definition, annex: Annex) -> tuple[Definition, Annex]:
+def raised[R](schema: Schema[Any, R], definition: Definition, annex: Annex) -> tuple[Definition, Annex]:
     """The definition and the annex after `migrate` has raised the table to the program's version and field names."""
     names = dict(zip(definition.key, schema.key.fields, strict=True))
     indexes = definition.indexes.copy()
@@ -71,7 +69,7 @@ def raised(schema: Schema[Any, R], definition: Definition, annex: Annex) -> tupl
     return after, Annex(fields, dropped).for_fields_of(after)
 
 
-def check_enforced(schema: Schema[Any, R], definition: Definition, unique: Iterable[str], *, may_wait: bool) -> None:
+def check_enforced[R](schema: Schema[Any, R], definition: Definition, unique: Iterable[str], *, may_wait: bool) -> None:
     """Raises TableError unless these unique indexes are ready, and stored as the program declares them."""
     for name in unique:
         declared = schema.indexes[name].definition
@@ -85,7 +83,7 @@ def check_enforced(schema: Schema[Any, R], definition: Definition, unique: Itera
             raise
 
 
-def missing_indexes(
+def missing_indexes[R](
     schema: Schema[Any, R], definition: Definition, annex: Annex, restored: Container[str], *, warns: bool = False
 ) -> dict[str, IndexDefinition]:
     """The declared indexes to add now, with the names that their fields have in the version of the table."""
@@ -107,7 +105,7 @@ def missing_indexes(
     return missing
 
 
-def _check_declaration(schema: Schema[Any, R], name: str | None, index: IndexDefinition) -> None:
+def _check_declaration[R](schema: Schema[Any, R], name: str | None, index: IndexDefinition) -> None:
     """Raises UsageError if the record type shows that no record can have an entry."""
     owner = subject(schema.layout.name, name)
     record_type = schema.record_type
@@ -124,7 +122,7 @@ def _check_declaration(schema: Schema[Any, R], name: str | None, index: IndexDef
             raise UsageError(f"{owner}: where has {value!r} for {field!r}, whose type is {' or '.join(sorted(names))}")
 
 
-def _warn_of_where(schema: Schema[Any, R], name: str) -> None:
+def _warn_of_where[R](schema: Schema[Any, R], name: str) -> None:
     """Log a warning for each value in the `where` of a declared index that no record of this program can have."""
     constants = schema.indexes[name].definition.constants
     for field, value in constants.items():
@@ -142,7 +140,7 @@ def _warn_of_where(schema: Schema[Any, R], name: str) -> None:
         schema.mistakes.warn((name, "where", field), f"{subject(schema.layout.name, name)} {text}")
 
 
-def unfinished_drops(schema: Schema[Any, R], definition: Definition) -> list[str | None]:
+def unfinished_drops[R](schema: Schema[Any, R], definition: Definition) -> list[str | None]:
     """The declared indexes that are being dropped. None stands for the table."""
     if definition.state == "dropping":
         return [None]

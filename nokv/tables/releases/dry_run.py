@@ -5,7 +5,7 @@ judges the findings.
 """
 
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from nokv.client.errors import CodecError, NokvError
 from nokv.client.spaces.round_trip import difference, place
@@ -19,15 +19,13 @@ from nokv.tables.releases.compatibility import Severity
 from nokv.tables.releases.release import Release
 from nokv.tables.values import are_same, shown
 
-R = TypeVar("R")
-
 PATHS_MAX: Final = 1000
 """The most changed fields that are noted for one migration. Each key of a dict counts as a field, so there can be any
 number of them.
 """
 
 
-class DryRun(Generic[R]):
+class DryRun[R]:
     """The findings of one pass over the records. `on_step` gets a version, and a record before and after its
     migration."""
 

@@ -14,7 +14,7 @@ other code for this index has started since then, unless their validators trust 
 
 from collections.abc import Iterator
 from functools import cached_property
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from nokv.tables import inference
 from nokv.tables.definition import Annex, Definition
@@ -27,10 +27,8 @@ from nokv.tables.releases import compatibility
 from nokv.tables.releases.declaration import missing_indexes, raised, with_indexes
 from nokv.tables.schema import Schema
 
-R = TypeVar("R")
 
-
-class Release(Generic[R]):
+class Release[R]:
     """A release of a program, together with one stored state of its table.
 
     `restored` names the dropped indexes to add again. The constructor raises TableError or UsageError if the

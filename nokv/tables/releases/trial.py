@@ -5,7 +5,7 @@ The package documentation has the table of refusals, failures and obstacles.
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from msgspec import structs
 
@@ -20,15 +20,13 @@ from nokv.tables.releases.dry_run import DryRun
 from nokv.tables.releases.release import Release
 from nokv.tables.results import Difference, TablePlan
 
-R = TypeVar("R")
-
 EARLIER: Final = "beside an earlier release; call retire_other_releases() if it runs no longer"
 SUSPECTS_MAX: Final = 64
 """The most items in `History.suspects`. The limit is low, because every process reads the record of each suspect."""
 
 
 @dataclass(frozen=True)
-class Trial(Generic[R]):
+class Trial[R]:
     """The findings about a release."""
 
     release: Release[R]

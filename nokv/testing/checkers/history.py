@@ -101,7 +101,7 @@ class Call(Struct, frozen=True):
     snapshot_by: int | None = None
     commit_from: int | None = None
 
-    def precedes(self, other: "Call") -> bool:
+    def precedes(self, other: Call) -> bool:
         """Whether this operation ended before the other one began."""
         return self.ended < other.began
 

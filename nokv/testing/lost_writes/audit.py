@@ -54,7 +54,7 @@ class RegionView(Struct, frozen=True):
         return f"region {self.region_id}  {'  '.join(said)}"
 
 
-async def read_back(db: "nokv.AsyncClient", ledger: Ledger) -> list[Finding]:
+async def read_back(db: nokv.AsyncClient, ledger: Ledger) -> list[Finding]:
     """Read every key of the ledger, in chunks of one snapshot each. Returns the keys with a wrong value."""
     findings = []
     keys = ledger.keys()

@@ -27,7 +27,7 @@ class Writers:
 
     def __init__(
         self,
-        db: "nokv.AsyncClient",
+        db: nokv.AsyncClient,
         ledger: Ledger,
         *,
         count: int,

@@ -151,7 +151,7 @@ class MemoryStore:
         return self._with_fault(_Fault.LOSES_ANSWERS)
 
     @contextmanager
-    def _with_fault(self, fault: "_Fault") -> Iterator[None]:
+    def _with_fault(self, fault: _Fault) -> Iterator[None]:
         before = self._fault
         self._fault = fault
         try:

@@ -58,7 +58,7 @@ async def add_one(site: Site, asked: Add, by: By) -> Add:
     return Add(asked.key, asked.by, await site.db.run(increment, key_of(asked.key)))
 
 
-async def increment(tx: "nokv.AsyncTxn", key: bytes) -> int:
+async def increment(tx: nokv.AsyncTxn, key: bytes) -> int:
     """Read the counter, add one and write the sum. Returns the sum."""
     total = (of_value(await tx.get(key)) or 0) + 1
     await tx.put(key, to_value(total))

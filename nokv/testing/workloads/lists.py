@@ -78,7 +78,7 @@ class Lists:
         return isinstance(step, ReadList) and bool(step.elements)
 
 
-async def transact(db: "nokv.AsyncClient", planned: ListTransaction) -> ListTransaction:
+async def transact(db: nokv.AsyncClient, planned: ListTransaction) -> ListTransaction:
     """Try the transaction once. Returns the transaction with the results of its reads."""
     steps: list[Step] = []
     async with db.begin() as tx:

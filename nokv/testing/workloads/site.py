@@ -13,14 +13,12 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from itertools import takewhile
 from random import Random
-from typing import ClassVar, Final, NamedTuple, Protocol, TypeVar
+from typing import ClassVar, Final, NamedTuple, Protocol
 
 import nokv
 from nokv.testing.checkers.finding import Anomaly
 from nokv.testing.checkers.history import Call, History, Phase, ProcessId
 from nokv.testing.checkers.operations import Operation
-
-Asked = TypeVar("Asked", bound=Operation)
 
 PAUSE_S: Final = (0.002, 0.05)
 """Range of the pause after a failed operation, so that a client does not send requests to a dead node
@@ -42,7 +40,7 @@ class Declined(Exception):
 class Site(NamedTuple):
     """The environment of one client of a workload."""
 
-    db: "nokv.AsyncClient"
+    db: nokv.AsyncClient
     random: Random
     clock: Callable[[], int]
     """The time for the history: an integer that never decreases."""
@@ -101,7 +99,9 @@ class Actor:
         """Record a moment within the operation that is under way."""
         self._site.history.note(self._process, phase, self._site.clock())
 
-    async def perform(self, operation: Asked, attempt: Callable[[Asked], Awaitable[Asked]]) -> Asked | None:
+    async def perform[Asked: Operation](
+        self, operation: Asked, attempt: Callable[[Asked], Awaitable[Asked]]
+    ) -> Asked | None:
         """Record an operation and run `attempt`, which returns the operation with its result. Returns None if the
         operation has failed or its outcome is unknown.
 
@@ -185,7 +185,9 @@ async def until_done(site: Site, step: Callable[[], Awaitable[object]]) -> None:
             await asyncio.sleep(site.random.uniform(*PAUSE_S))
 
 
-async def until_answered(actor: Actor, operation: Asked, attempt: Callable[[Asked], Awaitable[Asked]]) -> Asked:
+async def until_answered[Asked: Operation](
+    actor: Actor, operation: Asked, attempt: Callable[[Asked], Awaitable[Asked]]
+) -> Asked:
     """Repeat a read until it succeeds."""
     while True:
         answered = await actor.perform(operation, attempt)

@@ -3,11 +3,9 @@ replicas."""
 
 from collections.abc import Mapping
 from enum import IntEnum
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from nokv.proto.ids import RegionId
-
-R = TypeVar("R")
 
 
 class Change(IntEnum):
@@ -25,7 +23,7 @@ class Change(IntEnum):
     """The replica has ended, or has left for another worker."""
 
 
-class Subscription(Generic[R]):
+class Subscription[R]:
     """The replicas that have changed since one job has last looked."""
 
     def __init__(self, replicas: Mapping[RegionId, R]) -> None:
@@ -41,7 +39,7 @@ class Subscription(Generic[R]):
         return running
 
 
-class ChangeTracker(Generic[R]):
+class ChangeTracker[R]:
     """The subscriptions to the replicas of one process."""
 
     def __init__(self, replicas: Mapping[RegionId, R]) -> None:

@@ -24,7 +24,7 @@ class Effects:
 
     __slots__ = ("answered", "group_messages", "local", "peers", "pending", "replies")
 
-    def __init__(self, pending: "Pending", *, group_heartbeats: bool = False) -> None:
+    def __init__(self, pending: Pending, *, group_heartbeats: bool = False) -> None:
         """With `group_heartbeats`, the heartbeats of all groups are collected for one frame (store_heartbeats.py)."""
         self.pending: Final = pending
         """All admitted requests without an answer. All passes share this table."""

@@ -75,7 +75,7 @@ class Findings:
         self._check: Generator[None] | None = None
 
     @classmethod
-    def unrecorded(cls) -> "Findings":
+    def unrecorded(cls) -> Findings:
         """The findings of a process that keeps no record."""
         return cls(Condition(), 0, lambda _condition: None)
 

@@ -17,7 +17,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from heapq import heapify, heappop, heappush
 from operator import attrgetter
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from nokv.config import MIB
 from nokv.proto.errors import ServerIsBusy
@@ -67,7 +67,6 @@ class Queued:
         return 2 * (now_ms - self.arrived_ms) > self.frame.deadline_ms
 
 
-T = TypeVar("T", bound=Queued)
 _call_ms: Final = attrgetter("call_ms")
 
 
@@ -81,7 +80,7 @@ class _Position:
         self.cost = 0
 
 
-class _Connection(Generic[T]):
+class _Connection[T: Queued]:
     def __init__(self, user: bytes) -> None:
         self.user: Final = user
         self.waiting: deque[T] = deque()
@@ -90,7 +89,7 @@ class _Connection(Generic[T]):
         self.active_ms = 0
 
 
-class FairQueue(Generic[T]):
+class FairQueue[T: Queued]:
     """The waiting requests of all connections. Times are monotonic milliseconds."""
 
     def __init__(self, user_of: UserOf, refuse: Refuse) -> None:

@@ -88,7 +88,7 @@ class _Counts(NamedTuple):
     pass_records: int
 
     @classmethod
-    def of(cls, replica: Replica) -> "_Counts":
+    def of(cls, replica: Replica) -> _Counts:
         traffic = replica.traffic
         machine = replica.machine
         mutations = machine.mutations - machine.pass_mutations
@@ -128,7 +128,7 @@ class _Known:
         "page_work", "passes", "quiet_ms", "reads_per_s", "samples", "skew", "version", "writes_per_s",
     )  # fmt: skip
 
-    def __init__(self, replica: Replica, before: "_Known | None") -> None:
+    def __init__(self, replica: Replica, before: _Known | None) -> None:
         """The counts and the cost continue from `before`, so that the load of the worker does not seem to drop."""
         self.version: Final = replica.region.epoch.version
         self.leads: Final = replica.leads

@@ -123,7 +123,7 @@ KEYS_MAX: Final = 65_536
 that many in a second."""
 
 
-def _throttle_of(config: NodeConfig) -> "KeyThrottle | None":
+def _throttle_of(config: NodeConfig) -> KeyThrottle | None:
     writes_per_s_max = config.limits.key_writes_per_s_max
     return KeyThrottle(writes_per_s_max) if writes_per_s_max else None
 

@@ -54,7 +54,7 @@ def apply_change(entry: Entry, region: Region, peer_id: PeerId, node: RawNode, e
         if removes(after, peer_id):
             return after
         node.apply_conf_change(change)  # this may read the log, so it precedes the write (see LogDamageError)
-    except (msgspec.DecodeError, EntryError, ConfChangeError):
+    except msgspec.DecodeError, EntryError, ConfChangeError:
         return None
     site("members.counted")
     write_region(engine, after)

@@ -226,7 +226,7 @@ class Proposals:
         self.has_timestamp_floor = True
         self.note_read(ts)
 
-    def inherit(self, parent: "Proposals") -> None:
+    def inherit(self, parent: Proposals) -> None:
         """Use the timestamps of the region from which this one was split off, because the leader of that region has
         served these keys."""
         self.has_timestamp_floor = True

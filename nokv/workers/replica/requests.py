@@ -1,16 +1,13 @@
 """Checks and refuses the requests that do not go through Admission, such as waits and changes of regions."""
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from nokv.proto import errors
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode
 from nokv.workers.base.effects import Effects
 
-T = TypeVar("T")
 
-
-def decode_or_refuse(address: bytes, frame: Frame, decode: Callable[[bytes], T], effects: Effects) -> T | None:
+def decode_or_refuse[T](address: bytes, frame: Frame, decode: Callable[[bytes], T], effects: Effects) -> T | None:
     """The body of a request. A malformed, duplicate or late request is refused, and the result is None."""
     detail: errors.ErrorDetail
     try:

@@ -97,7 +97,7 @@ class Due(NamedTuple):
     keys: list[bytes]
 
 
-def garbage_map_of(engine: Engine) -> "GarbageMap":
+def garbage_map_of(engine: Engine) -> GarbageMap:
     """The map of an engine. The first call opens it, and should come before the first write."""
     tracker = engine.tracker()
     return tracker if isinstance(tracker, GarbageMap) else GarbageMap(engine)

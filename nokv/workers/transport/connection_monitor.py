@@ -58,8 +58,8 @@ class CannotConnectError(Exception):
 class _Watched:
     """A socket to a store, and its events."""
 
-    socket: "zmq.Socket[bytes]"
-    events: "zmq.Socket[bytes]"
+    socket: zmq.Socket[bytes]
+    events: zmq.Socket[bytes]
     connected: bool = False
     ended: bool = False
     """Whether the last event was the end of an attempt or a connection, without another attempt."""
@@ -79,7 +79,7 @@ class ConnectionMonitor:
         self._failed = 0
         self._failed_ms = 0
 
-    def watch(self, store_id: StoreId, socket: "zmq.Socket[bytes]") -> None:
+    def watch(self, store_id: StoreId, socket: zmq.Socket[bytes]) -> None:
         """Watch a new socket. Call this method before the socket connects. If the socket connected first, a quick
         failure could be missed."""
         endpoint = f"inproc://dials-{next(_names)}"

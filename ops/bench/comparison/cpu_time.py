@@ -48,7 +48,7 @@ def thread_seconds(kind: str, pid: int) -> dict[Thread, float]:
     for task in Path(f"/proc/{pid}/task").iterdir():
         try:
             title, nanoseconds = (task / "comm").read_text(), (task / "schedstat").read_text().split()[0]
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             continue  # the thread has just ended
         role = "" if int(task.name) == pid else " I/O" if title.startswith("ZMQ") else " other"
         found[kind + role, int(task.name)] = int(nanoseconds) / 1e9

@@ -3,19 +3,17 @@
 import argparse
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec import structs
 
 from ops.bench.comparison.cases import CATALOG, Case, Catalog, choose
 
-T = TypeVar("T")
-
 QUICK_DEFAULTS: Final = {"rounds": 2, "seconds": 2.0, "warmup": 0.5}
 DEFAULTS: Final = {"rounds": 3, "seconds": 3.0, "warmup": 1.0}
 
 
-def argument(parse: Callable[[str], T]) -> Callable[[str], T]:
+def argument[T](parse: Callable[[str], T]) -> Callable[[str], T]:
     """A type for argparse that reports the text of a ValueError."""
 
     def convert(text: str) -> T:

@@ -112,7 +112,7 @@ class Run(Struct, frozen=True):
             raise UnrecordedError(name)
         return self.parts[name]
 
-    def with_proven_size(self, other: "Run") -> "Run":
+    def with_proven_size(self, other: Run) -> Run:
         """These results with the proven size of another run. No ratio uses this part, so its machine may differ."""
         part = other.parts["proven-size"]
         if other.machine != self.machine:

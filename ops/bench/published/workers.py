@@ -139,7 +139,7 @@ def draw_changing_nodes(run: Run, path: Path) -> None:
     _save(figure, path, part.commit)
 
 
-def _figure(caption: str) -> "Figure":
+def _figure(caption: str) -> Figure:
     from matplotlib.figure import Figure  # only the extra `bench` has it, and the tests render the tables without it
 
     figure = Figure(figsize=(9, 3.8), layout="constrained")
@@ -147,7 +147,7 @@ def _figure(caption: str) -> "Figure":
     return figure
 
 
-def _save(figure: "Figure", path: Path, commit: str) -> None:
+def _save(figure: Figure, path: Path, commit: str) -> None:
     import matplotlib
 
     # Without random ids and a date, the same results give the same file.

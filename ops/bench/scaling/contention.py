@@ -82,7 +82,7 @@ def increment(tx: nokv.Txn, keys: list[bytes]) -> None:
 CALLS: Final[dict[str, Callable[[nokv.Client, list[bytes]], None]]] = {"put_many": put_many, "increment": increment}
 
 
-def work(url: str, call: str, keys: list[bytes], seconds: float, start: Barrier, results: "Queue[Result]") -> None:
+def work(url: str, call: str, keys: list[bytes], seconds: float, start: Barrier, results: Queue[Result]) -> None:
     """The main function of a client process. Each call has the keys in another order."""
     order = random.Random()
     commits, failures, slowest_s = 0, 0, 0.0

@@ -113,7 +113,7 @@ def comparisons(prefixes: Sequence[bytes]) -> list[Comparison]:
     ]
 
 
-def work(url: str, call: Call, process: int, seconds: float, start: Barrier, results: "Queue[Result]") -> None:
+def work(url: str, call: Call, process: int, seconds: float, start: Barrier, results: Queue[Result]) -> None:
     """The main function of a client process."""
     counted = committed = failures = 0
     with nokv.Client(url) as db:

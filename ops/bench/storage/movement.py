@@ -234,7 +234,7 @@ def cpu_of(cluster: LocalCluster) -> Callable[[], float]:
     return lambda: sum(map(cpu_seconds, pids))
 
 
-def table_in(db: nokv.Client) -> "nokv.Table[int, Reading]":
+def table_in(db: nokv.Client) -> nokv.Table[int, Reading]:
     return nokv.Table(db, "readings", nokv.Json(Reading), key="id")
 
 

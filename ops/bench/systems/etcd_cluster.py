@@ -65,7 +65,7 @@ class EtcdCluster:
             for url in self._clients:
                 try:
                     status = post(url, "/v3/maintenance/status", {})
-                except (urllib.error.URLError, OSError):
+                except urllib.error.URLError, OSError:
                     continue
                 if status.get("leader") == status["header"]["member_id"]:
                     return url

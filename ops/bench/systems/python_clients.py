@@ -71,7 +71,7 @@ class Launcher:
             started = msgspec.json.decode(self._ask(msgspec.json.encode(spec)), type=Started)
             watch(started.pids, started.begin_s, started.begin_s + spec.period.seconds)
             return msgspec.json.decode(self._ask(b""), type=Load)
-        except (msgspec.DecodeError, BrokenPipeError):
+        except msgspec.DecodeError, BrokenPipeError:
             raise RuntimeError(f"the clients of {spec.case.name} have failed; their error is printed above") from None
 
     def stop(self) -> None:

@@ -41,7 +41,7 @@ LEADER: Final = 3
 State = Literal["plain", "overwritten", "expiring"]
 Event = Literal["start", "resume", "failover", "split", "restart"]
 Pair = tuple[bytes, bytes | None]
-Changes = AsyncGenerator[Pair, None]
+Changes = AsyncGenerator[Pair]
 Consumer = Callable[[nokv.AsyncClient, int], Changes]
 
 

@@ -40,7 +40,7 @@ class Comparison(Struct, frozen=True):
 class Subject:
     """The process that measures one version."""
 
-    def __init__(self, name: str, process: "subprocess.Popen[bytes]", log: Log) -> None:
+    def __init__(self, name: str, process: subprocess.Popen[bytes], log: Log) -> None:
         self._name: Final = name
         self._process: Final = process
         self._log: Final = log

@@ -27,7 +27,7 @@ class StaleRead(Struct, frozen=True):
 class Readers:
     """`count` concurrent readers of keys that have a writer."""
 
-    def __init__(self, db: "nokv.AsyncClient", ledger: Ledger, keys: Sequence[bytes], *, count: int) -> None:
+    def __init__(self, db: nokv.AsyncClient, ledger: Ledger, keys: Sequence[bytes], *, count: int) -> None:
         assert keys
         self._db = db
         self._ledger = ledger

@@ -52,7 +52,7 @@ class TransferBank:
         self.accounts: Final = tuple(key_of(f"a{at}") for at in range(accounts))
         self.transfers: Final[dict[int, Transfer]] = {}
 
-    async def work(self, db: "nokv.AsyncClient", random: Random, stopping: Callable[[], bool], pace_s: float) -> None:
+    async def work(self, db: nokv.AsyncClient, random: Random, stopping: Callable[[], bool], pace_s: float) -> None:
         """Make transfers, with a mean pause of `pace_s`."""
         while not stopping():
             try:
@@ -61,7 +61,7 @@ class TransferBank:
                 await asyncio.sleep(PAUSE_S)
             await asyncio.sleep(random.uniform(0, 2 * pace_s))
 
-    async def _transfer(self, db: "nokv.AsyncClient", random: Random) -> None:
+    async def _transfer(self, db: nokv.AsyncClient, random: Random) -> None:
         accounts = tuple(random.sample(self.accounts, random.randint(2, 3)))
         gains = [random.randint(1, AMOUNT_MAX) for _ in accounts[1:]]
         start_ts = 0
@@ -78,7 +78,7 @@ class TransferBank:
             raise
         self.transfers[start_ts] = Transfer(accounts, Told.COMMITTED, tx.commit_ts or 0)
 
-    async def read(self, db: "nokv.AsyncClient") -> Balances:
+    async def read(self, db: nokv.AsyncClient) -> Balances:
         """All accounts in one snapshot."""
         values = await db.get_many(self.accounts)
         return {account: amounts_of(values.get(account)) for account in self.accounts}

@@ -94,7 +94,7 @@ class Shares(Struct):
     lowest: float
 
     @classmethod
-    def of(cls, results: Sequence[float | None]) -> "Shares":
+    def of(cls, results: Sequence[float | None]) -> Shares:
         shares = [share for share in results if share is not None]
         return cls(round(fmean(shares or [1]), 4), round(min(shares, default=1), 4))
 

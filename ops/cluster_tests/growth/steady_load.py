@@ -74,7 +74,7 @@ class SteadyLoad:
         self.calls: list[Call] = []
         """The calls that had ended at the last `collect`."""
 
-    def __enter__(self) -> "SteadyLoad":
+    def __enter__(self) -> SteadyLoad:
         for process, (_ours, theirs) in zip(self._processes, self._pipes, strict=True):
             process.start()
             theirs.close()
@@ -115,7 +115,7 @@ class SteadyLoad:
 class _Caller:
     """The load of one process."""
 
-    def __init__(self, db: "nokv.AsyncClient", keys: int, rate: float, index: int) -> None:
+    def __init__(self, db: nokv.AsyncClient, keys: int, rate: float, index: int) -> None:
         self._db = db
         self._keys = keys
         self._rate = rate

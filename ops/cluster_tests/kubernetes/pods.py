@@ -88,7 +88,7 @@ class Pod:
         self._kubelet = threading.Thread(target=self._keep_running, args=(command, log), daemon=True)
         self._kubelet.start()
 
-    def execute(self, command: Sequence[str]) -> "subprocess.CompletedProcess[str]":
+    def execute(self, command: Sequence[str]) -> subprocess.CompletedProcess[str]:
         """Run a command in the pod."""
         return subprocess.run([*self._enter, *command], env=self._environ, capture_output=True, text=True, check=False)
 

@@ -93,7 +93,7 @@ def load(url: str, name: str, records: int, starts: range) -> None:
             table.put_many(Item(number, owner_of(number, records)) for number in numbers)
 
 
-def write(url: str, records: int, seed: int, stop: Event, writes: "multiprocessing.Queue[int]") -> None:
+def write(url: str, records: int, seed: int, stop: Event, writes: multiprocessing.Queue[int]) -> None:
     """Write as the old program until `stop` is set. An error ends the process."""
     random, count = Random(seed), 0
     hot = Random(0).sample(range(records), HOT_RECORDS)

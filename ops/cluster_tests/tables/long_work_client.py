@@ -63,7 +63,7 @@ def items(db: nokv.AsyncClient) -> nokv.AsyncTable[int, Item]:
     return nokv.AsyncTable(db, "items", nokv.Msgpack(Item), key="id", indexes={"price": nokv.Index("price")})
 
 
-def work(url: str, options: Options, may_kill: Event, results: "SimpleQueue[Report]") -> None:
+def work(url: str, options: Options, may_kill: Event, results: SimpleQueue[Report]) -> None:
     """Do both steps. `may_kill` is set in the middle of the first, and when a repeated transaction commits."""
     report, halfway = Report(), list[Item]()
 

@@ -48,7 +48,7 @@ class Club:
         self.receipts: nokv.Table[str, Receipt] = nokv.Table(db, "receipts", nokv.Json(Receipt), key="id")
         self.tables = self.members, self.tickets, self.accounts, self.receipts
 
-    def _table(self, name: str) -> "nokv.Table[str, Record]":
+    def _table(self, name: str) -> nokv.Table[str, Record]:
         indexes: dict[str, nokv.Index[Record]] = {
             "name": nokv.Index("name", unique=True),
             "number": nokv.Index("number"),

@@ -29,7 +29,7 @@ SHARED_EVERY: Final = 10
 class Shared:
     """Each turn inserts a record and adds a job, finishes a job of any client, and counts itself under a lock."""
 
-    def __init__(self, db: "nokv.Client") -> None:
+    def __init__(self, db: nokv.Client) -> None:
         self.db = db
         indexes = {"upper": nokv.Index[dict[str, str]]("upper", unique=True)}
         self.table = nokv.Table[str, dict[str, str]](db, "turns", nokv.Json(dict), key="name", indexes=indexes)
@@ -61,7 +61,7 @@ class Shared:
             print(f"the turns have the counts {counts}, {self.queue.size()} jobs left, and {report.differences}")
 
 
-def write(db: "nokv.Client", journal: Path) -> None:
+def write(db: nokv.Client, journal: Path) -> None:
     """Write and read back new keys until stdin ends, which also happens when the parent process dies."""
     shared = Shared(db)
     with journal.open("a", buffering=1) as lines:
@@ -81,10 +81,10 @@ def _key(name: str, at: int) -> bytes:
     return hashlib.blake2b(f"{name} {at}".encode(), digest_size=12).digest()
 
 
-def _write_and_read(db: "nokv.Client", keys: list[bytes], value: bytes) -> str:
+def _write_and_read(db: nokv.Client, keys: list[bytes], value: bytes) -> str:
     """Write the keys atomically, and read one of them. Returns the error; "" if there was none."""
 
-    def put_all(tx: "nokv.Txn") -> None:
+    def put_all(tx: nokv.Txn) -> None:
         for key in keys:
             tx.put(key, value)
 
@@ -99,7 +99,7 @@ def _write_and_read(db: "nokv.Client", keys: list[bytes], value: bytes) -> str:
     return "" if found == value else f"a read after the write returned {found!r}"
 
 
-def check(db: "nokv.Client", journal: Path) -> None:
+def check(db: nokv.Client, journal: Path) -> None:
     """Print each operation without an error whose keys do not all have its value."""
     Shared(db).check()
     stored = {key.hex(): value for key, value in db.scan()}

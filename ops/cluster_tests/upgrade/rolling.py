@@ -72,7 +72,7 @@ class Version(Struct, frozen=True):
     directory: Path
     holds: bool = False
 
-    def python(self, *arguments: str | Path, stdin: int = subprocess.DEVNULL) -> "subprocess.Popen[str]":
+    def python(self, *arguments: str | Path, stdin: int = subprocess.DEVNULL) -> subprocess.Popen[str]:
         """Start Python with the package of this version."""
         environ = {**os.environ, "PYTHONPATH": str(self.directory)}
         command = [sys.executable, "-P", *arguments]
@@ -118,7 +118,7 @@ class ClientProcess(Struct, frozen=True):
 
     version: Version
     journal: Path
-    process: "subprocess.Popen[str]"
+    process: subprocess.Popen[str]
 
     def operations(self) -> list[Operation]:
         """The operations that have ended so far."""

@@ -58,7 +58,7 @@ class Report(Struct):
         return not self.findings
 
 
-async def write(db: "nokv.AsyncClient", keys: list[bytes], random: Random, stop: asyncio.Event) -> int:
+async def write(db: nokv.AsyncClient, keys: list[bytes], random: Random, stop: asyncio.Event) -> int:
     """Write values that differ from all others, and delete some. Returns the number of acknowledged calls."""
     done = 0
     while not stop.is_set():

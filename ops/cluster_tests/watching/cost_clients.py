@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack
 from multiprocessing.synchronize import Barrier
 from random import Random
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import uvloop
 
@@ -26,8 +26,6 @@ CATCH_UP_S: Final = 30.0
 START_S: Final = 120.0
 LARGE_BYTES: Final = 16 << 10
 HOT_KEY: Final = b"watched"
-
-R = TypeVar("R")
 
 
 class Period(NamedTuple):
@@ -50,7 +48,7 @@ def wait_for_others(barrier: Barrier) -> None:
     barrier.wait(START_S)
 
 
-def in_loop(work: Callable[..., Coroutine[Any, Any, R]], *arguments: object) -> R:
+def in_loop[R](work: Callable[..., Coroutine[Any, Any, R]], *arguments: object) -> R:
     """Run one of the functions below."""
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         return runner.run(work(*arguments))

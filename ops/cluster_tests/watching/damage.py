@@ -32,7 +32,7 @@ class Damage:
     """Changes the regions of a cluster and damages its nodes."""
 
     def __init__(
-        self, cluster: LocalCluster, db: "nokv.AsyncClient", seed: int, log: Log, *, prefix: bytes = b""
+        self, cluster: LocalCluster, db: nokv.AsyncClient, seed: int, log: Log, *, prefix: bytes = b""
     ) -> None:
         """`prefix`: regions are split at keys that begin with it."""
         self._cluster: Final = cluster

@@ -142,7 +142,7 @@ class Load:
         self.refused: Final[list[Order]] = []
         """Orders whose 503 has the outcome "not_applied"."""
 
-    async def round(self, outage: "asyncio.Task[None] | None" = None) -> None:
+    async def round(self, outage: asyncio.Task[None] | None = None) -> None:
         """Send the requests of one round, and more until the outage has ended."""
         numbers = count()
 
@@ -165,7 +165,7 @@ class Load:
             status, is_correct = await asyncio.wait_for(send(), REQUEST_S_MAX)
         except TimeoutError:
             return "hangs"
-        except (OSError, h11.RemoteProtocolError):
+        except OSError, h11.RemoteProtocolError:
             return "aborted"
         if status >= 300:
             return str(status)

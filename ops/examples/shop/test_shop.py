@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from fastapi.testclient import TestClient
@@ -16,7 +16,6 @@ from .app import app
 from .second_release import Price
 from .store import Mail, db, mails, stock
 
-T = TypeVar("T")
 ORDERS = "/customers/acme/orders"
 
 
@@ -27,7 +26,7 @@ def http(nokv_store: MemoryStore) -> Iterator[TestClient]:
         yield http
 
 
-def call(http: TestClient, function: Callable[..., Awaitable[T]], *arguments: Any) -> T:
+def call[T](http: TestClient, function: Callable[..., Awaitable[T]], *arguments: Any) -> T:
     """Call a function in the event loop of the service, to which the client belongs while the service runs."""
     assert http.portal is not None
     return http.portal.call(function, *arguments)

@@ -15,7 +15,6 @@ import time
 import traceback
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 URL = os.environ["REDIS_URL"]
 PAUSE_S = 0.1
@@ -23,7 +22,6 @@ DELAY_S = 1
 """Delay of a scheduled job."""
 BACKLOG_MAX = 8
 """Jobs by which a client may be ahead of its worker, so that a slow worker finishes soon after the client."""
-T = TypeVar("T")
 
 
 def record(journal: str, event: object) -> None:
@@ -55,7 +53,7 @@ def has_backlog(number: int) -> bool:
     return path.exists() and number - max(map(int, path.read_text().split()), default=0) > BACKLOG_MAX
 
 
-def repeat(step: Callable[[int], T]) -> dict[int, T]:
+def repeat[T](step: Callable[[int], T]) -> dict[int, T]:
     """Call `step` with 1, 2, 3 and so on. Returns the results of the acknowledged steps.
 
     A failed assertion ends the program, and so does any error in the first step.

@@ -26,7 +26,7 @@ Moments = list[tuple[Ts, State]]
 class Following:
     """A running follower."""
 
-    def __init__(self, db: "nokv.AsyncClient", path: Path | Location) -> None:
+    def __init__(self, db: nokv.AsyncClient, path: Path | Location) -> None:
         self.archive = Archive(path)
         self.metrics = FollowerMetrics()
         self.lines: list[str] = []
@@ -49,7 +49,7 @@ class Following:
 
 
 @asynccontextmanager
-async def following(db: "nokv.AsyncClient", path: Path | Location, *, wait: bool = True) -> AsyncIterator[Following]:
+async def following(db: nokv.AsyncClient, path: Path | Location, *, wait: bool = True) -> AsyncIterator[Following]:
     """A follower, which ends without a last write. `wait`: enter and leave the block when it has caught up."""
     follower = Following(db, path)
     try:
@@ -63,12 +63,12 @@ async def following(db: "nokv.AsyncClient", path: Path | Location, *, wait: bool
         await asyncio.wait((follower.task,))
 
 
-async def state_of(db: "nokv.AsyncClient") -> State:
+async def state_of(db: nokv.AsyncClient) -> State:
     """All keys and values."""
     return {pair.key: pair.value async for pair in db.scan()}
 
 
-async def moment_of(db: "nokv.AsyncClient") -> tuple[Ts, State]:
+async def moment_of(db: nokv.AsyncClient) -> tuple[Ts, State]:
     """A snapshot."""
     async with db.snapshot() as snapshot:
         return Ts(snapshot.ts), {pair.key: pair.value async for pair in snapshot.scan()}

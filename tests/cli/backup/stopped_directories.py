@@ -48,7 +48,7 @@ class Nodes:
         ]
         self._ts = stores.at(0)
 
-    def __enter__(self) -> "Nodes":
+    def __enter__(self) -> Nodes:
         return self
 
     def __exit__(self, *_exc: object) -> None:

@@ -39,7 +39,7 @@ async def fill(url: str, count: int) -> None:
             await asyncio.gather(*(db.put(key_of(number), VALUE) for number in range(at, at + 500)))
 
 
-def command(*arguments: str) -> "subprocess.CompletedProcess[str]":
+def command(*arguments: str) -> subprocess.CompletedProcess[str]:
     line = [sys.executable, "-m", "nokv.cli.node", *arguments]
     return subprocess.run(line, capture_output=True, text=True, check=False, timeout=150)
 

@@ -41,7 +41,7 @@ def some_pairs(random: Random) -> list[Pair]:
     return [(key, bytes(random.choice([0, 5, 5, 5, 300])), random.choice(expiries)) for key in sorted(keys)]
 
 
-def divided(random: Random, items: list[T]) -> list[list[T]]:
+def divided[T](random: Random, items: list[T]) -> list[list[T]]:
     cuts = {0, len(items), *random.choices(range(len(items) + 1), k=random.choice([0, 3, 30]))}
     return [items[start:end] for start, end in pairwise(sorted(cuts))]
 

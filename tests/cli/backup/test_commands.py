@@ -74,7 +74,7 @@ def files() -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in Path().rglob("*") if path.is_file() and path.suffix != ".lock"}
 
 
-def add_table(db: MemoryClient, name: str) -> "nokv.Table[dict[str, int]]":
+def add_table(db: MemoryClient, name: str) -> nokv.Table[dict[str, int]]:
     table = nokv.Table(db, name, nokv.Json(dict[str, int]), key="id")
     table.create()
     table.put({"id": 1})
@@ -417,7 +417,7 @@ def test_keys_are_restored_under_another_prefix_and_all_others_stay(
 
 
 def test_a_table_and_a_queue_work_under_their_new_names(run: Run, db: MemoryClient) -> None:
-    def table(name: str) -> "nokv.Table[dict[str, int]]":
+    def table(name: str) -> nokv.Table[dict[str, int]]:
         return nokv.Table(db, name, nokv.Json(dict[str, int]), key="id", indexes={"age": nokv.Index("age")})
 
     table("users").create()

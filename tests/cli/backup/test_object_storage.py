@@ -95,10 +95,8 @@ async def test_a_backup_and_its_increment_are_complete_after_failed_uploads(
     for name, since in (("full", None), ("more", place / "full")):
         await db.put(b"z", name.encode())
         while not ((index := Directory(place / name).read_index()) and index.complete):
-            try:
+            with suppress(StorageUnavailableError):
                 await back_up(db, place / name, since=since)
-            except* StorageUnavailableError:
-                pass
         assert await restored(place / name) == await state_of(db)
 
 

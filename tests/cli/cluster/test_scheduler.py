@@ -45,7 +45,7 @@ def test_a_region_has_leader_lag_peers_and_the_age_of_its_last_report() -> None:
     )
 
 
-def scheduler(cluster: LocalCluster, *more: str) -> "subprocess.CompletedProcess[str]":
+def scheduler(cluster: LocalCluster, *more: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "nokv.cli.node", "scheduler", "--topology", str(cluster.topology_path), *more]
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
 

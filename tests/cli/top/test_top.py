@@ -393,7 +393,7 @@ def test_every_view_shows_every_column_of_its_rows() -> None:
 # ---- the command ----------------------------------------------------------------------------------------------------
 
 
-def top(*arguments: str) -> "subprocess.CompletedProcess[str]":
+def top(*arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "nokv.cli.node", "top", *arguments]
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
 

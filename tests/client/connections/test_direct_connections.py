@@ -28,7 +28,7 @@ class Wire:
         self.dialled: list[str] = []
         self.closed = 0
 
-    def __call__(self, endpoint: Endpoint) -> "Line":
+    def __call__(self, endpoint: Endpoint) -> Line:
         self.dialled.append(endpoint.address)
         if endpoint.address in self.down:
             raise ConnectionRefusedError("nobody listens there")

@@ -29,7 +29,7 @@ class Interruption:
         self.points = 0
         self._handler = handler
 
-    def __enter__(self) -> "Interruption":
+    def __enter__(self) -> Interruption:
         sys.setprofile(self._count)
         return self
 

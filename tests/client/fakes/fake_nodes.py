@@ -13,7 +13,7 @@ from tests.client.fakes.fake_cluster import FakeCluster
 from tests.ports import reserved_port
 
 
-def _bind_when_free(socket: "zmq.Socket[bytes]", where: str) -> None:
+def _bind_when_free(socket: zmq.Socket[bytes], where: str) -> None:
     """libzmq closes sockets in the background, so the port of a store that was just killed may still be in use."""
     until = time.monotonic() + 5
     while True:
@@ -52,7 +52,7 @@ class FakeNodes:
         self._wake.bind("inproc://wake")
         self._thread = threading.Thread(target=self._serve, daemon=True)
 
-    def __enter__(self) -> "FakeNodes":
+    def __enter__(self) -> FakeNodes:
         for store_id in self.cluster.stores:
             self._bind(store_id, self._listen_at or f"tcp://127.0.0.1:{reserved_port()}")
         self._thread.start()
@@ -141,7 +141,7 @@ class FakeNodes:
                 if socket in ready:
                     self._answer_all(store_id, socket)
 
-    def _authenticate(self, zap: "zmq.Socket[bytes]") -> None:
+    def _authenticate(self, zap: zmq.Socket[bytes]) -> None:
         """Answer a ZAP request (RFC 27). Only the allowed key is accepted."""
         _, request_id, *_, key = zap.recv_multipart()
         allowed = self._curve is not None and key == z85.decode(self._curve[2])
@@ -164,7 +164,7 @@ class FakeNodes:
             self._done.set()
         return stop
 
-    def _answer_all(self, store_id: StoreId, socket: "zmq.Socket[bytes]") -> None:
+    def _answer_all(self, store_id: StoreId, socket: zmq.Socket[bytes]) -> None:
         while True:
             try:
                 client, message = socket.recv_multipart(zmq.NOBLOCK)

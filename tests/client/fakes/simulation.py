@@ -60,7 +60,7 @@ class VirtualNet:
         """The latency of the first message of a connection."""
         self.reply_s = LATENCY_S
 
-    def __call__(self, endpoint: Endpoint, listener: Listener) -> "_VirtualConnection":
+    def __call__(self, endpoint: Endpoint, listener: Listener) -> _VirtualConnection:
         by_address = {store.client_addr: store.id for store in self.cluster.stores.values()}
         connection = _VirtualConnection(self, by_address.get(endpoint.address), listener)
         self.connections.append(connection)

@@ -174,7 +174,7 @@ def check_values(seed: int, examples: int, case: Callable[[Draw], tuple[Any, Any
         for value in data.draw(st.lists(values, min_size=3, max_size=3)):
             try:
                 encoded = codec.encode(value)
-            except (nokv.CodecError, TypeError):
+            except nokv.CodecError, TypeError:
                 if not is_odd:
                     raise
             else:

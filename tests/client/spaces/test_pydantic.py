@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
 from pathlib import Path
-from typing import Annotated, Any, Generic, Literal, TypeVar
+from typing import Annotated, Any, Literal, TypeVar
 from uuid import UUID
 
 import pydantic
@@ -201,10 +201,10 @@ class File(BaseModel):
     content: bytes | str
     price: Decimal = 0
     thumbnail: Thumbnail | None = None
-    parts: list[Annotated["File | Text", Field(discriminator="kind")]] = []
+    parts: list[Annotated[File | Text, Field(discriminator="kind")]] = []
 
 
-class Page(BaseModel, Generic[T]):
+class Page[T](BaseModel):
     model_config = ConfigDict(extra="allow")
     items: list[T]
 

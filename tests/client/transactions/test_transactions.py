@@ -729,7 +729,7 @@ class Watch:
         self.lines.append((outcome,))
 
 
-def conflicting(db: nokv.AsyncClient, times: int) -> "Callable[[nokv.AsyncTxn], Awaitable[int]]":
+def conflicting(db: nokv.AsyncClient, times: int) -> Callable[[nokv.AsyncTxn], Awaitable[int]]:
     """A function that meets a conflict in its first `times` attempts."""
 
     async def body(tx: nokv.AsyncTxn) -> int:

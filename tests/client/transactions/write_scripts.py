@@ -45,7 +45,7 @@ class Call:
     """What the transaction or the `Write` says about itself afterwards."""
 
 
-SHAPES: dict[str, Callable[["Play"], Awaitable[list[Call]]]] = {}
+SHAPES: dict[str, Callable[[Play], Awaitable[list[Call]]]] = {}
 FORMATS: dict[str, int] = {}
 
 
@@ -309,7 +309,7 @@ class Play:
     requests: list[ReceivedRequest] = field(default_factory=list)
     endings: list[Ending] = field(default_factory=list)
 
-    def run(self) -> "Play":
+    def run(self) -> Play:
         self.cluster = FakeCluster(cuts=BORDERS, limits={"data_format": FORMATS[self.shape]})
         self.cluster.put(STORED)
         self.sim = Simulation(self.cluster, seed=self.seed)

@@ -74,7 +74,7 @@ class Group(NamedTuple):
     """A part of the grammar in brackets."""
 
     bracket: str
-    choices: list[list["str | Group"]]
+    choices: list[list[str | Group]]
 
 
 def _parse(tokens: Iterator[str], bracket: str = "(") -> Group:

@@ -63,7 +63,7 @@ async def time_out_and_repeat(
     def receive_and_note(message: bytes) -> bytes:
         nonlocal is_decided
         reply = receive(message)
-        is_decided |= not noticed.is_set() and any(map(decides, split(message), split(reply)))
+        is_decided |= not noticed.is_set() and any(map(decides, split(message), split(reply), strict=False))
         return reply
 
     with ExitStack() as stack, pytest.MonkeyPatch.context() as patch:

@@ -10,7 +10,7 @@ _NEW = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256"
 class Authority:
     """A certificate authority whose files are in `directory`."""
 
-    def __init__(self, directory: Path, name: str, parent: "Authority | None" = None) -> None:
+    def __init__(self, directory: Path, name: str, parent: Authority | None = None) -> None:
         self._directory = directory
         issuer = [] if parent is None else ["-CA", parent.certificate, "-CAkey", parent._key]
         self.certificate, self._key = self._make(name, *issuer, "-days", "2", "-addext", "keyUsage=keyCertSign")

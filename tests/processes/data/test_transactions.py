@@ -113,7 +113,7 @@ async def test_write_skew_is_prevented_by_locking_the_keys_read(cluster: LocalCl
             try:
                 async with db.begin() as tx:
                     return await leave(tx, who)
-            except (nokv.ConflictError, nokv.LockedError):
+            except nokv.ConflictError, nokv.LockedError:
                 return False
 
         left = await asyncio.gather(*(one(who) for who in pair))

@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.soak, pytest.mark.timeout(240)]
 PAIRS = {b"key%04d" % number: b"value%04d" % number for number in range(600)}
 
 
-def node_command(arguments: list[str]) -> "subprocess.CompletedProcess[str]":
+def node_command(arguments: list[str]) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "nokv.cli.node", *arguments]
     return subprocess.run(command, capture_output=True, text=True, timeout=90, check=False)
 

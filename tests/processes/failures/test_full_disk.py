@@ -206,7 +206,7 @@ def load_and_delete_half(cluster: LocalCluster, db: nokv.Client) -> dict[bytes, 
     return dict(list(PAIRS.items())[1::2])
 
 
-def compact(cluster: LocalCluster) -> "subprocess.Popen[str]":
+def compact(cluster: LocalCluster) -> subprocess.Popen[str]:
     command = module_command("nokv.cli.node", "compact", "--url", cluster.url)
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 

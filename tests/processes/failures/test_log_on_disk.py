@@ -63,7 +63,7 @@ def gates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 class Put(threading.Thread):
     """A put in another thread."""
 
-    def __init__(self, db: "nokv.Client", key: bytes, value: bytes) -> None:
+    def __init__(self, db: nokv.Client, key: bytes, value: bytes) -> None:
         super().__init__(daemon=True)
         self._call = db.put, key, value
         self._done = threading.Event()

@@ -101,7 +101,7 @@ class Watcher(threading.Thread):
                 else:
                     self.refusals.append((asked, time.monotonic() - asked, detail_of(frame)))
 
-    def __enter__(self) -> "Watcher":
+    def __enter__(self) -> Watcher:
         self.start()
         wait_until(lambda: self.values, "the first read")
         return self

@@ -135,7 +135,7 @@ def check_the_command(cluster: LocalCluster) -> None:
     wait_until(lambda: len(cluster.routes()) >= 3 and agreed(cluster), "the directory to have three regions")
     first, *others = [route.region for route in cluster.routes()]
 
-    def run(source: int, target: int) -> "subprocess.CompletedProcess[str]":
+    def run(source: int, target: int) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-m", "nokv.cli.node", "regions", "--url", cluster.url, "--json", "--timeout", "20"]
         command += ["merge", str(source), str(target)]
         return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)

@@ -96,7 +96,7 @@ def check_the_command(cluster: LocalCluster) -> None:
     """`nokv-node regions split` refuses keys that are not inside a region."""
     last = max((route.region for route in cluster.routes()), key=lambda region: region.start)
 
-    def run(region_id: int, key: bytes) -> "subprocess.CompletedProcess[str]":
+    def run(region_id: int, key: bytes) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-m", "nokv.cli.node", "regions", "--url", cluster.url, "--json", "--timeout", "20"]
         command += ["split", str(region_id), "--hex", "--key", key.hex()]
         return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)

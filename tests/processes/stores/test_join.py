@@ -55,7 +55,7 @@ def knows_data_of(cluster: LocalCluster, at: int, node: LocalNode) -> bool:
     return any(view.info.id == node.store_id and view.had_data for view in views)
 
 
-def command(cluster: LocalCluster, *words: str) -> "subprocess.CompletedProcess[str]":
+def command(cluster: LocalCluster, *words: str) -> subprocess.CompletedProcess[str]:
     """Run `nokv-node` on the cluster."""
     argv = [sys.executable, "-m", "nokv.cli.node", *words, "--url", cluster.url]
     return subprocess.run(argv, capture_output=True, text=True, timeout=90, check=False)

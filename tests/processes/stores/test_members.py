@@ -72,7 +72,7 @@ def test_all_replicas_of_a_node_can_be_moved_to_others_under_load() -> None:
 def check_the_command(cluster: LocalCluster, region_id: int) -> None:
     """`nokv-node regions remove-peer` and `add-peer` can be repeated, and give the reason for a refusal."""
 
-    def run(*arguments: str) -> "subprocess.CompletedProcess[str]":
+    def run(*arguments: str) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-m", "nokv.cli.node", "regions", "--url", cluster.url, "--json"]
         command += [arguments[0], str(region_id), *arguments[1:], "--wait", "60"]
         return subprocess.run(command, capture_output=True, text=True, timeout=90, check=False)

@@ -156,7 +156,7 @@ def text_of(value: bytes) -> str:
     return f"{len(value)} bytes, sha256 {hashlib.sha256(value).hexdigest()[:16]}"
 
 
-def space_of(db: nokv.Client, prefix: str, codec: str) -> "nokv.Space[Any, Any]":
+def space_of(db: nokv.Client, prefix: str, codec: str) -> nokv.Space[Any, Any]:
     """The space whose keys are tuples, and whose values have the codec with this name."""
     arguments = [dict] if codec in ("Json", "Msgpack") else []
     return db.space(prefix.encode(), key=nokv.Tuple(nokv.Utf8(), nokv.Int()), value=getattr(nokv, codec)(*arguments))
@@ -169,7 +169,7 @@ def record_type(*fields: str) -> type:
     return dataclasses.make_dataclass("Record", [(name, FIELD_TYPES[kind]) for name, kind in pairs])
 
 
-def table_of(db: nokv.Client, definition: dict[str, Any]) -> "nokv.Table[Any]":
+def table_of(db: nokv.Client, definition: dict[str, Any]) -> nokv.Table[Any]:
     """The table with this `name`, `key`, `fields` and `indexes`. `renamed` is its migration to version 2."""
     record = record_type(*definition["fields"])
     indexes = {name: nokv.Index(*sources, **options) for name, (sources, options) in definition["indexes"].items()}

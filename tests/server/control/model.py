@@ -51,7 +51,7 @@ def place_of(key: bytes) -> float:
 class _Measurements:
     """The planner's `Cluster`. No pass is skipped."""
 
-    def __init__(self, model: "Model") -> None:
+    def __init__(self, model: Model) -> None:
         self._model = model
         self.store_id = model.control_leader
 

@@ -25,14 +25,14 @@ class Manifest:
         node = NodeStatus(ClusterId(7), own, "0", 0, 1, 1, (), RouterStats(), "follower", own, 5, 0, 0, 0)
         self.own = StoreHeartbeat(store(store_id), Incarnation(store_id), (), node)
 
-    def send(self, other: "Manifest", now_ms: int, *, lost: bool = False) -> StoreHeartbeat:
+    def send(self, other: Manifest, now_ms: int, *, lost: bool = False) -> StoreHeartbeat:
         """Send a heartbeat to another store. Returns the heartbeat as it is on the network."""
         sent = self.delta.outgoing(self.own, now_ms)
         if not lost:
             other.heartbeats.record(other.delta.incoming(sent, now_ms), now_ms)
         return sent
 
-    def has_lists_of(self, other: "Manifest") -> bool:
+    def has_lists_of(self, other: Manifest) -> bool:
         """Whether this store has the complete and current lists of the other store."""
         seen = self.heartbeats.store(other.own.store.id)
         return seen is not None and (seen.heartbeat.leads, seen.heartbeat.loads) == (other.own.leads, other.own.loads)

@@ -255,7 +255,7 @@ def test_memory_and_engine_agree_after_any_changes(
                 confirmed.add(described.id)
             else:
                 made.update(described)
-        except (CatalogError, IllegalTransition):
+        except CatalogError, IllegalTransition:
             pass
         assert read_entries(engine) == tuple(sorted(made.entries(), key=lambda entry: entry.region.id))
         assert {entry.region.id for entry in made.entries() if entry.confirmed} == confirmed

@@ -29,7 +29,7 @@ NOT_LEADER = NotLeader(RegionId(0), StoreId(3))
 class Cluster:
     """Stands in for an AdminClient. Store 3 leads group 0, and the others know that."""
 
-    def __init__(self, *answers: "ErrorDetail | str") -> None:
+    def __init__(self, *answers: ErrorDetail | str) -> None:
         """`answers`: the first answers of the leader; a text means that it does not answer. After that it accepts the
         store."""
         self.answers = list(answers)
@@ -172,7 +172,7 @@ def test_a_founded_store_can_have_node_join_but_cannot_join_another_cluster(data
     part.claim(ClusterId(7), StoreId(1))
     part.close()
 
-    def needed(join: str, *answers: "StatusReply | AdminError") -> bool:
+    def needed(join: str, *answers: StatusReply | AdminError) -> bool:
         class Others:
             """Stands in for an AdminClient."""
 
@@ -208,7 +208,7 @@ def test_a_store_that_has_lost_its_data_is_not_founded_again(data: DataDir) -> N
     config = NodeConfig(node=NodeSection(store_id=2))
     asked: list[set[int]] = []
 
-    def found(*answers: "StoresReply | AdminError") -> None:
+    def found(*answers: StoresReply | AdminError) -> None:
         class Others:
             """Stands in for an AdminClient."""
 

@@ -108,7 +108,7 @@ def test_a_rewrite_gives_the_same_data_after_a_power_failure_at_any_site(on_two_
     for number in count(1):
         store, sites = merging_store(on_two_workers=on_two_workers), count(1)
 
-        def fail(_name: str, sites: "count[int]" = sites, number: int = number) -> None:
+        def fail(_name: str, sites: count[int] = sites, number: int = number) -> None:
             if next(sites) == number:
                 raise StorageError("power failure")
 

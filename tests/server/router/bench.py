@@ -94,7 +94,7 @@ def serve(path: str, index: int, stop: Event) -> None:
     link.close()
 
 
-def load(address: str, clients: int, batch: int, began: Event, results: "multiprocessing.Queue[float]") -> None:
+def load(address: str, clients: int, batch: int, began: Event, results: multiprocessing.Queue[float]) -> None:
     """Send requests from many clients. Each client waits for the replies to one message with `batch` requests before
     it sends the next one."""
     context, poller = zmq.Context[Socket](), zmq.Poller()

@@ -140,7 +140,7 @@ class Rig:
             self._failure = error
             raise
 
-    def __enter__(self) -> "Rig":
+    def __enter__(self) -> Rig:
         self._thread.start()
         return self
 

@@ -36,7 +36,7 @@ def start() -> Iterator[Start]:
     """A function that starts routers. All routers are stopped at the end."""
     started: list[subprocess.Popen[str]] = []
 
-    def start_one(config: NodeConfig, *flags: str) -> "subprocess.Popen[str]":
+    def start_one(config: NodeConfig, *flags: str) -> subprocess.Popen[str]:
         path = Path(config.node.run_dir) / "effective.json"
         path.write_bytes(to_json(config))
         command = [sys.executable, *flags, "-m", "nokv.router", "--config", str(path)]
@@ -50,7 +50,7 @@ def start() -> Iterator[Start]:
             process.communicate()
 
 
-def ended(process: "subprocess.Popen[str]") -> tuple[int, str]:
+def ended(process: subprocess.Popen[str]) -> tuple[int, str]:
     """The exit code and the complete output of a process that ends."""
     out, err = process.communicate(timeout=DEADLINE_S)
     return process.returncode, out + err

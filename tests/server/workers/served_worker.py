@@ -53,7 +53,7 @@ class ServedWorker:
         reply = TsoReply(self._cluster.timestamp(), count, TS_STEP, ts_of(WALL_MS))
         return encode(Kind.OK, frame.request_id, frame.region_id, encode_body(reply))
 
-    def _dial(self, _endpoint: Endpoint, listener: Listener) -> "_Connection":
+    def _dial(self, _endpoint: Endpoint, listener: Listener) -> _Connection:
         address = b"C%d" % len(self._connections)
         self._connections[address] = _Connection(self, address, listener)
         return self._connections[address]

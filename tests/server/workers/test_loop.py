@@ -63,10 +63,10 @@ class Still:
     def cpu_times(self) -> tuple[int, int]:
         return 0, 0
 
-    def wake_up(self) -> "Still":
+    def wake_up(self) -> Still:
         return self
 
-    def syncer(self, wal: Wal, *, sync: bool) -> "Still":
+    def syncer(self, wal: Wal, *, sync: bool) -> Still:
         return self
 
     def request(self, position: int) -> None: ...

@@ -27,7 +27,7 @@ MEASURED = 64
 LIVE = 10
 SECOND_REGION = b"z"
 
-Steps = AsyncGenerator[None, None]
+Steps = AsyncGenerator[None]
 Load = Callable[[list[AsyncClient], Random], Steps]
 
 

@@ -65,7 +65,7 @@ class _Timer(_Soon):
 
     def __init__(
         self,
-        loop: "VirtualLoop",
+        loop: VirtualLoop,
         when: float,
         callback: Callable[..., object],
         args: tuple[Any, ...],
@@ -194,7 +194,7 @@ class VirtualLoop(Contract):  # type: ignore[misc]
         self._heap.clear()
         self._closed = True
 
-    def note_end(self, task: "asyncio.Future[Any]") -> None:
+    def note_end(self, task: asyncio.Future[Any]) -> None:
         """A callback for tasks that must not fail: an exception of such a task ends the run at once."""
         if not task.cancelled():
             self._failure = task.exception()
@@ -237,11 +237,11 @@ class VirtualLoop(Contract):  # type: ignore[misc]
         self.at(max(at_us, self.now_us), timer.run)
         return timer
 
-    def create_future(self) -> "asyncio.Future[Any]":
+    def create_future(self) -> asyncio.Future[Any]:
         """See asyncio."""
         return asyncio.Future(loop=self)
 
-    def create_task(self, coro: Any, *, name: str | None = None, context: Context | None = None) -> "asyncio.Task[Any]":
+    def create_task(self, coro: Any, *, name: str | None = None, context: Context | None = None) -> asyncio.Task[Any]:
         """See asyncio. All tasks without a name get the same name, because the numbers in asyncio's own names continue
         from run to run."""
         return asyncio.Task(coro, loop=self, name=name or "task", context=context)

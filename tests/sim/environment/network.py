@@ -42,7 +42,7 @@ class RouterEnd(Protocol):
     """The part of a store's router that the network uses."""
 
     alive: bool
-    connections: "dict[bytes, ClientConnection]"
+    connections: dict[bytes, ClientConnection]
 
     def deliver_peer(self, message: bytes) -> None: ...
     def deliver_client(self, identity: bytes, message: bytes) -> None: ...
@@ -142,11 +142,11 @@ class Network:
             return None
         return self._rng.choice(routers) if len(routers) > 1 else routers[0]
 
-    def peer_pipe(self, source: int, target: int, stall_us: Callable[[], int]) -> "PeerPipe":
+    def peer_pipe(self, source: int, target: int, stall_us: Callable[[], int]) -> PeerPipe:
         """Open a connection from a process to another store's peer plane."""
         return PeerPipe(self, self._loop, source, target, stall_us)
 
-    def arrive_at_peer(self, pipe: "PeerPipe", message: bytes, counted: bool) -> None:
+    def arrive_at_peer(self, pipe: PeerPipe, message: bytes, counted: bool) -> None:
         """Deliver a message of another store."""
         pipe.under_way -= counted
         if pipe.router is None or not pipe.router.alive:
@@ -158,7 +158,7 @@ class Network:
 
     # ---- clients ---------------------------------------------------------------------------------------------------
 
-    def dialer(self, place: int, addresses: dict[str, int]) -> "Callable[[Endpoint, Listener], ClientConnection]":
+    def dialer(self, place: int, addresses: dict[str, int]) -> Callable[[Endpoint, Listener], ClientConnection]:
         """A function that connects the client at `place`. `addresses` maps the address of each store to the store's
         place."""
         connections = self._connections.setdefault(place, [])

@@ -36,7 +36,7 @@ WRITTEN_FD: Final = 5
 class Process:
     """One process. `name` is unique in its node. `exited` is called once, with the exit code."""
 
-    def __init__(self, loop: VirtualLoop, name: str, *, turn_us: int, exited: Callable[["Process", int], None]) -> None:
+    def __init__(self, loop: VirtualLoop, name: str, *, turn_us: int, exited: Callable[[Process, int], None]) -> None:
         self._events: Final = loop
         self.name: Final = name
         self._exited: Final = exited

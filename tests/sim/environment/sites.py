@@ -48,7 +48,7 @@ class Sites:
         """Disarm all sites."""
         self._armed.clear()
 
-    def run(self, store_id: int, process: "LoopProcess", what: Callable[[], None]) -> None:
+    def run(self, store_id: int, process: LoopProcess, what: Callable[[], None]) -> None:
         """Run code in the name of a process of a node, which may crash in the code."""
         outer, self._running = self._running, (store_id, process)
         try:

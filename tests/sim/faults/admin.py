@@ -22,13 +22,13 @@ _WRITE: Final = ColumnFamily.WRITE
 
 
 @fault("change")
-def transfer_leader(cluster: "Cluster", rng: Random) -> None:
+def transfer_leader(cluster: Cluster, rng: Random) -> None:
     """An administrator transfers the leadership of a region, or of group 0."""
     _transfer(cluster, rng)
 
 
 @fault("change")
-def split(cluster: "Cluster", rng: Random) -> None:
+def split(cluster: Cluster, rng: Random) -> None:
     """An administrator splits a region, either at an existing key or at a random one."""
     leaders = [(store_id, replica) for store_id, replica in leading(cluster) if replica.region_id != GROUP_ZERO]
     if not leaders or len({replica.region_id for _store_id, replica in leaders}) >= REGIONS_MAX:
@@ -44,7 +44,7 @@ def split(cluster: "Cluster", rng: Random) -> None:
     ask_split(cluster, store_id, region, key)
 
 
-def ask_split(cluster: "Cluster", store_id: int, region: Region, key: bytes) -> None:
+def ask_split(cluster: Cluster, store_id: int, region: Region, key: bytes) -> None:
     """Request a split from a region's leader."""
     cluster.trace.event(f"split r{region.id} at {key!r}")
     body = encode_body(SplitRequest(region.epoch, (key,)))
@@ -52,14 +52,14 @@ def ask_split(cluster: "Cluster", store_id: int, region: Region, key: bytes) -> 
 
 
 @fault("change")
-def transfer_cut(cluster: "Cluster", rng: Random) -> Undo | None:
+def transfer_cut(cluster: Cluster, rng: Random) -> Undo | None:
     """A leader transfers its leadership, and is cut off from the other stores at that moment. Some clients still reach
     the old leader."""
     store_id = _transfer(cluster, rng)
     return cut_with_clients(cluster, rng, store_id, deaf=rng.random() < 0.8) if store_id else None
 
 
-def _transfer(cluster: "Cluster", rng: Random) -> int:
+def _transfer(cluster: Cluster, rng: Random) -> int:
     """Transfer some leadership. Returns the store of the old leader, or 0 if there is no leader."""
     leaders = leading(cluster)
     if not leaders:
@@ -69,7 +69,7 @@ def _transfer(cluster: "Cluster", rng: Random) -> int:
     return store_id
 
 
-def ask_transfer(cluster: "Cluster", store_id: int, region_id: int, target: int) -> None:
+def ask_transfer(cluster: Cluster, store_id: int, region_id: int, target: int) -> None:
     """Request a transfer from a region's leader."""
     cluster.trace.event(f"transfer r{region_id} from n{store_id} to n{target}")
     body = encode_body(TransferLeaderRequest(StoreId(target)))

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from tests.sim.cluster import Cluster
 
 
-def leading(cluster: "Cluster") -> list[tuple[int, Replica]]:
+def leading(cluster: Cluster) -> list[tuple[int, Replica]]:
     """(store, replica) of all replicas that consider themselves leader."""
     return [
         (store_id, peer)
@@ -27,7 +27,7 @@ def between(left: list[int], right: list[int]) -> list[tuple[int, int]]:
     return [way for one in left for other in right for way in ((one, other), (other, one))]
 
 
-def cut_all(cluster: "Cluster", rng: Random, ways: list[tuple[int, int]]) -> Undo:
+def cut_all(cluster: Cluster, rng: Random, ways: list[tuple[int, int]]) -> Undo:
     """Cut links. Either all cut links drop messages, or all cut links hold messages."""
     how = rng.choice((Cut.DROP, Cut.HOLD))
     for way in ways:
@@ -41,7 +41,7 @@ def cut_all(cluster: "Cluster", rng: Random, ways: list[tuple[int, int]]) -> Und
     return repair
 
 
-def cut_with_clients(cluster: "Cluster", rng: Random, store_id: int, *, deaf: bool) -> Undo:
+def cut_with_clients(cluster: Cluster, rng: Random, store_id: int, *, deaf: bool) -> Undo:
     """Cut off a store and about half of the clients from all other places. With `deaf`, the other stores still receive
     messages of the isolated store."""
     clients = [place for place in cluster.places() if place >= FIRST_CLIENT]

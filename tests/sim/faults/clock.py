@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 @fault("clock")
-def drift(cluster: "Cluster", rng: Random) -> Undo:
+def drift(cluster: Cluster, rng: Random) -> Undo:
     """The clocks of a node run up to 5 % too fast or too slow."""
     clock = cluster.nodes[rng.choice(cluster.stores())].clock
     clock.drift(rng.randint(-50_000, 50_000))
@@ -19,14 +19,14 @@ def drift(cluster: "Cluster", rng: Random) -> Undo:
 
 
 @fault("clock")
-def jump(cluster: "Cluster", rng: Random) -> None:
+def jump(cluster: Cluster, rng: Random) -> None:
     """The wall clock of a node is set forward or back, by a second to a year."""
     clock = cluster.nodes[rng.choice(cluster.stores())].clock
     clock.jump(int(log_uniform(rng, 1000, 365 * 86_400_000)) * rng.choice((1, -1)))
 
 
 @fault("clock")
-def freeze(cluster: "Cluster", rng: Random) -> Undo:
+def freeze(cluster: Cluster, rng: Random) -> Undo:
     """The wall clock of a node stops."""
     clock = cluster.nodes[rng.choice(cluster.stores())].clock
     clock.freeze()

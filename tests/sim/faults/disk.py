@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 @fault("disk")
-def disk_stall(cluster: "Cluster", rng: Random) -> Undo:
+def disk_stall(cluster: Cluster, rng: Random) -> Undo:
     """Each sync of a node takes longer by a random time, which is at most the duration of this fault."""
     pace = cluster.nodes[rng.choice(cluster.stores())].pace
     pace.stalled_until_us = cluster.loop.now_us + int(log_uniform(rng, 50 * MS, 5000 * MS))
@@ -21,7 +21,7 @@ def disk_stall(cluster: "Cluster", rng: Random) -> Undo:
 
 
 @fault("disk")
-def disk_error(cluster: "Cluster", rng: Random) -> None:
+def disk_error(cluster: Cluster, rng: Random) -> None:
     """The next call of a certain kind on a node's disk fails (EIO). The process that made the call ends."""
     node = cluster.nodes[rng.choice(cluster.stores())]
     part = node.parts[rng.choice(node.names[1:])]
@@ -34,7 +34,7 @@ def disk_error(cluster: "Cluster", rng: Random) -> None:
 
 
 @fault("disk", longest_ms=4000)
-def disk_full(cluster: "Cluster", rng: Random) -> Undo:
+def disk_full(cluster: Cluster, rng: Random) -> Undo:
     """A node's file system has little or no free space."""
     node = cluster.nodes[rng.choice(cluster.stores())]
     free_bytes = rng.choice((0, 100, 5000, 1 << 20))
@@ -49,7 +49,7 @@ def disk_full(cluster: "Cluster", rng: Random) -> Undo:
 
 
 @fault("disk", longest_ms=2000)
-def bit_rot(cluster: "Cluster", rng: Random) -> Undo | None:
+def bit_rot(cluster: Cluster, rng: Random) -> Undo | None:
     """A bit in the middle of a log flips while its node is down. The node must detect the damage. It refuses to
     start, unless the cluster can repair the worker."""
     store_id = cluster.damaged_store or rng.choice(cluster.stores())

@@ -33,7 +33,7 @@ STALL_US_MAX: Final = 5000 * MS
 
 
 @fault("lease", shortest_ms=3000, longest_ms=6000)
-def stall_cut(cluster: "Cluster", rng: Random) -> Undo | None:
+def stall_cut(cluster: Cluster, rng: Random) -> Undo | None:
     """A leader's process is suspended after it has read the clock, and does not learn of the next leader.
 
     Some clients still reach the suspended process. Clients of a suspended process are killed while they wait, because
@@ -55,13 +55,13 @@ def stall_cut(cluster: "Cluster", rng: Random) -> Undo | None:
     return cut_all(cluster, rng, between(inside, [place for place in cluster.places() if place not in inside]))
 
 
-def _kill_client(cluster: "Cluster", seat: int) -> None:
+def _kill_client(cluster: Cluster, seat: int) -> None:
     if cluster.breaking:
         cluster.kill_client(seat)
 
 
 @fault("lease", shortest_ms=2000, longest_ms=4000)
-def promise_forgotten(cluster: "Cluster", rng: Random) -> Undo | None:
+def promise_forgotten(cluster: Cluster, rng: Random) -> Undo | None:
     """A leader has its lease from only one follower. The follower that has granted the lease is killed, and restarts
     when the other follower begins an election.
 
@@ -97,7 +97,7 @@ def promise_forgotten(cluster: "Cluster", rng: Random) -> Undo | None:
 
 
 @fault("lease", shortest_ms=1000, longest_ms=2000)
-def heir_stalled(cluster: "Cluster", rng: Random) -> Undo | None:
+def heir_stalled(cluster: Cluster, rng: Random) -> Undo | None:
     """A leader transfers its leadership, and all disks stall as soon as the new leader is elected. So the new leader
     can commit no entry of its own term, and does not know the last entries that the old leader has acknowledged."""
     found = _leader(cluster, rng)
@@ -128,12 +128,12 @@ def heir_stalled(cluster: "Cluster", rng: Random) -> Undo | None:
     return repair
 
 
-def _serving(cluster: "Cluster", store_id: int, region_id: RegionId) -> LoopProcess | None:
+def _serving(cluster: Cluster, store_id: int, region_id: RegionId) -> LoopProcess | None:
     """The process of a store that hosts a replica of the region."""
     return next((one for one in cluster.nodes[store_id].processes() if region_id in one.core.host.replicas), None)
 
 
-def _leader(cluster: "Cluster", rng: Random, *, of_group_zero: bool = False) -> tuple[int, Replica] | None:
+def _leader(cluster: Cluster, rng: Random, *, of_group_zero: bool = False) -> tuple[int, Replica] | None:
     """The leader of some region, or of group 0, and its store.
 
     Returns None while any link is cut, because then perhaps no other store can be elected.
@@ -144,5 +144,5 @@ def _leader(cluster: "Cluster", rng: Random, *, of_group_zero: bool = False) -> 
     return rng.choice(found) if found else None
 
 
-def _election_us(cluster: "Cluster") -> int:
+def _election_us(cluster: Cluster) -> int:
     return election_timeout_ms(cluster.options.config.raft) * MS

@@ -20,7 +20,7 @@ _ADD, _PROMOTE, _REMOVE = PeerChangeKind.ADD_LEARNER, PeerChangeKind.PROMOTE, Pe
 
 
 @fault("members")
-def change_members(cluster: "Cluster", rng: Random) -> None:
+def change_members(cluster: Cluster, rng: Random) -> None:
     """A replica is added, promoted, replaced or removed, whatever state its store and the region's leader are in."""
     found = [(store_id, replica) for store_id, replica in leading(cluster) if replica.region_id != GROUP_ZERO]
     if found:
@@ -29,7 +29,7 @@ def change_members(cluster: "Cluster", rng: Random) -> None:
 
 
 @fault("members", shortest_ms=1500, longest_ms=4000)
-def joint_cut(cluster: "Cluster", rng: Random) -> Undo | None:
+def joint_cut(cluster: Cluster, rng: Random) -> Undo | None:
     """A region enters a joint configuration. When a region enters a joint configuration, its leader is cut off together
     with the new replica and some clients.
 
@@ -64,7 +64,7 @@ def joint_cut(cluster: "Cluster", rng: Random) -> Undo | None:
     return repair
 
 
-def _ask(cluster: "Cluster", store_id: int, replica: Replica, changes: tuple[PeerChange, ...]) -> None:
+def _ask(cluster: Cluster, store_id: int, replica: Replica, changes: tuple[PeerChange, ...]) -> None:
     """Request a membership change from a region's leader, if there is a leader."""
     if not changes:
         return

@@ -21,13 +21,13 @@ FREEZE_US_MAX = 60 * MS
 
 
 @fault("change")
-def merge(cluster: "Cluster", rng: Random) -> None:
+def merge(cluster: Cluster, rng: Random) -> None:
     """An administrator merges a region into a neighbour in the same worker."""
     _merge(cluster, rng)
 
 
 @fault("change")
-def merge_cut(cluster: "Cluster", rng: Random) -> Undo | None:
+def merge_cut(cluster: Cluster, rng: Random) -> Undo | None:
     """A store that leads the target of a merge is cut off from the other stores during the merge."""
     store_id = _merge(cluster, rng)
     if not store_id:
@@ -48,7 +48,7 @@ def merge_cut(cluster: "Cluster", rng: Random) -> Undo | None:
     return repair
 
 
-def _merge(cluster: "Cluster", rng: Random) -> int:
+def _merge(cluster: Cluster, rng: Random) -> int:
     """Merge some region. Returns the store that leads the target region, or 0 if no merge is possible."""
     leaders = leading(cluster)
     pairs = []

@@ -17,13 +17,13 @@ KILL_US_MAX = 300 * MS
 
 
 @fault("change")
-def move_worker(cluster: "Cluster", rng: Random) -> None:
+def move_worker(cluster: Cluster, rng: Random) -> None:
     """An administrator moves a node's replica of a region to another worker."""
     _move(cluster, rng)
 
 
 @fault("change")
-def move_kill(cluster: "Cluster", rng: Random) -> None:
+def move_kill(cluster: Cluster, rng: Random) -> None:
     """A process of a node is killed while a replica moves between its workers: one of the two workers, the manifest or
     the router."""
     store_id = _move(cluster, rng)
@@ -40,7 +40,7 @@ def move_kill(cluster: "Cluster", rng: Random) -> None:
 
 
 @fault("change", longest_ms=1500)
-def move_power(cluster: "Cluster", rng: Random) -> Undo | None:
+def move_power(cluster: Cluster, rng: Random) -> Undo | None:
     """A node loses its power while a replica moves between its workers, or shortly afterwards."""
     store_id = _move(cluster, rng)
     if not store_id:
@@ -61,7 +61,7 @@ def move_power(cluster: "Cluster", rng: Random) -> Undo | None:
 
 
 @fault("change", longest_ms=1500)
-def other_workers(cluster: "Cluster", rng: Random) -> Undo | None:
+def other_workers(cluster: Cluster, rng: Random) -> Undo | None:
     """A node is killed, or loses its power, and starts again with another number of workers."""
     node = cluster.nodes[rng.choice(cluster.stores())]
     if not node.on:
@@ -74,7 +74,7 @@ def other_workers(cluster: "Cluster", rng: Random) -> Undo | None:
     return lambda: cluster.start_again(node.store_id)
 
 
-def _move(cluster: "Cluster", rng: Random) -> int:
+def _move(cluster: Cluster, rng: Random) -> int:
     """Request the move of a replica. Returns the store, or 0 if no node has two workers."""
     replicas = [
         (store_id, int(process.name.removeprefix("worker-")), region_id)

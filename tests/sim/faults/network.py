@@ -13,35 +13,35 @@ if TYPE_CHECKING:
 
 
 @fault("net")
-def loss(cluster: "Cluster", rng: Random) -> Undo:
+def loss(cluster: Cluster, rng: Random) -> Undo:
     """Single messages between stores are lost."""
     cluster.net.loss = log_uniform(rng, 0.01, 0.4)
     return lambda: setattr(cluster.net, "loss", 0.0)
 
 
 @fault("net")
-def client_loss(cluster: "Cluster", rng: Random) -> Undo:
+def client_loss(cluster: Cluster, rng: Random) -> Undo:
     """Requests and replies of clients are lost."""
     cluster.net.client_loss = log_uniform(rng, 0.01, 0.3)
     return lambda: setattr(cluster.net, "client_loss", 0.0)
 
 
 @fault("net")
-def duplication(cluster: "Cluster", rng: Random) -> Undo:
+def duplication(cluster: Cluster, rng: Random) -> Undo:
     """Messages between stores arrive twice."""
     cluster.net.duplication = log_uniform(rng, 0.01, 0.5)
     return lambda: setattr(cluster.net, "duplication", 0.0)
 
 
 @fault("net")
-def reordering(cluster: "Cluster", rng: Random) -> Undo:
+def reordering(cluster: Cluster, rng: Random) -> Undo:
     """Messages between stores arrive in another order."""
     cluster.net.reordering = log_uniform(rng, 0.01, 0.5)
     return lambda: setattr(cluster.net, "reordering", 0.0)
 
 
 @fault("net")
-def slow_link(cluster: "Cluster", rng: Random) -> Undo:
+def slow_link(cluster: Cluster, rng: Random) -> Undo:
     """Messages in one direction between two places are slow."""
     source, target = rng.sample(cluster.places(), 2)
     cluster.net.slow_us[source, target] = int(log_uniform(rng, 5 * MS, 2000 * MS))
@@ -53,7 +53,7 @@ def slow_link(cluster: "Cluster", rng: Random) -> Undo:
 
 
 @fault("net")
-def halves(cluster: "Cluster", rng: Random) -> Undo:
+def halves(cluster: Cluster, rng: Random) -> Undo:
     """The cluster, including the clients, is divided into two groups that cannot reach each other."""
     places = cluster.places()
     rng.shuffle(places)
@@ -62,7 +62,7 @@ def halves(cluster: "Cluster", rng: Random) -> Undo:
 
 
 @fault("net")
-def isolate(cluster: "Cluster", rng: Random) -> Undo:
+def isolate(cluster: Cluster, rng: Random) -> Undo:
     """One store cannot reach the other stores. Clients may still reach the isolated store."""
     one = rng.choice(cluster.stores())
     others = [place for place in cluster.stores() if place != one]
@@ -70,7 +70,7 @@ def isolate(cluster: "Cluster", rng: Random) -> Undo:
 
 
 @fault("net")
-def one_way(cluster: "Cluster", rng: Random) -> Undo:
+def one_way(cluster: Cluster, rng: Random) -> Undo:
     """One store can only receive messages, or only send messages."""
     one = rng.choice(cluster.stores())
     others = [place for place in cluster.stores() if place != one]
@@ -79,14 +79,14 @@ def one_way(cluster: "Cluster", rng: Random) -> Undo:
 
 
 @fault("net")
-def partial(cluster: "Cluster", rng: Random) -> Undo:
+def partial(cluster: Cluster, rng: Random) -> Undo:
     """Two stores cannot reach each other. Both stores can reach all other stores."""
     left, right = rng.sample(cluster.stores(), 2)
     return cut_all(cluster, rng, between([left], [right]))
 
 
 @fault("net")
-def ring(cluster: "Cluster", rng: Random) -> Undo:
+def ring(cluster: Cluster, rng: Random) -> Undo:
     """Each store reaches only its two neighbours on a ring. So every store reaches a majority, but a different one."""
     order = cluster.stores()
     rng.shuffle(order)
@@ -101,14 +101,14 @@ def ring(cluster: "Cluster", rng: Random) -> Undo:
 
 
 @fault("net")
-def leader_cut(cluster: "Cluster", rng: Random) -> Undo | None:
+def leader_cut(cluster: Cluster, rng: Random) -> Undo | None:
     """The leader of some region is cut off. Some clients still reach the isolated leader."""
     leaders = leading(cluster)
     return cut_with_clients(cluster, rng, rng.choice(leaders)[0], deaf=rng.random() < 0.2) if leaders else None
 
 
 @fault("net", longest_ms=3000)
-def flapping(cluster: "Cluster", rng: Random) -> Undo:
+def flapping(cluster: Cluster, rng: Random) -> Undo:
     """A store is cut off and reachable again, alternating every 100 ms."""
     one = rng.choice(cluster.stores())
     others = [place for place in cluster.stores() if place != one]
@@ -134,7 +134,7 @@ def flapping(cluster: "Cluster", rng: Random) -> Undo:
 
 
 @fault("net")
-def client_cut(cluster: "Cluster", rng: Random) -> Undo:
+def client_cut(cluster: Cluster, rng: Random) -> Undo:
     """A client cannot reach one store, in one direction or in both."""
     client = FIRST_CLIENT + rng.randrange(cluster.options.clients)
     store = rng.choice(cluster.stores())
@@ -143,7 +143,7 @@ def client_cut(cluster: "Cluster", rng: Random) -> Undo:
 
 
 @fault("net")
-def small_pipes(cluster: "Cluster", rng: Random) -> Undo:
+def small_pipes(cluster: Cluster, rng: Random) -> Undo:
     """Connections between stores hold only a few messages."""
     cluster.net.pipe_messages_max = rng.choice((1, 2, 8))
     return lambda: setattr(cluster.net, "pipe_messages_max", PIPE_MESSAGES_MAX)

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 @fault("process")
-def kill_child(cluster: "Cluster", rng: Random) -> None:
+def kill_child(cluster: Cluster, rng: Random) -> None:
     """A router, manifest or worker is killed. The supervisor restarts the process."""
     node = cluster.nodes[rng.choice(cluster.stores())]
     if node.children:
@@ -20,25 +20,25 @@ def kill_child(cluster: "Cluster", rng: Random) -> None:
 
 
 @fault("process")
-def kill_client(cluster: "Cluster", rng: Random) -> None:
+def kill_client(cluster: Cluster, rng: Random) -> None:
     """A client is killed during its operations, and a new client replaces it."""
     cluster.kill_client(rng.randrange(cluster.options.clients))
 
 
 @fault("process", longest_ms=4000)
-def kill_node(cluster: "Cluster", rng: Random) -> Undo | None:
+def kill_node(cluster: Cluster, rng: Random) -> Undo | None:
     """All processes of a node are killed, including the supervisor. The node starts again later."""
     return _down(cluster, rng.choice(cluster.stores()), power=False)
 
 
 @fault("process", longest_ms=4000)
-def power_off(cluster: "Cluster", rng: Random) -> Undo | None:
+def power_off(cluster: Cluster, rng: Random) -> Undo | None:
     """A node loses its power and all data that was not synced."""
     return _down(cluster, rng.choice(cluster.stores()), power=True)
 
 
 @fault("process", longest_ms=500)
-def power_off_all(cluster: "Cluster", rng: Random) -> Undo:
+def power_off_all(cluster: Cluster, rng: Random) -> Undo:
     """All nodes lose their power at once."""
     undos = [_down(cluster, store_id, power=True) for store_id in cluster.stores()]
 
@@ -51,21 +51,21 @@ def power_off_all(cluster: "Cluster", rng: Random) -> Undo:
 
 
 @fault("process")
-def pause_child(cluster: "Cluster", rng: Random) -> Undo | None:
+def pause_child(cluster: Cluster, rng: Random) -> Undo | None:
     """A process is suspended (SIGSTOP) and resumed later."""
     node = cluster.nodes[rng.choice(cluster.stores())]
     return _pause(cluster, node.store_id, [rng.choice(sorted(node.children))] if node.children else [])
 
 
 @fault("process")
-def pause_node(cluster: "Cluster", rng: Random) -> Undo | None:
+def pause_node(cluster: Cluster, rng: Random) -> Undo | None:
     """A whole machine is suspended: it accepts connections, but answers no request."""
     node = cluster.nodes[rng.choice(cluster.stores())]
     return _pause(cluster, node.store_id, sorted(node.children))
 
 
 @fault("process")
-def stall_in_turn(cluster: "Cluster", rng: Random) -> Undo:
+def stall_in_turn(cluster: Cluster, rng: Random) -> Undo:
     """Processes of a node are suspended in the middle of a pass, after they have read the clock."""
     node = cluster.nodes[rng.choice(cluster.stores())]
     chance = log_uniform(rng, 0.02, 0.5)
@@ -79,7 +79,7 @@ def stall_in_turn(cluster: "Cluster", rng: Random) -> Undo:
 
 
 @fault("process")
-def slow_node(cluster: "Cluster", rng: Random) -> Undo:
+def slow_node(cluster: Cluster, rng: Random) -> Undo:
     """The processes of a node get little CPU time."""
     node = cluster.nodes[rng.choice(cluster.stores())]
     usual_us = cluster.options.turn_us[(node.store_id - 1) % cluster.options.stores]
@@ -87,7 +87,7 @@ def slow_node(cluster: "Cluster", rng: Random) -> Undo:
     return lambda: _set_pass_time(cluster, node.store_id, usual_us)
 
 
-def _down(cluster: "Cluster", store_id: int, *, power: bool) -> Undo | None:
+def _down(cluster: Cluster, store_id: int, *, power: bool) -> Undo | None:
     node = cluster.nodes[store_id]
     if not node.on:
         return None
@@ -98,7 +98,7 @@ def _down(cluster: "Cluster", store_id: int, *, power: bool) -> Undo | None:
     return lambda: cluster.start_again(store_id)
 
 
-def _pause(cluster: "Cluster", store_id: int, names: list[str]) -> Undo | None:
+def _pause(cluster: Cluster, store_id: int, names: list[str]) -> Undo | None:
     node = cluster.nodes[store_id]
     stopped = [node.children[name] for name in names]
     if not stopped:
@@ -115,14 +115,14 @@ def _pause(cluster: "Cluster", store_id: int, names: list[str]) -> Undo | None:
     return repair
 
 
-def _set_stall(cluster: "Cluster", store_id: int, stall_us: Callable[[], int] | None) -> None:
+def _set_stall(cluster: Cluster, store_id: int, stall_us: Callable[[], int] | None) -> None:
     node = cluster.nodes[store_id]
     node.clock_stall_us = stall_us
     for process in node.processes():
         process.clock_stall_us = stall_us
 
 
-def _set_pass_time(cluster: "Cluster", store_id: int, turn_us: int) -> None:
+def _set_pass_time(cluster: Cluster, store_id: int, turn_us: int) -> None:
     node = cluster.nodes[store_id]
     node.turn_us = turn_us
     for child in node.children.values():

@@ -22,21 +22,21 @@ SIMULATED_SITES = tuple(name for name in SITES if not name.startswith(("compacti
 
 
 @fault("site")
-def kill_at_site(cluster: "Cluster", rng: Random) -> None:
+def kill_at_site(cluster: Cluster, rng: Random) -> None:
     """A process is killed between two steps."""
     store_id = rng.choice(cluster.stores())
     _arm(cluster, rng, store_id, kill_action(cluster, store_id))
 
 
 @fault("site")
-def power_off_at_site(cluster: "Cluster", rng: Random) -> None:
+def power_off_at_site(cluster: Cluster, rng: Random) -> None:
     """A node loses its power between two steps of one of its processes, and starts again later."""
     store_id, dark_us = rng.choice(cluster.stores()), int(log_uniform(rng, 50 * MS, 4000 * MS))
     _arm(cluster, rng, store_id, power_off_action(cluster, store_id, dark_us))
 
 
 @fault("site")
-def fail_at_site(cluster: "Cluster", rng: Random) -> None:
+def fail_at_site(cluster: Cluster, rng: Random) -> None:
     """The disk fails between two steps."""
 
     def act(_process: LoopProcess) -> None:
@@ -46,7 +46,7 @@ def fail_at_site(cluster: "Cluster", rng: Random) -> None:
 
 
 @fault("site")
-def stall_at_site(cluster: "Cluster", rng: Random) -> None:
+def stall_at_site(cluster: Cluster, rng: Random) -> None:
     """A process stalls between two steps, and continues late."""
     stall_us = int(log_uniform(rng, 10 * MS, 5000 * MS))
 
@@ -56,7 +56,7 @@ def stall_at_site(cluster: "Cluster", rng: Random) -> None:
     _arm(cluster, rng, rng.choice(cluster.stores()), act)
 
 
-def kill_action(cluster: "Cluster", store_id: int) -> Act:
+def kill_action(cluster: Cluster, store_id: int) -> Act:
     """Create an action that kills the process that passes the site."""
 
     def act(process: LoopProcess) -> None:
@@ -65,7 +65,7 @@ def kill_action(cluster: "Cluster", store_id: int) -> Act:
     return act
 
 
-def power_off_action(cluster: "Cluster", store_id: int, dark_us: int) -> Act:
+def power_off_action(cluster: Cluster, store_id: int, dark_us: int) -> Act:
     """Create an action that takes the power from the node of the process that passes the site, for some time."""
 
     def power_off() -> None:
@@ -78,7 +78,7 @@ def power_off_action(cluster: "Cluster", store_id: int, dark_us: int) -> Act:
     return act
 
 
-def _arm(cluster: "Cluster", rng: Random, store_id: int, act: Act) -> None:
+def _arm(cluster: Cluster, rng: Random, store_id: int, act: Act) -> None:
     name, count = rng.choice(SIMULATED_SITES), 1 + int(rng.expovariate(1.0))
     cluster.trace.event(f"n{store_id} armed: {name} at passing {count}")
 

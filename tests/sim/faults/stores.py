@@ -24,7 +24,7 @@ ASKS_MAX: Final = 50
 
 
 @fault("change")
-def join(cluster: "Cluster", _rng: Random) -> None:
+def join(cluster: Cluster, _rng: Random) -> None:
     """A node requests to join, and repeats the request with the same nonce. The node starts when group 0 has registered
     it.
 
@@ -34,7 +34,7 @@ def join(cluster: "Cluster", _rng: Random) -> None:
         add_store(cluster, StoreId(cluster.options.stores + len(cluster.joined) + 1))
 
 
-def add_store(cluster: "Cluster", store_id: StoreId) -> None:
+def add_store(cluster: Cluster, store_id: StoreId) -> None:
     """Let a node request to join with this store id."""
     info = StoreInfo(store_id, f"c{store_id}:1", f"p{store_id}:1")
     request = JoinRequest(info, Random(f"nonce {store_id}").randbytes(NONCE_BYTES), known_format=NEWEST_FORMAT)
@@ -43,7 +43,7 @@ def add_store(cluster: "Cluster", store_id: StoreId) -> None:
     _ask(cluster, request, ASKS_MAX)
 
 
-def _ask(cluster: "Cluster", request: JoinRequest, asks: int) -> None:
+def _ask(cluster: Cluster, request: JoinRequest, asks: int) -> None:
     """Send the request until the node is registered. The response to the request may be lost, so the function checks
     the state of all manifests."""
     for store_id in cluster.stores():
@@ -63,7 +63,7 @@ def _ask(cluster: "Cluster", request: JoinRequest, asks: int) -> None:
 
 
 @fault("change")
-def leave(cluster: "Cluster", rng: Random) -> None:
+def leave(cluster: Cluster, rng: Random) -> None:
     """An administrator removes a store that has joined, or cancels the removal."""
     if cluster.joined:
         store_id = StoreId(rng.choice(cluster.joined))
@@ -72,7 +72,7 @@ def leave(cluster: "Cluster", rng: Random) -> None:
         _tell_leader(cluster, Kind.DECOMMISSION, encode_body(DecommissionRequest(store_id, cancel, forced=True)))
 
 
-def _tell_leader(cluster: "Cluster", kind: Kind, body: bytes) -> None:
+def _tell_leader(cluster: Cluster, kind: Kind, body: bytes) -> None:
     for store_id, replica in leading(cluster):
         if replica.region_id == GROUP_ZERO:
             cluster.tell(store_id, encode(kind, 4, GROUP_ZERO, body, deadline_ms=1000))

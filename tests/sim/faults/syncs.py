@@ -31,7 +31,7 @@ POLL_US: Final = 10 * MS
 
 
 @fault("sync", shortest_ms=2000, longest_ms=5000)
-def crash_after_sync(cluster: "Cluster", rng: Random) -> Undo:
+def crash_after_sync(cluster: Cluster, rng: Random) -> Undo:
     """A change arises during a slow sync, and its node crashes before the next checkpoint is durable."""
     return ChangeInSync(cluster, rng, rng.choice(tuple(CHANGES))).repair
 
@@ -40,7 +40,7 @@ class ChangeInSync:
     """Lets slow checkpoints follow each other in all workers, and requests a change until a worker passes its site
     during a sync. The node of this worker then crashes, usually after that sync."""
 
-    def __init__(self, cluster: "Cluster", rng: Random, site: str) -> None:
+    def __init__(self, cluster: Cluster, rng: Random, site: str) -> None:
         self._cluster: Final = cluster
         self._rng: Final = rng
         self._site: Final = site

@@ -51,13 +51,13 @@ def impairments_of(selection: str) -> tuple[str, ...]:
     return names
 
 
-def _some_store(cluster: "Cluster", rng: Random) -> int:
+def _some_store(cluster: Cluster, rng: Random) -> int:
     """Choose a store, usually one that leads a region or group 0."""
     leaders = sorted({store_id for store_id, _peer in leading(cluster)})
     return rng.choice(leaders if leaders and rng.random() < 0.8 else cluster.stores())
 
 
-def _some_link(cluster: "Cluster", rng: Random) -> tuple[int, int]:
+def _some_link(cluster: Cluster, rng: Random) -> tuple[int, int]:
     """Choose two stores in any order, usually including group 0's leader."""
     control = [store_id for store_id, replica in leading(cluster) if replica.region_id == GROUP_ZERO]
     one = rng.choice(control if control and rng.random() < 0.7 else cluster.stores())
@@ -69,27 +69,27 @@ def _some_link(cluster: "Cluster", rng: Random) -> tuple[int, int]:
 
 
 @impairment
-def link_cut(cluster: "Cluster", rng: Random) -> Undo:
+def link_cut(cluster: Cluster, rng: Random) -> Undo:
     """Two stores cannot reach each other. Both stores can reach all other stores."""
     one, other = _some_link(cluster, rng)
     return cut_all(cluster, rng, between([one], [other]))
 
 
 @impairment
-def link_one_way(cluster: "Cluster", rng: Random) -> Undo:
+def link_one_way(cluster: Cluster, rng: Random) -> Undo:
     """One store does not receive the messages of another store. Messages in the other direction arrive."""
     return cut_all(cluster, rng, [_some_link(cluster, rng)])
 
 
 @impairment
-def isolated(cluster: "Cluster", rng: Random) -> Undo:
+def isolated(cluster: Cluster, rng: Random) -> Undo:
     """One store and all other stores cannot reach each other. Clients reach all stores."""
     one = _some_store(cluster, rng)
     return cut_all(cluster, rng, between([one], [other for other in cluster.stores() if other != one]))
 
 
 @impairment
-def isolated_one_way(cluster: "Cluster", rng: Random) -> Undo:
+def isolated_one_way(cluster: Cluster, rng: Random) -> Undo:
     """One store can only receive messages of other stores, or only send messages. Clients reach all stores."""
     one, mute = _some_store(cluster, rng), rng.random() < 0.5
     others = [other for other in cluster.stores() if other != one]
@@ -97,7 +97,7 @@ def isolated_one_way(cluster: "Cluster", rng: Random) -> Undo:
 
 
 @impairment
-def node_lossy(cluster: "Cluster", rng: Random) -> Undo:
+def node_lossy(cluster: Cluster, rng: Random) -> Undo:
     """One node loses half of the packets that it receives, sends, or both. This includes those of clients."""
     one, (receives, sends) = _some_store(cluster, rng), rng.choice(((True, False), (False, True), (True, True)))
     others = [place for place in (*cluster.places(), FIRST_CLIENT + PROBER) if place != one]
@@ -111,19 +111,19 @@ def node_lossy(cluster: "Cluster", rng: Random) -> Undo:
 
 
 @impairment
-def disk_full(cluster: "Cluster", rng: Random) -> Undo:
+def disk_full(cluster: Cluster, rng: Random) -> Undo:
     """A store's file system has no space for its logs."""
     return _fill(cluster, _some_store(cluster, rng), rng.choice((0, 100, 5000)))
 
 
 @impairment
-def disk_nearly_full(cluster: "Cluster", rng: Random) -> Undo:
+def disk_nearly_full(cluster: Cluster, rng: Random) -> Undo:
     """A store's file system has less free space than `storage.free_bytes_min`, but enough for its logs."""
     return _fill(cluster, _some_store(cluster, rng), cluster.options.config.storage.free_bytes_min // 2)
 
 
 @impairment
-def disk_slow(cluster: "Cluster", rng: Random) -> Undo:
+def disk_slow(cluster: Cluster, rng: Random) -> Undo:
     """Each sync of one store takes some hundred milliseconds longer than on other stores."""
     pace = cluster.nodes[_some_store(cluster, rng)].pace
     pace.extra_us = rng.choice((300, 400, 700)) * MS
@@ -131,14 +131,14 @@ def disk_slow(cluster: "Cluster", rng: Random) -> Undo:
 
 
 @impairment
-def disk_hangs(cluster: "Cluster", rng: Random) -> Undo:
+def disk_hangs(cluster: Cluster, rng: Random) -> Undo:
     """A sync of one store does not end until the impairment ends."""
     pace = cluster.nodes[_some_store(cluster, rng)].pace
     pace.stalled_until_us = cluster.loop.now_us + HOLD_US
     return lambda: setattr(pace, "stalled_until_us", 0)
 
 
-def _fill(cluster: "Cluster", store_id: int, free_bytes: int) -> Undo:
+def _fill(cluster: Cluster, store_id: int, free_bytes: int) -> Undo:
     parts = tuple(cluster.nodes[store_id].parts.values())
     for part in parts:
         part.disk.fill(free_bytes)
@@ -155,21 +155,21 @@ def _fill(cluster: "Cluster", store_id: int, free_bytes: int) -> Undo:
 
 
 @impairment
-def node_paused(cluster: "Cluster", rng: Random) -> Undo:
+def node_paused(cluster: Cluster, rng: Random) -> Undo:
     """A machine is suspended: it accepts connections, but answers no request."""
     node = cluster.nodes[_some_store(cluster, rng)]
     return _pause(cluster, node.store_id, sorted(node.children))
 
 
 @impairment
-def process_paused(cluster: "Cluster", rng: Random) -> Undo:
+def process_paused(cluster: Cluster, rng: Random) -> Undo:
     """One process of a store is suspended, and the other processes run."""
     node = cluster.nodes[_some_store(cluster, rng)]
     return _pause(cluster, node.store_id, [rng.choice(sorted(node.children))])
 
 
 @impairment
-def node_down(cluster: "Cluster", rng: Random) -> Undo:
+def node_down(cluster: Cluster, rng: Random) -> Undo:
     """A node is down."""
     store_id = _some_store(cluster, rng)
     cluster.nodes[store_id].power_off()
@@ -177,7 +177,7 @@ def node_down(cluster: "Cluster", rng: Random) -> Undo:
 
 
 @impairment
-def node_restarting(cluster: "Cluster", rng: Random) -> Undo:
+def node_restarting(cluster: Cluster, rng: Random) -> Undo:
     """A node is killed repeatedly, each time some seconds after its start."""
     node, mended = cluster.nodes[_some_store(cluster, rng)], list[bool]()
     lives_us, off_us = rng.randrange(1000, 8000) * MS, rng.randrange(100, 3000) * MS
@@ -200,7 +200,7 @@ def node_restarting(cluster: "Cluster", rng: Random) -> Undo:
     return repair
 
 
-def _pause(cluster: "Cluster", store_id: int, names: list[str]) -> Undo:
+def _pause(cluster: Cluster, store_id: int, names: list[str]) -> Undo:
     stopped = [cluster.nodes[store_id].children[name] for name in names]
     for child in stopped:
         child.stop()

@@ -14,7 +14,7 @@ table has been migrated.
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, ClassVar, Final, NamedTuple, TypeVar, get_args
+from typing import Any, ClassVar, Final, NamedTuple, get_args
 
 from msgspec.structs import astuple, replace
 
@@ -26,8 +26,6 @@ from nokv.testing.checkers.operations import CheckTable, DeleteRow, FindRows, Ro
 from nokv.testing.workloads.serializable.running import pause_perhaps, run_client, split_at, use_once
 from nokv.testing.workloads.site import Actor, Declined, Site, until_answered, until_done
 from ops.cluster_tests.checks.tables import check_table
-
-T = TypeVar("T")
 
 NAME: Final = "rows"
 VALUES: Final = {
@@ -124,7 +122,7 @@ class _Program:
         self._site, self._design, self._knows_team = site, design, site.random.random() < 0.5
         self._table = design.table(site, knows_team=self._knows_team, is_first=site.random.random() < 0.5)
 
-    async def call(self, call: Callable[[Table, T], Awaitable[T]], asked: T) -> T:
+    async def call[T](self, call: Callable[[Table, T], Awaitable[T]], asked: T) -> T:
         """A call that is refused for the version of the program is repeated by the second version."""
         try:
             return await call(self._table, asked)

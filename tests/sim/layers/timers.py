@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import ClassVar, Final, TypeVar
+from typing import ClassVar, Final
 
 import nokv
 from nokv.recipes import AsyncJob, AsyncQueue, LeaseLostError
@@ -31,8 +31,6 @@ COUNTS: Final = key_of("counts") + b"/"
 BORDERS: Final = (b"d", b"intake:m", b"job:")
 KEYS: Final = tuple("abcdefgh")
 SCHEDULES: Final = ("first", "second")
-
-R = TypeVar("R")
 
 
 class WorkFailed(Exception):
@@ -126,7 +124,7 @@ def _queue(site: Site) -> AsyncQueue[str]:
     return AsyncQueue(site.db, PREFIX, nokv.Utf8(), ttl=1.0, backoff=0.02)
 
 
-async def _repeated(call: Callable[[], Awaitable[R]]) -> R:
+async def _repeated[R](call: Callable[[], Awaitable[R]]) -> R:
     while True:
         try:
             return await call()

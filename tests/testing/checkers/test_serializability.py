@@ -37,7 +37,7 @@ TOTAL_MAX = 2
 # ---- the definition of strict serializability, as a slow search -----------------------------------------------------
 
 
-def has_serial_order(calls: list[Call], state: State, run: Callable[[Call, State], State | None]) -> bool:
+def has_serial_order[State](calls: list[Call], state: State, run: Callable[[Call, State], State | None]) -> bool:
     """Whether all committed and some unknown operations can run one after the other, in an order that agrees with real
     time. `run` returns the state after an operation, or None if the operation would have another result."""
     if all(one.outcome is not Outcome.OK for one in calls):

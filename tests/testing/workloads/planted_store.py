@@ -34,7 +34,7 @@ BUG_STRIKES: Final = 0.3
 class Unknown(nokv.CommitUnknownError):
     """A commit whose response was lost. `committed` is the actual outcome of the commit."""
 
-    committed: "bool | None" = None
+    committed: bool | None = None
 
     async def resolve(self, _db: object = None, *, timeout: float | None = None) -> int | None:  # type: ignore[override]
         while self.committed is None:
@@ -98,7 +98,7 @@ class PlantedStore:
 
     # ---- transactions ----
 
-    def begin(self) -> "PlantedTxn":
+    def begin(self) -> PlantedTxn:
         return PlantedTxn(self)
 
     async def run(self, function: Callable[..., Awaitable[int]], *args: object) -> int:
@@ -109,7 +109,7 @@ class PlantedStore:
             except nokv.ConflictError:
                 await self.lag()
 
-    def snapshot(self) -> "PlantedTxn":
+    def snapshot(self) -> PlantedTxn:
         return PlantedTxn(self)
 
     async def scan(
@@ -134,7 +134,7 @@ class PlantedStore:
 
     def watch(
         self, key: bytes = b"", *, since: int | None = None, batches: bool = False, progress: bool = False
-    ) -> "PlantedWatch":
+    ) -> PlantedWatch:
         assert key or (batches and progress), "of the watch of one key, only the position is used"
         return PlantedWatch(self, since)
 
@@ -221,7 +221,7 @@ class PlantedWatch:
         self._store = store
         self.position = store.time if since is None else since
 
-    async def __aenter__(self) -> "PlantedWatch":
+    async def __aenter__(self) -> PlantedWatch:
         await self._store.lag()
         return self
 
@@ -260,7 +260,7 @@ class PlantedTxn:
     def ts(self) -> int:
         return self.start_ts
 
-    async def __aenter__(self) -> "PlantedTxn":
+    async def __aenter__(self) -> PlantedTxn:
         await self._store.lag()
         self.start_ts = self._store.time
         return self

@@ -3,7 +3,7 @@ of its requests, so the usual commit sends no additional request."""
 
 from collections.abc import Container
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -16,8 +16,6 @@ from nokv.proto.formats import NodeFormats, RaiseFormatReply, RaiseFormatRequest
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import StoreId
 from nokv.proto.kv import FORMAT_OF
-
-T = TypeVar("T")
 
 STATUS_S: Final = 0.5
 """How long to wait for the formats of the nodes. The wait is short, because the formats only add details to an
@@ -58,7 +56,7 @@ async def request_format(sender: RequestSender, ctx: CallContext, kind: int) -> 
     await sender.back_off(ctx, BusyError(f"the region's leader has not learned yet that the data format is {needed}"))
 
 
-async def call_with_format(
+async def call_with_format[T](
     sender: RequestSender, ctx: CallContext, data_format: int, kind: Kind, body: bytes, decode: Decode[T]
 ) -> T:
     """Send a request for which group 0's leader raises the data format by itself.

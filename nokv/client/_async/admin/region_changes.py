@@ -9,7 +9,7 @@ state, asks for the next step, and repeats until the change is complete.
 """
 
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from msgspec.msgpack import Decoder
@@ -42,7 +42,6 @@ from nokv.proto.replication.region_changes import (
 )
 from nokv.proto.stores import StoresReply, StoresRequest
 
-T = TypeVar("T")
 Tell = Callable[[str], None]
 """Receives a line of text for each step."""
 
@@ -100,7 +99,7 @@ class RegionChanges:
         """The regions that the last split or merge has produced. The next call of `AsyncCluster.regions` clears this
         field, and waits until a node lists these regions."""
 
-    async def _control(self, name: str, kind: Kind, request: msgspec.Struct, reply: type[T]) -> T:
+    async def _control[T](self, name: str, kind: Kind, request: msgspec.Struct, reply: type[T]) -> T:
         """A call that consists of one request to the leader of group 0."""
         with self._begin(name) as ctx:
             return await self._sender.call_control(ctx, kind, encode_body(request), Decoder(reply).decode)

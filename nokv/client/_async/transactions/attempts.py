@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hash
 from operator import attrgetter
 from random import Random
 from types import TracebackType
-from typing import Concatenate, ParamSpec, TypeVar, cast
+from typing import Concatenate, cast
 
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client._async.transactions.txn_view import TxnParts, admit
@@ -33,9 +33,6 @@ from nokv.client.transactions.txn_function import check_async
 from nokv.client.transactions.write import ConditionError, Write, check_size
 from nokv.client.transactions.write_buffer import mutations_of
 from nokv.proto.kv import Condition
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 class AsyncAttempts(RetryState, AsyncIterator["AsyncAttempt"]):
@@ -68,10 +65,10 @@ class AsyncAttempts(RetryState, AsyncIterator["AsyncAttempt"]):
         self._function: Hashable = LOOPS
         self._last: AsyncAttempt | None = None
 
-    def __aiter__(self) -> "AsyncAttempts":
+    def __aiter__(self) -> AsyncAttempts:
         return self
 
-    async def __anext__(self) -> "AsyncAttempt":
+    async def __anext__(self) -> AsyncAttempt:
         self._suppressed = ""
         if self._last is not None and not self._last.was_entered:
             raise UsageError("the previous attempt was not entered: use every attempt in a with block")
@@ -92,7 +89,7 @@ class AsyncAttempts(RetryState, AsyncIterator["AsyncAttempt"]):
         self._last = attempt
         return attempt
 
-    async def run(
+    async def run[**P, R](
         self, function: Callable[Concatenate[AsyncTxn, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
     ) -> R:
         """Call the function with a transaction until one has committed, and return its result.
@@ -119,7 +116,7 @@ class AsyncAttempts(RetryState, AsyncIterator["AsyncAttempt"]):
             self._suppressed = ""
         raise AssertionError("the last attempt neither committed nor raised")
 
-    async def run_expecting(self, function: Callable[[AsyncTxn], Awaitable[R]]) -> R:
+    async def run_expecting[R](self, function: Callable[[AsyncTxn], Awaitable[R]]) -> R:
         """Like `run`, for a function whose first attempt guesses stored values with `tx.expect`. If a guess is wrong,
         the function runs again."""
         try:
@@ -221,7 +218,7 @@ class AsyncAttempt(AsyncTxn):
             latest = latest._next
         return latest._has_failed
 
-    async def __aenter__(self) -> "AsyncTxn":
+    async def __aenter__(self) -> AsyncTxn:
         try:
             await super().__aenter__()
         except BaseException:

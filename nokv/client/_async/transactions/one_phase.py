@@ -240,7 +240,7 @@ class OnePhaseCommit:
                 await self._parts.resolver.wait_for_owners(self._ctx, self._rules(), [refusal])
             else:
                 await request_format(self._parts.sender, self._ctx, self._kind)
-        except (LockedError, UpgradeRequiredError):
+        except LockedError, UpgradeRequiredError:
             if self._progress.outcome is Outcome.UNKNOWN and (reply := await self._settle()):
                 return reply
             raise

@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator,
 from contextlib import ExitStack, contextmanager
 from itertools import islice
 from types import TracebackType
-from typing import Final, TypeVar, overload
+from typing import Final, overload
 
 from nokv.client._async.scan import AsyncTxnScan
 from nokv.client._async.transactions.txn_view import TxnParts, TxnView, admit
@@ -63,8 +63,6 @@ from nokv.proto.updates import Add, Append, Max, Min, Step, decode_steps, has_bo
 
 ASSUMED_KEYS_MAX: Final = 256
 """The most keys whose values a transaction assumes at a time. Their conditions must fit into the commit's log entry."""
-
-D = TypeVar("D")
 
 
 def _is_failure(error: BaseException) -> bool:
@@ -213,7 +211,7 @@ class AsyncTxn:
 
     # ---- begin and end ----------------------------------------------------------------------------------------------
 
-    async def __aenter__(self) -> "AsyncTxn":
+    async def __aenter__(self) -> AsyncTxn:
         if self._owner is not None:
             raise UsageError("the transaction was already entered: begin a new transaction")
         self._pid = os.getpid()
@@ -298,10 +296,10 @@ class AsyncTxn:
         self, key: BytesLike, *, for_update: bool = False, isolation: Isolation | None = None
     ) -> bytes | None: ...
     @overload
-    async def get(
+    async def get[D](
         self, key: BytesLike, default: D, *, for_update: bool = False, isolation: Isolation | None = None
     ) -> bytes | D: ...
-    async def get(
+    async def get[D](
         self, key: BytesLike, default: D | None = None, *, for_update: bool = False, isolation: Isolation | None = None
     ) -> bytes | D | None:
         """The value of a key, or `default`.
@@ -604,7 +602,7 @@ class AsyncTxn:
             UsageError: the transaction has ended.
         """
         self._check_usable()
-        self._conditions += map(Condition, map(checked_key, values), values.values())
+        self._conditions += map(Condition, map(checked_key, values), values.values(), strict=True)
         if (reads := self._read_set(isolation)) is not None:
             for key in values:
                 reads.add_key(key, 0)
@@ -852,5 +850,5 @@ class AsyncTxn:
             reads = reads.with_keys(self._checked_keys)
         conditions = self._conditions.copy()
         for assumption in self.assumptions:
-            conditions += map(Condition, assumption.values, assumption.values.values())
+            conditions += map(Condition, assumption.values, assumption.values.values(), strict=True)
         return conditions, reads, list(stable.values())

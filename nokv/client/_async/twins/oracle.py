@@ -86,7 +86,7 @@ class AsyncOracle(Forkable):
         try:
             body = encode_body(TsoRequest(len(batch) + (0 if block is None else BLOCK_SIZE)))
             reply = await self._sender.call_control(ctx, Kind.TSO, body, _decode)
-        except (TimeoutError, UnavailableError):
+        except TimeoutError, UnavailableError:
             for waiter in batch:
                 settle(waiter, None)  # the request had the latest deadline of the batch, so all calls have expired
         except Exception as error:
@@ -102,7 +102,7 @@ class AsyncOracle(Forkable):
             if block is not None:
                 self.write_ids.fill(block, reply, len(batch))
 
-    def _finish(self, task: "asyncio.Task[None]") -> None:
+    def _finish(self, task: asyncio.Task[None]) -> None:
         """Handle the end of a batch's task. The task may have been cancelled before it started."""
         if task.cancelled():
             for waiter in self._waiting:

@@ -1,15 +1,10 @@
 """The space of an asynchronous client. The twin for blocking clients is in `_sync/twins`."""
 
-from typing import TypeVar
-
 from nokv.client._async.space_calls import AsyncKeyScan, AsyncSpaceCalls, AsyncSpaceScan
 from nokv.client.spaces.codecs import OnCodecError
 
-K = TypeVar("K")
-V = TypeVar("V")
 
-
-class AsyncSpace(AsyncSpaceCalls[K, V]):
+class AsyncSpace[K, V](AsyncSpaceCalls[K, V]):
     """A space for asyncio. It is not a mapping: use `await users.get("ada")` and `await users.put("ada", user)`."""
 
     def items(

@@ -6,7 +6,7 @@ import math
 from collections.abc import AsyncIterator, Callable
 from datetime import datetime
 from types import TracebackType
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 from nokv.client._async.protected_timestamps import ProtectedTimestamps
 from nokv.client._async.reads import Reads
@@ -27,8 +27,6 @@ from nokv.proto.ids import Ts
 PROGRESS_S: Final = 1.0
 """The interval at which a watch with `progress` reports its position while nothing changes."""
 NO_CHANGE: Final = "watch: no change arrived within the timeout; the watch stays usable"
-
-T = TypeVar("T")
 
 
 class ChangeSource:
@@ -159,7 +157,7 @@ def _compacted(error: SnapshotTooOldError, position: int) -> WatchCompactedError
     return WatchCompactedError(text, position=position, earliest=error.safepoint)
 
 
-class AsyncWatch(AsyncIterator[T]):
+class AsyncWatch[T](AsyncIterator[T]):
     """The changes of a key range as they happen. Get one from `client.watch()`, and iterate over it in a `with` block.
 
     It never ends by itself. While the cluster cannot be reached, it waits. One task at a time may use it.
@@ -169,7 +167,7 @@ class AsyncWatch(AsyncIterator[T]):
         self._source = source
         self._delivery = delivery
 
-    def decoded(self, decode: Decode) -> "AsyncWatch[Any]":
+    def decoded(self, decode: Decode) -> AsyncWatch[Any]:
         """The same watch for a space. `decode` returns None for changes to leave out."""
         return AsyncWatch(self._source, self._delivery.decoded(decode))
 

@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable
 from contextvars import Context
 from itertools import accumulate, groupby
 from operator import attrgetter
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 from weakref import WeakSet, WeakValueDictionary
 
 from nokv.client._async.twins.watch_hold import CatchUpHold
@@ -75,7 +75,6 @@ WAIT_AGAIN_S: Final = 1.0
 at this interval and when a region has a new leader, because a leader records recent changes only while it gets these
 requests."""
 
-R = TypeVar("R")
 
 _ts: Final = attrgetter("ts")
 _size_bytes: Final = attrgetter("size_bytes")
@@ -93,7 +92,7 @@ class Reader(Protocol):
 class Feed:
     """The changes of one range from `begin` on."""
 
-    def __init__(self, parts: ReaderParts, subject: Subject, position: int, siblings: "_Siblings") -> None:
+    def __init__(self, parts: ReaderParts, subject: Subject, position: int, siblings: _Siblings) -> None:
         # Constant
         self._siblings = siblings  # keeps the entry in `Feeds` alive
         self._net = parts.sender.net
@@ -260,7 +259,7 @@ class Feed:
         self._read_at = began
         return window
 
-    async def _persist(self, step: Callable[[], Awaitable[R]]) -> R:
+    async def _persist[R](self, step: Callable[[], Awaitable[R]]) -> R:
         """Repeat a step until it succeeds.
 
         Raises:

@@ -12,7 +12,7 @@ state, asks for the next step, and repeats until the change is complete.
 """
 
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from msgspec.msgpack import Decoder
@@ -45,7 +45,6 @@ from nokv.proto.replication.region_changes import (
 )
 from nokv.proto.stores import StoresReply, StoresRequest
 
-T = TypeVar("T")
 Tell = Callable[[str], None]
 """Receives a line of text for each step."""
 
@@ -103,7 +102,7 @@ class RegionChanges:
         """The regions that the last split or merge has produced. The next call of `Cluster.regions` clears this
         field, and waits until a node lists these regions."""
 
-    def _control(self, name: str, kind: Kind, request: msgspec.Struct, reply: type[T]) -> T:
+    def _control[T](self, name: str, kind: Kind, request: msgspec.Struct, reply: type[T]) -> T:
         """A call that consists of one request to the leader of group 0."""
         with self._begin(name) as ctx:
             return self._sender.call_control(ctx, kind, encode_body(request), Decoder(reply).decode)

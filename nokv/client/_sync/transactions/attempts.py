@@ -13,7 +13,7 @@ from collections.abc import Iterator, Awaitable, Callable, Collection, Hashable,
 from operator import attrgetter
 from random import Random
 from types import TracebackType
-from typing import Concatenate, ParamSpec, TypeVar, cast
+from typing import Concatenate, cast
 
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client._sync.transactions.txn_view import TxnParts, admit
@@ -36,9 +36,6 @@ from nokv.client.transactions.txn_function import check_blocking
 from nokv.client.transactions.write import ConditionError, Write, check_size
 from nokv.client.transactions.write_buffer import mutations_of
 from nokv.proto.kv import Condition
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 class Attempts(RetryState, Iterator["Attempt"]):
@@ -71,10 +68,10 @@ class Attempts(RetryState, Iterator["Attempt"]):
         self._function: Hashable = LOOPS
         self._last: Attempt | None = None
 
-    def __iter__(self) -> "Attempts":
+    def __iter__(self) -> Attempts:
         return self
 
-    def __next__(self) -> "Attempt":
+    def __next__(self) -> Attempt:
         self._suppressed = ""
         if self._last is not None and not self._last.was_entered:
             raise UsageError("the previous attempt was not entered: use every attempt in a with block")
@@ -95,7 +92,7 @@ class Attempts(RetryState, Iterator["Attempt"]):
         self._last = attempt
         return attempt
 
-    def run(
+    def run[**P, R](
         self, function: Callable[Concatenate[Txn, P], R], *args: P.args, **kwargs: P.kwargs
     ) -> R:
         """Call the function with a transaction until one has committed, and return its result.
@@ -122,7 +119,7 @@ class Attempts(RetryState, Iterator["Attempt"]):
             self._suppressed = ""
         raise AssertionError("the last attempt neither committed nor raised")
 
-    def run_expecting(self, function: Callable[[Txn], R]) -> R:
+    def run_expecting[R](self, function: Callable[[Txn], R]) -> R:
         """Like `run`, for a function whose first attempt guesses stored values with `tx.expect`. If a guess is wrong,
         the function runs again."""
         try:
@@ -224,7 +221,7 @@ class Attempt(Txn):
             latest = latest._next
         return latest._has_failed
 
-    def __enter__(self) -> "Txn":
+    def __enter__(self) -> Txn:
         try:
             super().__enter__()
         except BaseException:

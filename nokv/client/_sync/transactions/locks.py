@@ -112,7 +112,7 @@ class LockResolver:
             if self.wait_if_new(ctx, lock, now_ts):
                 return 0.0
             live = self.resolve(ctx, (lock,))
-        except (TimeoutError, UnavailableError):
+        except TimeoutError, UnavailableError:
             raise ctx.expired() from ctx.last  # the cause is the lock, not the last failure of the resolution
         if not live:
             return 0.0

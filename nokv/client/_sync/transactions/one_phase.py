@@ -243,7 +243,7 @@ class OnePhaseCommit:
                 self._parts.resolver.wait_for_owners(self._ctx, self._rules(), [refusal])
             else:
                 request_format(self._parts.sender, self._ctx, self._kind)
-        except (LockedError, UpgradeRequiredError):
+        except LockedError, UpgradeRequiredError:
             if self._progress.outcome is Outcome.UNKNOWN and (reply := self._settle()):
                 return reply
             raise

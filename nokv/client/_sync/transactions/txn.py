@@ -23,7 +23,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator,
 from contextlib import ExitStack, contextmanager
 from itertools import islice
 from types import TracebackType
-from typing import Final, TypeVar, overload
+from typing import Final, overload
 
 from nokv.client._sync.scan import TxnScan
 from nokv.client._sync.transactions.txn_view import TxnParts, TxnView, admit
@@ -66,8 +66,6 @@ from nokv.proto.updates import Add, Append, Max, Min, Step, decode_steps, has_bo
 
 ASSUMED_KEYS_MAX: Final = 256
 """The most keys whose values a transaction assumes at a time. Their conditions must fit into the commit's log entry."""
-
-D = TypeVar("D")
 
 
 def _is_failure(error: BaseException) -> bool:
@@ -216,7 +214,7 @@ class Txn:
 
     # ---- begin and end ----------------------------------------------------------------------------------------------
 
-    def __enter__(self) -> "Txn":
+    def __enter__(self) -> Txn:
         if self._owner is not None:
             raise UsageError("the transaction was already entered: begin a new transaction")
         self._pid = os.getpid()
@@ -301,10 +299,10 @@ class Txn:
         self, key: BytesLike, *, for_update: bool = False, isolation: Isolation | None = None
     ) -> bytes | None: ...
     @overload
-    def get(
+    def get[D](
         self, key: BytesLike, default: D, *, for_update: bool = False, isolation: Isolation | None = None
     ) -> bytes | D: ...
-    def get(
+    def get[D](
         self, key: BytesLike, default: D | None = None, *, for_update: bool = False, isolation: Isolation | None = None
     ) -> bytes | D | None:
         """The value of a key, or `default`.
@@ -607,7 +605,7 @@ class Txn:
             UsageError: the transaction has ended.
         """
         self._check_usable()
-        self._conditions += map(Condition, map(checked_key, values), values.values())
+        self._conditions += map(Condition, map(checked_key, values), values.values(), strict=True)
         if (reads := self._read_set(isolation)) is not None:
             for key in values:
                 reads.add_key(key, 0)
@@ -855,5 +853,5 @@ class Txn:
             reads = reads.with_keys(self._checked_keys)
         conditions = self._conditions.copy()
         for assumption in self.assumptions:
-            conditions += map(Condition, assumption.values, assumption.values.values())
+            conditions += map(Condition, assumption.values, assumption.values.values(), strict=True)
         return conditions, reads, list(stable.values())

@@ -6,18 +6,15 @@ snapshot. `pop`, `setdefault` and `del` take two calls, so they are atomic only 
 
 from collections.abc import ItemsView, Iterator, KeysView, MappingView, MutableMapping, ValuesView
 from itertools import chain
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from nokv.client._sync.space_calls import SpaceCalls
 from nokv.client.compound import CompoundCall
 from nokv.client.errors import CodecError
 from nokv.client.spaces.codecs import OnCodecError
 
-K = TypeVar("K")
-V = TypeVar("V")
 
-
-class Space(SpaceCalls[K, V], MutableMapping[K, V]):
+class Space[K, V](SpaceCalls[K, V], MutableMapping[K, V]):
     """The keys below a `prefix`, as a mutable mapping with typed keys and values. Get one from `client.space`.
 
     For example: `users["ada"] = user`, `users.get("ada")`, `for name, user in users.items("a", "n")`.
@@ -42,7 +39,7 @@ class Space(SpaceCalls[K, V], MutableMapping[K, V]):
     def __contains__(self, key: object) -> bool:
         try:
             return self.exists(key)  # type: ignore[arg-type]  # the codec says what it takes
-        except (TypeError, CodecError):
+        except TypeError, CodecError:
             return False
 
     def __iter__(self) -> Iterator[K]:
@@ -76,7 +73,7 @@ class Space(SpaceCalls[K, V], MutableMapping[K, V]):
         """Whether a key lies in a range, with or without a value."""
         try:
             raw = self.raw_key(key)  # type: ignore[arg-type]  # the codec says what it takes
-        except (TypeError, CodecError):
+        except TypeError, CodecError:
             return False
         if (bounds := self._bounds(start, end)) is not None:
             return raw.startswith(self.prefix + prefix) and bounds.has(raw)
@@ -85,19 +82,19 @@ class Space(SpaceCalls[K, V], MutableMapping[K, V]):
 
     def items(
         self, start: K | None = None, end: K | None = None, *, prefix: bytes = b"", errors: OnCodecError = "strict"
-    ) -> "SpaceItems[K, V]":
+    ) -> SpaceItems[K, V]:
         """A view of the pairs of `start <= key < end`. Each iteration is a new scan; see there for `errors`."""
         return SpaceItems(self, start, end, prefix, errors)
 
     def keys(
         self, start: K | None = None, end: K | None = None, *, prefix: bytes = b"", errors: OnCodecError = "strict"
-    ) -> "SpaceKeys[K]":
+    ) -> SpaceKeys[K]:
         """A view of the keys of `start <= key < end`. Each iteration is a new scan; see there for `errors`."""
         return SpaceKeys(self, start, end, prefix, errors)
 
     def values(
         self, start: K | None = None, end: K | None = None, *, prefix: bytes = b"", errors: OnCodecError = "strict"
-    ) -> "SpaceValues[V]":
+    ) -> SpaceValues[V]:
         """A view of the values of `start <= key < end`. Each iteration is a new scan; see there for `errors`."""
         return SpaceValues(self, start, end, prefix, errors)
 
@@ -119,7 +116,7 @@ class SpaceView(MappingView):
         return self._space.has_between(key, *self._range, self._prefix)
 
 
-class SpaceItems(SpaceView, ItemsView[K, V]):
+class SpaceItems[K, V](SpaceView, ItemsView[K, V]):
     """The pairs of a range."""
 
     def __iter__(self) -> Iterator[tuple[K, V]]:
@@ -130,7 +127,7 @@ class SpaceItems(SpaceView, ItemsView[K, V]):
         return self._covers(pair[0]) and super().__contains__(pair)
 
 
-class SpaceKeys(SpaceView, KeysView[K]):
+class SpaceKeys[K](SpaceView, KeysView[K]):
     """The keys of a range."""
 
     def __iter__(self) -> Iterator[K]:
@@ -140,7 +137,7 @@ class SpaceKeys(SpaceView, KeysView[K]):
         return self._covers(key) and super().__contains__(key)
 
 
-class SpaceValues(SpaceView, ValuesView[V]):
+class SpaceValues[V](SpaceView, ValuesView[V]):
     """The values of a range."""
 
     def __iter__(self) -> Iterator[V]:

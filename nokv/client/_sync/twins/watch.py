@@ -14,7 +14,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from datetime import datetime
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self
 
 from nokv.client._sync.request_sender import RequestSender
 from nokv.client.base.forks import Forkable, notice_fork, restart_after_fork
@@ -27,10 +27,8 @@ from nokv.client.watching.delivery import Batches, Decode, Delivery
 if TYPE_CHECKING:
     from nokv.client._sync.twins.watch_loop import BackgroundLoop, BackgroundSource
 
-T = TypeVar("T")
 
-
-class Watch(Iterator[T]):
+class Watch[T](Iterator[T]):
     """The changes of a key range as they happen. Get one from `client.watch()`, and iterate over it in a `with` block.
 
     It never ends by itself. While the cluster cannot be reached, it waits. One thread at a time may use it, but any
@@ -39,8 +37,8 @@ class Watch(Iterator[T]):
 
     def __init__(
         self,
-        watches: "BlockingWatches",
-        make_source: "Callable[[BackgroundLoop], BackgroundSource]",
+        watches: BlockingWatches,
+        make_source: Callable[[BackgroundLoop], BackgroundSource],
         delivery: Delivery[T],
     ) -> None:
         # Constant
@@ -53,7 +51,7 @@ class Watch(Iterator[T]):
 
         self._closed = False
 
-    def decoded(self, decode: Decode) -> "Watch[Any]":
+    def decoded(self, decode: Decode) -> Watch[Any]:
         """The same watch for a space. `decode` returns None for changes to leave out."""
         twin = Watch(self._watches, self._make_source, self._delivery.decoded(decode))
         twin._source = self._source
@@ -123,7 +121,7 @@ class Watch(Iterator[T]):
         if self._source is not None and self._source.loop is self._watches.background:
             self._source.loop.call_soon(self._source.changes.close)
 
-    def _begun(self) -> "BackgroundSource":
+    def _begun(self) -> BackgroundSource:
         notice_fork()
         if self._source is None:
             self._source = self._make_source(self._watches.started())
@@ -156,7 +154,7 @@ class BlockingWatches(Forkable):
         """
         self._sender.net.check()
 
-    def started(self) -> "BackgroundLoop":
+    def started(self) -> BackgroundLoop:
         """The background thread, which the first watch starts."""
         from nokv.client._sync.twins.watch_loop import BackgroundLoop  # programs without watches need no asyncio
 
@@ -176,7 +174,7 @@ class BlockingWatches(Forkable):
             NokvError: the cluster cannot be reached.
         """
 
-        def source(background: "BackgroundLoop") -> "BackgroundSource":
+        def source(background: BackgroundLoop) -> BackgroundSource:
             return background.source(wanted, since, previous=previous, progress=progress)
 
         watch = Watch[Any](self, source, Delivery(batches=batches))

@@ -12,7 +12,7 @@ from contextlib import suppress
 from contextvars import Context
 from datetime import datetime
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.twins.watch import NO_CHANGE, ChangeSource
@@ -22,8 +22,6 @@ from nokv.client.connections.connection import BlockingDial, DirectConnection
 from nokv.client.errors import ClientClosedError, TimeoutError
 from nokv.client.key_range import KeyRange
 from nokv.client.watching.delivery import Commit, position_before
-
-R = TypeVar("R")
 
 
 class BackgroundLoop:
@@ -35,7 +33,7 @@ class BackgroundLoop:
         self._helper = BlockingHelper("nokv-watch")
         self._helper.start(self._loop.run_forever, Context())
 
-    def submit(self, work: Coroutine[Any, Any, R]) -> "concurrent.futures.Future[R]":
+    def submit[R](self, work: Coroutine[Any, Any, R]) -> concurrent.futures.Future[R]:
         """Run a coroutine in the loop.
 
         Raises:
@@ -54,7 +52,7 @@ class BackgroundLoop:
 
     def source(
         self, wanted: KeyRange, since: int | datetime | None, *, previous: bool, progress: bool
-    ) -> "BackgroundSource":
+    ) -> BackgroundSource:
         """The part of a watch that reads."""
         feeds = self._client._watches.feeds
         return BackgroundSource(self, ChangeSource(feeds, wanted, since, previous=previous, progress=progress))
@@ -98,7 +96,7 @@ class BackgroundSource:
         """The timestamp up to which `take` has returned all changes."""
         return self.loop.submit(self._position(self._taking)).result()
 
-    async def _position(self, taking: "concurrent.futures.Future[list[Commit]] | None") -> int:
+    async def _position(self, taking: concurrent.futures.Future[list[Commit]] | None) -> int:
         """Compute the position in the loop's thread, so that a `take` cannot finish during the computation."""
         is_done = taking is not None and taking.done() and not taking.cancelled() and taking.exception() is None
         commits = taking.result() if taking is not None and is_done else []

@@ -211,7 +211,9 @@ class RankIndex:
             node.counts[at] = size
 
         if added:
-            kept = [entry for entry in map(_Entry, node.separators, node.children, node.counts) if entry.size]
+            kept = [
+                entry for entry in map(_Entry, node.separators, node.children, node.counts, strict=False) if entry.size
+            ]
             return self._write_nodes(node.number, node.height, sorted(kept + added))
         if not any(node.counts):
             self._delete_node(node.number)

@@ -8,7 +8,7 @@
 
 import math
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
@@ -22,8 +22,6 @@ PAUSE_S: Final = 60.0
 """How long a queue object does without histories after a refusal."""
 REFUSALS: Final = (PermissionDeniedError, QuotaExceededError, LimitError)
 """The errors that a history can cause. Nothing is written after such an error."""
-
-R = TypeVar("R")
 
 
 class Histories:
@@ -76,7 +74,7 @@ class Histories:
             self._test_at = -math.inf
         self._paused_until = self._db.expiry_clock().now() + PAUSE_S
 
-    async def transact(self, function: Callable[[AsyncTxn], Awaitable[R]]) -> R:
+    async def transact[R](self, function: Callable[[AsyncTxn], Awaitable[R]]) -> R:
         """Run a transaction that moves jobs. After a refusal, repeat it once without the refused histories."""
         try:
             return await transact(self._db, function)

@@ -9,7 +9,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from nokv.client._async.interface import count_pairs
 from nokv.client._async.snapshot import AsyncSnapshot
@@ -44,8 +44,6 @@ FIRST_ID: Final = b"0"
 END_OF_IDS: Final = b"g"
 
 _JOB_ID: Final = re.compile(rb"[0-9a-f]{%d,}" % TS_DIGITS)
-
-V = TypeVar("V")
 
 
 class Entry(NamedTuple):
@@ -197,7 +195,7 @@ async def count_keys(snapshot: AsyncSnapshot, prefix: bytes, limit: int | None) 
 # ---- listing ---------------------------------------------------------------------------------------------------------
 
 
-async def list_jobs(
+async def list_jobs[V](
     snapshot: AsyncSnapshot, keys: QueueKeys, codec: Codec[V], state: JobState | None, limit: int | None
 ) -> list[QueuedJob[V]]:
     """The jobs in a state, or all jobs, in the order of the queue. Dead jobs come last."""
@@ -232,7 +230,7 @@ async def _skip_to_claim(walk: Walk) -> None:
     walk.start = claimed[0] if claimed else walk.end
 
 
-async def _described(
+async def _described[V](
     snapshot: AsyncSnapshot, keys: QueueKeys, codec: Codec[V], entries: list[Entry]
 ) -> list[QueuedJob[V]]:
     ids = [entry.job_id for entry in entries]
@@ -251,7 +249,7 @@ async def _described(
     return jobs
 
 
-async def _dead_jobs(
+async def _dead_jobs[V](
     snapshot: AsyncSnapshot, keys: QueueKeys, codec: Codec[V], limit: int | None
 ) -> list[QueuedJob[V]]:
     dead = await read_dead(snapshot, keys, limit)
@@ -283,7 +281,7 @@ async def read_dead(snapshot: AsyncSnapshot, keys: QueueKeys, limit: int | None)
     ]
 
 
-def _job(entry: Entry, history: History, error: str | None, codec: Codec[V], raw: bytes) -> QueuedJob[V]:
+def _job[V](entry: Entry, history: History, error: str | None, codec: Codec[V], raw: bytes) -> QueuedJob[V]:
     return QueuedJob(
         id=entry.job_id[TS_DIGITS:].decode(),
         state=entry.state,

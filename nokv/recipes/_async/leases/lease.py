@@ -22,7 +22,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.interface import TICK_S
@@ -54,8 +54,6 @@ QUEUING_S: Final = 4 * TICK_S
 """The shortest deadline for a renewal that goes ahead of reservations. A call with much less time cannot ask for a
 reservation."""
 
-R = TypeVar("R")
-
 
 async def remove_lease(tx: AsyncTxn, terms: Terms) -> bool:
     """Remove the lease, and return whether it existed. A write of the lease that is still in flight fails
@@ -66,7 +64,7 @@ async def remove_lease(tx: AsyncTxn, terms: Terms) -> bool:
     return found == terms.value
 
 
-async def run_timed(
+async def run_timed[R](
     db: AsyncClient, work: Callable[[AsyncTxn], Awaitable[R]], *, goes_first: bool = False
 ) -> tuple[R, Written]:
     """Like `transact`, but also returns when the last attempt ran. With `goes_first`, it uses `transact_first`."""
@@ -79,7 +77,7 @@ async def run_timed(
     return result, Written(since, last.commit_ts or math.inf)
 
 
-async def run_repeatable(
+async def run_repeatable[R](
     db: AsyncClient, work: Callable[[AsyncTxn], Awaitable[R]], *, goes_first: bool = False
 ) -> tuple[R, Written]:
     """As `run_timed`, for work that is safe to apply twice. An outage raises an UnreachableError, as for a put."""
@@ -96,7 +94,7 @@ class AsyncLease:
     """A transaction whose commit makes the lease unnecessary, for example because it finishes the claimed job."""
 
     def __init__(
-        self, db: AsyncClient, terms: Terms, written: Written, keeper: "Keeper", *, restores: bool = False
+        self, db: AsyncClient, terms: Terms, written: Written, keeper: Keeper, *, restores: bool = False
     ) -> None:
         """The lease was stored at `written`.
 
@@ -179,7 +177,7 @@ class AsyncLease:
             raise self.lost()
 
     @staticmethod
-    async def _renew_all(leases: Sequence["AsyncLease"]) -> int:
+    async def _renew_all(leases: Sequence[AsyncLease]) -> int:
         """Renew leases of one client in one transaction. Stops those that are lost, and returns their number."""
 
         async def write(tx: AsyncTxn) -> list[float | None]:
@@ -307,7 +305,7 @@ class AsyncLease:
         return await remove_lease(tx, self.terms)
 
     @staticmethod
-    async def maintain(leases: Sequence["AsyncLease"]) -> float:
+    async def maintain(leases: Sequence[AsyncLease]) -> float:
         """Renew or end leases with the same TTL in the background. Returns the seconds until the next time."""
         period_s = leases[0].terms.ttl / RENEWALS
         try:

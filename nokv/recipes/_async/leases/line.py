@@ -17,7 +17,7 @@ one watches the ticket before its own. Of the waiters that share a client, only 
 import math
 from collections.abc import Callable
 from functools import cached_property, partial
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
@@ -50,10 +50,8 @@ OVERTIME_S: Final = 1.0
 CLEANUP_S: Final = 60.0
 """How long a call that has ended tries to remove its ticket and to give back what it may have taken."""
 
-T = TypeVar("T")
 
-
-class Resource(Protocol[T]):
+class Resource[T](Protocol):
     """What one call waits for."""
 
     tried: T | None
@@ -85,7 +83,7 @@ class Resource(Protocol[T]):
         """Whether `take` should be tried again after this change."""
 
 
-class Waiter(Generic[T]):
+class Waiter[T]:
     """One call that takes a resource."""
 
     def __init__(self, db: AsyncClient, prefix: bytes, resource: Resource[T], retries: Retries) -> None:

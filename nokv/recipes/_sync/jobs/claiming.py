@@ -27,7 +27,7 @@ from functools import cached_property, partial
 from itertools import takewhile
 from operator import attrgetter
 from random import SystemRandom
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from msgspec.structs import astuple, replace
 
@@ -91,11 +91,8 @@ workers are unlikely to choose the same job again.
 NO_RESULT: Final = "the claim has expired: the worker has died, was cut off, or has dropped the job"
 
 
-V = TypeVar("V")
-
-
 @dataclass(eq=False)
-class NextJobs(Generic[V]):
+class NextJobs[V]:
     """The resource that a worker waits for. See line.Resource."""
 
     db: Client

@@ -11,7 +11,7 @@
 
 import math
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
@@ -25,8 +25,6 @@ PAUSE_S: Final = 60.0
 """How long a queue object does without histories after a refusal."""
 REFUSALS: Final = (PermissionDeniedError, QuotaExceededError, LimitError)
 """The errors that a history can cause. Nothing is written after such an error."""
-
-R = TypeVar("R")
 
 
 class Histories:
@@ -79,7 +77,7 @@ class Histories:
             self._test_at = -math.inf
         self._paused_until = self._db.expiry_clock().now() + PAUSE_S
 
-    def transact(self, function: Callable[[Txn], R]) -> R:
+    def transact[R](self, function: Callable[[Txn], R]) -> R:
         """Run a transaction that moves jobs. After a refusal, repeat it once without the refused histories."""
         try:
             return transact(self._db, function)

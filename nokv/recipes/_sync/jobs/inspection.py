@@ -12,7 +12,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from nokv.client._sync.interface import count_pairs
 from nokv.client._sync.snapshot import Snapshot
@@ -47,8 +47,6 @@ FIRST_ID: Final = b"0"
 END_OF_IDS: Final = b"g"
 
 _JOB_ID: Final = re.compile(rb"[0-9a-f]{%d,}" % TS_DIGITS)
-
-V = TypeVar("V")
 
 
 class Entry(NamedTuple):
@@ -200,7 +198,7 @@ def count_keys(snapshot: Snapshot, prefix: bytes, limit: int | None) -> tuple[in
 # ---- listing ---------------------------------------------------------------------------------------------------------
 
 
-def list_jobs(
+def list_jobs[V](
     snapshot: Snapshot, keys: QueueKeys, codec: Codec[V], state: JobState | None, limit: int | None
 ) -> list[QueuedJob[V]]:
     """The jobs in a state, or all jobs, in the order of the queue. Dead jobs come last."""
@@ -235,7 +233,7 @@ def _skip_to_claim(walk: Walk) -> None:
     walk.start = claimed[0] if claimed else walk.end
 
 
-def _described(
+def _described[V](
     snapshot: Snapshot, keys: QueueKeys, codec: Codec[V], entries: list[Entry]
 ) -> list[QueuedJob[V]]:
     ids = [entry.job_id for entry in entries]
@@ -254,7 +252,7 @@ def _described(
     return jobs
 
 
-def _dead_jobs(
+def _dead_jobs[V](
     snapshot: Snapshot, keys: QueueKeys, codec: Codec[V], limit: int | None
 ) -> list[QueuedJob[V]]:
     dead = read_dead(snapshot, keys, limit)
@@ -286,7 +284,7 @@ def read_dead(snapshot: Snapshot, keys: QueueKeys, limit: int | None) -> list[De
     ]
 
 
-def _job(entry: Entry, history: History, error: str | None, codec: Codec[V], raw: bytes) -> QueuedJob[V]:
+def _job[V](entry: Entry, history: History, error: str | None, codec: Codec[V], raw: bytes) -> QueuedJob[V]:
     return QueuedJob(
         id=entry.job_id[TS_DIGITS:].decode(),
         state=entry.state,

@@ -25,7 +25,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.interface import TICK_S
@@ -57,8 +57,6 @@ QUEUING_S: Final = 4 * TICK_S
 """The shortest deadline for a renewal that goes ahead of reservations. A call with much less time cannot ask for a
 reservation."""
 
-R = TypeVar("R")
-
 
 def remove_lease(tx: Txn, terms: Terms) -> bool:
     """Remove the lease, and return whether it existed. A write of the lease that is still in flight fails
@@ -69,7 +67,7 @@ def remove_lease(tx: Txn, terms: Terms) -> bool:
     return found == terms.value
 
 
-def run_timed(
+def run_timed[R](
     db: Client, work: Callable[[Txn], R], *, goes_first: bool = False
 ) -> tuple[R, Written]:
     """Like `transact`, but also returns when the last attempt ran. With `goes_first`, it uses `transact_first`."""
@@ -82,7 +80,7 @@ def run_timed(
     return result, Written(since, last.commit_ts or math.inf)
 
 
-def run_repeatable(
+def run_repeatable[R](
     db: Client, work: Callable[[Txn], R], *, goes_first: bool = False
 ) -> tuple[R, Written]:
     """As `run_timed`, for work that is safe to apply twice. An outage raises an UnreachableError, as for a put."""
@@ -99,7 +97,7 @@ class Lease:
     """A transaction whose commit makes the lease unnecessary, for example because it finishes the claimed job."""
 
     def __init__(
-        self, db: Client, terms: Terms, written: Written, keeper: "Keeper", *, restores: bool = False
+        self, db: Client, terms: Terms, written: Written, keeper: Keeper, *, restores: bool = False
     ) -> None:
         """The lease was stored at `written`.
 
@@ -182,7 +180,7 @@ class Lease:
             raise self.lost()
 
     @staticmethod
-    def _renew_all(leases: Sequence["Lease"]) -> int:
+    def _renew_all(leases: Sequence[Lease]) -> int:
         """Renew leases of one client in one transaction. Stops those that are lost, and returns their number."""
 
         def write(tx: Txn) -> list[float | None]:
@@ -310,7 +308,7 @@ class Lease:
         return remove_lease(tx, self.terms)
 
     @staticmethod
-    def maintain(leases: Sequence["Lease"]) -> float:
+    def maintain(leases: Sequence[Lease]) -> float:
         """Renew or end leases with the same TTL in the background. Returns the seconds until the next time."""
         period_s = leases[0].terms.ttl / RENEWALS
         try:

@@ -62,7 +62,7 @@ class Name(NamedTuple):
     generation: int
 
     @classmethod
-    def parse(cls, text: str) -> "Name":
+    def parse(cls, text: str) -> Name:
         """The inverse of `str`."""
         return cls(*map(int, text[1:].split(".")))
 
@@ -193,7 +193,7 @@ def _successor(name: Name) -> Name:
     return name._replace(generation=name.generation + 1)
 
 
-async def _steps(site: Site, planned: ListTransaction, tx: "nokv.AsyncTxn") -> ListTransaction:
+async def _steps(site: Site, planned: ListTransaction, tx: nokv.AsyncTxn) -> ListTransaction:
     steps: list[Step] = []
     await pad_perhaps(site, tx, NEAR)
     for step in planned.steps:
@@ -214,7 +214,7 @@ async def _steps(site: Site, planned: ListTransaction, tx: "nokv.AsyncTxn") -> L
     return ListTransaction(tuple(steps))
 
 
-async def _read(site: Site, tx: "nokv.AsyncTxn", keys: Sequence[bytes]) -> dict[bytes, bytes]:
+async def _read(site: Site, tx: nokv.AsyncTxn, keys: Sequence[bytes]) -> dict[bytes, bytes]:
     """Read keys with `get_many`, `scan` or `get`, to test that each call records its reads for the commit."""
     dice = site.random.random()
     if dice < 0.3 or len(keys) > 1:

@@ -44,7 +44,7 @@ async def prepare_padding(site: Site, near: bytes) -> None:
         await until_done(site, partial(site.db.delete_many, keys))
 
 
-async def pad_perhaps(site: Site, tx: "nokv.AsyncTxn", near: bytes, probability: float = PADDING) -> None:
+async def pad_perhaps(site: Site, tx: nokv.AsyncTxn, near: bytes, probability: float = PADDING) -> None:
     """Sometimes read the deleted keys, or more absent keys than one request can name. No client changes any of these
     keys."""
     dice = site.random.random()
@@ -87,21 +87,21 @@ async def _run(site: Site, near: bytes, read_key: bytes, counter: bytes, planned
             if random.random() < 0.3:
                 await tx.put(read_key, b"1")
             await (tx.add(counter, 0, min=1, max=1) if random.random() < 0.5 else tx.put(counter + b"/copy", b"1"))
-    except (nokv.ConflictError, nokv.LockedError):
+    except nokv.ConflictError, nokv.LockedError:
         return replace(planned, end="conflict")
     except nokv.BoundsError:
         return replace(planned, end="BoundsError")
     return replace(planned, end="commit")
 
 
-async def _read(tx: "nokv.AsyncTxn", call: ReadCall, key: bytes) -> bool:
+async def _read(tx: nokv.AsyncTxn, call: ReadCall, key: bytes) -> bool:
     """Whether the key has a value."""
     if call == "get_many":
         return key in await tx.get_many([key])
     return await (tx.get(key) if call == "get" else anext(tx.scan(key, key + b"\0"), None)) is not None
 
 
-async def _approach_expiry(db: "nokv.AsyncClient", key: bytes) -> None:
+async def _approach_expiry(db: nokv.AsyncClient, key: bytes) -> None:
     """Wait until just before the expiry. This keeps the transaction short. A long transaction would take a new commit
     timestamp in any case, which would hide a commit timestamp that is too old."""
     now = asyncio.get_running_loop().time
@@ -110,7 +110,7 @@ async def _approach_expiry(db: "nokv.AsyncClient", key: bytes) -> None:
     await asyncio.sleep(left_s - 2 * (now() - asked_s) - 0.002)
 
 
-async def _await_expiry(db: "nokv.AsyncClient", tx: "nokv.AsyncTxn", key: bytes) -> None:
+async def _await_expiry(db: nokv.AsyncClient, tx: nokv.AsyncTxn, key: bytes) -> None:
     """Wait until the oracle has passed the expiry.
 
     The time comes from the `start_ts` of empty transactions. A later read or `now` would raise the commit timestamp of

@@ -201,7 +201,7 @@ async def _audit(site: Site, planned: RangeTransaction) -> RangeTransaction:
     return await running.audit(site, partial(_steps, site, planned))
 
 
-async def _steps(site: Site, planned: RangeTransaction, tx: "nokv.AsyncTxn") -> RangeTransaction:
+async def _steps(site: Site, planned: RangeTransaction, tx: nokv.AsyncTxn) -> RangeTransaction:
     await outdated.pad_perhaps(site, tx, NEAR)
     steps: list[RangeStep] = []
     written: set[str] = set()
@@ -237,7 +237,7 @@ async def _get_many(site: Site, planned: RangeTransaction) -> RangeTransaction:
     )
 
 
-async def _step(site: Site, target: "nokv.AsyncClient | nokv.AsyncTxn", step: RangeStep) -> RangeStep:
+async def _step(site: Site, target: nokv.AsyncClient | nokv.AsyncTxn, step: RangeStep) -> RangeStep:
     if isinstance(step, ScanKeys):
         return await _scan(site, target, step)
     if isinstance(step, Include):

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from statistics import median
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
 import nokv
 from nokv.client.limits import Isolation
@@ -15,10 +15,9 @@ from nokv.testing.checkers.history import Phase
 from nokv.testing.workloads.naming import key_of
 from nokv.testing.workloads.site import Actor, Site, until_done
 
-Done = TypeVar("Done")
 Operate = Callable[[Site, Actor], Awaitable[None]]
 """Plans and performs one operation."""
-Source: TypeAlias = "nokv.AsyncClient | nokv.AsyncTxn | nokv.AsyncSnapshot"
+type Source = nokv.AsyncClient | nokv.AsyncTxn | nokv.AsyncSnapshot
 """Everything that can read keys at one timestamp."""
 
 AUDITING: Final = 0.25
@@ -107,7 +106,7 @@ async def pause_perhaps(site: Site) -> None:
         await asyncio.sleep(PAUSE_S_MAX * site.random.random() ** 2)
 
 
-async def transact(site: Site, isolation: Isolation, steps: Callable[["nokv.AsyncTxn"], Awaitable[Done]]) -> Done:
+async def transact[Done](site: Site, isolation: Isolation, steps: Callable[[nokv.AsyncTxn], Awaitable[Done]]) -> Done:
     """Run the steps in a transaction, either with `begin` (one attempt) or with `run` (retries). These two calls wait
     for locks in different ways.
 
@@ -115,7 +114,7 @@ async def transact(site: Site, isolation: Isolation, steps: Callable[["nokv.Asyn
     read.
     """
 
-    async def attempt(tx: "nokv.AsyncTxn") -> Done:
+    async def attempt(tx: nokv.AsyncTxn) -> Done:
         if tx.attempt > 1:
             site.note(Phase.RETRY)
         await pause_perhaps(site)
@@ -132,7 +131,7 @@ async def transact(site: Site, isolation: Isolation, steps: Callable[["nokv.Asyn
         return await attempt(tx)
 
 
-async def audit(site: Site, read: Callable[["nokv.AsyncTxn"], Awaitable[Done]]) -> Done:
+async def audit[Done](site: Site, read: Callable[[nokv.AsyncTxn], Awaitable[Done]]) -> Done:
     """Take a snapshot during a burst of operations, and read it after a delay. An immediate read would force later
     commits above the snapshot's timestamp, and so would hide a bug that makes commit timestamps too low."""
     async with site.db.begin() as tx:
@@ -140,7 +139,7 @@ async def audit(site: Site, read: Callable[["nokv.AsyncTxn"], Awaitable[Done]]) 
         return await read(tx)
 
 
-async def read_late(site: Site, read: Callable[["nokv.AsyncSnapshot"], Awaitable[Done]]) -> Done:
+async def read_late[Done](site: Site, read: Callable[[nokv.AsyncSnapshot], Awaitable[Done]]) -> Done:
     """As `audit`, with `snapshot()` or with a timestamp of `now()`."""
     if site.random.random() < 0.5:
         async with site.db.snapshot() as snapshot:

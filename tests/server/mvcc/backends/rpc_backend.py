@@ -87,7 +87,7 @@ class RpcBackend(Operations):
         self._transactions: set[Ts] = set()
         self._start()
 
-    def __enter__(self) -> "RpcBackend":
+    def __enter__(self) -> RpcBackend:
         return self
 
     def __exit__(

@@ -231,7 +231,7 @@ class InteractionScript:
                 f"Lead:{basic.lead}"
             )
 
-    commands: Final[dict[str, "Callable[[InteractionScript, Directive], None]"]] = {
+    commands: Final[dict[str, Callable[[InteractionScript, Directive], None]]] = {
         "add-nodes": _add_nodes,
         "campaign": _campaign,
         "compact": _compact,

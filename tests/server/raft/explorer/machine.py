@@ -206,7 +206,7 @@ class Machine:
         """Call a method of the core. False: the core legitimately refused the call."""
         try:
             method(*arguments)
-        except (ProposalDropped, StepPeerNotFound):
+        except ProposalDropped, StepPeerNotFound:
             return False
         finally:
             self.observe()

@@ -115,7 +115,7 @@ class Load:
         self._threads = [threading.Thread(target=self._write, args=(number,)) for number in range(3)]
         self.done = 0
 
-    def __enter__(self) -> "Load":
+    def __enter__(self) -> Load:
         for thread in self._threads:
             thread.start()
         return self

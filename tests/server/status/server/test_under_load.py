@@ -41,7 +41,7 @@ class Load:
         self._stopping = False
         self._thread = threading.Thread(target=lambda: asyncio.run(self._run()))
 
-    def __enter__(self) -> "Load":
+    def __enter__(self) -> Load:
         self._thread.start()
         return self
 
@@ -127,6 +127,6 @@ def test_the_status_command_reports_a_stopped_router(cluster: LocalCluster) -> N
     )
 
 
-def node(*arguments: str) -> "subprocess.CompletedProcess[str]":
+def node(*arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "nokv.cli.node", *arguments]
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)

@@ -13,14 +13,14 @@ class File:
     def __init__(self, settings: GcSection = DEFAULTS) -> None:
         self.policy, self.settings, self.now_ms = CompactionPolicy(16 * MIB), settings, 0
 
-    def stays(self, file: int, pages: int, data: int, *, work: int = 0, ms: int = WINDOW_MS + 1000) -> "File":
+    def stays(self, file: int, pages: int, data: int, *, work: int = 0, ms: int = WINDOW_MS + 1000) -> File:
         for _ in range(ms // 1000):
             self.now_ms += 1000
             use = FileUse(file * MIB, pages * MIB, 0, 0, data * MIB // 1000, work * MIB)
             self.policy.observe(use, data * MIB, self.now_ms)
         return self
 
-    def compacted_to(self, pages: int, data: int) -> "File":
+    def compacted_to(self, pages: int, data: int) -> File:
         self.stays(-(-pages // 16) * 16, pages, data).policy.compacted(1000, self.now_ms)
         return self
 

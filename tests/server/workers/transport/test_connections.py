@@ -50,7 +50,7 @@ def test_an_invalid_address_does_not_disturb_other_connections(caplog: pytest.Lo
     context.destroy(linger=0)
 
 
-def speak_curve(listener: "zmq.Socket[bytes]") -> None:
+def speak_curve(listener: zmq.Socket[bytes]) -> None:
     listener.curve_server = 1
     listener.curve_secretkey = zmq.curve_keypair()[1]
 
@@ -61,7 +61,7 @@ def speak_curve(listener: "zmq.Socket[bytes]") -> None:
     ids=["CURVE on one side only", "another program on the port"],
 )
 def test_a_store_is_connected_again_after_a_refused_handshake(
-    other: int, prepare: "Callable[[zmq.Socket[bytes]], None]", reason: DialFault
+    other: int, prepare: Callable[[zmq.Socket[bytes]], None], reason: DialFault
 ) -> None:
     """libzmq gives up a socket after a protocol error. Without a new socket, the replicas on the other store would lag
     for ever."""
@@ -105,7 +105,7 @@ def test_a_small_frame_does_not_wait_for_a_large_one() -> None:
     context.destroy(linger=0)
 
 
-def binds(listener: "zmq.Socket[bytes]", address: str) -> bool:
+def binds(listener: zmq.Socket[bytes], address: str) -> bool:
     """Whether the port is free. A thread of libzmq closes the port some time after the socket."""
     try:
         listener.bind(f"tcp://{address}")
@@ -146,13 +146,13 @@ OTHER = StoreId(2)
 
 
 @pytest.fixture
-def context() -> Iterator["zmq.Context[Socket]"]:
+def context() -> Iterator[zmq.Context[Socket]]:
     made: zmq.Context[Socket] = zmq.Context()
     yield made
     made.destroy(linger=0)
 
 
-def test_a_store_is_unreachable_until_it_listens(context: "zmq.Context[Socket]") -> None:
+def test_a_store_is_unreachable_until_it_listens(context: zmq.Context[Socket]) -> None:
     listener = context.socket(zmq.ROUTER)
     port = listener.bind_to_random_port("tcp://127.0.0.1")
     address = f"tcp://127.0.0.1:{port}"
@@ -172,7 +172,7 @@ def test_a_store_is_unreachable_until_it_listens(context: "zmq.Context[Socket]")
     assert monitor.update().unreachable == ()
 
 
-def test_an_unknown_host_name_is_reported_as_the_reason(context: "zmq.Context[Socket]") -> None:
+def test_an_unknown_host_name_is_reported_as_the_reason(context: zmq.Context[Socket]) -> None:
     """For an unknown host name, libzmq reports no attempt to connect, but only that it will try again."""
     pipe, monitor = context.socket(zmq.DEALER), ConnectionMonitor()
     pipe.reconnect_ivl = 5
@@ -187,7 +187,7 @@ def test_a_new_monitor_reports_no_connections() -> None:
     assert ConnectionMonitor().update() == DialMetrics()
 
 
-def test_monitors_have_unique_names(context: "zmq.Context[Socket]") -> None:
+def test_monitors_have_unique_names(context: zmq.Context[Socket]) -> None:
     """libzmq frees the name of a monitor some time after its socket was closed."""
 
     class Pipe:

@@ -3,8 +3,8 @@ the same seeds, so that only the commit itself can cause a failure. New seeds fi
 
 - One lane runs real processes, and the other lanes run simulations and random tests.
 - Each lane alternates between kinds of tests, so that a short run does some of each.
-- A rolling upgrade from the last release, each other Python and the oldest dependencies are tested once. Each of these
-  runs is skipped if its version is not available. So is the backup to S3, without the program `weed` of SeaweedFS.
+- A rolling upgrade from the last release runs once, and is skipped without the git history. So is the backup to S3,
+  without the program `weed` of SeaweedFS.
 - The tests of released commits run once, in a lane of their own, so that even a short run includes all of them.
   The simulator's fixed seeds and planted bugs follow in that lane.
 - The programs for Redis run once. They install their libraries into ~/.cache/nokv, and some need npm.

@@ -62,11 +62,6 @@ back a VOTE request until the candidate's own vote is durable. VOTE is not in th
 etcd/raft expect it to be sent as an ordinary message.
 """
 
-_LEADER: Final = Role.LEADER
-_STORAGE_APPEND_RESP: Final = _T.STORAGE_APPEND_RESP
-_STORAGE_APPLY_RESP: Final = _T.STORAGE_APPLY_RESP
-"""Aliases for the code that runs for each log entry, because Python 3.11 looks up the members of an enum slowly."""
-
 
 def check_storage_response(raft: Raft, message: Message) -> None:
     """Check the response of a local thread.
@@ -75,7 +70,7 @@ def check_storage_response(raft: Raft, message: Message) -> None:
         StepError: the response is malformed or did not come from a local thread.
     """
     kind = message.type
-    if kind is not _STORAGE_APPEND_RESP and kind is not _STORAGE_APPLY_RESP:
+    if kind is not _T.STORAGE_APPEND_RESP and kind is not _T.STORAGE_APPLY_RESP:
         raise StepLocalMessage
     entries = message.entries
     snapshot = message.snapshot
@@ -149,12 +144,12 @@ def _check_snapshot(raft: Raft, message: Message) -> None:
 
 
 def _check_no_rival(raft: Raft, message: Message) -> None:
-    if message.term == raft.term and raft.role is _LEADER:
+    if message.term == raft.term and raft.role is Role.LEADER:
         raise StepMalformed(f"{message.sender:x} claims to lead term {raft.term}, which this node leads")
 
 
 def _check_append_response(raft: Raft, message: Message) -> None:
-    if not message.reject and raft.role is _LEADER and message.term == raft.term:
+    if not message.reject and raft.role is Role.LEADER and message.term == raft.term:
         last = raft.log.last_index()
         if message.index > last:
             raise StepMalformed(f"entry {message.index} is acknowledged, but the log ends at {last}")

@@ -35,13 +35,6 @@ from nokv.raft.roles import Leader, Role
 
 _EMPTY_HARD_STATE: Final = HardState()
 
-_STORAGE_APPEND: Final = MessageType.STORAGE_APPEND
-_STORAGE_APPEND_RESP: Final = MessageType.STORAGE_APPEND_RESP
-_STORAGE_APPLY: Final = MessageType.STORAGE_APPLY
-_STORAGE_APPLY_RESP: Final = MessageType.STORAGE_APPLY_RESP
-_FOLLOWER: Final = Role.FOLLOWER
-"""Aliases for the code that runs for each log entry, because Python 3.11 looks up the members of an enum slowly."""
-
 
 class RawNode:
     """One member of a Raft group.
@@ -298,7 +291,7 @@ class RawNode:
                 promises.append(self._stored(ready))
             ready.messages.append(
                 Message(
-                    type=_STORAGE_APPEND,
+                    type=MessageType.STORAGE_APPEND,
                     to=LOCAL_APPEND_THREAD,
                     sender=raft.id,
                     term=hard_state.term,
@@ -313,7 +306,7 @@ class RawNode:
             response = self._applied(ready.committed_entries)
             ready.messages.append(
                 Message(
-                    type=_STORAGE_APPLY,
+                    type=MessageType.STORAGE_APPLY,
                     to=LOCAL_APPLY_THREAD,
                     sender=raft.id,
                     entries=response.entries,
@@ -334,7 +327,7 @@ class RawNode:
         raft = self._raft
         term, index = raft.log.last_id() if raft.log.unstable.entries else (Term(0), LogIndex(0))
         return Message(
-            type=_STORAGE_APPEND_RESP,
+            type=MessageType.STORAGE_APPEND_RESP,
             to=raft.id,
             sender=LOCAL_APPEND_THREAD,
             term=raft.term,
@@ -346,7 +339,7 @@ class RawNode:
     def _applied(self, committed: list[Entry]) -> Message:
         """The response that the apply thread returns."""
         return Message(
-            type=_STORAGE_APPLY_RESP,
+            type=MessageType.STORAGE_APPLY_RESP,
             to=self._raft.id,
             sender=LOCAL_APPLY_THREAD,
             entries=tuple(committed),
@@ -361,7 +354,7 @@ class RawNode:
     @property
     def has_leader(self) -> bool:
         """Whether this node is a follower that knows its leader."""
-        return self._raft.role is _FOLLOWER and bool(self._raft.lead)
+        return self._raft.role is Role.FOLLOWER and bool(self._raft.lead)
 
     @property
     def is_transferring(self) -> bool:
@@ -422,7 +415,7 @@ class RawNode:
     def follows(self, leader: PeerId, term: Term) -> bool:
         """Whether this node follows `leader` in `term`."""
         raft = self._raft
-        return raft.role is _FOLLOWER and raft.lead == leader and raft.term == term
+        return raft.role is Role.FOLLOWER and raft.lead == leader and raft.term == term
 
     def has_applied_all(self, commit: LogIndex) -> bool:
         """Whether the log ends at `commit`, and all of it is committed and applied."""

@@ -8,7 +8,7 @@
 """
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 from nokv.proto.ids import LogIndex, PeerId
 from nokv.proto.raft import NO_PEER, Entry, EntryType, Message, MessageType
@@ -24,11 +24,6 @@ if TYPE_CHECKING:
 Payload = tuple[EntryType, bytes]
 """An entry that has no index yet."""
 
-_PROBE: Final = Flow.PROBE
-_REPLICATE: Final = Flow.REPLICATE
-_APP: Final = MessageType.APP
-_APP_RESP: Final = MessageType.APP_RESP
-"""Aliases for the code that runs for each log entry, because Python 3.11 looks up the members of an enum slowly."""
 
 # ---- the leader: proposals -------------------------------------------------------------------------------------------
 
@@ -72,7 +67,7 @@ def append(raft: Raft, payloads: Sequence[Payload]) -> bool:
         return False
     # The leader's own copy counts toward the quorum only when it is durable. At that point the leader sends an
     # acknowledgement to itself.
-    raft.send(_APP_RESP, raft.id, index=raft.log.append(entries))
+    raft.send(MessageType.APP_RESP, raft.id, index=raft.log.append(entries))
     return True
 
 
@@ -123,7 +118,7 @@ def send_append(raft: Raft, peer: PeerId, progress: Progress, *, if_empty: bool 
         log_term = log.term(previous)
         # If the window is full, only an empty append may be sent. The empty append prevents a stall if all appends in
         # flight were lost: the peer rejects it, and the leader then sends the entries again.
-        if not has_all and (progress.flow is not _REPLICATE or not progress.inflights.full):
+        if not has_all and (progress.flow is not Flow.REPLICATE or not progress.inflights.full):
             entries = log.entries(progress.next, raft.config.max_size_per_msg)
     except StorageReadError:
         return snapshot.send(raft, peer, progress)
@@ -131,7 +126,7 @@ def send_append(raft: Raft, peer: PeerId, progress: Progress, *, if_empty: bool 
         return False
     raft.post(
         Message(
-            type=_APP,
+            type=MessageType.APP,
             to=peer,
             sender=raft.id,
             term=raft.term,
@@ -205,7 +200,7 @@ def on_append_response(raft: Raft, message: Message) -> None:
     progress.recent_active = True
     if message.reject:
         _on_rejection(raft, message, progress)
-    elif progress.acked(message.index) or (0 < progress.match == message.index and progress.flow is _PROBE):
+    elif progress.acked(message.index) or (0 < progress.match == message.index and progress.flow is Flow.PROBE):
         # A response with index 0 is not an acknowledgement. A peer sends it only to report its term
         # (`Raft._answer_old_term`), after a delayed message that this node sent as the leader of an older term.
         _on_ack(raft, message, progress)
@@ -227,7 +222,7 @@ def _on_rejection(raft: Raft, message: Message, progress: Progress) -> None:
     if progress.lost(message.index, hint) or progress.rejected(message.index, hint):
         if sink is not None:
             sink.debug(f"{raft.id:x} decreased progress of {peer:x} to [{progress.describe()}]")
-        if progress.flow is _REPLICATE:
+        if progress.flow is Flow.REPLICATE:
             progress.become_probe()
         send_append(raft, peer, progress)
 
@@ -235,9 +230,9 @@ def _on_rejection(raft: Raft, message: Message, progress: Progress) -> None:
 def _on_ack(raft: Raft, message: Message, progress: Progress) -> None:
     peer = message.sender
     log = raft.log
-    if progress.flow is _PROBE:
+    if progress.flow is Flow.PROBE:
         progress.become_replicate()
-    elif progress.flow is _REPLICATE:
+    elif progress.flow is Flow.REPLICATE:
         progress.inflights.free_to(message.index)
     elif progress.match + 1 >= log.first_index():
         # The peer was waiting for a snapshot, but the leader's log now has all entries that the peer lacks. So resume
@@ -273,7 +268,7 @@ def on_heartbeat_response(raft: Raft, message: Message) -> None:
     progress.paused_after_append = False
     # A peer in state PROBE gets an append even if it lacks no entries, because only the response to an append moves the
     # peer to REPLICATE.
-    if progress.match < raft.log.last_index() or progress.flow is _PROBE:
+    if progress.match < raft.log.last_index() or progress.flow is Flow.PROBE:
         send_append(raft, peer, progress)
     if message.context:
         reads.on_ack(raft, peer, message.context)
@@ -292,7 +287,7 @@ def unreachable(raft: Raft, peer: PeerId) -> None:
     progress = raft.tracker.progress.get(peer)
     if raft.role is not Role.LEADER or progress is None:
         return
-    if progress.flow is _REPLICATE:
+    if progress.flow is Flow.REPLICATE:
         progress.become_probe()
     if raft.sink is not None:
         raft.sink.debug(
@@ -312,7 +307,7 @@ def on_append(raft: Raft, message: Message) -> None:
     previous = message.index
     if previous < log.committed:
         # The append is outdated, because the entries up to the commit index are already in the log.
-        raft.send(_APP_RESP, leader, index=log.committed)
+        raft.send(MessageType.APP_RESP, leader, index=log.committed)
         return
     if not log.matches(message.log_term, previous):
         if raft.sink is not None:
@@ -322,7 +317,7 @@ def on_append(raft: Raft, message: Message) -> None:
             )
         hint = min(previous, log.last_index())
         hint, hint_term = log.find_conflict_by_term(hint, message.log_term)
-        raft.send(_APP_RESP, leader, log_term=hint_term, index=previous, reject=True, reject_hint=hint)
+        raft.send(MessageType.APP_RESP, leader, log_term=hint_term, index=previous, reject=True, reject_hint=hint)
         return
     entries = message.entries
     last_new = LogIndex(previous + len(entries))
@@ -330,7 +325,7 @@ def on_append(raft: Raft, message: Message) -> None:
     if new_from is not None:
         log.append(entries[new_from:])
     log.commit_to(min(message.commit, last_new))
-    raft.send(_APP_RESP, leader, index=last_new)
+    raft.send(MessageType.APP_RESP, leader, index=last_new)
 
 
 def on_heartbeat(raft: Raft, message: Message) -> None:
@@ -342,7 +337,9 @@ def on_heartbeat(raft: Raft, message: Message) -> None:
     if not learn_commit(raft, commit):
         # This node may have lost acknowledged entries. A rejection makes the leader probe the log. The rejection names
         # `commit + 1`, because the leader ignores rejections of acknowledged entries as outdated.
-        raft.send(_APP_RESP, message.sender, index=LogIndex(commit + 1), reject=True, reject_hint=log.last_index())
+        raft.send(
+            MessageType.APP_RESP, message.sender, index=LogIndex(commit + 1), reject=True, reject_hint=log.last_index()
+        )
     raft.send(MessageType.HEARTBEAT_RESP, message.sender, context=message.context)
 
 

@@ -5,11 +5,11 @@ whether the copy was started would cost more. So while a copy must not be read, 
 reads raise an error.
 """
 
+import threading
 from collections.abc import Iterable, Mapping
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
-from nokv.client.base.guard import Guard
 from nokv.client.errors import UsageError
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ class LocalCopy[K, V](dict[K, V]):
 
     def _forbid_reads(self, reason: str) -> None:
         """Drop the content, and let reads raise UsageError. REQUIRES: no other thread uses the copy."""
-        self._changing = Guard()  # reentrant, because a signal handler may read while its thread holds the lock
+        self._changing = threading.RLock()  # a signal handler may read while its thread holds the lock
         self._unreadable = reason
         dict.clear(self)
         dict.__setitem__(self, _PLACEHOLDER, _PLACEHOLDER)

@@ -37,10 +37,6 @@ SnapshotSource = Callable[[], Snapshot]
 """A function that makes the snapshot for a lagging follower. The owner supplies it, because only the owner has the
 data. If the function raises SnapshotTemporarilyUnavailable, the core asks again later."""
 
-_ENTRY_RECORD: Final = RecordKind.ENTRY
-_HARD_STATE_RECORD: Final = RecordKind.HARD_STATE
-"""Aliases for the code that runs for each log entry, because Python 3.11 looks up the members of an enum slowly."""
-
 
 def no_snapshot() -> Snapshot:
     """The default source, for a group whose owner has not set one."""
@@ -149,14 +145,14 @@ class RaftLog:
             if at != len(group.terms):
                 assert entry is entries[0] or not at, "the entries are not contiguous"
                 group.drop_from(entry.index)
-            group.add(entry.term, self._wal.append(_ENTRY_RECORD, self.region_id, encode_entry(entry)))
+            group.add(entry.term, self._wal.append(RecordKind.ENTRY, self.region_id, encode_entry(entry)))
             self._wal.cache.add(group.cached, entry)
 
     def set_hard_state(self, state: HardState) -> None:
         """Save term, vote and commit. Writes no record if they are unchanged."""
         group = self._group
         if state != group.hard_state:
-            place = self._wal.append(_HARD_STATE_RECORD, self.region_id, encode_hard_state(state))
+            place = self._wal.append(RecordKind.HARD_STATE, self.region_id, encode_hard_state(state))
             group.set_hard_state(state, place)
 
     def set_conf_state(self, state: ConfState) -> None:

@@ -11,7 +11,6 @@ import asyncio
 import threading
 from collections.abc import Callable, Collection, Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from typing import Any, Final
 
 CHUNK_BYTES: Final = 64 << 10
@@ -52,8 +51,7 @@ class SlowNetwork:
                 assert task is not None
                 self._connections.add(task)
                 task.add_done_callback(self._connections.discard)
-                with suppress(asyncio.CancelledError):  # Python 3.11 logs the cancellation by `close` as an error
-                    await self._serve(reader, writer, node, target_port, for_nodes)
+                await self._serve(reader, writer, node, target_port, for_nodes)
 
             self._servers.append(await asyncio.start_server(accept, "127.0.0.1", port, limit=CHUNK_BYTES))
 

@@ -61,10 +61,6 @@ Each vote needs two syncs, one after the other.
 """
 
 _RAFT: Final = int(Kind.RAFT)
-_APP: Final = MessageType.APP
-_APP_RESP: Final = MessageType.APP_RESP
-_TIMEOUT_NOW: Final = MessageType.TIMEOUT_NOW
-"""Aliases for the code that runs for each log entry, because Python 3.11 looks up the members of an enum slowly."""
 
 
 class NoNeighbours:
@@ -263,14 +259,14 @@ class ReplicaHost:
             message = decode_message(frame.body)
             if frame.request_id and message.sender not in replica.sender.members_of(replica.machine.region):
                 replica.sender.remember_store(message.sender, StoreId(frame.request_id))
-            if message.type is _APP_RESP:
+            if message.type is MessageType.APP_RESP:
                 self.ranking.acknowledged(StoreId(frame.request_id), replica.region_id, message)
-            elif message.type is _TIMEOUT_NOW:
+            elif message.type is MessageType.TIMEOUT_NOW:
                 if self._cannot_lead or replica.state is State.DAMAGED:
                     # Decline the leadership transfer. The leader picks another successor after an election timeout.
                     return False
                 replica.leadership.campaigns(message.term, f"node {frame.request_id} has transferred the leadership")
-            if self.state.is_disk_exhausted and message.type is _APP:
+            if self.state.is_disk_exhausted and message.type is MessageType.APP:
                 # A follower protects the last space of its disk by ignoring entries (base/disk_reserve.py).
                 lacks_committed = message.commit > replica.log.last_index()
                 if self.reserve.ignores_entries(replica.region, lacks_committed=lacks_committed):

@@ -50,7 +50,7 @@ def on_files(files: Files, config: MkDocsConfig) -> None:
 def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Files) -> str:
     """Adapt a page to Python-Markdown."""
     config.mdx_configs["toc"]["slugify"] = github_anchors()
-    return _CODE_OR_LINK.sub(without_marked_section, for_python_markdown(markdown))
+    return for_python_markdown(markdown)
 
 
 # ---- navigation -----------------------------------------------------------------------------------------------------
@@ -145,13 +145,6 @@ def github_anchors() -> Callable[[str, str], str]:
         return name if seen[name] == 1 else f"{name}-{seen[name] - 1}"
 
     return anchor
-
-
-def without_marked_section(found: re.Match[str]) -> str:
-    """Inline code with `<![` as HTML entities. MkDocs parses it as HTML, which fails on Python 3.11."""
-    if found[1] != "`" or "<![" not in found[0]:
-        return found[0]
-    return f"<code>{''.join(f'&#{ord(character)};' for character in found[0][1:-1])}</code>"
 
 
 def for_python_markdown(text: str) -> str:

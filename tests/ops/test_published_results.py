@@ -156,8 +156,8 @@ def test_a_retired_part_is_skipped_with_a_warning_and_the_other_parts_are_measur
     monkeypatch.setattr(signal, "signal", lambda _number, _handler: None)
     monkeypatch.setitem(PARTS, "data", printing('{"rounds": 4}', tmp_path))
 
-    assert main(["--output", str(results), "--parts", "versions", "data", "--oldest-python", "python3.11"]) == 0
-    assert capsys.readouterr().err.count("./run bench --compare versions") == 2
+    assert main(["--output", str(results), "--parts", "versions", "data"]) == 0
+    assert capsys.readouterr().err.count("./run bench --compare versions") == 1
     assert load(results).parts["data"].reports == [{"rounds": 4}]
 
 

@@ -603,7 +603,6 @@ def run_or_refuse[T](work: Coroutine[Any, Any, T]) -> T:
     async def alone() -> T:
         try:
             return await work
-        # `except*` is avoided, because Python 3.11 wraps an exception from such a handler in a new group.
         except ExceptionGroup as group:
             raise first_of(group) from None
 

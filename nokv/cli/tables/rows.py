@@ -312,20 +312,15 @@ def _exact_rows(lines: Iterator[str], header: _Header, names: list[str]) -> Iter
         if fault:
             yield ExactRow(line, len(text), [], fault)
             continue
-        cells = _with_none(fields, text, is_spaced=header.is_spaced)
+        cells = _cells(fields, text, header)
         yield ExactRow(line, len(text), [cells[at] for at in places])
 
 
-def _with_none(fields: list[str], text: str, *, is_spaced: bool) -> list[str | None]:
-    """Replace each empty field that has no quotes in `text`. The csv module offers this only from Python 3.12."""
+def _cells(fields: list[str], text: str, header: _Header) -> Sequence[str | None]:
+    """The fields of a row, with None for each empty field that has no quotes in `text`."""
     if "" not in fields or '""' not in text:
         return [field or None for field in fields]
-    cells: list[str | None] = []
-    at = 0
-    for field in fields:
-        while is_spaced and text.startswith(" ", at):
-            at += 1
-        is_quoted = text.startswith('"', at)
-        cells.append(field if field or is_quoted else None)
-        at += len(field) + 1 + (field.count('"') + 2 if is_quoted else 0)
-    return cells
+    reader = csv.reader(
+        [text], delimiter=header.separator, skipinitialspace=header.is_spaced, quoting=csv.QUOTE_NOTNULL
+    )
+    return next(reader)

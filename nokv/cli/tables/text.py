@@ -152,6 +152,8 @@ def _decoded(chunks: Iterator[bytes], encoding: str | None, notice: Notice) -> I
                 text = decoder.decode(data, final=chunk is None)
                 break
             except UnicodeDecodeError as error:
+                if "BOM" in error.reason:
+                    raise TextError(f"{error.reason}: give the byte order, as in --encoding {name}-le") from error
                 good = error.object[: error.start].decode(name)
                 yield good
                 data = error.object[error.start :]
@@ -165,7 +167,7 @@ def _decoded(chunks: Iterator[bytes], encoding: str | None, notice: Notice) -> I
                 sample = re.split(r"[\r\n]", good)[-1] + re.split(r"[\r\n]", data[:80].decode(name, "replace"))[0]
                 notice(f"the file is not UTF-8, and is read as {name}: {sample!r}. If this is wrong, give --encoding")
             except UnicodeError as error:
-                raise TextError(f"{error}: give the byte order, as in --encoding {name}-le") from error
+                raise TextError(f"the file is not {name} text: {error}") from error
         sure = sure or not text.isascii()
         yield text
 

@@ -9,7 +9,6 @@ from contextvars import Context
 from typing import Final
 
 from nokv.client.base.forks import Forkable, notice_fork, restart_after_fork
-from nokv.client.base.guard import Guard
 from nokv.client.hooks import background_context
 
 END_S: Final = 2.0
@@ -27,7 +26,7 @@ class BlockingHelper:
         # These dicts are keyed by process id, because the child of a fork can use neither the threads nor the locks of
         # its parent.
         self._threads: dict[int, threading.Thread] = {}
-        self._waits: dict[int, tuple[Guard, threading.Condition]] = {}
+        self._waits: dict[int, tuple[threading.RLock, threading.Condition]] = {}
         """The lock and the condition of `wait_for`. Its first call adds them, because most helpers never wait."""
 
     now = staticmethod(time.monotonic)
@@ -54,15 +53,15 @@ class BlockingHelper:
     def notify(self) -> None:
         """Make every `wait_for` check its condition again."""
         if self._waits and (wait := self._waits.get(os.getpid())):
-            guard, changed = wait
-            with guard:
+            lock, changed = wait
+            with lock:
                 changed.notify_all()
 
     def wait_for(self, condition: Callable[[], bool], seconds: float) -> bool:
         """Wait until a condition holds or `end` is called, at most `seconds`. Returns whether it holds."""
-        new = Guard()
-        guard, changed = self._waits.setdefault(os.getpid(), (new, new.condition()))
-        with guard:
+        new = threading.RLock()
+        lock, changed = self._waits.setdefault(os.getpid(), (new, threading.Condition(new)))
+        with lock:
             timeout_s = min(max(0.0, seconds), threading.TIMEOUT_MAX)
             changed.wait_for(lambda: condition() or self.is_ending, timeout_s)
         return condition()
@@ -98,15 +97,15 @@ class _Starter(Forkable):
     def begin_anew(self) -> None:
         """See Forkable. The helpers belong to the parent."""
         self.waiting: dict[BlockingHelper, tuple[float, Callable[[], None]]] = {}
-        self._guard = Guard()
-        self._changed = self._guard.condition()
+        self._lock = threading.RLock()
+        self._changed = threading.Condition(self._lock)
         self._wakes_at: float | None = None
         """When the starter's thread wakes next, or None if no such thread runs."""
 
     def add(self, helper: BlockingHelper, due: float, main: Callable[[], None]) -> None:
         """Start a helper at the time `due` of the monotonic clock."""
         notice_fork()
-        with self._guard:
+        with self._lock:
             self.waiting[helper] = due, main
             if self._wakes_at is None:
                 BlockingHelper("nokv-timer").start(self._run)
@@ -116,7 +115,7 @@ class _Starter(Forkable):
                 self._changed.notify()
 
     def _run(self) -> None:
-        with self._guard:
+        with self._lock:
             while self._wakes_at is not None:
                 self._changed.wait(min(max(0.0, self._wakes_at - time.monotonic()), threading.TIMEOUT_MAX))
                 if (now := time.monotonic()) < self._wakes_at:

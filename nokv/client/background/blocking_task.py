@@ -17,7 +17,6 @@ from typing import Final
 
 from nokv.client.background.blocking_helper import BlockingHelper
 from nokv.client.base.forks import Forkable, restart_after_fork
-from nokv.client.base.guard import Guard
 from nokv.client.connections.blocking_net import BlockingNet
 
 IDLE_S: Final = 1.0
@@ -42,9 +41,10 @@ class BlockingBackgroundTask(Forkable):
         """This lock is held while `step` runs. Unlike a flag, it is tested and set in one step. That matters because a
         signal handler may interrupt `wake` and call `wake` again."""
 
-        # Protected by the guard
-        self._guard = Guard()
-        self._changed = self._guard.condition()
+        # Protected by the lock. Use `with self._lock`: an exception from a signal handler can make `with` of a
+        # condition leave its lock taken.
+        self._lock = threading.RLock()
+        self._changed = threading.Condition(self._lock)
         self._idle = True
         self._has_work = False
         self._closing = False
@@ -53,7 +53,7 @@ class BlockingBackgroundTask(Forkable):
 
     def wake(self) -> None:
         """Start the thread, or end its sleep, because there is work."""
-        with self._guard:
+        with self._lock:
             self._has_work = True
             self._idle = False
             self._changed.notify_all()
@@ -67,7 +67,7 @@ class BlockingBackgroundTask(Forkable):
 
         `seconds` is None if no work is left. The thread then waits for IDLE_S.
         """
-        with self._guard:
+        with self._lock:
             if not self._has_work:
                 self._idle = seconds is None
                 self._changed.notify_all()
@@ -90,7 +90,7 @@ class BlockingBackgroundTask(Forkable):
             while self._wait(self._step()):
                 pass
         except BaseException:
-            with self._guard:
+            with self._lock:
                 self._end()
             raise
 
@@ -101,7 +101,7 @@ class BlockingBackgroundTask(Forkable):
 
     def _finish(self, timeout_s: float) -> None:
         """Let the thread finish its work for up to `timeout_s`."""
-        with self._guard:
+        with self._lock:
             if not self._idle:
                 self._has_work = True  # the thread may be sleeping
                 self._changed.notify_all()

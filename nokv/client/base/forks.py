@@ -13,11 +13,10 @@ that does not exist, and ids from a copied generator would occur twice.
 
 import gc
 import os
+import threading
 from collections.abc import Callable
 from typing import Final
 from weakref import WeakSet
-
-from nokv.client.base.guard import Guard
 
 
 class Forkable:
@@ -49,7 +48,7 @@ _inherited: Final[list[object]] = []
 _first_pid: Final = os.getpid()
 _pid = _first_pid
 """The process to which the fields of the watched objects belong."""
-_restarts: Final[dict[int, Guard]] = {}
+_restarts: Final[dict[int, threading.RLock]] = {}
 """A separate lock for each process id, because a thread of the parent may have held its lock during the fork."""
 
 
@@ -64,7 +63,7 @@ def restart_after_fork(owner: Forkable) -> None:
 def notice_fork() -> None:
     """Reset all objects if this is the child of a fork and they were not reset yet."""
     if os.getpid() != _pid:
-        with _restarts.setdefault(os.getpid(), Guard()):
+        with _restarts.setdefault(os.getpid(), threading.RLock()):
             if os.getpid() != _pid:  # another thread may have been faster
                 _restart_all()
 

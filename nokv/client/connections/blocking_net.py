@@ -30,7 +30,6 @@ from queue import Empty, SimpleQueue
 from typing import Any, Final
 
 from nokv.client.base.forks import Forkable, notice_fork, restart_after_fork
-from nokv.client.base.guard import Guard
 from nokv.client.base.latch import Latch
 from nokv.client.connections.connection import BlockingDial, Dial, DirectConnection, Endpoint
 from nokv.client.connections.link import Answer, Session
@@ -180,8 +179,8 @@ class BlockingNet(Forkable):
         self._slots: SimpleQueue[_Slot] = SimpleQueue()
         for _ in range(min(self._settings.max_inflight, THREADS_MAX)):
             self._slots.put(_Slot(weakref.ref(self._slots)))
-        self._guard = Guard()
-        self._idle = self._guard.condition()
+        self._lock = threading.RLock()
+        self._idle = threading.Condition(self._lock)
         self.calls: dict[object, int] = {}
         self._pool = _Pool(self._closed)
         self._running: dict[str, threading.RLock] = {}
@@ -314,7 +313,7 @@ class BlockingNet(Forkable):
         Raises:
             ClientClosedError: the client was closed.
         """
-        with self._guard:
+        with self._lock:
             if self._closed.is_set():
                 raise ClientClosedError("the client was closed") from None
             self._pool.threads.add(thread)
@@ -352,7 +351,7 @@ class BlockingNet(Forkable):
 
     def call_ended(self) -> None:
         """See CallCounter."""
-        with self._guard:
+        with self._lock:
             self._idle.notify_all()
 
     def on_close(self, finish: Callable[[float], None]) -> None:
@@ -368,17 +367,17 @@ class BlockingNet(Forkable):
         notice_fork()
         until = time.monotonic() + timeout_s
         own = {threading.get_ident()}
-        with self._guard:
+        with self._lock:
             if self.is_closing:
                 return
             self.is_closing = True
         try:
-            with self._guard:
+            with self._lock:
                 self._idle.wait_for(lambda: own.issuperset(self.calls.copy().values()), timeout_s)
             for finish in self._close_callbacks:
                 finish(max(0.0, until - time.monotonic()))
         finally:  # also if an exception interrupts this thread
-            with self._guard:
+            with self._lock:
                 self._closed.set()
                 # Connections in use are closed by their threads, which check `_closed` while they wait.
                 for free in (*[thread.free for thread in list(self._pool.threads)], self._pool.spare):

@@ -13,6 +13,7 @@ each refusal corrects it.
   again.
 """
 
+import threading
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -22,7 +23,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from nokv.client.base.forks import Forkable, restart_after_fork
-from nokv.client.base.guard import Guard
 from nokv.client.calls.call_context import RegionAttempts
 from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.link import Session
@@ -67,7 +67,7 @@ class RegionCache(Forkable):
 
     def begin_anew(self) -> None:
         """See Forkable. The routes stay."""
-        self._lock = Guard()
+        self._lock = threading.RLock()
 
     # ---- lookups ----------------------------------------------------------------------------------------------------
 

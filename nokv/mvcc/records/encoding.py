@@ -52,13 +52,6 @@ _LOCK: Final = struct.Struct(">BBQIQIH")
 _COMMIT: Final = struct.Struct(">BQ")
 _U64: Final = struct.Struct(">Q")
 _KINDS: Final = tuple(WriteKind)
-_PUT: Final = int(WriteKind.PUT)
-_DELETE: Final = int(WriteKind.DELETE)
-_LOCKED: Final = int(WriteKind.LOCK)
-"""The kinds as plain integers.
-
-In Python 3.11, looking up an enum member takes over ten times as long as looking up a global name.
-"""
 _COMMIT_BYTES: Final = _COMMIT.size
 _DESCENDING: Final = bytes(range(255, -1, -1))
 """A table for `bytes.translate` that inverts all bits, because keys store their timestamps in descending order."""
@@ -99,7 +92,7 @@ def decode_lock(raw: bytes) -> LockRecord:
     inline = flags & _INLINE
     expires = flags & EXPIRES
     value_at = primary_end + (_U64.size if expires else 0)
-    known = kind < len(_KINDS) and not flags & ~(_CLOSED | (_PUT_LOCK_BITS if kind == _PUT else 0))
+    known = kind < len(_KINDS) and not flags & ~(_CLOSED | (_PUT_LOCK_BITS if kind == WriteKind.PUT else 0))
     if not known or len(raw) < value_at or (not inline and len(raw) > value_at):
         raise InconsistentDataError(f"lock record {raw[:64].hex()} has an unknown format")
     value_ttl_ms = int.from_bytes(raw[primary_end:value_at]) if expires else 0
@@ -144,7 +137,7 @@ def with_min_commit_ts(raw: bytes, known: Mapping[tuple[Ts, bytes], Ts]) -> byte
 
 def encode_put(start_ts: Ts, value: bytes | None, *, raised: bool = False, expire_ms: int = 0) -> bytes:
     """The commit record of a PUT. `value` is None if the value is in the transaction record."""
-    head = _PUT | (_RAISED if raised else 0)
+    head = WriteKind.PUT | (_RAISED if raised else 0)
     if expire_ms:
         inline = 0 if value is None else _INLINE
         return _COMMIT.pack(head | EXPIRES | inline, start_ts) + _U64.pack(expire_ms) + (value or b"")
@@ -156,7 +149,7 @@ def encode_put(start_ts: Ts, value: bytes | None, *, raised: bool = False, expir
 def encode_commit(record: CommitRecord) -> bytes:
     """The bytes of a commit record."""
     record.check()
-    if record.kind == _PUT:
+    if record.kind == WriteKind.PUT:
         return encode_put(record.start_ts, record.value, raised=record.raised, expire_ms=record.expire_ms)
     return encode_without_value(record.kind, record.start_ts, record.last_change, raised=record.raised)
 
@@ -164,7 +157,7 @@ def encode_commit(record: CommitRecord) -> bytes:
 def encode_without_value(kind: WriteKind, start_ts: Ts, last_change: Ts, *, raised: bool) -> bytes:
     """The bytes of a DELETE or LOCK commit. Only a LOCK stores `last_change`."""
     head = _COMMIT.pack(kind | (_RAISED if raised else 0), start_ts)
-    return head + _U64.pack(last_change) if kind == _LOCKED else head
+    return head + _U64.pack(last_change) if kind == WriteKind.LOCK else head
 
 
 def decode_commit(raw: bytes) -> CommitRecord:
@@ -181,7 +174,7 @@ def decode_commit(raw: bytes) -> CommitRecord:
     raised = bool(head & _RAISED)
     expires = head & EXPIRES
     tail = raw[_COMMIT_BYTES:]
-    if head & ~_HEAD_BITS or kind >= len(_KINDS) or ((inline or expires) and kind != _PUT):
+    if head & ~_HEAD_BITS or kind >= len(_KINDS) or ((inline or expires) and kind != WriteKind.PUT):
         raise InconsistentDataError(f"commit record {raw[:64].hex()} has an unknown header")
     expire_ms = 0
     if expires:
@@ -191,7 +184,7 @@ def decode_commit(raw: bytes) -> CommitRecord:
             raise InconsistentDataError(f"commit record {raw[:64].hex()} lacks its expiry")
     if inline:
         return CommitRecord(_KINDS[kind], start_ts, tail, NO_TS, raised, expire_ms)
-    if len(tail) != (_U64.size if kind == _LOCKED else 0):
+    if len(tail) != (_U64.size if kind == WriteKind.LOCK else 0):
         raise InconsistentDataError(f"commit record {raw[:64].hex()} has a wrong length")
     last_change = _U64.unpack(tail)[0] if tail else NO_TS
     return CommitRecord(_KINDS[kind], start_ts, None, last_change, raised, expire_ms)
@@ -219,12 +212,12 @@ def permanent_long_value_key(stored: bytes, raw: bytes) -> bytes | None:
 
 def is_deletion(raw: bytes) -> bool:
     """Whether a commit record is a DELETE."""
-    return raw[0] & _KIND_MASK == _DELETE
+    return raw[0] & _KIND_MASK == WriteKind.DELETE
 
 
 def is_lock(raw: bytes) -> bool:
     """Whether a commit record is a LOCK."""
-    return raw[0] & _KIND_MASK == _LOCKED
+    return raw[0] & _KIND_MASK == WriteKind.LOCK
 
 
 # ---- transaction records --------------------------------------------------------------------------------------------

@@ -13,7 +13,6 @@ within a window, or sends a snapshot if the entries are compacted.
 
 from collections import deque
 from enum import Enum
-from typing import Final
 
 
 class Flow(Enum):
@@ -25,11 +24,6 @@ class Flow(Enum):
     """The leader sends appends without waiting for responses, within a window."""
     SNAPSHOT = "StateSnapshot"
     """The leader sends no appends until the snapshot has arrived."""
-
-
-_REPLICATE: Final = Flow.REPLICATE
-_SNAPSHOT: Final = Flow.SNAPSHOT
-"""Aliases for the code that runs for each log entry, because Python 3.11 looks up the members of an enum slowly."""
 
 
 class Inflights:
@@ -133,23 +127,23 @@ class Progress:
     @property
     def paused(self) -> bool:
         """Whether the leader must not send appends to the peer now."""
-        return self.flow is _SNAPSHOT or self.paused_after_append
+        return self.flow is Flow.SNAPSHOT or self.paused_after_append
 
     def become_probe(self) -> None:
         """Send one append at a time again. After a snapshot, start at the end of the snapshot."""
-        after_snapshot = self.pending_snapshot + 1 if self.flow is _SNAPSHOT else 0
+        after_snapshot = self.pending_snapshot + 1 if self.flow is Flow.SNAPSHOT else 0
         self._enter(Flow.PROBE)
         self.next = max(self.match + 1, after_snapshot)
         self._sent_commit = min(self._sent_commit, self.next - 1)
 
     def become_replicate(self) -> None:
         """Stream the entries after `match`."""
-        self._enter(_REPLICATE)
+        self._enter(Flow.REPLICATE)
         self.next = self.match + 1
 
     def become_snapshot(self, index: int) -> None:
         """Record that a snapshot was sent that ends at `index`."""
-        self._enter(_SNAPSHOT)
+        self._enter(Flow.SNAPSHOT)
         self.pending_snapshot = index
         self.next = index + 1
         self._sent_commit = index
@@ -162,7 +156,7 @@ class Progress:
 
     def sent_entries(self, count: int, size_bytes: int) -> None:
         """Record that an append with `count` entries from `next` on was sent."""
-        if self.flow is _REPLICATE:
+        if self.flow is Flow.REPLICATE:
             if count:
                 self.next += count
                 self.inflights.add(self.next - 1, size_bytes)
@@ -212,7 +206,7 @@ class Progress:
     def rejected(self, index: int, hint: int) -> bool:
         """Record that the peer refused an append after `index`. The peer's log may agree with the leader's log at
         `hint`. Returns whether `next` has moved back."""
-        if self.flow is _REPLICATE:
+        if self.flow is Flow.REPLICATE:
             if index <= self.match:
                 return False  # An acknowledgement has arrived in the meantime.
             self.next = self.match + 1

@@ -10,12 +10,12 @@ claimed job waits for its start.
 - At most one runner waits for each queue. So with `concurrency + queues - 1` runners, a free slot always has a runner.
 """
 
+import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Literal
 
-from nokv.client.base.guard import Guard
 from nokv.recipes.errors import DeclinedError
 
 QueueOrder = Literal["priority", "turns"]
@@ -60,7 +60,7 @@ class Slots:
         self._concurrency = concurrency
         self._order = order
         self.is_stopping = is_stopping
-        self.lock = Guard()
+        self.lock = threading.RLock()
 
         # Volatile
         self.sources = [Source(index) for index in range(queues)]

@@ -2,13 +2,12 @@
 
 import math
 import os
+import threading
 from bisect import insort
 from collections.abc import Callable
 from operator import attrgetter
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
-
-from nokv.client.base.guard import Guard
 
 
 class Blocked(NamedTuple):
@@ -43,7 +42,7 @@ class LocalLine:
 
     def __init__(self) -> None:
         self._places: list[Place] = []
-        self.lock = Guard()
+        self.lock = threading.RLock()
         """Protects the line, and also the callers' state that must change together with the line."""
 
     def add(self, place: Place) -> None:

@@ -110,13 +110,6 @@ ops.bench.scaling.replicated`).
 ACCEPTED_HIBERNATING: Final = frozenset({MessageType.APP, MessageType.HEARTBEAT, MessageType.READ_INDEX_RESP})
 """Messages of the leader that do not wake a hibernating follower."""
 
-_NEW: Final = Activity.NEW
-_PRE_VOTE: Final = MessageType.PRE_VOTE
-_READ_INDEX: Final = MessageType.READ_INDEX
-_VOTE: Final = MessageType.VOTE
-_RUNNING: Final = State.RUNNING
-"""Aliases for the code that runs for each log entry, because Python 3.11 looks up the members of an enum slowly."""
-
 
 @dataclass(slots=True, eq=False)
 class FollowedLeader:
@@ -195,7 +188,7 @@ def has_work(replica: Replica) -> bool:
     """Whether a replica needs ticks for a reason other than writes: reads or a transfer wait, the replica is not
     RUNNING, or no checkpoint contains it yet."""
     is_waiting = bool(replica.reads) or replica.planned_transfer is not None
-    return is_waiting or replica.state is not _RUNNING or replica.activity is _NEW
+    return is_waiting or replica.state is not State.RUNNING or replica.activity is Activity.NEW
 
 
 class Hibernation:
@@ -392,9 +385,9 @@ class Hibernation:
                 followed.heard_ms = now_ms
             else:
                 self._stop_following(replica)
-        elif group is not None and message.type in (_VOTE, _PRE_VOTE):
+        elif group is not None and message.type in (MessageType.VOTE, MessageType.PRE_VOTE):
             group.hibernating.pop(message.sender, None)  # the sender is awake: its WAKE message was lost or will follow
-        elif message.type is _READ_INDEX:
+        elif message.type is MessageType.READ_INDEX:
             replica.awaited_commit = replica.log.last_index()
 
     def _stop_following(self, replica: Replica, *, notify: bool = True, pending_ticks: int = 0) -> None:

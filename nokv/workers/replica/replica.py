@@ -122,20 +122,9 @@ earlier through the control plane."""
 _LEAVES_LEADERSHIP: Final = {State.REMOVED: "this replica is removed", State.DAMAGED: "this replica is damaged"}
 """The states in which a leader transfers its leadership, with the cause for the log."""
 
-_AWAKE: Final = Activity.AWAKE
-_NORMAL_ENTRY: Final = EntryType.NORMAL
 _OK: Final = int(Kind.OK)
 _ERROR: Final = int(Kind.ERROR)
-_APP: Final = MessageType.APP
 _HEARTBEATS: Final = frozenset({MessageType.HEARTBEAT, MessageType.HEARTBEAT_RESP})
-_PRE_VOTE: Final = MessageType.PRE_VOTE
-_VOTE: Final = MessageType.VOTE
-_MERGING: Final = RegionState.MERGING
-_AWAITING_MERGE: Final = State.AWAITING_MERGE
-_DAMAGED: Final = State.DAMAGED
-_RESTORING: Final = State.RESTORING
-_RUNNING: Final = State.RUNNING
-"""Aliases for the code that runs for each log entry, because Python 3.11 looks up the members of an enum slowly."""
 
 
 @dataclass(slots=True)
@@ -262,7 +251,7 @@ class Replica:
         self._contradicted_commit: LogIndex | None = None
         self.before_entry: Callable[[], None] | None = None
         """Called before each entry is applied, while a comparison of replicas (scrub/) waits for a certain index."""
-        self.state = _RUNNING
+        self.state = State.RUNNING
         self.activity = activity
         self._blocked_by: CommitMerge | Region | None = None
         """The content of the entry that cannot be applied now.
@@ -330,7 +319,7 @@ class Replica:
         """
         index = max(self.checkpointed, self.checkpoint_written)
         log = self.log
-        if not index or index < log.first_index() - 1 or self.state is _RESTORING:
+        if not index or index < log.first_index() - 1 or self.state is State.RESTORING:
             raise SnapshotTemporarilyUnavailable
         _hard_state, members = log.initial_state()
         return Snapshot(metadata=SnapshotMetadata(members, index, log.term(index)))
@@ -351,7 +340,9 @@ class Replica:
     def accepts_requests(self) -> bool:
         """Whether new requests are accepted. If not, they get the refusal PAUSED."""
         return (
-            self.state in ACCEPTS_REQUESTS and self.machine.region.state is not _MERGING and not self.has_log_conflict
+            self.state in ACCEPTS_REQUESTS
+            and self.machine.region.state is not RegionState.MERGING
+            and not self.has_log_conflict
         )
 
     @property
@@ -378,7 +369,7 @@ class Replica:
     def frozen(self) -> bool:
         """Whether the region is about to be merged into a neighbour. A frozen region refuses all
         requests (merges.py)."""
-        return self.machine.region.state is _MERGING
+        return self.machine.region.state is RegionState.MERGING
 
     @property
     def serves_reads(self) -> bool:
@@ -402,7 +393,7 @@ class Replica:
             or self.reads
             or self._to_apply
             or self.pending_sync
-            or self.state is _RESTORING
+            or self.state is State.RESTORING
             or self._campaign_ticks
             or self.planned_transfer is not None
             or self.activity is Activity.NEW
@@ -415,8 +406,8 @@ class Replica:
         if self.has_backlog:
             return False
         if self.leads:
-            return not self._to_apply and self.activity is _AWAKE and not self.reads
-        return self.state is _RUNNING and not self.reads
+            return not self._to_apply and self.activity is Activity.AWAKE and not self.reads
+        return self.state is State.RUNNING and not self.reads
 
     def proposes_after_apply(self) -> bool:
         """Whether writes wait for an entry that this replica is about to apply."""
@@ -478,20 +469,20 @@ class Replica:
 
         Does nothing unless the replica is RUNNING.
         """
-        if self.state is _RUNNING:
+        if self.state is State.RUNNING:
             self._enter(State.LEAVING)
 
     def end_leaving(self) -> None:
         """Accept requests again after a move has failed."""
         if self.state is State.LEAVING:
-            self._enter(_RUNNING)
+            self._enter(State.RUNNING)
 
     def finish_restore(self, region: Region) -> None:
         """Continue after a snapshot whose data is in the open transaction. The description and the index of the
         snapshot are written into the same transaction."""
         metadata = self.pending_sync.restoring
         assert metadata is not None
-        self._enter(_RUNNING)
+        self._enter(State.RUNNING)
         self.machine.restored(region)
         self.applied = metadata.index
         self.applied_term = metadata.term
@@ -527,7 +518,7 @@ class Replica:
 
         REQUIRES: `has_damaged_files`.
         """
-        if self.state is _DAMAGED:
+        if self.state is State.DAMAGED:
             return damage_refusal(self.region) if self.leads else self.not_leader()
         if isinstance(footprint.request, ReadRequest):
             return None
@@ -769,13 +760,13 @@ class Replica:
         nothing."""
         if message.to != self.peer_id or message.type not in FROM_PEERS or message.sender == self.peer_id:
             return False  # a message from this replica itself would count as an acknowledgement of its own disk
-        if now_ms < self._vote_grace_until_ms and message.type in (_VOTE, _PRE_VOTE):
+        if now_ms < self._vote_grace_until_ms and message.type in (MessageType.VOTE, MessageType.PRE_VOTE):
             return False
         if message.type in TO_LEADERS and self.node.has_leader:
             return False
         if self.has_log_conflict:
             return False
-        if message.type is _APP and message.index <= self.commit:
+        if message.type is MessageType.APP and message.index <= self.commit:
             follows_applied = message.index == self.commit == self.applied and message.log_term == self.applied_term
             if not follows_applied and self._finds_log_conflict(message):
                 return False
@@ -805,7 +796,7 @@ class Replica:
         """
         is_group_zero = self.region_id == GROUP_ZERO
         can_be_repaired = self._host.state.data_format >= SCRUB_FORMAT
-        if append.term < self.term or self.state is _RESTORING or not (is_group_zero or can_be_repaired):
+        if append.term < self.term or self.state is State.RESTORING or not (is_group_zero or can_be_repaired):
             return False
         index = conflicting_index(self.log, self.commit, append)
         if index is None:
@@ -944,10 +935,10 @@ class Replica:
             if to == LOCAL_APPEND_THREAD:
                 logged |= self.pending_sync.append(message)
                 if message.snapshot is not None:
-                    self._enter(_RESTORING)
+                    self._enter(State.RESTORING)
             elif to == LOCAL_APPLY_THREAD:
                 self._to_apply.append(message)
-            elif message.type is _VOTE:
+            elif message.type is MessageType.VOTE:
                 self.pending_sync.send_after_sync(message)
                 logged = True
             else:
@@ -969,15 +960,15 @@ class Replica:
         for message in waiting:
             for entry in message.entries:
                 size_bytes += len(entry.data)
-                if entry.type is not _NORMAL_ENTRY or not entry.data or entry.data[0] != command.COMMANDS:
+                if entry.type is not EntryType.NORMAL or not entry.data or entry.data[0] != command.COMMANDS:
                     return False
         return size_bytes <= DEFERRED_BYTES_MAX
 
     def apply(self, effects: Effects) -> bool:
         """Apply committed entries, up to the limit of one pass. Returns whether the Raft node has new work."""
-        if not self._to_apply or self.state is _RESTORING:
+        if not self._to_apply or self.state is State.RESTORING:
             return False
-        if self.state is _DAMAGED and self.region_id in self._findings.failed_entries:
+        if self.state is State.DAMAGED and self.region_id in self._findings.failed_entries:
             return False
         messages = self._to_apply
         self._to_apply = []
@@ -985,8 +976,8 @@ class Replica:
         bytes_left = self.config.limits.apply_turn_bytes
         applied_data: bytes | None = None
         self.has_backlog = False
-        if self.state is _AWAITING_MERGE or self.state is _DAMAGED:
-            self._enter(_RUNNING)  # the entry is tried again
+        if self.state is State.AWAITING_MERGE or self.state is State.DAMAGED:
+            self._enter(State.RUNNING)  # the entry is tried again
         for at, message in enumerate(messages):
             for entry in message.entries:
                 if entry.index <= self.applied:
@@ -1014,7 +1005,7 @@ class Replica:
         more = False
         if reads.has_stale and reads.prove_stale(self.applied, clock_ms()) and self.leader:
             self._begin_round(now_ms)
-        if self.serves_reads or (not self.leads and self.state is not _RESTORING):
+        if self.serves_reads or (not self.leads and self.state is not State.RESTORING):
             leased, indexed = reads.take(self.term, self.applied, now_ms)
             if indexed:
                 frames = evaluate_reads(indexed, self.machine, self.region_id, self._host.replies, clock_ms, until_ms)
@@ -1117,14 +1108,14 @@ class Replica:
         if self.before_entry is not None:
             self.before_entry()
         data = entry.data
-        is_normal = entry.type is _NORMAL_ENTRY
+        is_normal = entry.type is EntryType.NORMAL
         if not is_normal:
             if not self._apply_members(entry):
                 return False
         elif data:
             try:
                 if data[0] == command.ADMIN and (merge := self.machine.waits_for(data)) is not None:
-                    self._enter(_AWAITING_MERGE, merge)
+                    self._enter(State.AWAITING_MERGE, merge)
                     self._host.events.append(MergeAwaited(self.region_id))
                     return False
                 self._apply_data(data, entry.index, effects)
@@ -1144,7 +1135,7 @@ class Replica:
         if self._findings.failed_entries.get(self.region_id) != entry.index and not self._would_meet_damage(entry):
             return False
         self._findings.note_failed_entry(self.region_id, entry.index)
-        self._enter(_DAMAGED)
+        self._enter(State.DAMAGED)
         self.note_status_change()
         self._refuse_waiting(self.not_leader(), effects)
         self._host.journal.add(REPLICA_DAMAGED, region=self.region_id, index=entry.index)
@@ -1153,7 +1144,7 @@ class Replica:
     def _would_meet_damage(self, entry: Entry) -> bool:
         """Try an entry out. A sole replica does not, because it can abandon its own entries instead of stopping."""
         assert isinstance(self.machine, RegionStateMachine)
-        has_writes = entry.type is _NORMAL_ENTRY and bool(entry.data) and entry.data[0] == command.COMMANDS
+        has_writes = entry.type is EntryType.NORMAL and bool(entry.data) and entry.data[0] == command.COMMANDS
         return has_writes and len(self.region.peers) > 1 and self.machine.meets_damage(entry.data)
 
     def _apply_members(self, entry: Entry) -> bool:

@@ -42,9 +42,6 @@ UNKNOWN_PEERS_MAX: Final = 64
 """Maximum number of replicas outside the applied membership whose stores are remembered (`remember_store`)."""
 
 _RAFT: Final = int(Kind.RAFT)
-_APP: Final = MessageType.APP
-_SNAP: Final = MessageType.SNAP
-"""Aliases for the code that runs for each log entry, because Python 3.11 looks up the members of an enum slowly."""
 
 
 class RaftSender:
@@ -109,7 +106,7 @@ class RaftSender:
 
     def send(self, message: Message, region: Region, last_index: LogIndex, effects: Effects) -> None:
         """Send a message now or soon. `last_index` is the end of the log."""
-        if message.type is _SNAP:
+        if message.type is MessageType.SNAP:
             if not self._begin_snapshot(message):
                 self._node.report_snapshot(message.to, ok=False)
             return
@@ -145,7 +142,7 @@ class RaftSender:
         kind = GROUP_MESSAGE_KINDS.get(message.type) if effects.group_messages is not None else None
         if kind is None:
             frame = encode(_RAFT, self._store_id, region.id, encode_message(message))
-            if message.type is _APP:
+            if message.type is MessageType.APP:
                 frame = self._large_appends.mark(message, frame)
                 if store_id not in self._ranking.timed and message.entries:
                     self._ranking.sent(store_id, region.id, message)
@@ -198,7 +195,7 @@ class AppendBatcher:
 
     def add(self, message: Message, last_index: LogIndex) -> Sequence[Message]:
         """Take one message, and return the messages to send now. `last_index` is the end of the log."""
-        if message.type is not _APP:
+        if message.type is not MessageType.APP:
             return (message,)
         to = message.to
         if not message.entries:

@@ -215,12 +215,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         metavar="N",
         help=f"the size of the table in the part proven-size: default {PROVEN_RECORDS:,}",
     )
-    parser.add_argument("--oldest-python", help=argparse.SUPPRESS)  # only the retired part `versions` used it
     options = parser.parse_args(arguments)
     for name in RETIRED.keys() & (options.parts or ()):
         log(f"warning: the part {name} is not published, so it is skipped. Measure it with `{RETIRED[name]}`.")
-    if options.oldest_python:
-        log(f"warning: --oldest-python has no effect. Compare interpreters with `{RETIRED['versions']}`.")
     if options.proven_records < RECORDS_MIN:
         parser.error(f"--proven-records {options.proven_records} is too low: give at least {RECORDS_MIN}")
     machine, commit = conditions.this_machine(), conditions.present_commit()

@@ -16,7 +16,6 @@ from types import FrameType, TracebackType
 import pytest
 
 import nokv
-from nokv.client.base.guard import Guard
 from nokv.runtime.variant import variant
 from tests.client.fakes.fake_nodes import FakeNodes
 
@@ -138,22 +137,22 @@ def test_real_signals_do_not_disturb_calls(nodes: FakeNodes) -> None:
         assert db.get(b"handler") == b"%d" % handled
 
 
-def test_a_guard_is_free_after_real_signals_whose_handler_raises() -> None:
-    """Only a real signal can arrive between `__enter__` and the block."""
+def test_an_rlock_is_free_after_real_signals_whose_handler_raises() -> None:
+    """The client relies on this. Only a real signal can arrive between `__enter__` and the block."""
 
     def fail(_signal: int, _frame: object) -> None:
         raise HandlerError
 
-    guard = Guard()
+    lock = threading.RLock()
     before = signal.signal(signal.SIGVTALRM, fail)
     try:
         for _ in range(50):
             with suppress(HandlerError):
                 signal.setitimer(signal.ITIMER_VIRTUAL, 1e-4)
                 while True:
-                    with guard:
+                    with lock:
                         pass
             with pytest.raises(RuntimeError, match="un-acquired"):
-                guard.release()
+                lock.release()
     finally:
         signal.signal(signal.SIGVTALRM, before)

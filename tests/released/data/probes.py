@@ -88,7 +88,6 @@ def differences(session: Session, probes: Sequence[Probe]) -> list[str]:
 def unpack(data_set: Path, directory: Path) -> None:
     """Extract the archive of a data set."""
     with tarfile.open(data_set / ARCHIVE) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
         archive.extractall(directory)
 
 

@@ -10,6 +10,7 @@ with the first watch.
 - In the child of a fork, new watches get a new thread. Watches inherited from the parent raise WrongThreadError.
 """
 
+import threading
 import weakref
 from collections.abc import Callable, Iterator
 from datetime import datetime
@@ -18,7 +19,6 @@ from typing import TYPE_CHECKING, Any, Self
 
 from nokv.client._sync.request_sender import RequestSender
 from nokv.client.base.forks import Forkable, notice_fork, restart_after_fork
-from nokv.client.base.guard import Guard
 from nokv.client.deadline import block_deadline
 from nokv.client.errors import UsageError, WrongThreadError
 from nokv.client.key_range import KeyRange
@@ -144,7 +144,7 @@ class BlockingWatches(Forkable):
     def begin_anew(self) -> None:
         """See Forkable. The thread belongs to the parent."""
         self.background: BackgroundLoop | None = None
-        self._lock = Guard()
+        self._lock = threading.RLock()
 
     def check(self) -> None:
         """Check that the client can be used.

@@ -15,8 +15,6 @@ from typing import Final
 
 SWITCH: Final = signal.SIGUSR2
 DIRECTORY_VARIABLE: Final = "CALL_RECORDER_DIRECTORY"
-COMPREHENSIONS: Final = ("<listcomp>", "<setcomp>", "<dictcomp>")
-"""Only Python 3.11 calls a function for a comprehension."""
 
 Calls = list[tuple[int, str]]
 """(monotonic nanoseconds, name of the function)."""
@@ -42,7 +40,7 @@ def start() -> None:
 def stop() -> Calls:
     """End the recording, and return it."""
     sys.setprofile(None)
-    return [(ns, f"{module}: {code.co_qualname}") for ns, module, code in _calls if code.co_name not in COMPREHENSIONS]
+    return [(ns, f"{module}: {code.co_qualname}") for ns, module, code in _calls]
 
 
 def _switch(_number: int, _frame: FrameType | None) -> None:

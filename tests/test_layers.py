@@ -1,7 +1,7 @@
 """Which package may import which, and which modules have no side effects.
 
 The first table has the import rules of docs/architecture/overview.md, the second the modules without side effects. The
-tests read syntax trees, so they also find imports inside functions and imports that are only for type checkers.
+tests read syntax trees, so they also find lazy imports, imports inside functions and those only for type checkers.
 """
 
 import ast
@@ -118,7 +118,7 @@ ALLOWED: dict[str, frozenset[str]] = {
         }
     ),
     "otel": frozenset({"client"}),
-    "recipes": frozenset({"client", "proto", "runtime.backoff", "runtime.lazy_names"}),
+    "recipes": frozenset({"client", "proto", "runtime.backoff"}),
     "tables": frozenset({"access.rights", "client", "proto"}),
     "node": OUTSIDE | {"storage.crashes", "storage.datadir", "storage.engine"},
     "testing": OUTSIDE,

@@ -14,12 +14,11 @@ from datetime import datetime
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, cast
+from typing import Any, Literal, cast
 
 import click
 
 import nokv
-from nokv.cli.common.doubts import warn_of_key, warn_of_prefix
 from nokv.cli.common.entry import EXIT_CODES, CommandError, client_failure, exit_code_of, run, standard_input, unread
 from nokv.cli.common.options import NODES, listen_address, prefix_option, table_option
 from nokv.cli.common.output import (
@@ -36,13 +35,17 @@ from nokv.cli.common.quantities import Duration, timeout_type
 from nokv.cli.common.questions import note, warn, yes_option
 from nokv.proto.key_text import B64, HEX
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE
-
-if TYPE_CHECKING:
-    from nokv import Client
-    from nokv.cli.records.exports import Form
-    from nokv.client.limits import ReadModeName
-    from nokv.recipes.jobs.states import JobState
-    from nokv.tables.exchange.batches import OnDifference
+lazy from nokv import Client
+lazy from nokv.backup.continuous.moments import parse_moment, time_of
+lazy from nokv.backup.selection import Selection
+lazy from nokv.cli import queue_reports, table_reports, transfer
+lazy from nokv.cli.common.doubts import warn_of_key, warn_of_prefix
+lazy from nokv.cli.imported_tables import ImportedTables
+lazy from nokv.cli.records import edits, exports, imports, listing, lookups, program
+lazy from nokv.cli.records.exports import Form
+lazy from nokv.client.limits import ReadModeName
+lazy from nokv.recipes.jobs.states import JobState
+lazy from nokv.tables.exchange.batches import OnDifference
 
 FROM_STDIN = "-"
 DOUBTED_TTL_S = 10 * 365 * 86_400
@@ -193,8 +196,6 @@ def scan(
 
 def _moment(text: str) -> int | datetime:
     """A timestamp of the store, a time such as 2027-01-15T08:30:00Z, or an age such as 5min."""
-    from nokv.backup.continuous.moments import parse_moment, time_of
-
     if text.isdecimal():
         return int(text)
     return datetime.fromisoformat(time_of(parse_moment(text, time.time_ns() // 1_000_000)))
@@ -261,9 +262,6 @@ def export_file(
     formula gets a mark, which the import removes. Names that end in .gz are compressed. Expiry times are not exported:
     imported values do not expire. nokv-node backup keeps them.
     """
-    from nokv.backup.selection import Selection
-    from nokv.cli import transfer
-
     form = transfer.form_of(file, form)
     with _client(url, timeout) as db:
         selection = Selection([key_from_argument(prefix, as_hex=False) for prefix in prefixes], tables)
@@ -326,9 +324,6 @@ def import_file(
     An import bypasses the indexes of tables and replaces their definitions, and warns of both. Give --keep-definitions
     for a live cluster. `nokv table import` writes records through your program's table instead.
     """
-    from nokv.cli import transfer
-    from nokv.cli.imported_tables import ImportedTables
-
     if key_column.lower() == value_column.lower():
         warn(f"keys and values are both read from the column {key_column}")
     source = transfer.Source(file, form, (key_column, value_column), encoding)
@@ -370,8 +365,6 @@ def table() -> None:
 @_reaching
 def list_tables(url: str | None, timeout: float | None, as_json: bool) -> None:
     """Print all tables with their primary keys and indexes."""
-    from nokv.cli import table_reports
-
     with _client(url, timeout) as db, db.snapshot() as snapshot:
         table_reports.print_list(db, snapshot, as_json=as_json)
 
@@ -382,8 +375,6 @@ def list_tables(url: str | None, timeout: float | None, as_json: bool) -> None:
 @_reaching
 def show_table(name: str, no_count: bool, url: str | None, timeout: float | None, as_json: bool) -> None:
     """Print the definition of the table NAME, its number of records, and how far its indexes are built."""
-    from nokv.cli import table_reports
-
     with _client(url, timeout) as db, db.snapshot() as snapshot:
         table_reports.print_table(snapshot, name, as_json=as_json, counts=not no_count)
 
@@ -426,8 +417,6 @@ def get_record(
     name: str, key: tuple[str, ...], for_edit: bool, url: str | None, timeout: float | None, as_json: bool
 ) -> None:
     """Print the record with this primary key, one KEY for each field; exit code 3 if there is none."""
-    from nokv.cli.records import listing, lookups
-
     wanted = lookups.Wanted(texts=key)
     with _client(url, timeout) as db, db.snapshot() as snapshot:
         listing.print_records(snapshot, name, wanted, as_json=as_json, for_edit=for_edit, is_whole_key=True)
@@ -457,8 +446,6 @@ def find_records(
     as_json: bool,
 ) -> None:
     """Print the records with these values in the first fields of INDEX, or all; exit code 3 if there are none."""
-    from nokv.cli.records import listing, lookups
-
     _check_key_or_index(key, index)
     wanted = lookups.Wanted(index, key or value, start, end, reverse, limit)
     with _client(url, timeout) as db, db.snapshot() as snapshot:
@@ -480,9 +467,6 @@ def put_records(
     The input is what `nokv table get` or `find` prints with --for-edit or --json. Each record is one transaction, and
     keeps its expiry. The command ends with exit code 3 at the first record that is refused.
     """
-    from nokv.cli import transfer
-    from nokv.cli.records import edits, program
-
     target = program.load_table(app)
     connect = partial(_async_client, url, timeout)
     with transfer.opened_source(file) as opened, _client(url, timeout) as db:
@@ -495,8 +479,6 @@ def put_records(
 @_reaching
 def delete_record(key: tuple[str, ...], app: str, url: str | None, timeout: float | None, as_json: bool) -> None:
     """Remove a record through the table of a program, one KEY for each field; exit code 3 if there is none."""
-    from nokv.cli.records import edits, program
-
     target = program.load_table(app)
     with _client(url, timeout) as db:
         edits.delete_record(target, db, partial(_async_client, url, timeout), key, as_json=as_json)
@@ -533,9 +515,6 @@ def export_records(
     mark, which `nokv table import` removes. The format postgres is CSV without marks. Names that end in .gz are
     compressed. The command names what the file cannot carry, such as expiry times.
     """
-    from nokv.cli import transfer
-    from nokv.cli.records import exports, lookups, program
-
     _check_key_or_index(key, index)
     if value and index is None:
         raise click.UsageError("--value needs --index: give --key for the fields of the primary key")
@@ -590,9 +569,6 @@ def import_records(
     The import ends with exit code 3 at the first row that is refused, after it has written all rows before it. Rows
     that the table already has count as done, so the same command continues an import.
     """
-    from nokv.cli import transfer
-    from nokv.cli.records import imports, program
-
     if replace and skip_existing:
         raise click.UsageError("give either --replace or --skip-existing")
     on_difference: OnDifference = "replace" if replace else "skip" if skip_existing else "refuse"
@@ -619,8 +595,6 @@ def check_tables(names: tuple[str, ...], url: str | None, timeout: float | None,
     The command has neither the functions nor the record types of the programs, and says which values it could not
     compare without them. The method check() of a table compares all values.
     """
-    from nokv.cli import table_reports
-
     with _client(url, timeout) as db, db.snapshot() as snapshot:
         return EXIT_FINE if table_reports.print_checks(db, snapshot, names, as_json=as_json) else EXIT_DEGRADED
 
@@ -635,8 +609,6 @@ def drop_table(name: str, index: str | None, yes: bool, url: str | None, timeout
 
     After an interruption, run the command again. Exit code 3 if the table or index does not exist.
     """
-    from nokv.cli import table_reports
-
     with _client(url, timeout) as db:
         table_reports.print_drop(db, name, index, yes=yes, as_json=as_json)
 
@@ -652,8 +624,6 @@ def queue() -> None:
 @_reaching
 def show_queue(prefix: str, limit: int | None, url: str | None, timeout: float | None, as_json: bool) -> None:
     """Print the numbers of ready, running, delayed, retrying and dead jobs, and the oldest job that is due."""
-    from nokv.cli import queue_reports
-
     with _client(url, timeout) as db, db.snapshot() as snapshot:
         queue_reports.print_queue(snapshot, key_from_argument(prefix, as_hex=False), limit, as_json=as_json)
 
@@ -671,8 +641,6 @@ def list_jobs(
     prefix: str, state: JobState | None, limit: int | None, url: str | None, timeout: float | None, as_json: bool
 ) -> None:
     """Print the jobs with their attempts and last errors, in the order of the queue."""
-    from nokv.cli import queue_reports
-
     with _client(url, timeout) as db:
         queue_reports.print_jobs(db, key_from_argument(prefix, as_hex=False), state, limit, as_json=as_json)
 
@@ -684,8 +652,6 @@ def list_jobs(
 @_reaching
 def retry(prefix: str, ids: tuple[str, ...], every: bool, url: str | None, timeout: float | None, as_json: bool) -> int:
     """Make jobs that wait for a retry due now; exit code 3 if an ID does not wait for a retry."""
-    from nokv.cli import queue_reports
-
     if every and ids:
         raise click.UsageError("give either the ids of jobs or --all")
     with _client(url, timeout) as db:
@@ -699,8 +665,6 @@ def retry(prefix: str, ids: tuple[str, ...], every: bool, url: str | None, timeo
 @_reaching
 def dead(prefix: str, limit: int | None, url: str | None, timeout: float | None, as_json: bool) -> None:
     """Print the dead jobs with their errors, oldest first."""
-    from nokv.cli import queue_reports
-
     with _client(url, timeout) as db:
         queue_reports.print_dead(db, key_from_argument(prefix, as_hex=False), limit, as_json=as_json)
 
@@ -714,8 +678,6 @@ def requeue(
     prefix: str, ids: tuple[str, ...], every: bool, url: str | None, timeout: float | None, as_json: bool
 ) -> int:
     """Move dead jobs to the end of the queue; exit code 3 if an ID is not a dead job."""
-    from nokv.cli import queue_reports
-
     if every == bool(ids):
         raise click.UsageError("give either the ids of dead jobs or --all")
     with _client(url, timeout) as db:
@@ -732,8 +694,6 @@ def discard(
     prefix: str, ids: tuple[str, ...], every: bool, url: str | None, timeout: float | None, as_json: bool
 ) -> int:
     """Delete dead jobs; exit code 3 if an ID is not a dead job."""
-    from nokv.cli import queue_reports
-
     if every == bool(ids):
         raise click.UsageError("give either the ids of dead jobs or --all")
     with _client(url, timeout) as db:
@@ -758,8 +718,6 @@ def queue_metrics(
     prefixes: tuple[str, ...], metrics_addr: str | None, limit: int, url: str | None, timeout: float | None
 ) -> None:
     """Print the metrics of queues for Prometheus, or serve them."""
-    from nokv.cli import queue_reports
-
     address = None
     if metrics_addr is not None:
         host, _, port = metrics_addr.rpartition(":")
@@ -774,8 +732,6 @@ def queue_metrics(
 @_reaching
 def queue_keys(prefix: str, limit: int | None, url: str | None, timeout: float | None, as_json: bool) -> None:
     """Print the jobs that have a key, in the order in which they are due."""
-    from nokv.cli import queue_reports
-
     with _client(url, timeout) as db:
         queue_reports.print_keys(db, key_from_argument(prefix, as_hex=False), limit, as_json=as_json)
 
@@ -785,8 +741,6 @@ def queue_keys(prefix: str, limit: int | None, url: str | None, timeout: float |
 @_reaching
 def schedules(prefix: str, url: str | None, timeout: float | None, as_json: bool) -> None:
     """Print the schedules with the times of their next jobs."""
-    from nokv.cli import queue_reports
-
     with _client(url, timeout) as db:
         queue_reports.print_schedules(db, key_from_argument(prefix, as_hex=False), as_json=as_json)
 
@@ -800,8 +754,6 @@ def cancel(
     prefix: str, names: tuple[str, ...], of_schedules: bool, url: str | None, timeout: float | None, as_json: bool
 ) -> int:
     """Remove the waiting jobs with these keys; exit code 3 if a key has none."""
-    from nokv.cli import queue_reports
-
     start = key_from_argument(prefix, as_hex=False)
     with _client(url, timeout) as db:
         is_complete = queue_reports.print_cancel(db, start, names, of_schedules=of_schedules, as_json=as_json)

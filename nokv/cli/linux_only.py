@@ -7,6 +7,7 @@ import sys
 
 from nokv.runtime.exit_codes import EXIT_USAGE
 from nokv.system import support
+lazy from nokv.cli.node import main as run_node
 
 
 def main() -> None:
@@ -18,6 +19,4 @@ def main() -> None:
         )
         print(support.with_remedy(refusal), file=sys.stderr)
         sys.exit(EXIT_USAGE)
-    from nokv.cli.node import main as run_node
-
     run_node()

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import chain, islice
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, BinaryIO, Final, NamedTuple
+from typing import IO, BinaryIO, Final, NamedTuple
 
 import click
 import msgspec
@@ -44,10 +44,7 @@ from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_UNEXPECTED
 from nokv.runtime.files import copy_owner, exclusive_file
 from nokv.tables.definition import TABLES
 from nokv.tables.records.versions import Versions
-
-if TYPE_CHECKING:
-    from nokv import Client
-
+lazy from nokv import Client
 
 HEADER = ["key", "value"]
 BATCH_KEYS = 500

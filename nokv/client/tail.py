@@ -7,7 +7,7 @@ history to which its position belongs.
 
 import asyncio
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from nokv.client._async.twins.watch_feed import WINDOW_BYTES_MAX
 from nokv.client._async.twins.watch_reader import RangeReader, Subject
@@ -17,9 +17,7 @@ from nokv.client.watching.window import Window
 from nokv.proto.control import HoldSafePointRequest
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts
-
-if TYPE_CHECKING:
-    from nokv.client._async.client import AsyncClient
+lazy from nokv.client._async.client import AsyncClient
 
 PERIOD_S: Final = 0.05
 """Shortest time between two reads. Leaders record only the latest changes, so after a longer pause they would have to

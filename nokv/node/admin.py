@@ -19,9 +19,8 @@ from typing import Final
 import msgspec
 import zmq
 from msgspec import Struct
-from zmq.utils.monitor import parse_monitor_message
+lazy from zmq.utils.monitor import parse_monitor_message
 
-from nokv.client.connections.zmq_socket import close_socket
 from nokv.proto import frame
 from nokv.proto.access import is_denial
 from nokv.proto.control import (
@@ -35,9 +34,10 @@ from nokv.proto.errors import REMEDY, DeadlineExceeded, ErrorDetail, Remedy, Ser
 from nokv.proto.frame import Kind
 from nokv.proto.ids import GROUP_ZERO, RegionId, Ts
 from nokv.runtime.io_threads import IO_THREADS, affinity_of
-from nokv.runtime.ip_versions import connect_again, has_wrong_version, set_version
-from nokv.runtime.key_files import KeyPair, new_pair
-from nokv.runtime.socket_events import has_message
+lazy from nokv.client.connections.zmq_socket import close_socket
+lazy from nokv.runtime.ip_versions import connect_again, has_wrong_version, set_version
+lazy from nokv.runtime.key_files import KeyPair, new_pair
+lazy from nokv.runtime.socket_events import has_message
 
 TIMEOUT_MS: Final = 1000
 """Default timeout of a request. A local node answers a status request from memory."""

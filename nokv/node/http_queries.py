@@ -22,7 +22,7 @@ import msgspec
 from nokv.config import HTTP_AUTO_STEP, PORT_MAX, is_loopback
 from nokv.proto.control import STATUS_FRESH_MS, STATUS_PAGE_PATH, StatusPage, StatusReply, StoreInfo
 from nokv.runtime.text_files import bare
-from nokv.status.server.tokens import read_tokens
+lazy from nokv.status.server.tokens import read_tokens
 
 TOKEN_FILE_VARIABLE: Final = "NOKV_STATUS_TOKEN_FILE"
 PAGE_BYTES_MAX: Final = 64 << 20

@@ -45,7 +45,7 @@ from nokv.proto.formats import is_being_raised
 from nokv.proto.ids import StoreId
 from nokv.proto.stats import AWAITS_FOUNDERS, SERVING
 from nokv.router.curve import check_allow_files, node_keys
-from nokv.runtime import process
+from nokv.runtime import installation, process
 from nokv.runtime.console import Console
 from nokv.runtime.exit_codes import CHILD_OUTDATED, EXIT_CONFIG, EXIT_DATA_DIR, EXIT_FINE, EXIT_UNEXPECTED
 from nokv.runtime.key_files import KeyFileError
@@ -81,6 +81,7 @@ def start(load: Callable[[], Settings], *, environ: Mapping[str, str], check_onl
         settings = with_system_limits(load())
         preflight.check_bind(settings.config)
         preflight.check_gateway(settings.config)
+        installation.finish_imports()
         _check_found_without(settings)
         if settings.config.listen.http_token_file:
             read_tokens(settings.config.listen.http_token_file)

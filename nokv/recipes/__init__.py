@@ -29,66 +29,29 @@ not generated. Those in _async/ have the code that sends requests, of which _syn
 The recipes use only the interface that `nokv.client` declares.
 """
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
-from nokv.runtime.lazy_names import load_name
-
-if TYPE_CHECKING:
-    from nokv.recipes._async.cached_space import AsyncCachedSpace as AsyncCachedSpace
-    from nokv.recipes._async.job import AsyncJob as AsyncJob
-    from nokv.recipes._async.lock import AsyncElection as AsyncElection
-    from nokv.recipes._async.lock import AsyncLock as AsyncLock
-    from nokv.recipes._async.queue import AsyncQueue as AsyncQueue
-    from nokv.recipes._async.registration import AsyncRegistration as AsyncRegistration
-    from nokv.recipes._async.worker import async_work as async_work
-    from nokv.recipes._sync.cached_space import CachedSpace as CachedSpace
-    from nokv.recipes._sync.job import Job as Job
-    from nokv.recipes._sync.lock import Election as Election
-    from nokv.recipes._sync.lock import Lock as Lock
-    from nokv.recipes._sync.queue import Queue as Queue
-    from nokv.recipes._sync.registration import Registration as Registration
-    from nokv.recipes._sync.worker import work as work
-    from nokv.recipes.errors import LeaseLostError as LeaseLostError
-    from nokv.recipes.jobs.states import QueuedJob as QueuedJob
-    from nokv.recipes.jobs.states import QueueStats as QueueStats
-    from nokv.recipes.prometheus import AsyncQueueCollector as AsyncQueueCollector
-    from nokv.recipes.prometheus import QueueCollector as QueueCollector
-    from nokv.recipes.queue_layout import DeadJob as DeadJob
-    from nokv.recipes.queue_layout import Schedule as Schedule
-
-_HOME_OF: Final = {
-    "AsyncCachedSpace": "nokv.recipes._async.cached_space",
-    "AsyncElection": "nokv.recipes._async.lock",
-    "AsyncJob": "nokv.recipes._async.job",
-    "AsyncLock": "nokv.recipes._async.lock",
-    "AsyncQueue": "nokv.recipes._async.queue",
-    "AsyncQueueCollector": "nokv.recipes.prometheus",
-    "AsyncRegistration": "nokv.recipes._async.registration",
-    "CachedSpace": "nokv.recipes._sync.cached_space",
-    "DeadJob": "nokv.recipes.queue_layout",
-    "Election": "nokv.recipes._sync.lock",
-    "Job": "nokv.recipes._sync.job",
-    "LeaseLostError": "nokv.recipes.errors",
-    "Lock": "nokv.recipes._sync.lock",
-    "Queue": "nokv.recipes._sync.queue",
-    "QueueCollector": "nokv.recipes.prometheus",
-    "QueuedJob": "nokv.recipes.jobs.states",
-    "QueueStats": "nokv.recipes.jobs.states",
-    "Registration": "nokv.recipes._sync.registration",
-    "async_work": "nokv.recipes._async.worker",
-    "work": "nokv.recipes._sync.worker",
-    "Schedule": "nokv.recipes.queue_layout",
-}
+lazy from nokv.recipes._async.cached_space import AsyncCachedSpace as AsyncCachedSpace
+lazy from nokv.recipes._async.job import AsyncJob as AsyncJob
+lazy from nokv.recipes._async.lock import AsyncElection as AsyncElection
+lazy from nokv.recipes._async.lock import AsyncLock as AsyncLock
+lazy from nokv.recipes._async.queue import AsyncQueue as AsyncQueue
+lazy from nokv.recipes._async.registration import AsyncRegistration as AsyncRegistration
+lazy from nokv.recipes._async.worker import async_work as async_work
+lazy from nokv.recipes._sync.cached_space import CachedSpace as CachedSpace
+lazy from nokv.recipes._sync.job import Job as Job
+lazy from nokv.recipes._sync.lock import Election as Election
+lazy from nokv.recipes._sync.lock import Lock as Lock
+lazy from nokv.recipes._sync.queue import Queue as Queue
+lazy from nokv.recipes._sync.registration import Registration as Registration
+lazy from nokv.recipes._sync.worker import work as work
+lazy from nokv.recipes.errors import LeaseLostError as LeaseLostError
+lazy from nokv.recipes.jobs.states import QueuedJob as QueuedJob
+lazy from nokv.recipes.jobs.states import QueueStats as QueueStats
+lazy from nokv.recipes.prometheus import AsyncQueueCollector as AsyncQueueCollector
+lazy from nokv.recipes.prometheus import QueueCollector as QueueCollector
+lazy from nokv.recipes.queue_layout import DeadJob as DeadJob
+lazy from nokv.recipes.queue_layout import Schedule as Schedule
 
 if not TYPE_CHECKING:  # type checkers take the names from the imports above
-    __all__ = list(_HOME_OF)
-
-
-def __getattr__(name: str) -> object:
-    """Load a public name on first use (PEP 562), so that programs with threads need no asyncio."""
-    return load_name(globals(), _HOME_OF, name)
-
-
-def __dir__() -> list[str]:
-    """Public names, loaded or not."""
-    return sorted(_HOME_OF)
+    __all__ = [name for name in globals() if name[0].isalpha() and name != "TYPE_CHECKING"]

@@ -6,15 +6,11 @@ reads raise an error.
 """
 
 import threading
-from collections.abc import Iterable, Mapping
+from collections.abc import ItemsView, Iterable, KeysView, Mapping, ValuesView
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import Any, Final, NoReturn
 
 from nokv.client.errors import UsageError
-
-if TYPE_CHECKING:
-    from _collections_abc import dict_items, dict_keys, dict_values
-
 
 _READS: Final = (
     *("__contains__", "__eq__", "__getitem__", "__iter__", "__len__", "__ne__", "__or__", "__reversed__", "__ror__"),
@@ -54,15 +50,15 @@ class LocalCopy[K, V](dict[K, V]):
         with self._changing:
             return dict(self)
 
-    def keys(self) -> dict_keys[K, V]:
+    def keys(self) -> KeysView[K]:  # type: ignore[override]  # dict_keys is generic only for type checkers
         """All keys of one moment."""
         return self.copy().keys()
 
-    def values(self) -> dict_values[K, V]:
+    def values(self) -> ValuesView[V]:  # type: ignore[override]
         """All values of one moment."""
         return self.copy().values()
 
-    def items(self) -> dict_items[K, V]:
+    def items(self) -> ItemsView[K, V]:  # type: ignore[override]
         """All pairs of one moment."""
         return self.copy().items()
 

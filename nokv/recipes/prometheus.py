@@ -6,7 +6,9 @@ prometheus_client is imported on first use, because clients on Windows and macOS
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
+
+lazy from prometheus_client.core import GaugeMetricFamily, Metric
 
 from nokv.client.background.async_helper import AsyncHelper
 from nokv.client.deadline import deadline
@@ -18,9 +20,6 @@ from nokv.recipes._async.retries import log
 from nokv.recipes._sync.queue import Queue
 from nokv.recipes.arguments import checked_limit, checked_queues
 from nokv.recipes.jobs.states import QueueStats
-
-if TYPE_CHECKING:
-    from prometheus_client.core import Metric
 
 LIMIT: Final = 10_000
 HURRIED_LIMIT: Final = 100
@@ -173,8 +172,6 @@ def _log_failure(name: str, error: NokvError) -> None:
 
 def _metrics(counted: Mapping[str, QueueStats | None]) -> Iterator[Metric]:
     """The metrics of queues by their names. None stands for a queue that could not be counted."""
-    from prometheus_client.core import GaugeMetricFamily
-
     up = GaugeMetricFamily("nokv_queue_up", "1 if the jobs of the queue could be counted.", labels=["queue"])
     jobs = GaugeMetricFamily("nokv_queue_jobs", "Jobs by their state.", labels=["queue", "state"])
     others = {metric: GaugeMetricFamily(metric, text, labels=["queue"]) for metric, (text, _) in GAUGES.items()}

@@ -6,7 +6,6 @@ Processes:
     exit_codes       the exit codes of all commands and processes
     installation     identifies the installed code, and tests whether it can run a node
     variant          whether the installed modules are compiled
-    lazy_names       imports the public names of a package on their first use
     hidden_threads   threads that the surrounding program does not notice
     fault_sites      places at which tests make a process crash, fail or stall
 Time:

@@ -16,6 +16,7 @@ import sys
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
+from types import LazyImportType
 from typing import Final
 from zlib import crc32
 
@@ -71,6 +72,23 @@ def digest(package: Path = _PACKAGE) -> str:
             with suppress(OSError), open(f"{directory}/{name}", "rb", buffering=0) as file:
                 found.update(os.fsencode(f"{inside}/{name} {crc32(file.read())}\n"))
     return found.hexdigest()
+
+
+def finish_imports() -> None:
+    """Perform all lazy imports of NoKV's loaded modules. A process that runs for long calls this at its start, because
+    after an upgrade, a lazy import would load new code beside the old.
+
+    The names that packages export stay lazy. Otherwise every process would load the client and the tables.
+    """
+    done: set[str] = set()
+    while names := {name for name in list(sys.modules) if name.startswith("nokv.")} - done:
+        done |= names
+        for module in (sys.modules[name] for name in sorted(names)):
+            if hasattr(module, "__path__"):
+                continue
+            for name, value in list(vars(module).items()):
+                if isinstance(value, LazyImportType):
+                    getattr(module, name)
 
 
 def process_name(pid: int) -> str:

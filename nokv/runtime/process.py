@@ -72,6 +72,7 @@ def start(title: str, config_path: str) -> NodeConfig:
     config = load_effective(config_path)
     setproctitle.setproctitle(title)
     log_to_stderr(config.log, title, ConsoleHandler())
+    installation.finish_imports()
     check_code(config)
     raise_descriptor_limit()
     faulthandler.enable()

@@ -31,10 +31,10 @@ from nokv.proto.key_text import HEX, key_text
 from nokv.proto.labels import NO_LABELS, Labels, label_fault
 from nokv.proto.region import FIRST_EPOCH, KEY_BYTES_MAX, Peer, PeerRole, Region, RegionEpoch
 from nokv.proto.stores import ipv6_host
-from nokv.region.presplit import REGIONS_MAX as PRESPLIT_MAX
-from nokv.region.presplit import split_ranges
 from nokv.region.spread import Spread
 from nokv.runtime.text_files import NotTextError, decode_text
+lazy from nokv.region.presplit import REGIONS_MAX as PRESPLIT_MAX
+lazy from nokv.region.presplit import split_ranges
 
 REPLICAS_DEFAULT: Final = 3
 """Voters of a presplit region if there are enough stores. Three is the smallest number that survives a loss."""

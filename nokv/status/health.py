@@ -37,10 +37,10 @@ from nokv.proto.stats import AWAITS_FOUNDERS, NodeStatus, Problem, has_control_l
 from nokv.status.answers import KEY_REFUSED, NOT_ASKED, Answers, Unasked, heard_stores, reply_of
 from nokv.status.data_format import FormatState, format_state
 from nokv.status.holds import blocking_holds, described
-from nokv.status.problems import CAUSED_BY_NODE_DOWN, DISK_SLOW, PREVENTS_WRITES, REFUSES, UNHEARD, UNREACHABLE
 from nokv.status.replication import leader_report
 from nokv.status.scrub import LOGS_DIFFER, ScrubAge, scrub_age, scrub_problems
 from nokv.status.survival import Placements, Survival, assess_survival, placements_of
+lazy from nokv.status.problems import CAUSED_BY_NODE_DOWN, DISK_SLOW, PREVENTS_WRITES, REFUSES, UNHEARD, UNREACHABLE
 
 
 class HealthState(Enum):

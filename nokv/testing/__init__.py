@@ -14,49 +14,21 @@
 Names are imported on first use, so a unit test in memory loads neither processes nor sockets.
 """
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
-from nokv.runtime.lazy_names import load_name
+lazy from nokv.testing.cluster import LocalCluster as LocalCluster
+lazy from nokv.testing.harness import Harness as Harness
+lazy from nokv.testing.local_node import LocalNode as LocalNode
+lazy from nokv.testing.memory.clients import AsyncMemoryClient as AsyncMemoryClient
+lazy from nokv.testing.memory.clients import MemoryClient as MemoryClient
+lazy from nokv.testing.memory.clients import redirected as redirected
+lazy from nokv.testing.memory.clock import ManualClock as ManualClock
+lazy from nokv.testing.memory.store import MemoryStore as MemoryStore
 
-if TYPE_CHECKING:
-    from nokv.testing.cluster import LocalCluster as LocalCluster
-    from nokv.testing.harness import Harness as Harness
-    from nokv.testing.local_node import LocalNode as LocalNode
-    from nokv.testing.memory.clients import AsyncMemoryClient as AsyncMemoryClient
-    from nokv.testing.memory.clients import MemoryClient as MemoryClient
-    from nokv.testing.memory.clients import redirected as redirected
-    from nokv.testing.memory.clock import ManualClock as ManualClock
-    from nokv.testing.memory.store import MemoryStore as MemoryStore
-
-__all__ = [
-    "AsyncMemoryClient",
-    "Harness",
-    "LocalCluster",
-    "LocalNode",
-    "ManualClock",
-    "MemoryClient",
-    "MemoryStore",
-    "redirected",
-]
-
-_HOME_OF: Final = {
-    "AsyncMemoryClient": "nokv.testing.memory.clients",
-    "Harness": "nokv.testing.harness",
-    "LocalCluster": "nokv.testing.cluster",
-    "LocalNode": "nokv.testing.local_node",
-    "ManualClock": "nokv.testing.memory.clock",
-    "MemoryClient": "nokv.testing.memory.clients",
-    "MemoryStore": "nokv.testing.memory.store",
-    "redirected": "nokv.testing.memory.clients",
-}
-
-
-def __getattr__(name: str) -> object:
-    """Import a public name on first use (PEP 562)."""
-    return load_name(globals(), _HOME_OF, name)
+if not TYPE_CHECKING:  # type checkers take the names from the imports above
+    __all__ = [name for name in globals() if name[0].isalpha() and name != "TYPE_CHECKING"]
 
 
 def __dir__() -> list[str]:
-    """List the public names, including those that are not imported yet. `Harness` is left out, because tests get it
-    only from the fixture `nokv_cluster`."""
-    return sorted(_HOME_OF.keys() - {"Harness"})
+    """The public names. `Harness` is left out, because tests get it only from the fixture `nokv_cluster`."""
+    return [name for name in globals()["__all__"] if name != "Harness"]

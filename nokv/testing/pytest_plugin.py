@@ -46,16 +46,16 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack
 from functools import partial
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import pytest
 
-if TYPE_CHECKING:
-    from nokv import AsyncClient, Client
-    from nokv.testing.harness import Harness
-    from nokv.testing.memory.clients import MemoryClient
-    from nokv.testing.memory.clock import ManualClock
-    from nokv.testing.memory.store import MemoryStore
+lazy from nokv import AsyncClient, Client
+lazy from nokv.testing.cluster import LocalCluster
+lazy from nokv.testing.harness import SETTINGS, Harness
+lazy from nokv.testing.memory.clients import MemoryClient, redirected
+lazy from nokv.testing.memory.clock import ManualClock
+lazy from nokv.testing.memory.store import MemoryStore
 
 MARKER: Final = "nokv_cluster"
 _IN_USE: Final = pytest.StashKey["Harness"]()
@@ -87,8 +87,6 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any]:
 @pytest.fixture
 def nokv_clock() -> ManualClock:
     """The clock of the store in memory. Time passes only when a test calls `advance`."""
-    from nokv.testing.memory.clock import ManualClock
-
     return ManualClock()
 
 
@@ -111,16 +109,12 @@ def nokv_time(nokv_clock: ManualClock, monkeypatch: pytest.MonkeyPatch) -> Itera
 @pytest.fixture
 def nokv_store(nokv_clock: ManualClock) -> MemoryStore:
     """An empty store in memory with three regions."""
-    from nokv.testing.memory.store import MemoryStore
-
     return MemoryStore(regions=3, clock=nokv_clock)
 
 
 @pytest.fixture
 def nokv_memory(nokv_store: MemoryStore) -> Iterator[MemoryClient]:
     """A client of the store in memory that `nokv_store` provides."""
-    from nokv.testing.memory.clients import MemoryClient
-
     with MemoryClient(nokv_store) as client:
         yield client
 
@@ -128,8 +122,6 @@ def nokv_memory(nokv_store: MemoryStore) -> Iterator[MemoryClient]:
 @pytest.fixture
 def nokv_redirect(nokv_store: MemoryStore) -> Iterator[Callable[[Client | AsyncClient], None]]:
     """A function that lets a client of the program use `nokv_store` until the end of the test."""
-    from nokv.testing.memory.clients import redirected
-
     with ExitStack() as stack:
         yield lambda db: stack.enter_context(redirected(db, nokv_store))
 
@@ -166,9 +158,6 @@ def nokv_cluster(request: pytest.FixtureRequest) -> Iterator[Harness]:
 
 
 def _started(shape: dict[str, Any]) -> Iterator[Harness]:
-    from nokv.testing.cluster import LocalCluster
-    from nokv.testing.harness import SETTINGS, Harness
-
     settings = {**SETTINGS, **shape.pop("settings", {})}
     with LocalCluster(**{"clocks": True, **shape}, settings=settings) as cluster:
         cluster.wait_ready()

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from fractions import Fraction
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -28,9 +28,7 @@ from nokv.gateway.security.passwords import PASSWORD_BYTES_MAX, hash_password
 from nokv.proto.access import Role, RoleUsage, User
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_USAGE
 from nokv.runtime.key_files import read_key_file
-
-if TYPE_CHECKING:
-    from nokv.client._sync.admin.access import Access
+lazy from nokv.client._sync.admin.access import Access
 
 TIMEOUT_S = 10.0
 NO_LIMIT = "none"

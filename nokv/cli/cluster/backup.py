@@ -20,6 +20,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import click
+lazy from rich.console import Console
+lazy from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
 import nokv
 from nokv.backup.continuous.archive import Archive
@@ -56,6 +58,8 @@ from nokv.runtime.exit_codes import (
 )
 from nokv.settings.cluster import is_cluster_wide
 from nokv.system import clocks
+lazy from nokv.backup.stopped import losses_of
+lazy from nokv.cli.cluster import stopped_backup
 
 LINE_EVERY_S = 5.0
 MIB = 1 << 20
@@ -331,8 +335,6 @@ def _verify(folder: Location, *, as_json: bool) -> None:
 
 
 def _back_up_stopped(folder: Location, data_dirs: Sequence[Path], *, with_users: bool, as_json: bool) -> int:
-    from nokv.cli.cluster import stopped_backup  # imported late, because it loads the code of the nodes
-
     began = time.monotonic()
     with Bars("backup") as bars:
         index, plan = stopped_backup.read_stopped(data_dirs, folder, bars, with_users=with_users)
@@ -343,9 +345,6 @@ def _back_up_stopped(folder: Location, data_dirs: Sequence[Path], *, with_users:
 
 
 def _salvage_stopped(folder: Location, data_dirs: Sequence[Path], *, with_users: bool, as_json: bool) -> int:
-    from nokv.backup.stopped import losses_of  # imported late, because it loads the code of the nodes
-    from nokv.cli.cluster import stopped_backup
-
     began = time.monotonic()
     with Bars("backup") as bars:
         index, salvage = stopped_backup.read_damaged(data_dirs, folder, bars, with_users=with_users)
@@ -659,9 +658,6 @@ class Bars:
 
     def __enter__(self) -> Bars:
         if sys.stderr.isatty():
-            from rich.console import Console
-            from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
-
             columns = (SpinnerColumn(), TextColumn("{task.description}"), TextColumn("{task.fields[shown]}"))
             self._bars = Progress(*columns, TimeElapsedColumn(), console=Console(stderr=True), transient=True)
             self._bars.start()

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 import msgspec
@@ -21,9 +21,7 @@ from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import Region, printable
 from nokv.proto.stores import StoreState, StoreView
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_UNREACHABLE, EXIT_USAGE
-
-if TYPE_CHECKING:
-    from nokv import Client, NokvError
+lazy from nokv import Client, NokvError
 
 MIB: Final = 1 << 20
 LISTED_S: Final = 3.0

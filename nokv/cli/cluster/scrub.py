@@ -4,7 +4,7 @@ Exit code 3: there is damage or a difference. Exit code 4: a node does not answe
 """
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 from msgspec import Struct
@@ -30,9 +30,7 @@ from nokv.proto.region import PeerRole, Region
 from nokv.proto.stats import NodeStatus
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_DENIED, EXIT_FINE, EXIT_UNREACHABLE, EXIT_USAGE
 from nokv.status.scrub import scrub_problems
-
-if TYPE_CHECKING:
-    from nokv import Client
+lazy from nokv import Client
 
 CELL_CHARS_MAX: Final = 40
 """Longer values are cut in a table."""

@@ -5,7 +5,6 @@ until it has left. After the timeout it ends with exit code 4, and the store con
 """
 
 import time
-from typing import TYPE_CHECKING
 
 import click
 
@@ -19,9 +18,7 @@ from nokv.proto.fixed_texts import RECOVER_REMEDY
 from nokv.proto.labels import label_doubts, labels_text
 from nokv.proto.stores import StoreState, StoreView
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_UNREACHABLE
-
-if TYPE_CHECKING:
-    from nokv import Client
+lazy from nokv import Client
 
 POLL_S = 0.5
 CALL_S_MAX = 10.0

@@ -16,16 +16,18 @@ The standard streams may be in any state:
   stream's file descriptor, and messages would be written into that file.
 """
 
+import atexit
 import codecs
 import errno
+import gc
 import importlib
 import io
 import os
 import select
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Buffer, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, TextIO
+from typing import Any, BinaryIO, Final, TextIO
 
 import click
 
@@ -43,9 +45,6 @@ from nokv.runtime.exit_codes import (
 )
 from nokv.runtime.text_files import bare, is_utf8
 
-if TYPE_CHECKING:
-    from _typeshed import ReadableBuffer
-
 
 class Outlet(io.FileIO):
     """Standard output or error. It writes everything that it is given, or discards it if that is not possible."""
@@ -56,7 +55,7 @@ class Outlet(io.FileIO):
     """The error because of which output is discarded. It stays None if the reader has closed the pipe, which is not an
     error."""
 
-    def write(self, data: ReadableBuffer, /) -> int:
+    def write(self, data: Buffer, /) -> int:
         """Write or discard bytes, and return their number. A partial write is continued here, because an unbuffered
         text stream ignores the returned number and would lose the rest."""
         view = memoryview(data).cast("B")
@@ -249,6 +248,7 @@ def run(group: click.Group, name: str, arguments: Sequence[str] | None = None) -
     if arguments is not None:
         return _run(group, name, arguments)
     prepare_streams()
+    atexit.register(gc.freeze)  # collecting all modules at the exit would take a sixth of a short command's CPU time
     if "NOKV_URL" in os.environ:
         os.environ["NOKV_URL"] = bare(os.environ["NOKV_URL"])
     code = _run(group, name, sys.argv[1:])

@@ -11,6 +11,9 @@ from typing import Final
 import click
 from click.core import ParameterSource
 
+lazy from nokv.cli.data import data
+lazy from nokv.cli.node import node
+
 _COMMAND: Final = re.compile(r"\b(nokv-node|nokv)((?>(?: [a-z][a-z-]*)+))(?! --(?:url|topology))")
 
 
@@ -55,11 +58,7 @@ def _words_before_option(program: str, words: list[str], option: str) -> int:
 
 
 def _program(name: str) -> click.Command | None:
-    """The root command of a program. The imports are local, because the modules of the commands import this module."""
+    """The root command of a program."""
     if name == "nokv":
-        from nokv.cli.data import data
-
         return data
-    from nokv.cli.node import node
-
     return node

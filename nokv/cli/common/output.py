@@ -10,14 +10,15 @@ JSON objects have `schema` (name and version of the shape) and `ts` (RFC 3339, U
 
 """
 
-import json
 import os
 import re
 import sys
 import time
 from collections.abc import Iterable, Mapping, Sequence
+lazy import json
 
 import click
+lazy import msgspec
 
 from nokv.proto.key_text import B64, HEX, TextError, decode, escaped, hex_text, text_of
 
@@ -94,8 +95,6 @@ def emit_json(schema: str, fields: Mapping[str, object]) -> None:
 
 def json_lines(schema: str, objects: Iterable[Mapping[str, object]]) -> str:
     """JSON objects of one shape, each with its line end."""
-    import msgspec  # imported late, so that --help stays quick
-
     ts = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
     documents = [{"schema": schema, "ts": ts, **fields} for fields in objects]
     try:

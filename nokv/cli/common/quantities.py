@@ -6,7 +6,7 @@ from typing import Final
 import click
 
 from nokv.cli.common.questions import warn
-from nokv.settings.units import UnitError, duration_text, parse_duration, parse_size, size_text
+lazy from nokv.settings.units import UnitError, duration_text, parse_duration, parse_size, size_text
 
 WAIT_S_MAX: Final = 999_999.0
 """Longest wait, about 11 days. It is the limit of a client's timeout."""

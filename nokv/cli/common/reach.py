@@ -19,16 +19,16 @@ from nokv.client.errors import UsageError
 from nokv.config import ConfigError
 from nokv.node.admin import Address, AdminClient, AdminError, ConnectionFault, status_request
 from nokv.node.http_queries import page_address, read_pages, status_of, token_headers
-from nokv.node.settings import read_topology
 from nokv.proto.access import RIGHTS_UNKNOWN, is_denial
 from nokv.proto.control import RegionRoute, RoutesReply, StatusPage, StatusReply, StoreInfo
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DENIED, EXIT_UNREACHABLE, EXIT_USAGE
-from nokv.runtime.key_files import KeyFileError, read_key_file
 from nokv.runtime.topology import with_listed_addresses
 from nokv.status.answers import KEY_REFUSED, Unasked, heard_stores
-from nokv.status.server.tokens import TokenFileError
+lazy from nokv.node.settings import read_topology
+lazy from nokv.runtime.key_files import KeyFileError, read_key_file
+lazy from nokv.status.server.tokens import TokenFileError
 
 _GIVE_KEYS: Final = (
     "use keys that the node accepts: --url 'nokv+curve://HOST:PORT?server_key=KEY&key=FILE', or nokv://HOST:PORT for a "

@@ -27,6 +27,7 @@ from nokv.cli.doctor.host_facts import host_facts
 from nokv.config import ConfigError, NodeConfig
 from nokv.node.settings import Settings, load
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DEGRADED, EXIT_FINE
+lazy from nokv.cli.doctor.collection_checks import check_collections
 
 SCHEMA = "nokv.cli.doctor.v1"
 DEFAULT_CLIENT = NodeConfig().listen.client
@@ -102,8 +103,6 @@ def doctor(
 
     findings = basic_findings(own, cluster, data_dirs, probe=probe_disk)
     if cluster is not None and collections:
-        from nokv.cli.doctor.collection_checks import check_collections  # imported late, because it loads the gateway
-
         db = nokv.AsyncClient(url, topology=topology or None, timeout=max(timeout, READ_TIMEOUT_S))
         findings += asyncio.run(check_collections(db))
     if data_dirs:

@@ -13,7 +13,6 @@ from nokv.cli.common.output import duration, emit_json, table
 from nokv.cli.common.quantities import timeout_type
 from nokv.cli.common.questions import warn
 from nokv.cli.common.reach import Reach
-from nokv.cli.doctor.cluster_facts import connection_error
 from nokv.proto.control import StatusReply
 from nokv.proto.labels import labels_text
 from nokv.proto.stats import RECLAIMABLE_BYTES_NOTED
@@ -21,6 +20,7 @@ from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_UNREACHABLE
 from nokv.status.answers import KEY_REFUSED
 from nokv.status.health import ClusterHealth, HealthState, NodeRow, assess_health, problem_lines
 from nokv.status.replication import progress_line, replication_faults
+lazy from nokv.cli.doctor.cluster_facts import connection_error
 
 EXIT_OF = {
     HealthState.HEALTHY: EXIT_FINE,

@@ -1,8 +1,10 @@
 """`nokv-node completion`: completion scripts for bash, zsh and fish."""
 
 import click
+lazy from click.shell_completion import get_completion_class
 
 from nokv.cli.data import data
+lazy from nokv.cli.node import node
 
 SHELLS = ("bash", "zsh", "fish")
 
@@ -11,10 +13,6 @@ SHELLS = ("bash", "zsh", "fish")
 @click.argument("shell", type=click.Choice(SHELLS))
 def completion(shell: str) -> None:
     """Print completions for bash, zsh or fish: source <(nokv-node completion bash)."""
-    from click.shell_completion import get_completion_class
-
-    from nokv.cli.node import node
-
     kind = get_completion_class(shell)
     assert kind is not None
     for group, name in ((node, "nokv-node"), (data, "nokv")):

@@ -33,6 +33,8 @@ from nokv.settings.descriptions import USUAL, descriptions
 from nokv.settings.useful_ranges import doubt
 from nokv.settings.values import CLUSTER_ORIGIN, DEFAULT_ORIGIN, RUN_TIME_ORIGIN, convert, flatten, hint, unit_of
 from nokv.settings.values import schema as setting_types
+lazy from nokv.cli.cluster import settings as of_cluster
+lazy from nokv.cli.inspect.debug import locals_of
 
 SET_POLL_S = 0.05
 
@@ -55,8 +57,6 @@ def show(
 
     They include the settings of the cluster at --url, if it answers.
     """
-    from nokv.cli.cluster import settings as of_cluster
-
     if cluster:
         if config_path or sets:
             raise click.UsageError(
@@ -212,9 +212,6 @@ def unset_value(path: str, cluster: bool, url: str, topology: str, timeout: floa
 
 
 def _change_all(path: str, value: str | None, url: str, topology: str, timeout_s: float, *, cluster: bool) -> int:
-    from nokv.cli.cluster import settings as of_cluster
-    from nokv.cli.inspect.debug import locals_of
-
     if cluster:
         return of_cluster.change(path, value, url, topology, timeout_s)
     with exit_on(ConfigError, code=EXIT_CONFIG):

@@ -10,6 +10,8 @@ from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import json_option
 from nokv.cli.common.output import emit_json
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DEGRADED, EXIT_FINE
+lazy from nokv.redis_copy.copier import Copier
+lazy from nokv.redis_copy.servers import CopyError, Server
 
 
 @click.command("copy-redis")
@@ -31,9 +33,6 @@ def copy_redis(urls: tuple[str, ...], replace: bool, delete: bool, compare: bool
         raise click.UsageError("--delete needs --replace, and --compare excludes both")
     if find_spec("redis") is None:
         raise CommandError("redis-py is not installed: pip install 'nokv[redis]'", EXIT_CONFIG)
-    from nokv.redis_copy.copier import Copier
-    from nokv.redis_copy.servers import CopyError, Server
-
     started_s = shown_s = time.monotonic()
 
     def state() -> str:

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from typing import BinaryIO, Final, Literal, NamedTuple, get_args
+lazy import sqlite3
 
 import click
 import msgspec
@@ -84,8 +85,6 @@ class TableImport:
         with ExitStack() as stack:
             dry_run = None
             if options.dry_run:
-                import sqlite3  # some builds of Python lack it
-
                 dry_run = DryRun(self._schema.layout, stack.enter_context(closing(sqlite3.connect(""))))
             job = Import(self._schema, self._columns, options.on_difference, options.ttl, dry_run)
             writer = stack.enter_context(writer_of(self._table, db, connect))

@@ -25,6 +25,7 @@ from nokv.cli.top.rows import Board, ClusterSample, compare
 from nokv.cli.top.views import VIEWS, Column, FilterError, Row, View, arrange, as_csv, fitted, parse_filter
 from nokv.runtime.exit_codes import EXIT_FINE, EXIT_UNREACHABLE, EXIT_USAGE
 from nokv.status.health import ClusterHealth, HealthState, problem_lines
+lazy from nokv.cli.top.screen import Top
 
 
 @click.command("top")
@@ -65,8 +66,6 @@ def top(
     timeout_ms = int(timeout * 1000)
     with Reach(url, topology) as reach:
         if not (batch or once or csv_rows or as_json) and sys.stdout.isatty():
-            from nokv.cli.top.screen import Top
-
             forget_screen_size()
             chosen = {"view": view_name, "sort": sort, "fields": fields, "wanted": wanted}
             Top(lambda: take_sample(reach, timeout_ms=timeout_ms), delay_s=delay, updates_max=updates, **chosen).run()

@@ -23,6 +23,7 @@ from nokv.client.connections.zmq_socket import CurveKey, failure_of
 from nokv.client.errors import NokvError, UsageError
 from nokv.proto.region import Region
 from nokv.runtime.backoff import Backoff
+lazy from nokv.runtime.key_files import KeyFileError, read_key_file
 
 BuildBody = Callable[[Region], bytes | None]
 """Makes the body of a request for a region as the cache knows it. None withdraws the request."""
@@ -74,8 +75,6 @@ class NetSettings:
             return None
         if not self.key_file:
             return CurveKey(*zmq.curve_keypair())
-        from nokv.runtime.key_files import KeyFileError, read_key_file  # few clients have a key file
-
         try:
             pair = read_key_file(Path(self.key_file))
         except KeyFileError as error:

@@ -33,7 +33,7 @@ from nokv.proto.ids import GROUP_ZERO, PeerId, StoreId
 from nokv.proto.labels import NO_LABELS, Labels
 from nokv.proto.region import Peer, PeerRole, Region, RegionEpoch
 from nokv.region.route_table import NO_STORE, RouteTable
-from nokv.runtime.topology import TopologyError, parse
+lazy from nokv.runtime.topology import TopologyError, parse
 
 EPOCH_ZERO: Final = RegionEpoch(0, 0)
 

@@ -34,6 +34,7 @@ from nokv.gateway.server import Server
 from nokv.gateway.sweeping.sweeper import sweep_for_ever
 from nokv.proto.access import AccessReply
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_PORT, EXIT_UNREACHABLE, EXIT_USAGE
+from nokv.runtime.installation import finish_imports
 from nokv.runtime.process import ProcessRefused
 from nokv.status.server.api import Response
 from nokv.status.server.http import HttpServer
@@ -112,6 +113,7 @@ class GatewayService:
             )
         except nokv.UsageError as error:
             raise ProcessRefused(str(error), EXIT_USAGE) from error
+        finish_imports()
         raise_descriptor_limit()  # each client connection needs a file descriptor
         # This logger would report every attempt to reach a node that is down.
         logging.getLogger("nokv.net").setLevel(logging.WARNING)

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from datetime import datetime
 from functools import cached_property, partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Final, NamedTuple, Self
+from typing import Final, NamedTuple, Self
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
@@ -23,9 +23,7 @@ from nokv.recipes.arguments import checked_delay, checked_kind
 from nokv.recipes.errors import WrongHandler, error_text
 from nokv.recipes.leases.lease_terms import TTL_S
 from nokv.recipes.queue_layout import MARK, MOVED, TS_DIGITS, Due, History, QueueKeys, RetryPolicy
-
-if TYPE_CHECKING:
-    from nokv.recipes._async.queue import AsyncQueue
+lazy from nokv.recipes._async.queue import AsyncQueue
 
 DEFAULT_POLICY: Final = RetryPolicy(TTL_S)
 SHUTDOWNS: Final = (KeyboardInterrupt, SystemExit, CancelledError, WrongHandler)

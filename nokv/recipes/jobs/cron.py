@@ -8,6 +8,9 @@ recipes/_async/jobs/schedules.py, which asks for the first time after the previo
 import re
 from datetime import UTC, datetime, tzinfo
 from typing import Final
+lazy from zoneinfo import ZoneInfo
+
+lazy from cronsim import CronSim, CronSimError
 
 from nokv.client.errors import UsageError
 
@@ -44,8 +47,6 @@ def next_time_ms(cron: str, zone: str, after_ms: int) -> int:
     Raises:
         UsageError: the expression or the zone is invalid, or the expression has no further time.
     """
-    from cronsim import CronSim, CronSimError
-
     start = datetime.fromtimestamp(after_ms // 1000 - 60, _zone(zone))
     try:
         seconds = sorted(CronSim(cron, start).seconds)
@@ -64,8 +65,6 @@ def next_time_ms(cron: str, zone: str, after_ms: int) -> int:
 
 
 def _zone(name: str) -> tzinfo:
-    from zoneinfo import ZoneInfo
-
     try:
         return UTC if name == "UTC" else ZoneInfo(name)
     except KeyError, ValueError, OSError:

@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Iterable, Iterator
-from importlib import import_module
 from itertools import groupby
 from typing import Final
 
@@ -48,9 +47,10 @@ def public_names() -> Iterator[tuple[str, str]]:
     """The module and the name of everything that programs import, and of the fixtures."""
     for home in contents.PUBLIC_MODULES:
         module = sources.module(home)
-        if "__getattr__" in module.members:  # loads its names lazily
-            imported = import_module(home)
-            names = {*dir(imported), *imported.__all__}
+        if "__all__" in module.members:  # a package that exports names of its modules
+            names = {
+                name for name, one in module.members.items() if one.is_alias and one.target_path.startswith("nokv.")
+            }
         else:
             defined = [one for one in module.members.values() if not one.is_alias and not one.is_attribute]
             names = {one.name for one in defined if not one.name.startswith("pytest_")}
@@ -206,7 +206,7 @@ class Reference:
     def _other_type(self, definition: griffe.Object) -> list[str]:
         self._linked = {definition}
         origin = f"Defined in `{path_of(definition.parent)}`."
-        if definition.is_attribute:
+        if definition.is_attribute or definition.is_type_alias:
             named = [one for _name, one in sources.referenced(definition.value) if one in self._page_of]
             alias = f"{definition.name} = {signatures.annotation(definition.value)}"
             if len(alias) > signatures.WIDTH:

@@ -30,7 +30,7 @@ def client_imports() -> dict[Path, set[str]]:
     while waiting:
         module = waiting.pop()
         file = file_of(module)
-        if file is None or file in found:
+        if file is None or file in found or module == "nokv.testing":  # it only exports, also the classes for nodes
             continue
         names = set(_imported(ast.parse(file.read_bytes())))
         found[file] = {name.partition(".")[0] for name in names}

@@ -226,5 +226,6 @@ def test_real_test_clusters_name_the_alternatives_where_they_cannot_run(name: st
     code = f"import sys, asyncio, zmq; sys.platform = 'darwin'; sys.modules.update({missing}); import nokv.testing"
     command = [sys.executable, "-c", f"{code}; nokv.testing.{name}"]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
-    assert "need Linux: use MemoryClient" in done.stderr.splitlines()[-1]
-    assert "nokv[node]" in done.stderr.splitlines()[-1]
+    message = done.stderr.splitlines()[-2]  # in the last line, Python names the lazy import
+    assert "need Linux: use MemoryClient" in message
+    assert "nokv[node]" in message

@@ -53,6 +53,19 @@ def test_a_star_import_brings_all_names_but_hides_no_builtin() -> None:
     assert {name for name in dir(nokv) if not name.startswith("_")} - names.keys() == {"TimeoutError"}
 
 
+@pytest.mark.slow
+def test_tools_can_inspect_all_public_names_in_a_new_interpreter() -> None:
+    """In this process, other tests have already performed the lazy imports."""
+    program = Path(__file__).with_name("inspect_names.py")
+    done = subprocess.run([sys.executable, "-P", program], capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.slow
+def test_a_client_for_threads_does_not_load_asyncio() -> None:
+    assert "asyncio" not in modules_after("import nokv\nnokv.Client('nokv://127.0.0.1:1').close()")
+
+
 def test_texts_of_objects_show_address_and_state() -> None:
     db = MemoryClient()
     users = db.space(b"user:", key=nokv.Utf8(), value=nokv.Json(int))

@@ -14,13 +14,14 @@
 
 import builtins
 import os
+import sys
 import warnings
-from asyncio import CancelledError
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from itertools import islice
 from types import TracebackType
 from typing import Final, overload
+lazy from asyncio import CancelledError
 
 from nokv.client._async.scan import AsyncTxnScan
 from nokv.client._async.transactions.txn_view import TxnParts, TxnView, admit
@@ -70,7 +71,9 @@ def _is_failure(error: BaseException) -> bool:
         return any(map(_is_failure, error.exceptions))
     if isinstance(error, AlreadyExistsError):
         return False  # programs insert a record to find out whether their work is already done
-    return isinstance(error, NokvError | builtins.TimeoutError | CancelledError | KeyboardInterrupt)
+    if "asyncio" in sys.modules and isinstance(error, CancelledError):  # a program with threads need not load asyncio
+        return True
+    return isinstance(error, NokvError | builtins.TimeoutError | KeyboardInterrupt)
 
 
 class AsyncTxn:

@@ -15,7 +15,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from datetime import datetime
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from nokv.client._sync.request_sender import RequestSender
 from nokv.client.base.forks import Forkable, notice_fork, restart_after_fork
@@ -23,9 +23,7 @@ from nokv.client.deadline import block_deadline
 from nokv.client.errors import UsageError, WrongThreadError
 from nokv.client.key_range import KeyRange
 from nokv.client.watching.delivery import Batches, Decode, Delivery
-
-if TYPE_CHECKING:
-    from nokv.client._sync.twins.watch_loop import BackgroundLoop, BackgroundSource
+lazy from nokv.client._sync.twins.watch_loop import BackgroundLoop, BackgroundSource
 
 
 class Watch[T](Iterator[T]):
@@ -156,8 +154,6 @@ class BlockingWatches(Forkable):
 
     def started(self) -> BackgroundLoop:
         """The background thread, which the first watch starts."""
-        from nokv.client._sync.twins.watch_loop import BackgroundLoop  # programs without watches need no asyncio
-
         self.check()
         with self._lock:
             if self.background is None:

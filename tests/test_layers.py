@@ -699,3 +699,35 @@ def test_only_module_command_starts_python_modules() -> None:
 
 def _is_text(node: ast.AST, text: str) -> bool:
     return isinstance(node, ast.Constant) and node.value == text
+
+
+BLIND_METHODS = frozenset({"exists", "is_dir", "is_file", "is_symlink"})
+BLIND_FUNCTIONS = ("os.path.exists", "os.path.lexists", "os.path.isdir", "os.path.isfile", "os.walk", "glob.glob")
+MAY_OVERLOOK_FILES = ("system", "testing", "cli.local.demo", "runtime.installation")
+"""In these places, an unreadable path may count as absent, because no data or keys depend on the answer."""
+
+
+def _takes_errors_for_absence(node: ast.AST) -> bool:
+    match node:
+        case ast.Call(ast.Attribute(ast.Name("entry" | "archive"))):  # os.DirEntry and Archive raise their errors
+            return False
+        case ast.Call(ast.Attribute(attr="glob" | "rglob")):
+            return True
+        case ast.Call(ast.Attribute(attr=method), []) if method in BLIND_METHODS:
+            return True
+        case ast.Call(ast.Attribute(ast.Name("click"), "Path"), keywords=keywords):
+            return any(keyword.arg == "exists" for keyword in keywords)
+        case ast.Attribute(ast.Name("Path"), method):
+            return method in BLIND_METHODS
+    return isinstance(node, ast.Attribute) and ast.unparse(node) in BLIND_FUNCTIONS
+
+
+def test_only_no_such_file_means_absent() -> None:
+    wrong = [
+        f"{MODULES[name]}:{node.lineno}: use nokv.system.paths instead of {ast.unparse(node)}"
+        for name in MODULES
+        if not any(within(name, place) for place in MAY_OVERLOOK_FILES)
+        for node in nodes_of(name)
+        if isinstance(node, ast.expr) and _takes_errors_for_absence(node)
+    ]
+    assert not wrong, "\n".join(wrong)

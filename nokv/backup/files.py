@@ -42,6 +42,7 @@ from nokv.backup.index import ALL_KEYS, BOOK_NAME, CHAIN_MAX, BackupIndex, Part,
 from nokv.backup.locations.local import located
 from nokv.backup.locations.location import PROBE_NAME, Content, Location, mapped
 from nokv.system import files as system_files
+from nokv.system.paths import exists
 
 POSITION_BYTES: Final = 1 << 20
 """Minimum distance between two entries of `Directory._positions`, at which a read of a part can begin."""
@@ -212,7 +213,7 @@ class PartWriter:
         self._part = part
         self._target = directory.path / part.file
         path = self._target.plain
-        scan = Scan(str(path), self._target.content() if path is not None and path.exists() else b"")
+        scan = Scan(str(path), self._target.content() if path is not None and exists(path) else b"")
         for _changes in scan:
             pass
         self.last_key = scan.last_key

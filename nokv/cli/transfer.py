@@ -42,6 +42,7 @@ from nokv.proto.key_text import TextError as CodedTextError
 from nokv.proto.key_text import coded, decode, encode, text_of
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_UNEXPECTED
 from nokv.runtime.files import copy_owner, exclusive_file
+from nokv.system.paths import exists, is_file
 from nokv.tables.definition import TABLES
 from nokv.tables.records.versions import Versions
 lazy from nokv import Client
@@ -196,13 +197,13 @@ def opened(path: Path | None) -> Iterator[IO[str]]:
                 target.detach()
             return
         # A descriptor, a pipe or a device such as /dev/null cannot be replaced, so write to it directly.
-        if str(path).startswith(_DESCRIPTORS) or (path.exists() and not path.is_file()):
+        if str(path).startswith(_DESCRIPTORS) or (exists(path) and not is_file(path)):
             with open(path, "w", encoding="utf-8", newline="") as file:
                 yield file
             return
         whole = path.resolve()
         with _replacement(whole) as part:
-            if whole.exists():
+            if exists(whole):
                 copy_owner(whole.stat(), part.fileno())
             sink = gzip.GzipFile(whole.name, "wb", fileobj=part) if path.name.lower().endswith(".gz") else part
             with io.TextIOWrapper(sink, "utf-8", newline="") as text:

@@ -59,6 +59,7 @@ from nokv.settings.values import (
     schema,
 )
 from nokv.system.files import SYSTEM_ENTRIES
+from nokv.system.paths import is_missing, matching
 
 ENV_PREFIX: Final = "NOKV_"
 ENV_RESERVED: Final = frozenset({"NOKV_URL", "NOKV_CONFIG", "NOKV_STATUS_TOKEN_FILE"})
@@ -116,7 +117,7 @@ def load(
     path = cwd / (chosen or FILE_DEFAULT)
     layers = []
     sources = ["defaults"]
-    if chosen or path.exists():
+    if chosen or not is_missing(path):
         layers.append(file_layer(_read(path), chosen or FILE_DEFAULT))
         sources.append(chosen or FILE_DEFAULT)
     env = env_layer(environ)
@@ -170,15 +171,17 @@ def _with_existing_data_dir(config: NodeConfig, layers: Sequence[Layer], cwd: Pa
     last = next((layer for layer in reversed(layers) if "node.data_dir" in layer.values), None)
     if last is None or not last.literal_data_dir:
         return config
-    if (cwd / config.node.data_dir).exists() or not (cwd / last.literal_data_dir).is_dir():
+    if not is_missing(cwd / config.node.data_dir) or is_missing(cwd / last.literal_data_dir):
         return config
     node = msgspec.structs.replace(config.node, data_dir=last.literal_data_dir)
     return msgspec.structs.replace(config, node=node)
 
 
 def _has_data(config: NodeConfig, cwd: Path) -> bool:
-    data_dir = cwd / config.node.data_dir
-    return data_dir.is_dir() and any(path.name not in SYSTEM_ENTRIES for path in data_dir.iterdir())
+    try:
+        return any(path.name not in SYSTEM_ENTRIES for path in matching(cwd / config.node.data_dir))
+    except OSError:
+        return True  # the start reports the error when it opens the directory
 
 
 def join_target(join: str) -> ClientConfig:

@@ -57,6 +57,7 @@ from nokv.status.process_status import router_name, worker_name
 from nokv.status.server.tokens import TokenFileError, read_tokens
 from nokv.storage.datadir import ENDING_S, DataDir, DataDirRefusedError, begin_start, read_join_record
 from nokv.storage.engine import CorruptionError, StorageError
+from nokv.system.paths import is_missing
 
 STATUS_TIMEOUT_MS: Final = 200
 """Timeout of the status request to a node that is starting. It is short, because the request blocks the supervisor."""
@@ -197,7 +198,7 @@ class _Node:
         Raises:
             ConfigError, DataDirRefusedError, ProcessRefused, StorageError: the node cannot start.
         """
-        data_is_new = not Path(self._config.node.data_dir).exists()
+        data_is_new = is_missing(self._config.node.data_dir)
         data = DataDir.open(self._config.node.data_dir, wait_s=ENDING_S, joins=bool(self._config.node.join))
         run_dir_lock: int | None = None
         ports = ExitStack()

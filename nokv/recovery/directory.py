@@ -183,7 +183,7 @@ def worker_ids_of(path: Path, manifest: Engine, identity: StoreIdentity) -> list
     number of workers."""
     placed = [entry.worker_id for entry in read_entries(manifest) if entry.exists]
     found = {WorkerId(index) for index in (*range(identity.workers), *placed)}
-    for part in path.glob("worker-*"):
+    for part in datadir.worker_parts(path):
         number = part.name.removeprefix("worker-")
         if not number.isdigit() or int(number) in found:
             continue

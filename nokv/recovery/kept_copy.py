@@ -16,6 +16,7 @@ from nokv.proto.ids import StoreId, Ts
 from nokv.recovery.plan import RecoveryRefusedError
 from nokv.storage.disk import raise_os_error, sync_directory
 from nokv.system import files
+from nokv.system.paths import exists, is_directory, is_file
 
 PREFIX: Final = "before-recovery-"
 CHUNK_BYTES: Final = 1 << 20
@@ -40,7 +41,7 @@ def keep_copy(data_dir: Path, target: Path) -> None:
     # attempt has another plan.
     unfinished = target.with_name(f"{PREFIX}unfinished-store-{target.name.rpartition('-')[2]}")
     try:
-        if not target.exists():
+        if not exists(target):
             shutil.rmtree(unfinished, ignore_errors=True)
             _check_space(data_dir, target.parent)
             _copy_tree(data_dir, unfinished)
@@ -53,12 +54,12 @@ def keep_copy(data_dir: Path, target: Path) -> None:
 
 def _entries(directory: Path) -> list[Path]:
     """The entries to copy. Links are followed, because the directory of a worker may be on another disk."""
-    entries = (one for one in sorted(directory.iterdir()) if one.is_dir() or one.is_file())
+    entries = (one for one in sorted(directory.iterdir()) if is_directory(one) or is_file(one))
     return [one for one in entries if not one.name.startswith(PREFIX) and one.name not in files.SYSTEM_ENTRIES]
 
 
 def _used_bytes(path: Path) -> int:
-    return sum(map(_used_bytes, _entries(path))) if path.is_dir() else path.stat().st_blocks * 512
+    return sum(map(_used_bytes, _entries(path))) if is_directory(path) else path.stat().st_blocks * 512
 
 
 def _check_space(data_dir: Path, parent: Path) -> None:
@@ -74,7 +75,7 @@ def _check_space(data_dir: Path, parent: Path) -> None:
 def _copy_tree(source: Path, target: Path) -> None:
     target.mkdir(mode=0o700)
     for entry in _entries(source):
-        if entry.is_dir():
+        if is_directory(entry):
             _copy_tree(entry, target / entry.name)
         else:
             _copy_file(entry, target / entry.name)

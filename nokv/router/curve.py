@@ -40,6 +40,7 @@ from nokv.runtime.key_files import (
     write_new,
 )
 from nokv.system import files
+from nokv.system.paths import exists, is_missing
 
 NODE_KEY: Final = "node.key"
 CLIENTS_ALLOW: Final = "clients.allow"
@@ -62,7 +63,7 @@ def make_node_dir(directory: Path) -> KeyPair:
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     pair = make_key_file(directory / NODE_KEY)
     for name, who in ((CLIENTS_ALLOW, "may use the client plane"), (PEERS_ALLOW, "are the other nodes' (node.key)")):
-        if not (directory / name).exists():
+        if not exists(directory / name):
             header = f"# Public keys that {who}, one a line: KEY [until=YYYY-MM-DD] [note]\n"
             write_new(directory / name, header.encode())
     return pair
@@ -128,7 +129,7 @@ def read_allow_list(path: Path, before: Iterable[Allowed] = ()) -> AllowList:
         KeyFileError: the file cannot be read, or has text but no keys. The caller should then keep the entries in
             force.
     """
-    if not path.exists():
+    if is_missing(path):
         return AllowList()
     data, mode_fault = read_guarded(path, ALLOW_FILE_BYTES_MAX, forbidden_mode=0o022)
     if b"\0" in data:
@@ -204,8 +205,8 @@ def allow_stamp(directory: str) -> tuple[tuple[int, int, int], ...]:
         try:
             found = os.stat(Path(directory) / name)
             stamps.append((found.st_ino, found.st_ctime_ns, found.st_size))
-        except FileNotFoundError:
-            stamps.append((0, 0, 0))
+        except OSError as error:  # reading the file reports the error
+            stamps.append((0, 0, error.errno or 0))
     return tuple(stamps)
 
 

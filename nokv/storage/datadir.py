@@ -62,6 +62,7 @@ from nokv.storage.lmdb_engine.file_check import ACCESS_REMEDY, check_file
 from nokv.storage.lmdb_engine.head import head_to_restore
 from nokv.storage.wal.segments import segment_number
 from nokv.system import files, host
+from nokv.system.paths import exists, is_directory, is_missing, matching
 
 FORMAT: Final = NEWEST_FORMAT
 """Newest format that this program can read."""
@@ -234,7 +235,7 @@ class DataDir:
         """A subdirectory, durably created if it is missing. Raises StorageError."""
         path = self.path / name
         try:
-            if not path.is_dir():
+            if not is_directory(path):
                 path.mkdir(mode=0o700)
                 sync_directory(self.path)
         except OSError as error:
@@ -352,17 +353,20 @@ def start_obstacle(part: Path) -> str:
 
 def absent_files(part: Path, *, read_only: bool = False) -> str:
     """Like `missing_files`, but checks only that the files exist and are accessible, not what they contain."""
-    if not (part / "lmdb" / DATA_FILE).exists():
-        return missing_text(f"the records in {part / 'lmdb' / DATA_FILE}")
+    data_file = part / "lmdb" / DATA_FILE
     log_files = part / "wal"
-    segments = (
-        [log_files / name for name in os.listdir(log_files) if segment_number(name)] if log_files.is_dir() else []
-    )
-    if not segments:
-        return missing_text(f"the files of the log in {log_files}")
-    for path in (part / "lmdb" / DATA_FILE, *segments):
-        if path.exists() and not os.access(path, os.R_OK if read_only else os.R_OK | os.W_OK):
-            return f"{path} cannot be {'read' if read_only else 'read and written'} by this user: {ACCESS_REMEDY}"
+    try:
+        if not exists(data_file):
+            return missing_text(f"the records in {data_file}")
+        segments = [path for path in matching(log_files) if segment_number(path.name)]
+        if not segments:
+            return missing_text(f"the files of the log in {log_files}")
+        for path in (data_file, *segments):
+            if not os.access(path, os.R_OK if read_only else os.R_OK | os.W_OK) and exists(path):
+                return f"{path} cannot be {'read' if read_only else 'read and written'} by this user: {ACCESS_REMEDY}"
+    except OSError as error:
+        remedy = f"; {ACCESS_REMEDY}" if isinstance(error, PermissionError) else ""
+        return f"{error.filename} cannot be read: {error.strerror}{remedy}"
     return ""
 
 
@@ -385,6 +389,14 @@ def missing_text(what: str) -> str:
 def worker_directory(worker_id: WorkerId) -> str:
     """Name of a worker's part: worker-00, worker-01, ..."""
     return f"worker-{worker_id:02d}"
+
+
+def worker_parts(path: Path, pattern: str = "worker-*") -> list[Path]:
+    """The entries of a node's directory that are named like the parts of workers. Raises StorageError."""
+    try:
+        return matching(path, pattern)
+    except OSError as error:
+        raise_os_error(error, f"listing {path}")
 
 
 def inspect(path: str | os.PathLike[str], holds: DirectoryKind) -> Stamp | None:
@@ -519,7 +531,7 @@ def claim_node(path: str | os.PathLike[str], cluster_id: ClusterId, store_id: St
         StorageError: the file system failed.
     """
     where = Path(path)
-    stamp = inspect(where, DirectoryKind.NODE) if (where / STAMP_FILE).exists() else None
+    stamp = inspect(where, DirectoryKind.NODE) if not is_missing(where / STAMP_FILE) else None
     _claim(where, stamp or Stamp(FORMAT, DirectoryKind.NODE), cluster_id, store_id)
 
 
@@ -637,7 +649,7 @@ def begin_start(data_dir: str | os.PathLike[str], *, above: int = 0, relaid: boo
     try:
         replace_file(path, record)
     except OutOfSpaceError:
-        if not path.exists():
+        if is_missing(path):
             raise
         _overwrite(path, record)  # a node must start on a full disk too, and overwriting needs no more space
     return read_start(data_dir)

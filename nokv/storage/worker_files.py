@@ -18,6 +18,7 @@ from nokv.storage.datadir import Condition, read_condition, write_condition
 from nokv.storage.disk import Disk, RealDisk, raise_os_error, sync_directory
 from nokv.storage.lmdb_engine.engine import DATA_FILE, LmdbEngine
 from nokv.storage.wal.segments import encode_header, segment_name
+from nokv.system.paths import exists, is_file, matching
 
 ASIDE: Final = "damaged"
 GIVEN_UP: Final = "its files were given up on a full disk"
@@ -79,9 +80,9 @@ def replace_files(part: Path, *, keeps_old: bool = True, wall_ms: int = 0) -> No
 
 def _put_aside(source: Path, target: Path) -> None:
     target.mkdir(mode=0o700, parents=True, exist_ok=True)
-    for path in sorted(filter(Path.is_file, source.iterdir())):
+    for path in sorted(filter(is_file, source.iterdir())):
         site("repair.aside")
-        if (target / path.name).exists():
+        if exists(target / path.name):
             path.unlink()  # the damaged file is already aside; an interrupted attempt has left this file
         else:
             shutil.move(path, target)
@@ -99,8 +100,12 @@ def begin_log(disk: Disk, replacements: int) -> None:
 
 
 def aside_bytes(part: Path) -> int:
-    """The disk space of the files that were put aside."""
-    return sum(path.stat().st_blocks * 512 for path in (part / ASIDE).glob("*/*"))
+    """The disk space of the files that were put aside. Files that cannot be read do not count, because the worker could
+    not delete them either."""
+    try:
+        return sum(path.stat().st_blocks * 512 for directory in matching(part / ASIDE) for path in matching(directory))
+    except OSError:
+        return 0
 
 
 def delete_aside(part: Path) -> None:

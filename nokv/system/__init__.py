@@ -7,6 +7,7 @@ Mac can show.
 
     clocks      the clocks of the machine, of which one counts sleep
     files       syncs, allocation, and advice for the page cache
+    paths       tests of paths that tell a missing file from an unreadable one
     mappings    the address and the pages of a mapped file
     polling     waits for descriptors, and wakes a waiting loop
     sockets     the limits of Unix sockets and of shared ports
@@ -17,7 +18,7 @@ Mac can show.
     cgroups     the control groups of a process
     support     whether this installation can run a node
 
-The client imports only `clocks`, `files`, `sockets` and `support`, which also work on Windows.
+The client imports only `clocks`, `files`, `paths`, `sockets` and `support`, which also work on Windows.
 """
 
 import os

@@ -31,6 +31,7 @@ from nokv.storage.lmdb_engine.engine import DATA_FILE, LmdbEngine
 from nokv.storage.wal.log import Wal
 from nokv.storage.wal.segments import segment_name
 from nokv.system.clocks import boot_ms, wall_ms
+from nokv.system.paths import is_missing
 from nokv.workers.base.meter import Meter
 
 storage_log: Final = logging.getLogger("nokv.storage")
@@ -63,7 +64,7 @@ class Opened(Struct):
         if displaced:
             raise StorageError(displaced)
         for path in (self.directory.path / "lmdb" / DATA_FILE, self.disk.path / segment_name(self.wal.file_segment)):
-            if not path.exists():
+            if is_missing(path):
                 raise StorageError(f"{path} was deleted")
         return self.disk.free_bytes()
 

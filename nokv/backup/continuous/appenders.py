@@ -15,6 +15,7 @@ from nokv.backup.locations.location import ABSENT
 from nokv.proto.kv import KeyChange
 from nokv.runtime.files import replace_file
 from nokv.system import files
+from nokv.system.paths import is_missing
 
 SEGMENT_BYTES_MIN: Final = 32 << 10
 SEGMENT_BYTES_MAX: Final = 64 << 20
@@ -94,7 +95,7 @@ class FileAppender:
 
     def _opened_at(self, end: LogEnd) -> BinaryIO:
         path = self._path / end.last.name
-        if not path.exists() or path.stat().st_size < end.offset:
+        if is_missing(path) or path.stat().st_size < end.offset:
             raise BackupDamagedError(f"{path} is missing or has fewer than {end.offset} bytes")
         os.truncate(path, end.offset)
         return open(path, "ab")

@@ -14,6 +14,7 @@ from typing import BinaryIO, Final
 from nokv.backup.errors import BackupRefusedError
 from nokv.backup.index import BOOK_NAME
 from nokv.runtime.files import copy_owner, copy_owner_to_tree
+from nokv.system.paths import exists, is_missing, matching
 
 FOLLOW_LOCK: Final = "follow.lock"
 PRUNE_LOCK: Final = "prune.lock"
@@ -42,14 +43,14 @@ class Locks:
         """The status of a file whose owner and mode all files of the backup should have. The follower's lock is
         preferred, because it is the only file that is never replaced."""
         lock = self.path / FOLLOW_LOCK
-        return (lock if lock.exists() else self.path / BOOK_NAME).stat()
+        return (lock if exists(lock) else self.path / BOOK_NAME).stat()
 
     def _return_files(self) -> None:
         """Transfer all files of the current user to the backup's owner, including the files that an interrupted command
         has left."""
         if (model := self._model()).st_uid != os.geteuid():
             for pattern in _OWN_ENTRIES:
-                for path in self.path.glob(pattern):
+                for path in matching(self.path, pattern):
                     copy_owner_to_tree(model, path)
 
     # ---- locks ------------------------------------------------------------------------------------------------------
@@ -75,8 +76,8 @@ class Locks:
     def _open_lock(self, name: str) -> BinaryIO:
         """Open or create the file of an exclusive lock."""
         path = self.path / name
-        if not path.exists():
-            model = self._model() if (self.path / BOOK_NAME).exists() else None
+        if is_missing(path):
+            model = self._model() if exists(self.path / BOOK_NAME) else None
             with suppress(FileExistsError), open(path, "xb") as file:
                 if model is not None:
                     copy_owner(model, file.fileno())
@@ -97,7 +98,7 @@ class Locks:
     def reading(self) -> Iterator[None]:
         """Keep the pruner from removing files. This needs no permission to write."""
         # An ordinary backup has no lock file, and a copy of a backup may have omitted the empty files.
-        if not (self.path / READ_LOCK).exists():
+        if is_missing(self.path / READ_LOCK):
             yield
             return
         with open(self.path / READ_LOCK, "rb") as file:

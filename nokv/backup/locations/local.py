@@ -11,6 +11,7 @@ from nokv.backup.locations.cipher import Cipher
 from nokv.backup.locations.location import Content, Listing, Location, Read
 from nokv.runtime.files import replace_file, sync_directory
 from nokv.system.files import SYSTEM_ENTRIES
+from nokv.system.paths import exists
 
 VOLUME_ENTRIES: Final = SYSTEM_ENTRIES | {".snapshot", ".snapshots", ".zfs"}
 """Systems put these into an empty volume or directory. Listings leave them out."""
@@ -57,7 +58,7 @@ class LocalLocation(Location):
         self._path.unlink(missing_ok=True)
 
     def remove_tree(self) -> None:
-        if self._path.exists():
+        if exists(self._path):
             shutil.rmtree(self._path)
 
     def draft(self, temporary: Location) -> Location:
@@ -65,7 +66,7 @@ class LocalLocation(Location):
 
     def publish(self, draft: Location) -> None:
         assert draft.local is not None
-        if self._path.exists():
+        if exists(self._path):
             draft.remove_tree()
         else:
             draft.local.rename(self._path)

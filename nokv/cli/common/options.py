@@ -7,6 +7,7 @@ from typing import Any, Final
 import click
 from click.core import ParameterSource
 
+from nokv.cli.common.paths import CheckedPath
 from nokv.cli.common.quantities import timeout_type
 
 NODES: Final = "Nodes of the cluster, as nokv://host:port,host:port."
@@ -86,7 +87,7 @@ def stopped_node_option[Command: Callable[..., Any]](
     *, exists: bool = False, required: bool = False
 ) -> Callable[[Command], Command]:
     """--data-dir of a command that reads one stopped node."""
-    path = click.Path(exists=exists, file_okay=False, path_type=Path)
+    path = CheckedPath(exists=exists, file_okay=False, path_type=Path)
     return click.option(
         "--data-dir", "--workdir", required=required, type=path, help="Data directory of a stopped node."
     )

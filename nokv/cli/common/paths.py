@@ -11,12 +11,26 @@ from typing import Any, Final
 import click
 
 from nokv.cli.common.questions import warn
+from nokv.system.paths import exists, is_missing
 
 _URL: Final = re.compile(r"\s*([A-Za-z][A-Za-z0-9+.-]+)://")
 _REMOTE: Final = re.compile(r"[\w.-]+@[\w.-]+:|[\w.-]{2,}:/")
 
 
-class LocalPath(click.Path):
+class CheckedPath(click.Path):
+    """Like click.Path, which says "does not exist" after any error. This class names the cause."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """See click.Path."""
+        if self.exists:
+            try:
+                exists(value)
+            except OSError as error:
+                self.fail(f"{click.format_filename(value)} cannot be read: {error.strerror}", param, ctx)
+        return super().convert(value, param, ctx)
+
+
+class LocalPath(CheckedPath):
     """A path argument that refuses URLs and other misleading paths. If the first directory of a misleading path exists,
     there is only a warning, because a script may have used this path for a long time."""
 
@@ -28,7 +42,7 @@ class LocalPath(click.Path):
         if url := _URL.match(text):  # show only the scheme, because the rest may contain a password
             self.fail(f"{url[1]}://... is a URL, not a path: {_instead_of(url[1])}", param, ctx)
         if fault := self._fault(text):
-            if not os.path.exists(text.partition("/")[0]):
+            if is_missing(text.partition("/")[0]):
                 self.fail(f"{text!r:.80} {fault}; for a local path of this name, begin it with ./", param, ctx)
             warn(f"{text!r:.80} means the local path {os.path.abspath(text)}")
         return super().convert(value, param, ctx)
@@ -50,8 +64,12 @@ class SecretFile(LocalPath):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """See LocalPath."""
-        if not os.path.exists(value):
+        try:
+            os.stat(value)
+        except FileNotFoundError:
             self.fail("the file does not exist; give its path, not its content", param, ctx)
+        except OSError as error:
+            self.fail(f"the file cannot be read ({error.strerror}); give its path, not its content", param, ctx)
         return super().convert(value, param, ctx)
 
 

@@ -36,12 +36,13 @@ from nokv.storage.lmdb_engine.reader import LmdbReader, reader_table
 from nokv.storage.wal.log import Wal
 from nokv.storage.wal.segments import segment_name, segment_number
 from nokv.system import clocks
+from nokv.system.paths import is_missing, matching
 
 LOCKS_MAX: Final = 1_000
 """Maximum number of locks that are returned. Further locks are only counted."""
 _ALWAYS_READ: Final = (ColumnFamily.LOCK, ColumnFamily.META)
 _APPLY_STATE: Final = Layout(">QQ")
-_READ_ERRORS: Final = (StorageError, DataDirRefusedError, UnknownFormatError)
+_READ_ERRORS: Final = (OSError, StorageError, DataDirRefusedError, UnknownFormatError)
 
 
 def data_facts(path: Path, *, deep: bool) -> DataFacts:
@@ -80,12 +81,12 @@ def _failure_of(error: Exception) -> ReadFailure:
 def _running(path: Path, now_ms: int, holder: int, stamp: Stamp) -> DataFacts:
     """The facts that can be read while the node runs: the names of the directories, and the readers of the LMDB
     environments."""
-    names = ["manifest", *(entry.name for entry in sorted(path.glob("worker-*")))]
+    names = ["manifest", *(entry.name for entry in matching(path, "worker-*"))]
     own = _process_ids(holder)
     parts = tuple(
         PartFacts(name, exists=True, slots=_slots(path / name / "lmdb", own))
         for name in names
-        if (path / name).is_dir()
+        if not is_missing(path / name)
     )
     return DataFacts(
         str(path),

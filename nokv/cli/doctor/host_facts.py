@@ -31,6 +31,7 @@ from nokv.runtime.variant import variant
 from nokv.settings.dependent_defaults import Values
 from nokv.settings.values import flatten
 from nokv.system import IS_LINUX, files, host
+from nokv.system.paths import exists
 from nokv.system.processes import open_files_max, raise_descriptor_limit
 
 LIBRARIES: Final = {"lmdb": "lmdb", "pyzmq": "zmq", "msgspec": "msgspec", "uvloop": "uvloop", "psutil": "psutil",
@@ -210,7 +211,7 @@ def _unknown_disk(why: str, *, probe: bool, path: str = "") -> DiskFacts:
 def _disk(path: Path, settings: Values, *, probe: bool, must_exist: bool = False) -> DiskFacts:
     place = path.absolute()
     try:
-        while not must_exist and not place.exists():
+        while not must_exist and not exists(place):
             place = place.parent
         found = os.statvfs(place)
     except OSError as error:

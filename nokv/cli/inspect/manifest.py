@@ -20,6 +20,7 @@ from nokv.proto.control import StatusReply, StoreInfo
 from nokv.proto.ids import GROUP_ZERO
 from nokv.proto.region import RegionState
 from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_UNREACHABLE
+from nokv.system.paths import matching
 
 
 class PartRow(Struct, frozen=True):
@@ -146,4 +147,4 @@ def stopped(data_dir: Path) -> ManifestRow:
 
 
 def _log_bytes(part: Path) -> int:
-    return sum(file.stat().st_size for file in (part / "wal").iterdir()) if (part / "wal").is_dir() else 0
+    return sum(file.stat().st_size for file in matching(part / "wal"))

@@ -15,6 +15,7 @@ from nokv.storage.datadir import DataDirLockedError, DataDirRefusedError, Direct
 from nokv.storage.engine import StorageError
 from nokv.storage.lmdb_engine.engine import DATA_FILE
 from nokv.storage.lmdb_engine.reader import LmdbReader
+from nokv.system.paths import is_missing
 
 
 def read_catalog(data_dir: Path) -> list[tuple[Region, str]]:
@@ -40,7 +41,7 @@ def read_catalog(data_dir: Path) -> list[tuple[Region, str]]:
 
 
 def _read(path: Path) -> list[tuple[Region, str]]:
-    if not (path / DATA_FILE).exists():
+    if is_missing(path / DATA_FILE):
         return []  # the first start was interrupted
     with LmdbReader(path) as reader:
         catalog = read_offline(reader)

@@ -8,12 +8,13 @@ import click
 from nokv.cli.common.entry import CommandError, exit_on
 from nokv.cli.common.options import json_option
 from nokv.cli.common.output import emit_json
-from nokv.cli.common.paths import LocalPath
+from nokv.cli.common.paths import CheckedPath, LocalPath
 from nokv.cli.common.questions import warn
 from nokv.proto.public_keys import NOT_PUBLIC, is_secret_or_mistyped
 from nokv.router.curve import CLIENTS_ALLOW, NODE_KEY, PEERS_ALLOW, allow, make_node_dir
 from nokv.runtime.exit_codes import EXIT_CONFIG
 from nokv.runtime.key_files import KeyFileError, KeyPair, make_key_file
+from nokv.system.paths import is_missing
 
 
 @click.group("keygen")
@@ -42,7 +43,7 @@ def client(file: Path, as_json: bool) -> None:
 
 
 @keygen.command("allow")
-@click.argument("directory", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.argument("directory", type=CheckedPath(exists=True, file_okay=False, path_type=Path))
 @click.argument("public_key")
 @click.option(
     "--plane",
@@ -60,7 +61,7 @@ def allow_key(directory: Path, public_key: str, plane: str, until: datetime | No
     name = CLIENTS_ALLOW if plane == "client" else PEERS_ALLOW
     if is_secret_or_mistyped(public_key):
         raise CommandError(NOT_PUBLIC, EXIT_CONFIG)
-    if not any((directory / one).exists() for one in (NODE_KEY, CLIENTS_ALLOW, PEERS_ALLOW)):
+    if all(is_missing(directory / one) for one in (NODE_KEY, CLIENTS_ALLOW, PEERS_ALLOW)):
         warn(f"{directory} has no {NODE_KEY} and no allow list: a node reads only the lists in its --curve-dir")
     if until is not None and until.date() < datetime.now(UTC).date():
         warn(f"--until {until.date()} is in the past, so the key is not allowed, even if an earlier line lists it")

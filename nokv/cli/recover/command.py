@@ -12,7 +12,7 @@ import msgspec
 from nokv.cli.common.entry import CommandError, exit_on
 from nokv.cli.common.options import json_option
 from nokv.cli.common.output import emit_json
-from nokv.cli.common.paths import LocalPath
+from nokv.cli.common.paths import CheckedPath, LocalPath
 from nokv.cli.recover.text import describe
 from nokv.control.leader.tso import PHYSICAL_MS_MAX
 from nokv.manifest.identity import IdentityError
@@ -38,8 +38,9 @@ from nokv.runtime.exit_codes import (
 from nokv.runtime.key_files import KeyFileError
 from nokv.storage.datadir import DataDirLockedError, DataDirRefusedError
 from nokv.storage.engine import CorruptionError, OtherVersionError, StorageError
+from nokv.system.paths import exists, is_file, is_missing
 
-_INPUT: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
+_INPUT: Final = CheckedPath(exists=True, dir_okay=False, path_type=Path)
 _OUTPUT: Final = LocalPath(dir_okay=False, path_type=Path)
 
 
@@ -48,7 +49,7 @@ _OUTPUT: Final = LocalPath(dir_okay=False, path_type=Path)
     "--data-dir",
     "data_dirs",
     multiple=True,
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    type=CheckedPath(exists=True, file_okay=False, path_type=Path),
     help="Data directory of a stopped survivor; may be repeated. All nodes that are not named count as lost.",
 )
 @click.option("--yes", is_flag=True, help="Carry out the plan without asking.")
@@ -67,12 +68,12 @@ _OUTPUT: Final = LocalPath(dir_okay=False, path_type=Path)
 )
 @click.option(
     "--curve-dir",
-    type=click.Path(exists=True, file_okay=False),
+    type=CheckedPath(exists=True, file_okay=False),
     help="Keys of a node, to check in an encrypted cluster that no lost node still runs.",
 )
 @click.option(
     "--keep-in",
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    type=CheckedPath(exists=True, file_okay=False, path_type=Path),
     help="Directory for the copies of the survivors from before the recovery.  [default: each data directory]",
 )
 @click.option("--no-keep", is_flag=True, help="Keep no copies, so that the recovery cannot be undone.")
@@ -128,7 +129,7 @@ def recover(
             with _explained_interrupt():
                 carry_out(plan, data_dirs, {} if no_keep else prepared.copies)
 
-        kept = [copy for copy in prepared.copies.values() if copy.exists()]
+        kept = [copy for copy in prepared.copies.values() if not is_missing(copy)]
         return _finish(plan, "recovered", _last_steps(plan, data_dirs, kept), as_json=as_json, kept=kept)
 
 
@@ -162,7 +163,7 @@ def _check_paths(data_dirs: Sequence[Path], *, keep_in: Path | None, no_keep: bo
         raise click.UsageError("--keep-in and --no-keep contradict each other: give only one of them")
     if keep_in and _lies_in(keep_in, data_dirs):
         raise click.UsageError(f"{keep_in} lies in a data directory: choose another directory, or leave out --keep-in")
-    if output and output.exists() and _lies_in(output, data_dirs):
+    if output and exists(output) and _lies_in(output, data_dirs):
         raise click.UsageError(f"{output} exists and lies in a data directory: choose another file")
 
 
@@ -215,7 +216,7 @@ def _save(file: Path, document: Survey | Plan) -> None:
     """Write a file that only its owner may read, because it has the records of the control plane."""
     try:
         file.touch(mode=0o600)
-        if file.is_file():  # an existing file may have wider permissions, which `touch` keeps
+        if is_file(file):  # an existing file may have wider permissions, which `touch` keeps
             file.chmod(0o600)
         file.write_bytes(msgspec.json.encode(document))
     except OSError as error:

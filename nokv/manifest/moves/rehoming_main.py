@@ -27,6 +27,7 @@ from nokv.runtime.fault_sites import site
 from nokv.storage.datadir import GONE, DataDirRefusedError, DirectoryKind, read_condition, worker_directory
 from nokv.storage.disk import raise_os_error, sync_directory
 from nokv.storage.engine import CorruptionError, OtherVersionError, StorageError
+from nokv.system.paths import matching
 from nokv.workers.process_setup import Opened, open_part
 from nokv.workers.state.garbage_map import garbage_map_of
 
@@ -124,7 +125,7 @@ def remove_directories(data_dir: Path, workers: int) -> None:
     """
     try:
         _remove_remains(data_dir)
-        for path in sorted(data_dir.glob("worker-*")):
+        for path in matching(data_dir, "worker-*"):
             number = path.name.removeprefix("worker-")
             if number.isdigit() and int(number) >= workers:
                 path.rename(path.with_name(path.name + GONE))
@@ -136,7 +137,7 @@ def remove_directories(data_dir: Path, workers: int) -> None:
 
 
 def _remove_remains(data_dir: Path) -> None:
-    for path in sorted(data_dir.glob(f"worker-*{GONE}")):
+    for path in matching(data_dir, f"worker-*{GONE}"):
         shutil.rmtree(path)
 
 

@@ -27,6 +27,7 @@ from nokv.storage.lmdb_engine.head import restore_head
 from nokv.storage.lmdb_engine.reader import LmdbReader
 from nokv.system import clocks
 from nokv.system.children import child_options
+from nokv.system.paths import is_missing
 
 POLL_S: Final = 1.0
 """Longest time without a call of `on_wait`: a service manager must hear regularly that the start makes progress."""
@@ -53,7 +54,7 @@ def workers_before(config: NodeConfig, data: DataDir) -> int | None:
         UnknownFormatError: they were written by another version.
     """
     path = Path(config.node.data_dir) / "manifest" / "lmdb"
-    if not (path / DATA_FILE).exists():
+    if is_missing(path / DATA_FILE):
         return None
     _undo_unsynced(path)
     with LmdbReader(path) as reader:

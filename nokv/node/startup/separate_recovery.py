@@ -52,11 +52,17 @@ class LastRecovery(Struct, frozen=True):
 
 
 def last_recovery(data_dir: Path) -> LastRecovery | None:
-    """The last recovery of a directory. None if there was none, or its plan was removed."""
+    """The last recovery of a directory. None if there was none, or its plan was removed.
+
+    Raises:
+        ProcessRefused: the plan cannot be read (exit code 6).
+    """
     try:
         return msgspec.json.decode((data_dir / PLAN_FILE).read_bytes(), type=LastRecovery)
-    except OSError, msgspec.DecodeError:
+    except FileNotFoundError, msgspec.DecodeError:
         return None
+    except OSError as error:
+        raise ProcessRefused(f"{data_dir / PLAN_FILE} cannot be read: {error.strerror}", EXIT_DATA_DIR) from error
 
 
 def refuse_separate_recovery(

@@ -133,7 +133,7 @@ class _Salvage:
         else:
             stamp = datadir.inspect(path, DirectoryKind.NODE)
             assert stamp is not None
-            directories = len(list(path.glob("worker-[0-9]*")))
+            directories = len(datadir.worker_parts(path, "worker-[0-9]*"))
             identity = StoreIdentity(IDENTITY_FORMAT, stamp.cluster_id, stamp.store_id, directories)
             progress = None
 

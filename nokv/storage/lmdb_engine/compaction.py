@@ -23,7 +23,7 @@ from concurrent.futures import Executor, Future
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
-from stat import S_IMODE
+from stat import S_IMODE, S_ISLNK
 from threading import Event
 from time import monotonic
 from typing import Any, Final
@@ -37,6 +37,7 @@ from nokv.storage.keys import ABOVE_ALL_KEYS
 from nokv.storage.lmdb_engine.head import LOCK_FILE
 from nokv.storage.lmdb_engine.page_bound import PageBound, bound_of
 from nokv.system import files
+from nokv.system.paths import matching
 
 MIB: Final = 1 << 20
 COPY_PREFIX: Final = "compaction-"
@@ -99,7 +100,7 @@ class FileCopy:
         self._keep_free_bytes: Final = keep_free_bytes
         try:
             # The rename would replace only the link: the data would move to this disk, and the old file would remain.
-            if data_file.is_symlink():
+            if S_ISLNK(data_file.lstat().st_mode):
                 raise StorageError(f"{data_file} is a symbolic link: link its directory instead")
             env, dbs = open_environment(self.path)
             _copy_permissions(data_file, self.path)
@@ -351,7 +352,7 @@ def remove_copies(directory: Path) -> None:
     Raises:
         OSError, StorageError: the disk failed.
     """
-    leftovers = sorted(directory.glob(f"{COPY_PREFIX}*"))
+    leftovers = matching(directory, f"{COPY_PREFIX}*")
     if leftovers:
         # The crash may have come just after the copy was renamed to the data file. So remove the lock file, which may
         # belong to the old data file, and make the rename durable.

@@ -73,6 +73,7 @@ from nokv.storage.lmdb_engine.reads import Closed, LmdbReads, database_name, tra
 from nokv.storage.lmdb_engine.tree_check import check_at_rest, check_in_use
 from nokv.storage.lmdb_engine.tree_sample import PAGE_FILL, prefetch_value, sample_tree
 from nokv.system import files
+from nokv.system.paths import exists, is_missing
 
 MIB: Final = 1 << 20
 MAP_BYTES_INITIAL: Final = 256 * MIB
@@ -867,12 +868,12 @@ class LmdbEngine(LmdbReads):
             self._path.mkdir(exist_ok=True)
             existing = self._path / DATA_FILE
             restore_head(self._path, existing)
-            if has_crashed_repeatedly(self._path) and existing.exists():
+            if has_crashed_repeatedly(self._path) and exists(existing):
                 if warnings := check_at_rest(existing):
                     log_event(log, disks.DATA_FILE_DOUBTFUL, path=existing, finding=warnings[0])
                 forget_crashes(self._path)
             remove_copies(self._path)
-            file_bytes = existing.stat().st_size if existing.exists() else 0
+            file_bytes = existing.stat().st_size if exists(existing) else 0
             map_bytes = max(map_bytes_initial, self._rounded(file_bytes + self._margin(file_bytes)))
             # Open the file once with LMDB's own syncs. Opening may create the databases in a commit, and head.py may
             # not yet have saved the meta pages that it needs to undo an unsynced commit after a crash.
@@ -910,7 +911,7 @@ class LmdbEngine(LmdbReads):
         """
         # py-lmdb 3 also has LMDB 1.0, which an environment variable or a later release can make the default. New files
         # get the format of LMDB 0.9, which every allowed py-lmdb opens. Existing files keep their format.
-        is_new = not (path / DATA_FILE).exists()
+        is_new = path != self._path or is_missing(path / DATA_FILE)
         engine: dict[str, Any] = {"lib_version": 0} if is_new and hasattr(lmdb.Environment, "lib_version") else {}
         env = lmdb.open(
             str(path),

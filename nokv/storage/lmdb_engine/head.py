@@ -27,6 +27,7 @@ from nokv.storage.disk import raise_os_error, replace_file
 from nokv.storage.engine import REJOIN_REMEDY, CorruptionError, StorageError
 from nokv.storage.lmdb_engine.file_check import ACCESS_REMEDY, check_file
 from nokv.system import files
+from nokv.system.paths import is_missing
 
 HEAD_FILE: Final = "head"
 LOCK_FILE: Final = "lock.mdb"
@@ -109,7 +110,7 @@ def _whole(copy: bytes) -> bytes:
 def _write(directory: Path, copy: bytes, page_bytes: int) -> None:
     path = directory / HEAD_FILE
     copy = copy.ljust((PAGES + 1) * page_bytes, b"\0")
-    if not path.exists():
+    if is_missing(path):
         replace_file(path, copy + copy)
         return
     try:

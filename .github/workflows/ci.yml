@@ -11,23 +11,17 @@ permissions:
 
 jobs:
   linux:
-    name: Linux, Python ${{ matrix.python }}
+    name: Linux
     runs-on: ubuntu-24.04
     timeout-minutes: 60
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.14"]
-    env:
-      PYTHON: python${{ matrix.python }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # some tests run the last release
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
-          python-version: ${{ matrix.python }}
-      - uses: mamba-org/setup-micromamba@v2
+          python-version-file: .python-version
+      - uses: mamba-org/setup-micromamba@v3
       - name: Set up the programs that tests compare with
         run: sudo apt-get update && sudo apt-get install -y redis-server shellcheck zsh && sudo systemctl stop redis-server
       - run: .ci/run
@@ -37,24 +31,22 @@ jobs:
     runs-on: windows-latest
     timeout-minutes: 20
     steps:
-      - uses: actions/checkout@v5
-      - uses: actions/setup-python@v6
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
-          python-version: "3.14"
+          python-version-file: .python-version
       - run: python ops/windows/installed.py
 
   wine:
     name: Client on Windows, under Wine against a node
     runs-on: ubuntu-24.04
     timeout-minutes: 40
-    env:
-      PYTHON: python3.12
     steps:
-      - uses: actions/checkout@v5
-      - uses: actions/setup-python@v6
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
-          python-version: "3.12"
-      - uses: mamba-org/setup-micromamba@v2
+          python-version-file: .python-version
+      - uses: mamba-org/setup-micromamba@v3
       - name: Set up Wine
         run: sudo apt-get update && sudo apt-get install -y wine wine64
       - run: ./run windows
@@ -63,13 +55,11 @@ jobs:
     name: Demo and client on macOS
     runs-on: macos-latest
     timeout-minutes: 30
-    env:
-      PYTHON: python3.13
     steps:
-      - uses: actions/checkout@v5
-      - uses: actions/setup-python@v6
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: ./run demo
       - run: python ops/windows/installed.py
         if: ${{ !cancelled() }}

@@ -14,17 +14,14 @@ jobs:
   build:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
-    env:
-      PYTHON: python3.11 # the Debian package depends on this version, which Debian 12 has
     steps:
-      - uses: actions/checkout@v5
-      - uses: actions/setup-python@v6
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
-          python-version: |
-            3.14
-            3.11
-      - run: ./run release build dist --tag "$GITHUB_REF_NAME" --compiled python3.11 python3.14
-      - uses: actions/upload-artifact@v4
+          python-version-file: .python-version
+      - uses: mamba-org/setup-micromamba@v3 # installs the interpreter of the Debian package
+      - run: ./run release build dist --tag "$GITHUB_REF_NAME" --compiled python3.15
+      - uses: actions/upload-artifact@v7
         with:
           name: release
           path: dist
@@ -38,7 +35,7 @@ jobs:
       id-token: write # trusted publishing
       contents: write # the downloads of the release
     steps:
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v8
         with:
           name: release
           path: dist

@@ -12,17 +12,14 @@ jobs:
   soak:
     runs-on: ubuntu-24.04
     timeout-minutes: 330 # the released tests run to their end, however short the soak is
-    env:
-      PYTHON: python3.14
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # for the released tests and the rolling upgrade
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
-          python-version: |
-            3.11
-            3.14
+          python-version-file: .python-version
+      - uses: mamba-org/setup-micromamba@v3
       - name: Set up the programs that tests compare with
         run: sudo apt-get update && sudo apt-get install -y redis-server zsh && sudo systemctl stop redis-server
       - run: ./run soak --minutes 60

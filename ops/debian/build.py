@@ -1,17 +1,17 @@
-"""Builds a Debian package of NoKV with all its dependencies, except the interpreter. Needs dpkg-deb and no network.
+"""Builds a Debian package of NoKV with its dependencies and its interpreter. Needs dpkg-deb and micromamba.
 
     python ops/debian/build.py DIRECTORY [--wheel FILE]      writes nokv_VERSION_ARCH.deb
 
 Contents: /usr/bin/{nokv,nokv-node}; /usr/lib/nokv/site with NoKV and its dependencies as installed in this environment;
-systemd units for a node and a backup, which are disabled; their settings in /etc/nokv as conffiles; manual pages and
-completions. The unit of the node creates /var/lib/nokv for the data.
+/usr/lib/nokv/python; systemd units for a node and a backup, which are disabled; their settings in /etc/nokv as
+conffiles; manual pages and completions. The unit of the node creates /var/lib/nokv for the data.
 
-The dependencies are included because those of Debian are older than pyproject.toml requires. They are compiled for one
-minor version of Python, so the package depends on this version.
+The interpreter and the dependencies are included because those of Debian are older than pyproject.toml requires.
 """
 
 import argparse
 import gzip
+import json
 import os
 import shutil
 import subprocess
@@ -33,10 +33,49 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 OURS: Final = "nokv"
 SITE: Final = Path("usr/lib/nokv/site")
 PROGRAMS: Final = {"nokv": "nokv.cli.data", "nokv-node": "nokv.cli.node"}
-PYTHON: Final = (sys.version_info.major, sys.version_info.minor)
+PYTHON_VERSION: Final = f"{sys.version_info.major}.{sys.version_info.minor}"
+PYTHON_PREFIX: Final = Path("usr/lib/nokv/python")
+PYTHON: Final = PYTHON_PREFIX / f"bin/python{PYTHON_VERSION}"
+PYTHON_PACKAGE: Final = f"python={PYTHON_VERSION}.*=*_cp{PYTHON_VERSION.replace('.', '')}"  # the build with the GIL
+
+UNUSED_PACKAGES: Final = ("ca-certificates", "ld_impl_", "libgomp", "pip", "tk", "tzdata")
+"""Beginnings of the names of packages that come with the interpreter, and that NoKV does not use."""
+UNUSED_FILES: Final = (
+    "conda-meta",
+    "etc",
+    "include",
+    "*-conda-linux-gnu",
+    "share/*",
+    "ssl/certs",
+    "ssl/misc",
+    "lib/*.a",
+    "lib/cmake",
+    "lib/pkgconfig",
+    "lib/terminfo",
+    "lib/python*/config-*",
+    "lib/python*/ensurepip",
+    "lib/python*/idlelib",
+    "lib/python*/lib-dynload/_tkinter*",
+    "lib/python*/site-packages/*",
+    "lib/python*/test",
+    "lib/python*/tkinter",
+    "lib/python*/turtle*",
+    "lib/python*/**/__pycache__",
+)
+SYSTEM_FILES: Final = {
+    "ssl/cert.pem": "/etc/ssl/certs/ca-certificates.crt",
+    "ssl/certs": "/etc/ssl/certs",
+    "share/zoneinfo": "/usr/share/zoneinfo",
+}
+"""Links in the interpreter's directory, so that certificates and time zones follow the system's updates."""
 
 LAUNCHER: Final = """\
-#!/usr/bin/python{major}.{minor} -I
+#!/bin/sh
+# The shell starts the interpreter of the package, wherever that is unpacked. For Python, these lines are a string.
+''':'
+program=$(/bin/readlink -f "$0")
+exec "${{program%/usr/bin/*}}/{python}" -I "$0" "$@"
+'''
 import os
 import pathlib
 import sys
@@ -54,7 +93,7 @@ Version: {version}
 Section: database
 Priority: optional
 Architecture: {architecture}
-Depends: python{major}.{minor}
+Depends: libc6, ca-certificates
 Recommends: systemd
 Installed-Size: {kib}
 Maintainer: The NoKV developers <nokv@localhost>
@@ -95,13 +134,15 @@ def build(directory: Path, *, level: int = 6, wheel: Path | None = None) -> Path
     """Build the package in `directory` and return its path. `level`: compression level, 0 to 9.
 
     Raises:
-        subprocess.CalledProcessError: dpkg-deb failed.
+        subprocess.CalledProcessError: micromamba or dpkg-deb failed.
         metadata.PackageNotFoundError: a dependency is not installed.
     """
     stage = directory / "stage"
     stage.mkdir(parents=True)
     add_nokv(stage / SITE, wheel)
     add_dependencies(stage / SITE)
+    add_interpreter(stage, stage / "usr/share/doc/nokv/interpreter")
+    compile_modules(stage, SITE.parent)
     add_programs(stage)
     add_service(stage)
     add_documents(stage)
@@ -122,7 +163,7 @@ def fitting_wheel(argument: str) -> Path:
     if (name, str(version)) != (OURS, nokv.__version__):
         raise argparse.ArgumentTypeError(f"the wheel has {name} {version}, but this is {OURS} {nokv.__version__}")
     if tags.isdisjoint(sys_tags()):
-        raise argparse.ArgumentTypeError(f"{wheel.name} does not fit Python {PYTHON[0]}.{PYTHON[1]} on this machine")
+        raise argparse.ArgumentTypeError(f"{wheel.name} does not fit Python {PYTHON_VERSION} on this machine")
     return wheel
 
 
@@ -161,10 +202,56 @@ def needed(name: str) -> Iterator[metadata.Distribution]:
     yield from map(metadata.distribution, sorted({key for key, _extra in found} - {name}))
 
 
+def add_interpreter(stage: Path, licenses: Path) -> None:
+    """Add conda-forge's newest patch release of Python, which finds its files relative to itself and needs only glibc.
+
+    `licenses` gets a directory for each of its packages, named with the version.
+    """
+    prefix = (stage / PYTHON_PREFIX).absolute()
+    create = ["micromamba", "create", "--yes", "--quiet", "--always-copy", "--no-pyc", "--prefix", prefix]
+    source = ["--override-channels", "--channel", "conda-forge", PYTHON_PACKAGE]
+    subprocess.run([*create, "--relocate-prefix", "/" / PYTHON_PREFIX, *source], check=True, stdout=sys.stderr)
+
+    for record in prefix.glob("conda-meta/*.json"):
+        package = json.loads(record.read_bytes())
+        texts = Path(package["extracted_package_dir"], "info/licenses")
+        if package["name"].startswith(UNUSED_PACKAGES):
+            for name in package["files"]:
+                (prefix / name).unlink(missing_ok=True)
+        elif texts.is_dir():
+            shutil.copytree(texts, licenses / f"{package['name']}-{package['version']}")
+
+    programs = [path for path in prefix.glob("bin/*") if path.name != PYTHON.name]
+    for path in (*programs, *(path for pattern in UNUSED_FILES for path in sorted(prefix.glob(pattern)))):
+        _remove(path)
+    for directory, _subdirectories, _files in prefix.walk(top_down=False):
+        if not any(directory.iterdir()):
+            directory.rmdir()
+
+    for name, target in SYSTEM_FILES.items():
+        (prefix / name).parent.mkdir(exist_ok=True)
+        (prefix / name).symlink_to(target)
+
+
+def compile_modules(stage: Path, directory: Path) -> None:
+    """Compile the modules below a directory of `stage`. The user of a node cannot write there, so each of its processes
+    would compile them again."""
+    options = ["-q", "-j0", "--invalidation-mode", "checked-hash", "-s", stage.absolute(), "-p", "/"]
+    command = [stage / PYTHON, "-I", "-B", "-m", "compileall", *options, (stage / directory).absolute()]
+    subprocess.run(command, check=True, stdout=sys.stderr)
+
+
+def _remove(path: Path) -> None:
+    if path.is_dir(follow_symlinks=False):
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)
+
+
 def add_programs(stage: Path) -> None:
     """Add the commands."""
     for name, module in PROGRAMS.items():
-        text = LAUNCHER.format(major=PYTHON[0], minor=PYTHON[1], module=module)
+        text = LAUNCHER.format(python=PYTHON, module=module)
         write(stage / "usr/bin" / name, text, mode=0o755)
 
 
@@ -206,8 +293,6 @@ def add_control(stage: Path) -> None:
     control = CONTROL.format(
         version=debian_version(nokv.__version__),
         architecture=architecture(),
-        major=PYTHON[0],
-        minor=PYTHON[1],
         kib=size // 1024,
     )
     directory = stage / "DEBIAN"
@@ -240,9 +325,12 @@ def zipped(path: Path) -> None:
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description="Build a Debian package of NoKV for this Python version.")
+    parser = argparse.ArgumentParser(description="Build a Debian package of NoKV.")
     parser.add_argument("directory", type=Path, help="where to write it")
     parser.add_argument("--wheel", type=fitting_wheel, help="take NoKV from this compiled wheel [default: pure Python]")
     options = parser.parse_args()
     os.umask(0o022)
+    for program in ("dpkg-deb", "micromamba"):
+        if shutil.which(program) is None:
+            parser.error(f"{program} was not found: install it")
     print(build(options.directory, wheel=options.wheel))

@@ -2,7 +2,7 @@
 # Without arguments, a node listens inside its container only. For one node that programs on this machine can use:
 #   docker run -p 127.0.0.1:6658:6658 -v nokv:/var/lib/nokv nokv start --data-dir /var/lib/nokv/data \
 #       --listen 0.0.0.0:6658 --advertise 127.0.0.1:6658 --insecure-bind
-FROM python:3.12-slim AS build
+FROM python:3.15-slim AS build
 WORKDIR /src
 # Dockerfile.dockerignore lists the files.
 COPY . .
@@ -10,7 +10,7 @@ COPY . .
 ARG WHEEL
 RUN python -m venv /opt/nokv && /opt/nokv/bin/pip install --no-cache-dir "${WHEEL:-.}[redis,s3]"
 
-FROM python:3.12-slim
+FROM python:3.15-slim
 RUN useradd --system --uid 6658 --home-dir /var/lib/nokv --create-home nokv
 COPY --from=build /opt/nokv /opt/nokv
 COPY ops/serve_from_config /usr/local/bin/serve_from_config

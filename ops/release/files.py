@@ -13,10 +13,12 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Final
 from zipfile import ZipFile
 
+from nokv.testing.ports import PortLease
 from ops.cluster_tests.program import log_to_stderr as log
 from ops.release.versions import ROOT, ReleaseError, version_in
 from ops.wheel.release import SYSTEMS, client_wheel, compiled_wheel
@@ -74,7 +76,7 @@ def build(directory: Path, interpreters: Sequence[str]) -> list[Path]:
 def _check_needs(directory: Path, interpreters: Sequence[str]) -> None:
     if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
         raise ReleaseError(f"{directory} is not empty, and older files must not be published: remove it")
-    for program in ("dpkg-deb", *interpreters):
+    for program in ("dpkg-deb", "micromamba", *interpreters):
         if shutil.which(program) is None:
             raise ReleaseError(f"{program} was not found: install it")
 
@@ -119,11 +121,31 @@ def _build_debian_package(wheel: Path, downloads: Path, unpacked: Path) -> None:
     _run(sys.executable, ROOT / "ops/debian/build.py", downloads, "--wheel", wheel, is_quiet=True)
     (package,) = downloads.glob("*.deb")
     _run("dpkg-deb", "--extract", package, unpacked)
-    # Without the option -S, the packages of this environment could hide one that the package lacks.
-    for command in ("nokv", "nokv-node"):
-        _check_version(sys.executable, "-I", "-S", unpacked / "usr/bin" / command)
-    site = f"import sys; sys.path.insert(0, {str(unpacked / 'usr/lib/nokv/site')!r})"
-    _run(sys.executable, "-I", "-S", "-c", f"{site}; import nokv.workers.loop, nokv.manifest.core, nokv.gateway.server")
+    _try_debian_commands(unpacked / "usr/bin", unpacked.with_name("debian-node"))
+
+
+def _try_debian_commands(commands: Path, work: Path) -> None:
+    """Run a node with its gateway from the unpacked package, and store a key. The PATH has no Python."""
+    log("starting a node of the Debian package")
+    work.mkdir()
+    bare = ("env", "--ignore-environment", f"PATH={work}", f"HOME={work}")
+    node, data = (*bare, commands / "nokv-node"), (*bare, commands / "nokv")
+    _check_version(*node)
+    _check_version(*data)
+
+    with closing(PortLease(3)) as lease:
+        client, peer, redis = (f"127.0.0.1:{port}" for port in lease.ports)
+        addresses = ("--listen", client, "--peer-listen", peer, "--redis", redis)
+        settings = ("--workers", "1", "--log-level", "warning", "--set=listen.http=off", "--set=redis.metrics_addr=")
+        start = [*node, "start", "--data-dir", work / "data", "--run-dir", work / "run", *addresses, *settings]
+        with subprocess.Popen(start, cwd="/") as process:
+            try:
+                _run(*node, "wait-ready", "--url", f"nokv://{client}", "--timeout", "120", is_quiet=True)
+                _run(*data, "put", "--url", f"nokv://{client}", "key", "value")
+            finally:
+                process.terminate()
+    if process.returncode:
+        raise ReleaseError(f"the node of the Debian package has ended with exit code {process.returncode}")
 
 
 def _check_version(*command: str | Path) -> None:

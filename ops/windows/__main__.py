@@ -4,7 +4,8 @@
 
 The program needs Debian's packages wine and wine64, and micromamba, which installs conda-forge's CPython for Windows.
 It downloads and installs the wheel as the manual describes it for a machine without a package index. Everything is
-installed in a temporary directory.
+installed in a temporary directory. conda-forge has no Python 3.15 for Windows, so the program tests a copy of the wheel
+that it has adapted to Python 3.14.
 
 Wine runs the real Python and the real libzmq of Windows, but its sockets, files and consoles are those of Wine.
 """
@@ -24,6 +25,7 @@ from msgspec import Struct
 
 from nokv.testing import LocalCluster
 from ops.cluster_tests.program import Log, Program, Skipped, execute
+from ops.windows import backport
 from ops.windows.checks import CHECKS
 
 ROOT: Final = Path(__file__).parents[2]
@@ -54,7 +56,7 @@ class Options(Struct, frozen=True):
 
     commit: str = ""
     wheel: str = ""
-    python: str = "3.12"
+    python: str = backport.VERSION
 
 
 class Report(Struct, frozen=True):
@@ -148,6 +150,8 @@ def run(options: Options, log: Log) -> Report:
     with tempfile.TemporaryDirectory(prefix="nokv-windows-") as name, running_wine(Path(name), log) as wine:
         directory = Path(name)
         wheel = Path(options.wheel).absolute() if options.wheel else _build_wheel(options.commit, directory)
+        if options.python == backport.VERSION:
+            wheel = backport.adapted_wheel(wheel, directory / "adapted")
         log(f"installing {wheel.name} for Python {options.python}")
         python = _install_python(wine, options.python, directory)
         _install(wine, python, options.python, str(wheel), directory)
@@ -219,7 +223,7 @@ PROGRAM: Final = Program(
     {
         "commit": {"help": "test the client of this commit instead of the working tree"},
         "wheel": {"help": "test this wheel for Windows, as ops/wheel/release.py builds it", "metavar": "FILE"},
-        "python": {"help": "the version of Python for Windows"},
+        "python": {"help": "the version of Python for Windows; from 3.15 on, the wheel is tested unchanged"},
     },
 )
 

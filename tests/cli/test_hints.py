@@ -21,7 +21,7 @@ URL = "--url nokv://h:7000"
         ("nokv-node start --workers 2", "nokv-node start --workers 2"),
         ("nokv-node debug dump 4 --data-dir DIR", "nokv-node debug dump 4 --data-dir DIR"),
         ("nokv-node shows which", "nokv-node shows which"),
-        ("apt install python3.11", "apt install python3.11"),
+        ("apt install chrony", "apt install chrony"),
     ],
 )
 def test_commands_get_the_address_if_they_accept_it(text: str, wanted: str) -> None:

@@ -19,6 +19,7 @@ from ops.debian.build import add_nokv, fitting_wheel
 
 ROOT = Path(__file__).parents[2]
 DPKG = shutil.which("dpkg-deb")
+MICROMAMBA = shutil.which("micromamba")
 GROFF = shutil.which("groff")
 WANTED = """
 ./usr/bin/nokv ./usr/bin/nokv-node ./usr/lib/nokv/site/nokv/__init__.py ./usr/lib/nokv/site/nokv/workers/loop.py
@@ -26,6 +27,7 @@ WANTED = """
 ./usr/lib/systemd/system/nokv.service ./etc/nokv/nokv.toml ./usr/share/man/man1/nokv.1.gz
 ./usr/share/man/man1/nokv-node.1.gz ./usr/share/doc/nokv/copyright ./usr/share/bash-completion/completions/nokv-node
 ./usr/lib/systemd/system/nokv-backup.service ./usr/lib/systemd/system/nokv-backup-prune.timer
+./usr/lib/nokv/python/bin/python3.15
 """
 
 
@@ -121,18 +123,19 @@ def test_the_debian_package_refuses_a_wheel_that_does_not_fit(tmp_path: Path, na
 
 
 @pytest.mark.soak
-@pytest.mark.skipif(DPKG is None, reason="dpkg-deb is not installed")
+@pytest.mark.skipif(DPKG is None or MICROMAMBA is None, reason="dpkg-deb or micromamba is not installed")
 def test_the_debian_package_is_complete_and_runs(tmp_path: Path) -> None:
     run(sys.executable, "-c", BUILD, ROOT / "ops/debian", tmp_path / "made")
     (package,) = (tmp_path / "made").iterdir()
     listed = {line.split(maxsplit=5)[5].split(" -> ")[0]: line for line in run("dpkg-deb", "-c", package).splitlines()}
     assert [name for name in WANTED.split() if name not in listed] == []
-    assert [name for name in listed if "__pycache__" in name or "/site/pytest" in name] == []
+    assert [name for name in listed if "/site/pytest" in name or "conda-meta" in name] == []
+    assert sum(name.endswith(".pyc") for name in listed) == sum(name.endswith(".py") for name in listed)
     assert all(line.split()[1] == "root/root" for line in listed.values())
     assert listed["./usr/bin/nokv-node"].startswith("-rwxr-xr-x")
     assert listed["./etc/nokv/backup.env"].startswith("-rw-------")
     control = run("dpkg-deb", "-f", package)
-    assert f"Depends: python{sys.version_info.major}.{sys.version_info.minor}\n" in control
+    assert "Depends: libc6, ca-certificates\n" in control
     version = run("dpkg-deb", "-f", package, "Version").strip()
     run("dpkg", "--compare-versions", version, "le", Version(nokv.__version__).base_version)
     assert package.name.startswith(f"nokv_{version}_")
@@ -145,25 +148,24 @@ def test_the_debian_package_is_complete_and_runs(tmp_path: Path) -> None:
     root = tmp_path / "root"
     for folder in ("proto", "workers", "router"):
         assert not (root / "usr/lib/nokv/site/nokv" / folder).is_symlink()
-    environ = {"PATH": "/usr/bin:/bin", "HOME": str(tmp_path)}
-    said = run(sys.executable, "-I", "-S", root / "usr/bin/nokv-node", "version", "--json", environ=environ)
+    environ = {"PATH": str(tmp_path), "HOME": str(tmp_path)}
+    said = run(root / "usr/bin/nokv-node", "version", "--json", environ=environ)
     assert '"nokv"' in said
     settings = root / "etc/nokv/nokv.toml"
     settings.write_text(settings.read_text().replace("store_id = 0", "store_id = 1"))
-    run(sys.executable, "-I", "-S", root / "usr/bin/nokv-node", "config", "check", settings)
+    run(root / "usr/bin/nokv-node", "config", "check", settings)
     serves(root / "usr/bin/nokv-node", tmp_path, environ)
-    assert "get" in run(sys.executable, "-I", "-S", root / "usr/bin/nokv", "--help", environ=environ)
+    assert "get" in run(root / "usr/bin/nokv", "--help", environ=environ)
 
 
 def serves(program: Path, folder: Path, environ: dict[str, str]) -> None:
-    """Start a node with an interpreter that has no other packages, as the installed package would."""
-    python = Path(sys.base_prefix) / "bin" / f"python{sys.version_info.major}.{sys.version_info.minor}"
+    """Start a node with the interpreter of the package."""
     lease = PortLease(2)
     client, peer = (f"127.0.0.1:{port}" for port in lease.ports)
-    command = [python, "-I", program, "start", "--data-dir", folder / "data", "--listen", client, "--peer-listen", peer]
+    command = [program, "start", "--data-dir", folder / "data", "--listen", client, "--peer-listen", peer]
     with subprocess.Popen([*map(str, command), "--workers", "1"], env=environ) as node:
         try:
-            run(python, "-I", program, "wait-ready", "--url", f"nokv://{client}", "--timeout", "60", environ=environ)
+            run(program, "wait-ready", "--url", f"nokv://{client}", "--timeout", "60", environ=environ)
         finally:
             node.terminate()
             assert node.wait(60) == 0

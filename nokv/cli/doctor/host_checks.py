@@ -7,7 +7,6 @@ from nokv.cli.doctor.finding import Finding, fail, ok, unknown, warn
 from nokv.node.startup.preflight import SLOW_CHECKSUMS
 from nokv.proto.vitals import Speed, speed_of
 
-PYTHON_MIN: Final = (3, 11)
 OPEN_FILES_MIN: Final = 4096
 """The lowest acceptable limit of open files. It is enough for client connections, other nodes, pipes and log files of a
 node, with room for peaks."""
@@ -35,8 +34,6 @@ def _interpreter(facts: HostFacts) -> list[Finding]:
     if missing:
         remedy = f"python -m pip install --force-reinstall {' '.join(missing)}"
         return [fail("libraries", f"cannot load {', '.join(missing)}", remedy)]
-    if tuple(int(part) for part in facts.python.split(".")[:2]) < PYTHON_MIN:
-        return [fail("python", f"python {facts.python} is too old", "apt install python3.11")]
     versions = ", ".join(f"{name} {version}" for name, version in sorted(facts.libraries.items()))
     where = f"; in {facts.container}" if facts.container else ""
     found = [ok("python", f"python {facts.python}, all libraries load ({versions}), modules: {facts.modules}{where}")]

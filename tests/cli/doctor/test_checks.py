@@ -34,7 +34,7 @@ from tests.cli.top.sample_maker import REGIONS, STORES, node, replica, worker
 GIB = 1 << 30
 DISK = DiskFacts("/data", "ext4", 50 * GIB, 100 * GIB, GIB // 4, GIB // 4)
 HOST = HostFacts(
-    python="3.12.1",
+    python="3.15.1",
     libraries={"lmdb": "1.6", "pyzmq": "27.0"},
     cpus=(0, 1, 2, 3),
     usable_cpus=4,
@@ -75,7 +75,6 @@ def test_a_healthy_host_has_no_findings() -> None:
 @pytest.mark.parametrize(
     ("change", "check", "level", "words"),
     [
-        ({"python": "3.10.2"}, "python", Level.FAIL, "too old"),
         ({"libraries": {"lmdb": "", "pyzmq": "27"}}, "libraries", Level.FAIL, "cannot load lmdb"),
         ({"slow_checksums_remedy": "pip install"}, "libraries", Level.WARN, "google_crc32c runs in pure Python"),
         ({"modules": "compiled"}, "python", Level.OK, "modules: compiled"),

@@ -175,7 +175,7 @@ def wheels(tmp_path_factory: pytest.TempPathFactory) -> Path:
 )
 def test_pip_on_linux_downloads_the_client_for_other_systems(wheels: Path, tmp_path: Path, platform: str) -> None:
     command = [sys.executable, "-m", "pip", "download", "--quiet", "--find-links", wheels, "--dest", tmp_path]
-    options = ["--platform", platform, "--python-version", "3.12", "--only-binary=:all:", "nokv"]
+    options = ["--platform", platform, "--python-version", "3.15", "--only-binary=:all:", "nokv"]
     done = subprocess.run([*command, *options], capture_output=True, text=True, check=False, timeout=120)
     assert done.returncode == 0, done.stderr
     names = {path.name.partition("-")[0] for path in tmp_path.iterdir()}
@@ -187,7 +187,7 @@ def test_pip_on_linux_downloads_the_client_for_other_systems(wheels: Path, tmp_p
 @pytest.mark.parametrize("platform", ["macosx_12_0_arm64", "macosx_12_0_x86_64"])
 def test_each_package_of_a_node_has_a_wheel_for_macos(wheels: Path, tmp_path: Path, platform: str) -> None:
     command = [sys.executable, "-m", "pip", "download", "--quiet", "--find-links", wheels, "--dest", tmp_path]
-    options = ["--platform", platform, "--python-version", "3.12", "--only-binary=:all:", "nokv[node]"]
+    options = ["--platform", platform, "--python-version", "3.15", "--only-binary=:all:", "nokv[node]"]
     done = subprocess.run([*command, *options], capture_output=True, text=True, check=False, timeout=120)
     assert done.returncode == 0, done.stderr
     assert {path.name.partition("-")[0] for path in tmp_path.iterdir()} >= {"nokv", *NODE_MODULES}

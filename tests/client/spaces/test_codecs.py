@@ -201,7 +201,7 @@ def test_floats_that_json_does_not_have_are_refused() -> None:
 
 
 def test_values_that_a_format_does_not_support_raise_codec_errors() -> None:
-    depth = 500_000  # from Python 3.14 on, only the size of the stack limits the recursion of C code
+    depth = 500_000  # only the size of the stack limits the recursion of C code
     deep: list[Any] = []
     for _ in range(depth):
         deep = [deep]

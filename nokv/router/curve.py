@@ -205,8 +205,10 @@ def allow_stamp(directory: str) -> tuple[tuple[int, int, int], ...]:
         try:
             found = os.stat(Path(directory) / name)
             stamps.append((found.st_ino, found.st_ctime_ns, found.st_size))
-        except OSError as error:  # reading the file reports the error
-            stamps.append((0, 0, error.errno or 0))
+        except FileNotFoundError:
+            stamps.append((0, 0, 0))
+        except OSError:  # reading the file reports the error
+            stamps.append((-1, 0, 0))
     return tuple(stamps)
 
 

@@ -300,8 +300,9 @@ def add_control(stage: Path) -> None:
     write(directory / "conffiles", "/etc/nokv/nokv.toml\n/etc/nokv/backup.env\n")
     for name, script in (("postinst", POSTINST), ("prerm", PRERM), ("postrm", POSTRM)):
         write(directory / name, script, mode=0o755)
-    for path in (stage, *(found for found in stage.rglob("*") if found.is_dir() and not found.is_symlink())):
-        path.chmod(0o755)
+    for path in (stage, *stage.rglob("*")):
+        if not path.is_symlink():  # some files of the interpreter come writable for their group
+            path.chmod(0o755 if path.is_dir() else path.stat().st_mode & 0o755)
 
 
 def architecture() -> str:

@@ -35,6 +35,10 @@ DISABLED_LIBRARIES: Final = "mscoree,mshtml,wbemprox,winedbg.exe,winemenubuilder
 """Wine would offer to download .NET and a browser, crash in the WMI query of `platform`, wait in its debugger after a
 crash, and write menu entries."""
 
+SITECUSTOMIZE: Final = "python/Lib/sitecustomize.py"
+WITHOUT_COPY_FILE: Final = "import _winapi\n\ndel _winapi.CopyFile2\n"
+"""Wine 8 lacks this function, which `venv` would call through `shutil`."""
+
 WITHOUT_TCP_MAXRT: Final = """\
 import zmq
 
@@ -48,7 +52,7 @@ def set_unless_missing(socket, option, value):
 
 zmq.Socket.setsockopt = set_unless_missing
 """
-"""The `sitecustomize` of the installation. Wine 8 lacks this socket option, which Windows has."""
+"""Wine 8 lacks this socket option, which Windows has."""
 
 
 class Options(Struct, frozen=True):
@@ -155,7 +159,7 @@ def run(options: Options, log: Log) -> Report:
         log(f"installing {wheel.name} for Python {options.python}")
         python = _install_python(wine, options.python, directory)
         _install(wine, python, options.python, str(wheel), directory)
-        (directory / "venv/Lib/site-packages/sitecustomize.py").write_text(WITHOUT_TCP_MAXRT)
+        (directory / SITECUSTOMIZE).write_text(WITHOUT_COPY_FILE + WITHOUT_TCP_MAXRT)
 
         results = {}
         with LocalCluster(1, 1, curve=True) as cluster:
@@ -199,6 +203,7 @@ def _install_python(wine: Wine, version: str, directory: Path) -> Path:
     base = directory / "python"
     create = "micromamba", "create", "--yes", "--quiet", "--prefix", base, "--platform", "win-64"
     _run_tool(*create, "--override-channels", "--channel", "conda-forge", f"python={version}")
+    (directory / SITECUSTOMIZE).write_text(WITHOUT_COPY_FILE)
     wine.run(base / "python.exe", "-m", "venv", "venv")
     return directory / "venv/Scripts/python.exe"
 

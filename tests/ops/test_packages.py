@@ -132,6 +132,7 @@ def test_the_debian_package_is_complete_and_runs(tmp_path: Path) -> None:
     assert [name for name in listed if "/site/pytest" in name or "conda-meta" in name] == []
     assert sum(name.endswith(".pyc") for name in listed) == sum(name.endswith(".py") for name in listed)
     assert all(line.split()[1] == "root/root" for line in listed.values())
+    assert [line for line in listed.values() if line[0] != "l" and "w" in line[4:10]] == []
     assert listed["./usr/bin/nokv-node"].startswith("-rwxr-xr-x")
     assert listed["./etc/nokv/backup.env"].startswith("-rw-------")
     control = run("dpkg-deb", "-f", package)

@@ -6,6 +6,7 @@ without an error.
 
 import functools
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Container
 from types import CodeType, FunctionType
 from typing import Final
@@ -61,7 +62,8 @@ def _parameters(function: Callable[..., object]) -> tuple[Container[str | None],
     if type(function) is FunctionType and not vars(function):
         arguments = inspect.getargs(function.__code__)
         return (*arguments.args, arguments.varargs, arguments.varkw), arguments.varkw is not None
-    parameters = inspect.signature(function).parameters
+    # An annotation may name something that is imported only under TYPE_CHECKING, so do not evaluate it.
+    parameters = inspect.signature(function, annotation_format=Format.STRING).parameters
     return parameters, any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
 
 

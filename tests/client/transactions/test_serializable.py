@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Iterator
+from functools import partial, wraps
 
 import pytest
 
@@ -222,6 +223,17 @@ def test_run_passes_isolation_to_a_function_that_has_such_a_parameter() -> None:
     with MemoryClient() as db:
         assert db.run(lambda tx, isolation: (tx.isolation, isolation), isolation="x") == ("snapshot", "x")
         assert db.run(lambda tx, **options: options, isolation="ward 3") == {"isolation": "ward 3"}
+
+
+def test_run_with_isolation_evaluates_no_annotation_of_the_function() -> None:
+    class Service:
+        def level(self, tx: OnlyForTypeCheckers) -> str:  # noqa: F821
+            return tx.isolation
+
+    method = Service().level
+    with MemoryClient() as db:
+        for function in (method, partial(method), wraps(method)(lambda tx: method(tx))):
+            assert db.run(function, isolation="serializable") == "serializable"
 
 
 def test_a_serializable_function_makes_the_transaction_that_it_joins_serializable(db: MemoryClient) -> None:

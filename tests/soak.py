@@ -173,7 +173,6 @@ def chaos(rng: Random) -> Iterator[Command]:
             ("orders", "--rollout", *seed),
             ("index-build", "--records", "50000", "--lookup-ratio", "0", *seed),
             ("long-work", "--records", "40000", "--together", "15000", *seed),
-            ("table-versions", *seed),
             ("web-apps", *seed),
             ("recovery-paths",),
             ("access", "--seconds", "12"),

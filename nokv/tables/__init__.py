@@ -46,7 +46,7 @@ annex        further stored facts, which older clients may ignore: the types of 
 release      one version of a user's program. The stored *history* lists the releases that have called `create`
 pending      a migration, until `migrate` has converted all records
 doubtful     an index whose values depend on code or defaults, so that this program may compute other entries
-searched     an index whose entries a pending migration changes, so that lookups compute them from the records
+searched     an index whose entries a pending migration may change, so that lookups compute them from the records
 trial        the check whether a release may use the table. `create`, `plan` and `migrate` run it
 suspect      an entry that a trial could not verify without the migrations, so that writers and lookups check it
 document     a record that was decoded without its record type, usually a dict
@@ -66,7 +66,7 @@ The program:
     indexers     how a program computes the entries of the stored indexes
     cache        what a `Table` object remembers of the definition
     releases/    whether a release may use a table
-    inference/   what is derived from the code of a program that does not declare its changes
+    inference/   whether the code of a program has changed, and which fields it may change
 The rules of calls, without I/O:
     changes      the plan of a write: the records and entries that it adds and removes
     bounds       the ranges of keys that a lookup selects, and the check of the types of its arguments

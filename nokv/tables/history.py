@@ -1,7 +1,6 @@
 """The history of a table, which lists the releases that have called `create`.
 
-This is a stored format. Clients of NoKV 0.5 use it too, and they remove the fields that they do not know when they
-write the history.
+This is a stored format. A client removes the fields that it does not know when it writes the history.
 """
 
 from collections.abc import Iterable, Mapping
@@ -110,20 +109,18 @@ class StartedCode(Struct, frozen=True, array_like=True):
 class MigrationIdentity(Struct, frozen=True):
     """Identifies a migration, so that a later release can notice that it was edited.
 
-    `code` is a hash of its code. `results` maps the hash of a stored record to the hash of the converted record.
-    `examples` pairs records whose values are masked with the hashes of their results.
+    `code` is a hash of its code and variables. `results` maps the hash of a stored record to the hash of the converted
+    record.
     """
 
     code: str
     results: dict[str, str] = {}
-    examples: list[tuple[bytes, str]] = []
     logic: str = ""
-    """A hash of the code that, unlike `code`, ignores the values of global variables, closures and default arguments.
-    """
+    """The version of Python, and a hash of the code without the values of its variables; see `inference.COMPILER`."""
 
 
 class History(Struct, frozen=True, omit_defaults=True):
-    """The stored history. It has its own key, because clients of 0.4 would drop it when they rewrite the annex."""
+    """The stored history."""
 
     types: list[StoredType] = []
     """The record types of the releases, in the order of their first start."""
@@ -149,10 +146,7 @@ class History(Struct, frozen=True, omit_defaults=True):
     """For each index, a hash of the code that computes its values in the release that has called `create` last."""
     suspects: list[Suspect] = []
     started_codes: dict[str, list[StartedCode]] = {}
-    """The hashes of each index without a function that has had several `index_codes`, ordered by their last start.
-
-    A client of 0.7 drops this field, which only causes further comparisons.
-    """
+    """The hashes of each index without a function that has had several `index_codes`, ordered by their last start."""
 
     def codes_of(self, index: str) -> dict[str, tuple[str, ...]]:
         """Map each hash of an index to its `StartedCode.agreed_after`, in the order of the last starts."""
@@ -299,15 +293,14 @@ class History(Struct, frozen=True, omit_defaults=True):
         return not any(path in one.fields for one in self.types[since:])
 
     def encode(self) -> bytes:
-        """The stored bytes.
-
-        A client of 0.5 compares its own type with the last stored type, and would misread the newer descriptions. So an
-        empty type of version 0 is appended, which gives that client nothing to compare. `decode` removes it.
-        """
-        return msgspec.json.encode(structs.replace(self, types=[*self.types, StoredType(0, {})]))
+        """The stored bytes."""
+        return msgspec.json.encode(self)
 
     @classmethod
     def decode(cls, raw: bytes) -> Self:
-        """The history in stored bytes. Raises msgspec.DecodeError."""
+        """The history in stored bytes, without the empty type that ends those of 0.6 to 0.10.
+
+        Raises msgspec.DecodeError.
+        """
         stored = msgspec.json.decode(raw, type=cls)
         return structs.replace(stored, types=[one for one in stored.types if one.version])

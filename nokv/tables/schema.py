@@ -77,6 +77,7 @@ class Schema[K, R]:
         """The indexes that this object has dropped, so that its `create` may add them again."""
         self.mistakes: Final = Mistakes()
         self._orders: dict[str | None, Order] = {}
+        self._stored_fields: dict[tuple[str, str | bool], StoredField] = {}
 
         for fields in (self.key.fields, *(index.definition.used_fields for index in indexes.values())):
             for field in fields:
@@ -247,7 +248,10 @@ class Schema[K, R]:
         return [self.stored_field(field, each).path or field for field, each in index.used_fields.items()]
 
     def searched(self, definition: Definition, history: History) -> set[str]:
-        """The indexes whose entries this program cannot trust until all records are converted."""
+        """The indexes whose entries may differ from the converted records, so that `migrate` corrects them.
+
+        Lookups do not use their entries. While a migration without `changes` is pending, they use no entries at all.
+        """
         names: set[str] = set()
         for version in range(definition.oldest + 1, self.versions.newest + 1):
             names.update(history.searched.get(version, ()))
@@ -283,7 +287,9 @@ class Schema[K, R]:
 
     def stored_field(self, field: str, each: str | bool = False) -> StoredField:
         """A field of the record type, for the annex."""
-        return stored_field(self.record_type, self.codec_name, field, each)
+        if (field, each) not in self._stored_fields:
+            self._stored_fields[field, each] = stored_field(self.record_type, self.codec_name, field, each)
+        return self._stored_fields[field, each]
 
     # ---- hashes of code, which are taken once because they include the values of variables --------------------------
 
@@ -295,16 +301,15 @@ class Schema[K, R]:
     @cached_property
     def code_digest(self) -> str:
         """A hash of the migrations without `changes`, the validators and the index functions."""
-        functions = [(index.function, index.condition) for _, index in sorted(self.indexes.items())]
-        return inference.code_digest(self.versions, list(self.records.description.classes), functions)
+        functions = [one for _, index in sorted(self.indexes.items()) for one in (index.function, index.condition)]
+        return inference.code_digest(self.versions, self.records.description, functions)
 
     @cached_property
-    def index_codes(self) -> dict[str, str]:
-        """A hash of the code that computes the values of each declared index, unless it has only plain fields."""
+    def index_codes(self) -> dict[str, inference.IndexCode]:
+        """The code that computes the values of each declared index, unless it has only plain fields."""
         codes = {}
         for name, index in self.indexes.items():
             fields = [self.stored_field(*field).readable() for field in index.definition.used_fields.items()]
             if index.definition.needs_function or not all(field.read_as for field in fields):
-                classes = list(self.records.description.classes)
-                codes[name] = inference.index_digest(classes, (index.function, index.condition))
+                codes[name] = inference.index_code(self.records.description, (index.function, index.condition))
         return codes

@@ -1,11 +1,66 @@
-"""A store in memory whose clock the test moves, and a table in it."""
+"""A store in memory whose clock the test moves, and a table in it.
 
+Each test also runs with aliased types, so that a `type` alias never behaves differently from its value. The modules in
+ABOUT_TYPES do so among the slow tests, and the others in the soak run. `-k aliased -m ""` selects these runs.
+"""
+
+import annotationlib
 from collections.abc import Iterator
+from dataclasses import is_dataclass
+from typing import Any, ClassVar, TypeAliasType, get_args, get_origin
 
 import pytest
+from msgspec import Struct
 
+import nokv
 from nokv.testing import ManualClock, MemoryClient
 from tests.tables.support import EMAIL, PLACE, Users, users_with
+
+ABOUT_TYPES = ("compatibility", "exports", "generic_records", "imports", "kinds", "lookups", "round_trips", "structs")
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    if {"db", "shell"} & set(metafunc.fixturenames):
+        mark = pytest.mark.slow if metafunc.module.__name__.endswith(ABOUT_TYPES) else pytest.mark.soak
+        runs = [pytest.param(False, id=pytest.HIDDEN_PARAM), pytest.param(True, id="aliased", marks=mark)]
+        metafunc.parametrize("aliased_types", runs, indirect=True)
+
+
+@pytest.fixture(autouse=True)
+def aliased_types(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Puts the type of each new codec behind an alias, and the fields of its Structs and dataclasses too."""
+    patch = pytest.MonkeyPatch()
+    originals = {}
+
+    def alias_fields(hint: Any) -> None:
+        for argument in get_args(hint):
+            alias_fields(argument)
+        if not isinstance(hint, type) or hint in originals or not (is_dataclass(hint) or issubclass(hint, Struct)):
+            return
+        if getattr(hint, "__parameters__", ()):  # an alias cannot use the parameters of a class
+            return
+        annotations = annotationlib.get_annotations(hint, format=annotationlib.Format.FORWARDREF)
+        originals[hint] = annotations.copy()
+        for name, one in annotations.items():
+            alias_fields(one)
+            if not isinstance(one, str | annotationlib.ForwardRef) and get_origin(one) is not ClassVar:
+                annotations[name] = TypeAliasType("Field", one)
+        hint.__annotations__ = annotations
+
+    def with_aliases(init: Any) -> Any:
+        def aliased_init(codec: Any, kind: Any, **options: Any) -> None:
+            alias_fields(kind)
+            init(codec, TypeAliasType("Record", kind), **options)
+
+        return aliased_init
+
+    if getattr(request, "param", False):
+        for codec in (nokv.Json, nokv.Msgpack):
+            patch.setattr(codec, "__init__", with_aliases(codec.__init__))
+    yield
+    patch.undo()
+    for kind, annotations in originals.items():
+        kind.__annotations__ = annotations
 
 
 @pytest.fixture

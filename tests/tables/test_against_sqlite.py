@@ -26,7 +26,6 @@ from nokv.tables._sync import batches, catalog, merges, samples, selection, writ
 from nokv.tables._sync.check import check
 from nokv.tables.definition import Annex, Layout
 from nokv.tables.indexers import Indexers
-from nokv.tables.inference import Inference
 from nokv.tables.records.codec import RecordCodec
 from nokv.tables.releases import declaration
 from nokv.tables.releases.trial import Trial
@@ -468,7 +467,7 @@ def roll_out_and_back(seed: int, changes: str | None = None) -> None:
             release, key, state = random.choice(list(running)), random.randrange(4), random.choice(STATES)
             table, kind = running[release]
             value = CONVERSIONS[release.conversion or "same"][state]
-            if release.changes and release.index_name == "state" and value != state:
+            if release.index_name == "state" and value != state:
                 with pytest.raises(nokv.RecordError, match="declare the index under a new name"):
                     table.put(kind(key, value))
             elif release.default:
@@ -495,9 +494,7 @@ def test_each_change_of_indexed_values_is_refused_or_behaves_like_sqlite(seeds: 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "guard", [(Trial, "_refusals"), (Indexers, "changed_defaults"), (Inference, "_changed_values")]
-)
+@pytest.mark.parametrize("guard", [(Trial, "wrong_indexes"), (Indexers, "changed_defaults")])
 def test_the_rollouts_find_a_missing_guard(guard: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*guard, lambda *_, **__: [])
     with pytest.raises((AssertionError, nokv.NokvError)):

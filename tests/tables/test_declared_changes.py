@@ -1,7 +1,6 @@
 """Migrations that declare their changes, and the releases that a table remembers."""
 
 import json
-import re
 from dataclasses import field, make_dataclass
 from datetime import UTC, datetime
 from typing import Annotated, Any, Literal, NamedTuple
@@ -394,21 +393,6 @@ def test_a_table_that_drops_unknown_fields_logs_them(db: MemoryClient, caplog: A
 
 
 # ---- migrations without changes --------------------------------------------------------------------------------------
-
-ADDRESS = re.compile(r"([a-z0-9]+[._-]?)+@[a-z0-9.-]+")
-
-
-def count_digits(row: Any) -> None:
-    number, row["added"] = row["number"], 0
-    while number:
-        number, row["added"] = number // 10, row["added"] + 1
-
-
-@pytest.mark.parametrize("step", [count_digits, lambda row: row | {"added": bool(ADDRESS.fullmatch(row["email"]))}])
-def test_a_migration_that_never_ends_for_a_made_up_value_does_not_stop_a_start(db: MemoryClient, step: Any) -> None:
-    indexes = {"email": EMAIL, "number": nokv.Index("number")}
-    started(db, **indexes).put({"id": 1, "number": 5, "email": "ada@example.com"})
-    assert started(db, dict, step, **indexes).get(1)["added"] == 1
 
 
 def test_a_value_that_an_index_does_not_support_refuses_migrate(db: MemoryClient) -> None:

@@ -72,12 +72,11 @@ def test_a_program_with_no_function_or_another_function_is_refused(db: MemoryCli
         created(db, lower=nokv.Index("city", lambda user: user.email.upper(), unique=True, local=True))
 
 
-def test_plan_names_the_clients_that_cannot_use_the_table(db: MemoryClient) -> None:
+def test_plan_reports_that_older_writers_lack_the_function(db: MemoryClient) -> None:
     created(db)
 
     obstacles = "\n".join(declared(db, lower=LOWER).plan().obstacles)
 
-    assert "NoKV 0.6 or older cannot use" in obstacles
     assert "older writers lack the function" in obstacles
 
 

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, make_dataclass
 from decimal import Decimal
-from typing import Annotated, NamedTuple, TypeVar
+from typing import Annotated, Generic, NamedTuple, TypeVar
 
 import msgspec
 import pydantic
@@ -56,7 +56,24 @@ class Tree[T](msgspec.Struct, tag=True):
     children: list[Tree[T]] = []
 
 
-BOXES = [StructBox, DataBox, TupleBox, DictBox, ModelBox, ValidatedBox, Tree]
+class TypeVarTree(msgspec.Struct, Generic[T]):  # noqa: UP046
+    id: int
+    item: T
+    children: "list[TypeVarTree[T]]" = []  # noqa: UP037
+
+
+@dataclass
+class TypeVarBox(Generic[T]):  # noqa: UP046
+    id: int
+    item: "T"  # noqa: UP037
+
+
+class TypeVarModel(pydantic.BaseModel, Generic[T]):  # noqa: UP046
+    id: int
+    item: T
+
+
+BOXES = [StructBox, DataBox, TupleBox, DictBox, ModelBox, ValidatedBox, Tree, TypeVarTree, TypeVarBox, TypeVarModel]
 for_each_box = pytest.mark.parametrize("box", BOXES)
 pytestmark = pytest.mark.parametrize("db", ["one region"], indirect=True)
 
@@ -84,6 +101,8 @@ def test_a_generic_record_is_stored_and_indexed(db, box, key, argument, item):
     assert table.get(1 if key == "id" else item) == record
     assert list(table.find("item", item)) == list(table.find("all", 0)) == [record]
     assert table.check().ok
+    with pytest.raises(TypeError, match="has the type number"):
+        table.find("item", "3").all()
 
 
 @for_each_box

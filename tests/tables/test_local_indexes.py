@@ -159,14 +159,10 @@ def test_a_build_removes_entries_that_an_import_of_an_older_table_has_left(db, i
     assert orders.check().ok
 
 
-def test_the_plan_reports_that_older_libraries_refuse_the_first_local_index(db: MemoryClient) -> None:
+def test_the_first_local_index_is_no_obstacle(db: MemoryClient) -> None:
     filled(db, "a", 1)
     plan = orders_with(db, state=STATE).plan()
-    assert plan.ok and plan.obstacles == (
-        "programs with NoKV 0.5 or older cannot use a table with the local index 'state'",
-    )
-    orders_with(db, state=STATE).create()
-    assert orders_with(db, state=STATE, late=LATE).plan().older_can_continue
+    assert plan.ok and plan.older_can_continue
 
 
 # ---- writes ----------------------------------------------------------------------------------------------------------

@@ -177,7 +177,6 @@ def test_a_range_has_only_the_records_that_python_can_compare_with_its_bounds() 
         (dict[str, date], "x.day", {"date"}),
         (Any, "x.y", {"str", "number"}),
         (tuple[int, int], "x", UNKNOWN.names),
-        ("Undefined", "x", UNKNOWN.names),
     ],
 )
 def test_the_types_of_a_field_follow_from_its_annotation(hint: Any, path: str, names: set[str]) -> None:

@@ -32,8 +32,8 @@ def test_the_stored_format_is_the_documented_one(users: Users, db: MemoryClient)
         b'{"types":[{"version":1,"fields":{"id":[["int"],null,null,false,false,false],'
         b'"email":[["NoneType","str"],HASH,null,false,false,false],'
         b'"city":[["str"],HASH,null,false,false,false],'
-        b'"age":[["NoneType","int"],HASH,null,false,false,false]},"root":["object"]},'
-        b'{"version":0,"fields":{}}],"passed":[HASH],"is_complete":true}'
+        b'"age":[["NoneType","int"],HASH,null,false,false,false]},"root":["object"]}'
+        b'],"passed":[HASH],"is_complete":true}'
     )
     db.delete(b"_table/users/H")
     one = b"\x13\x80\x00\x20"

@@ -1,5 +1,6 @@
 """A table knows the record types and migrations of its releases, and tries a new release on all records."""
 
+import json
 from dataclasses import dataclass, make_dataclass
 from typing import Any
 from unittest.mock import Mock, patch
@@ -10,7 +11,7 @@ import pytest
 import nokv
 from nokv.proto.access import AccessPolicy, AccessReply, Role
 from nokv.proto.access import User as AccessUser
-from nokv.tables.inference.code import instructions
+from nokv.tables.inference.code import summary
 from nokv.testing import MemoryClient
 from tests.tables.support import EMAIL, User, assert_correct, ids
 
@@ -62,14 +63,42 @@ def test_only_the_first_start_of_a_release_reads_the_records(db: MemoryClient) -
 
 
 @pytest.mark.parametrize("is_complete", [False, True])
-def test_a_migration_that_has_run_may_be_rewritten_but_not_changed(db: MemoryClient, is_complete: bool) -> None:
+def test_a_migration_that_has_run_may_be_rewritten_only_with_its_changes(db: MemoryClient, is_complete: bool) -> None:
     started(db).put({"id": 1, "price": 3, "name": "secret"})
     started(db, dict, changing("price", lambda price: price * 10))
     corrected = started(db, dict, changing("price", lambda price: price * 100))
     corrected.migrate() if is_complete else corrected.put({"id": 2, "price": 5})
-    assert started(db, dict, lambda row: row.update(price=row.pop("price") * 10 * 10)).get(1)["price"] == 300
-    with pytest.raises(nokv.TableError, match="version 2 with other results"):
-        started(db, dict, changing("price", lambda price: price * 10))
+
+    def rewritten(row: Any) -> None:
+        row.update(price=row.pop("price") * 10 * 10)
+
+    for edited in (changing("price", lambda price: price * 10), rewritten):
+        with pytest.raises(nokv.TableError, match=r"version 2 with other code.*declare its `changes`"):
+            started(db, dict, edited)
+    assert started(db, dict, changing("price", lambda cents: cents * 100)).get(1)["price"] == 300
+    assert started(db, dict, nokv.Migration(rewritten, changes="price")).get(1)["price"] == 300
+
+
+@pytest.mark.parametrize("is_complete", [False, True])
+@pytest.mark.parametrize("logic", ["0123456789abcdef", "3.14.8-O0:0123456789abcdef"])
+def test_a_migration_that_another_python_has_stored_starts_and_is_then_guarded(db, is_complete, logic):
+    started(db).put_many({"id": n, "price": 3} for n in range(2))
+    table = started(db, dict, step := changing("price", lambda price: price * 100))
+    table.migrate() if is_complete else table.put({"id": 1, "price": 5})
+    history = json.loads(db.get(b"_table/t/H")) | {"passed": []}
+    history["migrations"]["2"] |= {"code": "0", "logic": logic, "examples": [["e30=", "0"]]}
+    db.put(b"_table/t/H", json.dumps(history).encode())
+    edited = declared(db, dict, changing("price", lambda price: price * 10))
+    assert is_complete or not edited.plan().ok  # a stored record shows the edit
+
+    assert started(db, dict, step).get(0)["price"] == 300
+    with pytest.raises(nokv.TableError, match="other code"):
+        edited.create()
+
+
+def test_a_migration_that_is_older_than_its_table_may_be_edited(db: MemoryClient) -> None:
+    started(db, dict, changing("price", int)).put({"id": 1, "price": 3})
+    assert started(db, dict, changing("price", float)).get(1)["price"] == 3
 
 
 @pytest.mark.parametrize("starts", [("2030-01-01", "2030-01-02"), (1_900_000_000.5, 1_900_000_060.5)])
@@ -97,7 +126,7 @@ def test_create_does_not_evaluate_a_lazy_object_that_a_function_names(db: Memory
 def test_large_data_of_a_function_are_hashed_as_a_whole(db: MemoryClient) -> None:
     towns = {str(code): "a" for code in range(5000)}
     started(db, town=(index := nokv.Index(lambda row: towns[row["code"]]))).put({"id": 1, "code": "7"})
-    assert len(instructions(index.function)) < 50
+    assert len(summary([index.function]).lines) < 50
     towns["7"] = "b"
     with pytest.raises(nokv.TableError, match="disagrees"):
         started(db, town=index)
@@ -127,7 +156,7 @@ def test_a_reader_may_change_the_values_of_an_index_that_it_does_not_declare(db:
 def test_a_completed_migration_may_be_emptied(db: MemoryClient) -> None:
     started(db).put({"id": 1, "a": 1})
     declared(db, dict, nokv.Rename({"a": "b"})).migrate()
-    with pytest.raises(nokv.TableError, match="other results"):
+    with pytest.raises(nokv.TableError, match="other code"):
         started(db, dict, nokv.Rename({"a": "c"}))
     assert started(db, dict, nokv.Migration()).get(1) == {"id": 1, "b": 1}
 
@@ -260,6 +289,9 @@ def test_a_rollback_to_a_type_that_was_never_stored_keeps_new_fields(db: MemoryC
     [
         (nokv.Index("v", unique=True), str.lower, "a", "B", "b"),
         (nokv.Index("v"), abs, 1, -2, 2),
+        (nokv.Index("v"), lambda v: 4 if v == 3 else v, 1, 3, 4),
+        (nokv.Index("v", each="v"), lambda v: [one for one in v if one != "old"], ["a"], ["b", "old"], "b"),
+        (nokv.Index("id", where={"v": "b"}), str.lower, "a", "B", 2),
         (nokv.Index("v"), lambda v: {"gp": "doctor"}.get(v, v), "a", "gp", "doctor"),
         (nokv.Index("v.w"), changing("w", str.strip), {"w": "a"}, {"w": " b"}, "b"),
     ],
@@ -270,7 +302,7 @@ def test_a_new_release_finds_what_an_older_program_writes_after_the_trial(
     old, step = started(db, v=index), changing("v", function)
     old.put_many([] if is_empty else [{"id": 1, "v": clean}])
     running = declared(db, dict, step, v=index)
-    assert "reads all records" in running.plan().obstacles[-1] and not running.find("v", value).all()
+    assert running.plan().ok and not running.find("v", value).all()
     started(db, dict, step, v=index)
     old.put({"id": 2, "v": late})
     new = started(db, dict, step, v=index)
@@ -278,6 +310,47 @@ def test_a_new_release_finds_what_an_older_program_writes_after_the_trial(
     new.migrate()
     assert running.find("v", value).all() == [new.get(2)]
     assert_correct(new)
+
+
+def test_migrate_removes_the_entry_of_a_late_record_that_leaves_a_partial_index(db: MemoryClient) -> None:
+    index = nokv.Index("id", where={"state": "new"})
+    old = started(db, fresh=index)
+    new = started(db, dict, changing("state", lambda state: "open"), fresh=index)
+    old.put({"id": 1, "state": "new"})
+
+    new.migrate()
+
+    assert new.find("fresh").all() == []
+    assert_correct(new)
+
+
+def test_a_lookup_on_a_function_searches_beside_a_migration_without_changes(db: MemoryClient, caplog: Any) -> None:
+    index = nokv.Index(lambda row: row["state"] * 10)
+    old = started(db, state=index)
+    step = nokv.Migration(changing("state", lambda n: 4 if n == 3 else n), changing("state", lambda n: n))
+    new = declared(db, dict, step, state=index)
+    new.create(require_compatible=True)
+
+    old.put_many([{"id": 1, "state": 3}, {"id": 2, "state": 5}])
+
+    for table in (new, declared(db, dict, step, state=index)):
+        assert table.find("state", 40).all() == [{"id": 1, "state": 4}]
+        assert (table.find("state", 30).count(), table.find("state", start=40).count()) == (0, 2)
+    assert "reads the records until migrate()" in caplog.text
+    assert declared(db, dict, step).find("state", 50).count() == 1
+
+
+def test_a_pending_migration_of_another_field_hides_no_new_validator(db: MemoryClient) -> None:
+    def lower(user: Any) -> None:
+        user.email = user.email.lower()
+
+    step = nokv.Migration(lambda row: None, lambda row: None)
+    started(db, User, email=EMAIL).put_many(User(n, f"u{n}" if n < 50 else "uZ") for n in range(51))
+    started(db, User, step, email=EMAIL)
+    fields = [("id", int), ("email", str | None), ("city", str), ("age", int | None)]
+
+    with pytest.raises(nokv.TableError, match="record 50"):
+        started(db, make_dataclass("Lower", fields, namespace={"__post_init__": lower}), step, email=EMAIL)
 
 
 def test_late_duplicates_refuse_migrate_while_older_programs_still_work(db: MemoryClient) -> None:
@@ -288,7 +361,7 @@ def test_late_duplicates_refuse_migrate_while_older_programs_still_work(db: Memo
     assert new.delete(2) and old.find("email").all() == [{"id": 1, "email": "a"}]
 
 
-def test_a_migration_that_only_reads_or_renames_a_field_keeps_its_index_in_use(db: MemoryClient) -> None:
+def test_a_migration_that_only_reads_or_renames_a_field_has_no_obstacle_for_its_index(db: MemoryClient) -> None:
     started(db, email=EMAIL).put({"id": 1, "email": "a"})
     mail = nokv.Index("mail", unique=True)
     new = declared(db, dict, lambda row: row.update(big=row["email"].upper(), mail=row.pop("email")), email=mail)
@@ -317,7 +390,7 @@ def test_an_abandoned_migration_does_not_refuse_its_successor(db: MemoryClient) 
     assert started(db, dict, nokv.Rename({"a": "c"})).count() == 0
 
 
-def test_a_migration_with_side_effects_gets_only_stored_records(db: MemoryClient) -> None:
+def test_a_migration_gets_only_stored_records(db: MemoryClient) -> None:
     seen, ids = set(), {}
     started(db, email=EMAIL).put({"id": 1, "email": "ada"})
     for step in (

@@ -123,7 +123,7 @@ def _check_order(snapshot: nokv.Snapshot, schema: Schema[Any, Any], index: str |
     """Raises TableError if the program cannot read the table, and CommandError if it would select other records."""
     order = definitions.order_of(snapshot, schema, definitions.read(snapshot, schema), index)
     if isinstance(order, SearchedOrder) or order.name != index:
-        fault = f'a pending migration changes the values of the index "{index}"'
+        fault = f'a pending migration may change the values of the index "{index}"'
         raise CommandError(f"{fault}: call migrate() in the program first, or export without --index", EXIT_DEGRADED)
 
 

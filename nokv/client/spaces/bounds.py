@@ -11,6 +11,7 @@ from typing import Any, Final
 from nokv.client.errors import CodecError
 from nokv.client.key_range import EVERYTHING, KeyRange, prefix_end
 from nokv.client.spaces.codecs import Codec, Json, Msgpack, Tuple
+from nokv.client.spaces.hints import is_exactly
 
 _NEGATIVE: Final = b"\xd0"
 """MessagePack encodes non-negative integers in ascending order, with a first byte below this byte."""
@@ -49,9 +50,9 @@ class Bounds:
         codec = self._codec
         start = self._start
         end = self._end
-        if type(codec) is Json and codec.kind is str:
+        if type(codec) is Json and is_exactly(codec.kind, str):
             return _json_texts(start or "", end)
-        if type(codec) is Msgpack and codec.kind is int:
+        if type(codec) is Msgpack and is_exactly(codec.kind, int):
             if start is not None and start >= 0:
                 return [self._bytes.within(b"", _NEGATIVE)]
             negative = KeyRange(_NEGATIVE, b"")

@@ -29,13 +29,14 @@ from contextlib import suppress
 from datetime import date
 from functools import partial
 from types import ModuleType, NoneType, UnionType
-from typing import Any, Final, Literal, NoReturn, Protocol, cast, get_args, get_origin, overload
+from typing import Any, Final, Literal, NoReturn, Protocol, TypeAliasType, cast, get_args, get_origin, overload
 from uuid import UUID
 
 import msgspec
 
 from nokv.client.errors import CodecError, UsageError
 from nokv.client.spaces.conversions import Conversions, has_bytes, lossless_for_pydantic
+from nokv.client.spaces.hints import DICTS, is_exactly, members
 from nokv.client.spaces.pydantic_types import PydanticJson, uses_pydantic
 from nokv.client.spaces.round_trip import Convert, Path, difference, is_same_flat_model, leaves, place
 
@@ -250,7 +251,7 @@ def unescaped(data: bytes, start: int) -> tuple[bytes, int]:
 
 _FAILURES: Final = (ValueError, OverflowError, RecursionError, msgspec.MsgspecError)
 """The errors of msgspec and pydantic for a value that they cannot encode, and for bytes that they cannot decode."""
-_PLAIN: Final = (dict, list, tuple, str, int, float, bool, bytes, NoneType, UnionType, Any)
+_PLAIN: Final = (*DICTS, list, tuple, str, int, float, bool, bytes, NoneType, Any)
 
 
 class _Typed[T]:
@@ -260,7 +261,7 @@ class _Typed[T]:
         """`encoding` is the module `msgspec.json` or `msgspec.msgpack`."""
         self.kind: Final = kind
         self.strict: Final = strict
-        self.keeps_order: Final = kind in (date, UUID)  # these become texts of a fixed width, which sort correctly
+        self.keeps_order: Final = is_exactly(kind, date, UUID)  # texts of a fixed width sort correctly
         self._encode_untyped: Callable[[object], bytes] = encoding.Encoder().encode
         self._encode_with_options: Callable[..., bytes] = encoding.encode
         self._round_trip: Callable[[T], tuple[bytes, T]]
@@ -273,7 +274,7 @@ class _Typed[T]:
         self._rules = rules = None if uses_pydantic(kind) else Conversions(kind)
         if rules is not None:
             self._round_trip = partial(self._checked, self._encode_untyped)
-            self._decode = encoding.Decoder(kind).decode
+            self._decode = _decoder(encoding, kind)
             self._exact = rules.exact
             self._lossless = rules.lossless
             self._is_kept = self._quick_test(rules)
@@ -402,7 +403,7 @@ class Json[T](_Typed[T]):
     would be read back differently, such as a tuple in a plain dict.
     """
 
-    def __init__(self, kind: type[T] | UnionType, *, strict: bool = False) -> None:
+    def __init__(self, kind: type[T] | UnionType | TypeAliasType, *, strict: bool = False) -> None:
         super().__init__(cast("type[T]", kind), msgspec.json, strict=strict)
         self._unreported = {_NOT_FINITE, _MERGED_KEYS}
         if not strict and self._rules is not None and self._rules.has_untyped_parts:
@@ -432,7 +433,7 @@ class Msgpack[T](_Typed[T]):
     See `Json` for `strict`.
     """
 
-    def __init__(self, kind: type[T] | UnionType, *, strict: bool = False) -> None:
+    def __init__(self, kind: type[T] | UnionType | TypeAliasType, *, strict: bool = False) -> None:
         super().__init__(cast("type[T]", kind), msgspec.msgpack, strict=strict)
 
 
@@ -445,9 +446,18 @@ def round_trip_of[T](codec: Codec[T]) -> Callable[[T], tuple[bytes, T]]:
     return lambda value: (data := codec.encode(value), codec.decode(data))
 
 
+def _decoder[T](encoding: ModuleType, kind: type[T]) -> Callable[[bytes], T]:
+    try:
+        return cast("Callable[[bytes], T]", encoding.Decoder(kind).decode)
+    except RecursionError:
+        text = f"{kind!r:.80} has an alias that contains itself, which only pydantic can decode"
+        raise TypeError(f"{text}: use a pydantic model, or put a class or Any into the cycle") from None
+
+
 def _is_plain(kind: object) -> bool:
     """Whether a type has no records, so that `==` sees every loss."""
-    return (get_origin(kind) or kind) in _PLAIN and all(map(_is_plain, get_args(kind)))
+    hints = [one.hint for one in members(kind)]
+    return all((get_origin(hint) or hint) in _PLAIN and all(map(_is_plain, get_args(hint))) for hint in hints)
 
 
 def _as_msgpack[T](form: Callable[[T], bytes], value: T) -> bytes:

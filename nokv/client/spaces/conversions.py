@@ -21,8 +21,10 @@ from uuid import UUID
 
 from msgspec import Struct, inspect
 
+from nokv.client.spaces.hints import DICTS
 from nokv.client.spaces.round_trip import Path, generic_class, leaves, parts
 
+_DICT_TYPES: Final = (inspect.DictType, inspect.FrozenDictType)
 _BELOW_MICROSECONDS: Final = re.compile(r"\.\d{6}0*[1-9]")
 
 
@@ -51,7 +53,7 @@ class Conversions:
                 return _as_set(given), read
             case list() | tuple() | set() | frozenset(), list() | tuple() if _is_declared(self._type, path):
                 return list(given), list(read)
-            case dict(), _ if not isinstance(read, dict | list | tuple) and (fields := _stored_fields(read)):
+            case dict() | frozendict(), _ if _is_record(read) and (fields := _stored_fields(read)):
                 return given, {name: value for name, value in fields.items() if name in given}
         return given, read
 
@@ -72,9 +74,9 @@ class Conversions:
                 return given, read
             case list() | tuple(), list() | tuple() if len(given) == len(read):
                 return list(given), list(read)
-            case dict(), _ if isinstance(read, dict) or _is_record(read):
+            case dict() | frozendict(), _ if isinstance(read, DICTS) or _is_record(read):
                 fields = _stored_fields(read)
-                if isinstance(read, dict) and len(given) == len(read) and given.keys() != read.keys():
+                if isinstance(read, DICTS) and len(given) == len(read) and given.keys() != read.keys():
                     fields = dict(zip(given, read.values(), strict=True))  # the keys were converted
                 return given, {key: fields.get(key, part) for key, part in given.items()}
             case _ if _is_record(given) and _is_record(read):
@@ -104,7 +106,7 @@ class Conversions:
                 return True
             if isinstance(one, inspect.Type | inspect.Field | tuple) and id(one) not in seen:
                 seen.add(id(one))
-                is_text_map = isinstance(one, inspect.DictType) and isinstance(one.key_type, inspect.StrType)
+                is_text_map = isinstance(one, _DICT_TYPES) and isinstance(one.key_type, inspect.StrType)
                 waiting += (part for name, part in (parts(one) or {}).items() if name != "key_type" or not is_text_map)
         return False
 
@@ -133,7 +135,7 @@ def lossless_for_pydantic(path: Path, given: Any, read: Any) -> tuple[object, ob
 
 def data_fields(_path: Path, given: Any, read: Any) -> tuple[object, object]:
     """Reduce two records to the fields of `given` that are neither private nor derived."""
-    if not _is_record(given) or not (isinstance(read, dict) or _is_record(read)):
+    if not _is_record(given) or not (isinstance(read, DICTS) or _is_record(read)):
         return given, read
     if hasattr(read, "__pydantic_validator__") and not issubclass(type(given), generic_class(read)):
         return given, read  # the value was read back as another class of a union, so compare everything
@@ -185,7 +187,7 @@ def _is_declared(kind: inspect.Type, path: Path) -> bool:
     match kind:
         case inspect.CollectionType():
             inner = [kind.item_type]
-        case inspect.DictType():
+        case inspect.DictType() | inspect.FrozenDictType():
             inner = [kind.value_type]
         case inspect.TupleType():
             inner = [item for at, item in enumerate(kind.item_types) if at == step]

@@ -19,6 +19,9 @@ from importlib import import_module
 from types import GenericAlias
 from typing import Any, Final, get_args, get_origin
 
+from nokv.client.spaces.hints import members
+
+_SEARCHED_TYPES_MAX: Final = 200
 _BYTES: Final = "$base64"
 _PATH: Final = "$path"
 """Begins the temporary name of a field with an `AliasPath`. The JSON of the path follows."""
@@ -34,12 +37,22 @@ _INNER_SCHEMAS: Final = (
 
 def uses_pydantic(kind: object) -> bool:
     """Whether a type is a pydantic model or dataclass, or has one among its arguments, as `list[Model]` has."""
-    return hasattr(kind, "__pydantic_validator__") or any(map(uses_pydantic, get_args(kind)))
+    waiting = [kind]
+    seen: list[object] = []
+    # The limit ends the search in an alias whose arguments grow, such as `type Deep[T] = T | list[Deep[list[T]]]`.
+    while waiting and len(seen) < _SEARCHED_TYPES_MAX:
+        for hint, _metadata in members(waiting.pop(0)):
+            if hasattr(hint, "__pydantic_validator__"):
+                return True
+            if hint not in seen:
+                seen.append(hint)
+                waiting += get_args(hint)
+    return False
 
 
 def is_default(kind: Any, name: object, value: object) -> bool:
     """Whether `kind` is a pydantic model, and `value` is the very object that is the default of its field `name`."""
-    field = getattr(kind, "model_fields", {}).get(name) if uses_pydantic(kind) else None
+    field = getattr(kind, "model_fields", {}).get(name) if hasattr(kind, "__pydantic_validator__") else None
     return field is not None and value is field.default
 
 
@@ -54,7 +67,8 @@ def validated_default(model: Any, name: str) -> object:
         (value,) = adapter.validate_python([field.default])
     except ValueError:
         return field.default
-    return list(value) if get_origin(field.annotation) is Sequence else value
+    is_sequence = all(get_origin(one.hint) is Sequence for one in members(field.annotation))
+    return list(value) if is_sequence else value
 
 
 class PydanticJson[T]:

@@ -5,7 +5,6 @@
 - A write of the definition may have to wait until the leases on it have ended (definitions.py). Entries in the same
   transaction would be delayed too, so a separate, final batch marks the index as ready.
 - A record with a ttl is written again with all its entries in one transaction, which gives them all the same expiry.
-  Writing only the new entry would not be enough: below data format 5, a write cannot name an exact expiry time.
 """
 
 from typing import Any

@@ -5,7 +5,8 @@ conversion has already passed. The records are written with the usual `write`, s
 right.
 
 A write removes only the entries that it can attribute to the old record. An index on a changed field may have others,
-if programs of both versions have written it during its build. `_Cleaning` deletes them before lookups use the index.
+if programs of both versions have written it during its build, or if it has `each` or `where`.
+`_Cleaning` deletes them before lookups use the index.
 """
 
 from dataclasses import dataclass
@@ -110,7 +111,7 @@ class _CleaningCursor(NamedTuple):
 
 @dataclass
 class _Cleaning[R](BatchJob[_CleaningCursor]):
-    """Deletes the surplus entries of an index in which each record must have exactly one entry.
+    """Deletes the surplus entries of an index on fields.
 
     The job mostly reads, so it stores no position and starts over after a crash.
     """
@@ -126,7 +127,7 @@ class _Cleaning[R](BatchJob[_CleaningCursor]):
         if accepted.definition.version < schema.versions.newest:  # after a restore, which `_Completion` reports
             return cursor, True
         index = accepted.definition.maintained.get(self.index)
-        if index is None or index.needs_function or not index.has_one_entry:
+        if index is None or index.needs_function:
             return cursor, True
         prepared = await definitions.prepare(tx, schema, accepted, written=())
         indexer = next(one for one in prepared.indexers if one.name == self.index)
@@ -137,17 +138,15 @@ class _Cleaning[R](BatchJob[_CleaningCursor]):
         records = await tx.get_many([prefix + primary for primary in primaries.values()])
         for entry, primary in primaries.items():
             raw = records.get(prefix + primary)
-            if raw is None or await self._has_other_entry(tx, indexer, entry, primary, raw):
+            if raw is None or await self._is_surplus(tx, indexer, entry, primary, raw):
                 # A writer that gives the record this value writes the entry too, and so conflicts with the delete.
                 await tx.delete(entry)
         return _CleaningCursor(walk.rest, next_chunk_size(size, records)), walk.rest.is_empty
 
-    async def _has_other_entry(
-        self, tx: AsyncTxn, indexer: Indexer[R], entry: bytes, primary: bytes, raw: bytes
-    ) -> bool:
-        """Whether this program computes another entry for the record, and the index has that entry too.
+    async def _is_surplus(self, tx: AsyncTxn, indexer: Indexer[R], entry: bytes, primary: bytes, raw: bytes) -> bool:
+        """Whether this program does not compute the entry, and the index has all entries that it does compute.
 
-        The only entry of a record must stay, because it may come from a program with other validators or defaults.
+        Otherwise the entry must stay, because it may come from a program with other validators or defaults.
         """
         try:
             own = indexer.entries(self.schema.records.decoded(primary, raw))
@@ -156,4 +155,4 @@ class _Cleaning[R](BatchJob[_CleaningCursor]):
         if entry in own:
             return False
         stored = await tx.get_many(own, isolation="serializable")
-        return primary in map(primary_in, stored.values())
+        return all(primary_in(stored.get(one, b"")) == primary for one in own)

@@ -157,13 +157,15 @@ def _index_order[R](view: Target, schema: Schema[Any, R], accepted: Accepted[R],
     if schema.versions.only_rename(definition.oldest) and not schema.cache.own_history.suspects:
         return order
     indexers, history = _read_annex(view, schema, accepted)
-    if name in schema.searched(definition, history):
+    if name in schema.searched(definition, History()):
         return SearchedOrder(order, indexers.of(name), schema.key.fields)
     try:
         indexer = indexers.of(name)
     # This program cannot compute the entries. A lookup is still allowed, and trusts the stored entries.
     except TableError:
         return order
+    if not schema.versions.are_declared(definition.oldest) or name in schema.searched(definition, history):
+        return SearchedOrder(order, indexer, schema.key.fields)
     samples.check_suspects(view, schema, indexer, history.suspects)
     accepted.unsampled[name] = indexer
     return order

@@ -20,7 +20,7 @@ from nokv.tables._sync.walks import Walk
 from nokv.tables.comparison import Findings
 from nokv.tables.definition import Definition
 from nokv.tables.errors import log, subject
-from nokv.tables.history import Suspect
+from nokv.tables.history import History, Suspect
 from nokv.tables.inference import Inference
 from nokv.tables.releases.declaration import stored_or_new
 from nokv.tables.releases.dry_run import DryRun
@@ -72,6 +72,9 @@ def _collect[R](view: Readable, release: Release[R], *, with_dry_run: bool) -> T
         for key, raw in Walk(view, schema.layout.record_place, page=PAGE):
             dry_run.add(key[len(schema.layout.records) :], raw)
         names = release.doubtful & release.doubtful_by_type.union(indexer.name for indexer in dry_run.tried)
+        # If the migrations have changed no field of an index, a difference comes from a validator or a default.
+        unexplained = release.possibly_migrated - dry_run.migrated - schema.searched(release.definition, History())
+        names |= unexplained & release.doubtful_by_type
 
     converts = with_dry_run or release.may_convert
     compared = schema.without_conversions() if names and not converts else schema
@@ -84,7 +87,7 @@ def _collect[R](view: Readable, release: Release[R], *, with_dry_run: bool) -> T
     suspects = [] if converts else _suspects(schema, findings, names)
     agreed = names.difference(findings.wrong_entries, findings.report(0).unchecked)
 
-    inferred = inference.result(dry_run.paths, release.indexed_fields() if release.is_new or dry_run.older else ())
+    inferred = inference.result(dry_run.paths)
     has_compared = converts or not release.unproved
     return Trial(release, dry_run, inferred, mismatches, suspects, [], has_compared=has_compared, agreed=agreed)
 

@@ -5,23 +5,23 @@ A union of classes has the columns of all its members. A dict has no fixed colum
 
 import json
 import math
-import types
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import is_dataclass
 from datetime import timedelta
-from typing import Annotated, Any, Final, NamedTuple, Union, get_args, get_origin
+from typing import Any, Final, NamedTuple, get_origin
 
 import msgspec
 from msgspec import NODEFAULT, UNSET, inspect
 
 from nokv.client.errors import CodecError
 from nokv.client.spaces.codecs import Json
+from nokv.client.spaces.hints import DICTS, members
 from nokv.client.spaces.pydantic_types import PydanticJson, input_path, uses_pydantic, written_bytes
 from nokv.client.spaces.round_trip import difference, parts
 from nokv.tables.definition import DECODE_ERRORS
 from nokv.tables.errors import call_program
 from nokv.tables.exchange.texts import Kind, float_text
-from nokv.tables.records.stored_types import Description
+from nokv.tables.records.stored_types import DICT_NAMES, Description
 
 Document = dict[str, Any]
 """The value of each column. Numbers, texts and times have their JSON form, and bytes are `bytes`."""
@@ -77,7 +77,7 @@ class Columns:
         self._record_type = record_type
         self._codec = Json(record_type)
         self._model = PydanticJson(record_type) if uses_pydantic(record_type) else None
-        descriptions = [(get_origin(one) or one, Description(one)) for one in _members(record_type)]
+        descriptions = [(get_origin(hint) or hint, Description(hint)) for hint, _metadata in members(record_type)]
         shapes = [_shape_of(kind, description) for kind, description in descriptions]
 
         self.shapes: Final = [shape for shape in shapes if shape is not None] if all(shapes) else []
@@ -222,11 +222,11 @@ def set_defaults(value: object) -> None:
 
 
 def _extras(record: object) -> Collection[str]:
-    return record if isinstance(record, dict) else getattr(record, "__pydantic_extra__", None) or ()
+    return record if isinstance(record, DICTS) else getattr(record, "__pydantic_extra__", None) or ()
 
 
 def _value_of(record: object, attribute: str) -> object:
-    return record.get(attribute, UNSET) if isinstance(record, dict) else getattr(record, attribute, UNSET)
+    return record.get(attribute, UNSET) if isinstance(record, DICTS) else getattr(record, attribute, UNSET)
 
 
 def _pydantic_document(text: bytes, shape: Shape | None, record: object) -> Document:
@@ -244,17 +244,6 @@ def _pydantic_document(text: bytes, shape: Shape | None, record: object) -> Docu
 
 
 # ---- reading the record type ----------------------------------------------------------------------------------------
-
-
-def _members(hint: Any) -> Iterator[Any]:
-    origin = get_origin(hint)
-    if origin is Annotated:
-        yield from _members(get_args(hint)[0])
-    elif origin in (Union, types.UnionType):
-        for member in get_args(hint):
-            yield from _members(member)
-    else:
-        yield hint
 
 
 def _shape_of(kind: type, description: Description) -> Shape | None:
@@ -350,6 +339,6 @@ def _other_column(shapes: list[Shape], descriptions: list[Description]) -> Colum
     if len(descriptions) != 1 or len(roots) != 1:  # the type is a union, or cannot be described
         return None
     description, root = roots[0]
-    if root.name == "dict" and root.parts:
+    if root.name in DICT_NAMES and root.parts:
         return _column(description, root.parts[-1])
-    return untyped if root.name in ("dict", "Any") else None
+    return untyped if root.name in (*DICT_NAMES, "Any") else None

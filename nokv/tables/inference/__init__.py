@@ -1,49 +1,24 @@
-"""Estimates what a user's migrations, validators and index functions do, where the program does not declare it.
+"""Tells whether a program's migrations, validators and index functions have changed, and which fields they may change.
 
-Such code can change an indexed value, and lookups then miss records. So a table must know which fields the code
-changes, and whether the code was edited since the last release of the program. This package reads bytecode and calls
-migrations to find that out. It is an exception to the rule that NoKV does not inspect a user's functions, and exists
-for two reasons:
+Such code can change an indexed value, and lookups then miss records. A validator cannot declare its changes, and a user
+may edit an index function without raising the index's `version`. So this package reads bytecode, as an exception to the
+rule that NoKV does not inspect a user's functions. It calls them only with stored records.
 
-- Programs for NoKV 0.5 have migrations without the argument `changes`, and these programs must keep their results. If
-  all migrations of a program declare `changes`, no migration is inspected or called with made-up records.
-- A validator cannot declare its changes, and a user may edit an index function without raising the index's `version`.
-  So validators and index functions are inspected in every program, even if all its migrations declare `changes`.
-
-What depends on this package
-----------------------------
-Every result is an estimate. Each item names the code that uses a result, and the effect of a wrong result.
-
-- `Inferred.changed_indexes` (releases/trial.py) makes lookups read the records instead of an index until `migrate`. If
-  an index is missing there, a lookup may miss records that an older program writes. If an index is listed needlessly,
-  its lookups are slow and `create(require_compatible=True)` refuses the release. For an index in `renamed_values`,
-  a plain `create` refuses the release too.
-- `Inferred.edited` (releases/trial.py) refuses a release that has edited a migration which is already in use. If an
-  edit is missed, the table mixes the results of the old and the new migration. To avoid wrong refusals, both the code
-  and a result must differ. Results to which the migration has added a date or time are not compared, because that value
-  may come from the clock.
-- The `*_digest` functions (releases/release.py) tell `create` whether code has changed. A needless difference makes
-  `create` read the records again. If an edit is missed, `create` does not compare the indexes with the records, and
-  only the samples of _async/samples.py can still stop a program whose lookups miss records.
-- `may_change` (records/field_types.py) decides whether a field can be indexed without running the validators. After a
-  wrong False, programs may compute different entries for one record. After a wrong True, a program whose record type
-  lacks the field cannot write.
+- `index_code` and the `*_digest` functions (releases/release.py) tell `create` whether to compare the indexes with the
+  records. Code that is not understood completely is compared at every start.
+- `may_change` (records/field_types.py) decides whether a field can be indexed without running the validators. In doubt
+  it cannot, and a program whose record type lacks the field cannot write.
+- `Inferred.edited` (releases/trial.py) refuses a release that has edited a migration without `changes` whose records
+  exist. The table would mix the results of both.
 - `check_repeatable` (records/codec.py) makes a read fail if a migration gives other values each time, such as a random
-  id. If the check misses such a migration, the reads of one record differ until the record is written again.
+  id.
 
-If programs compute different entries, a unique index may also accept duplicates. `Table.check` finds wrong entries by
-comparing them with the records. Dropping the index and creating it again repairs them.
-
-Modules
--------
 Other packages import only from this file.
-
-code      summarises bytecode. Its docstring lists what to check for each new version of Python
-made_up   calls migrations with made-up records. A side effect that code.py overlooks then happens with made-up values
 """
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+import sys
+from collections.abc import Mapping, Sequence, Set
 from typing import Final, NamedTuple
 
 from msgspec import structs
@@ -51,28 +26,26 @@ from msgspec import structs
 from nokv.client.errors import CodecError
 from nokv.tables.definition import Definition
 from nokv.tables.history import History, MigrationIdentity, Step, StoredType, digest
-from nokv.tables.inference import made_up
-from nokv.tables.inference.code import instructions, validators
+from nokv.tables.inference.code import Summary, is_of_library, summary, validators
 from nokv.tables.inference.code import may_change as may_change
+from nokv.tables.records.stored_types import Description
 from nokv.tables.records.unknown_fields import canonical
-from nokv.tables.records.versions import Versions, renamed
-from nokv.tables.values import type_name
+from nokv.tables.records.versions import Migration, Versions, renamed
 
 RESULTS_MAX: Final = 256
-EXAMPLES_MAX: Final = 4
-EXAMPLE_BYTES_MAX: Final = 2048
-"""Limits for the results and examples that are stored for each migration. They keep the history small."""
+"""The most results that are stored for each migration. The limit keeps the history small."""
+COMPILER: Final = "{}.{}.{}-O{}:".format(*sys.version_info[:3], sys.flags.optimize)
+"""Begins `MigrationIdentity.logic`. Another version of Python may compile the same source to other bytecode."""
 _TIME: Final = re.compile(r"\d{4}-\d\d-\d\d([T ][\d:.]+)?|datetime\([\d, ]+|\b[12](\d{3}){3,6}\b(\.\d+)?")
 """A date or a Unix time in the text of a document."""
 
 
-class IndexedField(NamedTuple):
-    """A field of a stored index, with its stored paths in the table's version and in the program."""
+class IndexCode(NamedTuple):
+    """The code that computes the values of an index."""
 
-    index_name: str
-    stored_path: str
-    own_path: str
-    types: tuple[str, ...]
+    digest: str
+    is_understood: bool
+    """Whether an equal `digest` shows that the code is unchanged."""
 
 
 class Inferred(NamedTuple):
@@ -80,15 +53,11 @@ class Inferred(NamedTuple):
 
     paths: Mapping[int, Set[str]]
     """For each migration that has converted a record, the fields that it has changed."""
-    changed_indexes: dict[str, str]
-    """The indexes in which an older program may write a value that a migration changes, each with an example."""
-    renamed_values: dict[str, str]
-    """The items of `changed_indexes` whose migration replaces one constant by another, such as "new" by "open"."""
     edited: set[int]
     reconfigured: set[int]
-    """The versions whose migrations give other results than before.
+    """The versions whose migrations have changed.
 
-    In `edited`, the code has changed. In `reconfigured`, only the values of variables have changed.
+    In `edited`, the code has changed. In `reconfigured`, other values of variables give a stored record another result.
     """
     identities: dict[int, MigrationIdentity]
     """For each migration, the hashes of its code and results. The history stores them to detect later edits."""
@@ -120,16 +89,17 @@ def migrations_digest(versions: Versions) -> str:
     return digest(_codes(versions))
 
 
-def code_digest(versions: Versions, classes: Sequence[type], functions: object) -> str:
-    """A hash of the migrations without `changes`, of the validators of the record's classes, and of index functions."""
-    return digest(_codes(versions), _validator_codes(classes), instructions(functions, next(iter(classes), object)))
+def code_digest(versions: Versions, record: Description, functions: Sequence[object]) -> str:
+    """A hash of the migrations without `changes`, of the validators of the record type, and of index functions."""
+    validator_lines = [one.lines for one in _validator_summaries(record)]
+    return digest(_codes(versions), validator_lines, summary(functions, list(record.classes)).lines)
 
 
-def index_digest(classes: Sequence[type], functions: Sequence[object]) -> str:
-    """A hash of the functions of an index, or if it has none, of the validators that may change its fields."""
-    if any(functions):
-        return digest(instructions(functions, next(iter(classes), object)))
-    return digest([code for code in _validator_codes(classes) if code])
+def index_code(record: Description, functions: Sequence[object]) -> IndexCode:
+    """The code of an index: the validators that may change its fields or the input of its functions, and these."""
+    own = summary(functions, list(record.classes))
+    summaries = [one for one in (own, *_validator_summaries(record)) if one.lines]
+    return IndexCode(digest([one.lines for one in summaries]), all(one.is_complete for one in summaries))
 
 
 def check_repeatable(versions: Versions, raw: bytes, body: bytes) -> None:
@@ -148,31 +118,26 @@ class Inference:
 
     def __init__(self, versions: Versions, definition: Definition, history: History) -> None:
         self._versions = versions
-        self._version = definition.version
-        self._history = history
-        logic = _codes(versions, with_variables=False)
-        self._own = {to: MigrationIdentity(code, logic=logic[to]) for to, code in _codes(versions).items()}
+        self._own = {
+            to: MigrationIdentity(code, logic=_logic(versions.migrations[to]))
+            for to, code in _codes(versions).items()
+            if _is_guarded(to, versions, definition, history)
+        }
+        self._stored = history.migrations
         self._former = {to: one for to, one in history.migrations.items() if one.code != self._own.get(to, one).code}
         self._highest_key = dict.fromkeys(self._own, "g")
         """For each migration, the highest digest that a record may have to join the sample of results. Digests are
         hexadecimal, so the initial "g" sorts above all of them and admits every record."""
-        self._body: bytes | None = None
-        """A stored record in the table's version, which serves as the template for made-up records."""
-        self._edited: Final[set[int]] = set()
         self._reconfigured: Final[set[int]] = set()
-        for to, former in self._former.items():
-            # Once a migration has converted all records, the program may replace it with a stub. So it does not count
-            # as edited if it now fails or does nothing, or if only the values of its variables have changed.
-            is_done = to <= definition.oldest
-            if is_done and former.logic == logic[to]:
-                continue
-            for body, result in former.examples:
-                if self._result(to, body) not in (result, None, is_done and self._hash(body)):
-                    self._note_other_result(to)
+        # The code of another compiler cannot be compared. `add` then finds an edit by the results for stored records.
+        self._edited: Final = {
+            to
+            for to, former in self._former.items()
+            if former.logic.startswith(COMPILER) and former.logic != self._own[to].logic
+        }
 
     def add(self, to: int, body: bytes, converted: bytes) -> None:
         """Note that the migration to version `to` has turned the stored record `body` into `converted`."""
-        self._body = body if to == self._version + 1 else self._body
         if (own := self._own.get(to)) is None:
             return
         form = self._versions.format
@@ -190,54 +155,51 @@ class Inference:
             for extra in sorted(own.results)[RESULTS_MAX:]:
                 del own.results[extra]
             self._highest_key[to] = max(own.results)
-        if len(own.examples) < EXAMPLES_MAX and len(own.results) < RESULTS_MAX and len(body) <= EXAMPLE_BYTES_MAX:
-            outcome = self._result(to, example := form.encode(made_up.masked(form.decode(body))))
-            if outcome and (example, outcome) not in own.examples and outcome == self._result(to, example):
-                own.examples.append((example, outcome))
 
-    def result(self, paths: Mapping[int, Set[str]], indexed: Iterable[IndexedField]) -> Inferred:
+    def result(self, paths: Mapping[int, Set[str]]) -> Inferred:
         """Return the findings. Call this after all records were passed to `add`.
 
         `paths` has the fields that each migration has changed in the records.
         """
-        changed = {}
-        exchanged = {}
-        if not self._versions.are_declared(self._version):
-            for field in indexed:
-                for old, new, is_renamed in self._changed_values(field):
-                    if not field.types or type_name(old) in field.types:
-                        changed[field.index_name] = f"would have {old!r:.40} where the migration gives {new!r:.40}"
-                        if is_renamed:
-                            exchanged[field.index_name] = changed[field.index_name]
-        identities = {
-            to: structs.replace(own, results=dict(sorted(own.results.items())[:RESULTS_MAX]))
-            for to, own in self._own.items()
-            if own.results or to in self._edited
-        }
-        return Inferred(paths, changed, exchanged, self._edited, self._reconfigured, identities)
-
-    def _changed_values(self, field: IndexedField) -> Iterator[tuple[object, object, bool]]:
-        fields = self._history.types[-1].fields if self._history.types else {}
-        sample = {path: {"str": "1", "int": 1, "float": 1.0}.get(one.types[-1]) for path, one in fields.items()}
-        body = self._body or self._versions.format.encode(sample)
-        return made_up.changed_values(self._versions, self._version, body, field.stored_path, field.own_path)
+        identities = {}
+        for to, own in self._own.items():
+            stored = self._stored.get(to)
+            if own.results or stored is None or stored.logic != own.logic:
+                identities[to] = structs.replace(own, results=dict(sorted(own.results.items())[:RESULTS_MAX]))
+        return Inferred(paths, self._edited, self._reconfigured, identities)
 
     def _note_other_result(self, to: int) -> None:
         (self._reconfigured if self._former[to].logic == self._own[to].logic else self._edited).add(to)
-
-    def _result(self, to: int, body: bytes) -> str | None:
-        converted = made_up.converted(self._versions, to, body)
-        return None if converted is None else self._hash(converted)
 
     def _hash(self, body: bytes) -> str:
         return digest(canonical(self._versions.format.decode(body)))
 
 
-def _validator_codes(classes: Sequence[type]) -> list[object]:
-    return [instructions(validators(kind), kind) for kind in classes]
+def _is_guarded(to: int, versions: Versions, definition: Definition, history: History) -> bool:
+    """Whether an edit of the migration to version `to` matters.
+
+    A complete migration may be replaced by `Migration()`. One that was complete at its first start has never run.
+    """
+    if to > definition.oldest:
+        return True
+    return to in history.migrations and versions.migrations[to].upgrade is not None
 
 
-def _codes(versions: Versions, *, with_variables: bool = True) -> dict[int, str]:
-    """A hash of the code of each upgrade without `changes`."""
-    undeclared = {to: one.upgrade for to, one in versions.migrations.items() if one.changes is None}
-    return {to: digest(instructions(one, with_variables=with_variables)) for to, one in undeclared.items()}
+def _validator_summaries(record: Description) -> list[Summary]:
+    classes = list(record.classes)
+    found = [summary(validators(kind), [kind, *classes]) for kind in classes]
+    in_annotations = summary([one for one in record.functions if not is_of_library(one)], classes)
+    return [*found, in_annotations] if in_annotations.lines else found
+
+
+def _codes(versions: Versions) -> dict[int, str]:
+    """A hash of the code and the variables of each upgrade without `changes`."""
+    undeclared = {to: one for to, one in versions.migrations.items() if one.changes is None}
+    summaries = {to: summary([one.upgrade]) for to, one in undeclared.items()}
+    return {to: digest(one.lines if one.is_complete else _logic(undeclared[to])) for to, one in summaries.items()}
+
+
+def _logic(migration: Migration) -> str:
+    if migration.renamed is not None:
+        return COMPILER + digest(sorted(migration.renamed.items()))
+    return COMPILER + digest(summary([migration.upgrade], with_variables=False).lines)

@@ -1,308 +1,465 @@
-"""Reads the bytecode of a program's functions. A table cannot store a function, so it stores a hash of a summary.
+"""Summarises the functions of a program, with the helpers and values that they reach. A table cannot store a function,
+so it stores a hash of its summary.
 
-All three answers of this module are estimates. A wrong answer has these costs:
+The summary lists what it understands, and everything else makes it incomplete: an operation of a later Python, an
+object that does not show its state, an import inside a function, or a library that reads files or the environment. An
+incomplete summary proves nothing, so its code counts as edited at every start, and as able to change every field.
 
-`instructions`: has the code changed?
-    If the summary differs although the behaviour is the same, `create` reads the records again to compare the results
-    of the code. A different summary alone never refuses a program. If the summary misses a change, for example in a
-    library, `create` skips that comparison.
-`is_self_contained`: may made_up.py call a migration with made-up records?
-    A wrong True is the dangerous answer: the side effects of the migration, such as a write to another system, happen
-    with made-up values. After a wrong False, the migration is tried only on the stored records. The trial may then miss
-    that the migration was edited, or that it changes an indexed value which no record has yet.
-`may_change`: may a validator change an indexed field?
-    A wrong False is the dangerous answer: the annex says that the stored value is the indexed value, so programs may
-    compute different entries, and `create` does not compare them. Lookups may then miss records until the index is
-    built again; `Table.check` shows the differences. After a wrong True, only the record type can read the field. So
-    `create` compares the index with the records, and a program whose type lacks the field cannot write.
-
-A new version of Python
------------------------
-The summaries change with the bytecode, which costs the comparison described above. But an operation with a new name
-can cause a dangerous answer without any error. Read the changes in the documentation of `dis`, and check that:
-
-- `_EFFECTS` has all operations that import a module, or assign to a global or an attribute;
-- LOAD_GLOBAL and LOAD_DEREF still read all outer variables, and STORE_DEREF still assigns to those of a closure;
-- `_only_looks_up` recognises `x[key]`, `x.get(key)` and `key in x`. Python 3.14 has BINARY_OP for BINARY_SUBSCR;
-- LOAD_ATTR only reads, and `argval` is still the name of the attribute or variable;
-- `_CONSTANTS` and `slice` cover the simple values in `co_consts`. Python 3.14 stores slices there;
-- literals are still in `co_consts`, where made_up.py finds values to try. Python 3.14 loads small integers with
-  LOAD_SMALL_INT instead, so made_up.py misses them.
-
-Then run test_code.py, test_trials.py and test_releases.py of tests/tables with the new version.
+A name is not tracked to the object that has it. For `helpers.clean(row)`, the summary looks for `clean` in each module
+and class that the code reaches.
 """
 
+import builtins
+import copyreg
 import dis
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Set, Sized
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from hashlib import blake2b
-from types import BuiltinFunctionType, CodeType, FunctionType, MethodDescriptorType, MethodType, ModuleType, NoneType
-from typing import Any, Final
+from operator import methodcaller
+from types import (
+    BuiltinFunctionType,
+    ClassMethodDescriptorType,
+    CodeType,
+    EllipsisType,
+    FunctionType,
+    GetSetDescriptorType,
+    LazyImportType,
+    MappingProxyType,
+    MemberDescriptorType,
+    MethodDescriptorType,
+    MethodType,
+    ModuleType,
+    NoneType,
+    NotImplementedType,
+    WrapperDescriptorType,
+)
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
-_LIBRARIES: Final = sys.stdlib_module_names | {"nokv", "msgspec", "pydantic"}
-_DEPTH_MAX: Final = 16
-"""The levels of helpers and nested constants that a summary follows, to stay below Python's recursion limit."""
-_ELEMENTS_MAX: Final = 1024
-_DATA_BYTES_MAX: Final = 16 << 10
-"""A container above one of these limits, such as a dict of all postcodes, gets a single line in the summary.
+from nokv.client.errors import CodecError
+from nokv.tables.errors import call_program
 
-Visiting each of its elements would take seconds.
-"""
-_CONTAINERS: Final = dict | list | tuple | set | frozenset
-_WRAPPERS: Final = partial | MethodType | property | staticmethod | classmethod
-_WALKED: Final = str | bytes | int | float | type | CodeType | FunctionType | _CONTAINERS | _WRAPPERS
-_CONSTANTS: Final = NoneType | str | bytes | int | float | MethodDescriptorType
-PURE_MODULES: Final = {"builtins", "datetime", "decimal", "json", "math", "re", "string", "unicodedata", "uuid"}
-_EFFECTS: Final = {
-    *("STORE_GLOBAL", "DELETE_GLOBAL", "STORE_ATTR", "DELETE_ATTR", "IMPORT_NAME"),
-    *("print", "open", "exit", "eval", "exec", "globals", "setattr", "delattr", "__import__"),
+_LIBRARIES: Final = sys.stdlib_module_names | {
+    *("nokv", "msgspec", "pydantic", "pydantic_core", "annotated_types", "typing_extensions"),
+    *("pytest", "_pytest"),  # in a test module, each `assert` calls them
 }
-"""The operations and built-in functions that count as side effects.
+"""The packages whose code a summary does not follow."""
+_PURE_LIBRARIES: Final = (_LIBRARIES - sys.stdlib_module_names) | {
+    *("abc", "base64", "binascii", "bisect", "builtins", "calendar", "cmath", "codecs", "collections", "contextlib"),
+    *("copy", "copyreg", "dataclasses", "datetime", "decimal", "difflib", "email", "enum", "fnmatch", "fractions"),
+    *("functools", "hashlib", "heapq", "hmac", "html", "ipaddress", "itertools", "json", "logging", "math", "numbers"),
+    *("operator", "re", "statistics", "string", "struct", "textwrap", "types", "typing", "unicodedata", "urllib"),
+    *("uuid", "warnings", "zlib", "zoneinfo", "blake2", "md5", "sha1", "sha2", "sha3", "sre"),
+}
+"""The libraries whose results count as determined by their arguments. `_struct` counts as `struct`."""
+_DYNAMIC_BUILTINS: Final = {"open", "input", "eval", "exec", "globals", "locals", "__import__"}
+_INDIRECT_WRITES: Final = {
+    *("setattr", "__setattr__", "force_setattr", "delattr", "__delattr__", "__dict__", "vars"),
+    *("__setstate__", "__replace__", "model_copy", "model_construct"),
+}
+"""The names with which code can change a field without naming it."""
+_OPERATIONS: Final = frozenset(
+    """
+    BINARY_OP BINARY_SLICE BUILD_INTERPOLATION BUILD_LIST BUILD_MAP BUILD_SET BUILD_SLICE BUILD_STRING BUILD_TEMPLATE
+    BUILD_TUPLE CALL CALL_FUNCTION_EX CALL_INTRINSIC_1 CALL_KW CHECK_EG_MATCH CHECK_EXC_MATCH CLEANUP_THROW COMPARE_OP
+    CONTAINS_OP CONVERT_VALUE COPY COPY_FREE_VARS DELETE_ATTR DELETE_DEREF DELETE_FAST DELETE_SUBSCR DICT_MERGE
+    DICT_UPDATE END_FOR END_SEND EXTENDED_ARG FORMAT_SIMPLE FORMAT_WITH_SPEC FOR_ITER GET_ITER GET_LEN IMPORT_FROM
+    IMPORT_NAME IS_OP JUMP_BACKWARD JUMP_BACKWARD_NO_INTERRUPT JUMP_FORWARD LIST_APPEND LIST_EXTEND LOAD_ATTR
+    LOAD_COMMON_CONSTANT LOAD_CONST LOAD_DEREF LOAD_FAST LOAD_FAST_AND_CLEAR LOAD_FAST_BORROW
+    LOAD_FAST_BORROW_LOAD_FAST_BORROW LOAD_FAST_CHECK LOAD_FAST_LOAD_FAST LOAD_GLOBAL LOAD_SMALL_INT LOAD_SPECIAL
+    LOAD_SUPER_ATTR MAKE_CELL MAKE_FUNCTION MAP_ADD MATCH_CLASS MATCH_KEYS MATCH_MAPPING MATCH_SEQUENCE NOP NOT_TAKEN
+    POP_EXCEPT POP_ITER POP_JUMP_IF_FALSE POP_JUMP_IF_NONE POP_JUMP_IF_NOT_NONE POP_JUMP_IF_TRUE POP_TOP PUSH_EXC_INFO
+    PUSH_NULL RAISE_VARARGS RERAISE RESUME RETURN_GENERATOR RETURN_VALUE SEND SET_ADD SET_FUNCTION_ATTRIBUTE SET_UPDATE
+    STORE_ATTR STORE_DEREF STORE_FAST STORE_FAST_LOAD_FAST STORE_FAST_STORE_FAST STORE_GLOBAL STORE_SLICE STORE_SUBSCR
+    SWAP TO_BOOL UNARY_INVERT UNARY_NEGATIVE UNARY_NOT UNPACK_EX UNPACK_SEQUENCE WITH_EXCEPT_START YIELD_VALUE
+    """.split()  # noqa: SIM905
+)
+"""The operations that a summary understands. Each names all variables, attributes and constants that it uses."""
 
-No such list is complete. A program avoids calls with made-up records by declaring `changes` in all its migrations.
-"""
+_DEPTH_MAX: Final = 48
+"""The levels of helpers and nested values that a summary follows, to stay below Python's recursion limit."""
+_LINES_MAX: Final = 20_000
+"""A summary of this length takes a fraction of a second."""
+_ELEMENTS_MAX: Final = 256
+"""A larger container, such as a dict of all postcodes, gets a single line with a hash of its content."""
+_SCALARS: Final = (NoneType, bool, int, float, complex, bytes, EllipsisType, NotImplementedType, range, sentinel)
+_CONTAINERS: Final = (dict, frozendict, MappingProxyType, list, tuple, set, frozenset)
+_WRAPPERS: Final = (partial, MethodType, property, staticmethod, classmethod)
+_CACHED_FUNCTION: Final[type] = type(cache(len))
+_DESCRIPTORS: Final = (
+    *(MethodDescriptorType, ClassMethodDescriptorType, WrapperDescriptorType),
+    *(MemberDescriptorType, GetSetDescriptorType),
+)
+_CONSTANT_NAMES: Final = (["LOAD_CONST", "CALL"], ["LOAD_CONST", "LOAD_COMMON_CONSTANT"])
+"""What follows the object in `getattr(user, "email")` and in `getattr(user, "email", None)`."""
+_IMMUTABLE_CLASS: Final = 1 << 8
+"""The flag of a class that is written in C."""
 
-_Line = tuple[str, str]
-"""A line of a summary: an operation with its argument, ("constant", text), or ("data", hash or length)."""
+type _Line = tuple[str, str]
+"""An operation with its argument, or a kind of value with its text."""
 
 
-def instructions(root: object, owner: type = object, *, with_variables: bool = True) -> list[_Line]:
-    """Summarise functions, together with the constants and helpers that they use.
+class Summary(NamedTuple):
+    """The lines for some code. They are equal in all processes of one program and Python, and empty without code."""
 
-    Tables store hashes of the result, so its lines and their order must stay the same between versions of NoKV.
+    lines: list[_Line]
+    is_complete: bool
+
+
+def summary(roots: Iterable[object], owners: Sequence[type] = (), *, with_variables: bool = True) -> Summary:
+    """Summarise functions. Roots that are None are skipped.
 
     Args:
-        root: a function, a code object, or a container of functions.
-        owner: the class in which to look for the methods that the functions call.
-        with_variables: whether to include default arguments, and the outer variables that are not callable.
+        owners: the classes of the records, in which the methods that the functions call are looked up.
+        with_variables: whether to include the data in default arguments and outer variables, and the code of other
+            installed packages. Without them, only an edit of the program's code changes the summary, which then skips
+            what it does not understand.
     """
-    return list(_Summary(owner, with_variables=with_variables).walk(root, 0))
-
-
-class _Summary:
-    """One call of `instructions`. It has a method for each kind of value."""
-
-    def __init__(self, owner: type, *, with_variables: bool) -> None:
-        self._owner = owner
-        self._with_variables = with_variables
-        self._seen: dict[int, object] = {}
-        """The functions, dicts and lists that were visited, by `id`, so that the walk does not follow a cycle.
-
-        The dict keeps each value alive, because Python could otherwise reuse its `id`.
-        """
-
-    def walk(self, value: Any, depth: int) -> Iterator[_Line]:
-        """The lines for a value. Functions of `_LIBRARIES` and objects of unknown classes have no lines."""
-        if not issubclass(type(value), _WALKED):  # isinstance would evaluate a lazy proxy, such as Django's settings
-            return
-        if isinstance(value, FunctionType | dict | list):
-            if id(value) in self._seen:
-                return
-            self._seen[id(value)] = value
-        if isinstance(value, str | bytes | int | float | type):
-            yield self._constant(value)
-        elif isinstance(value, _CONTAINERS):
-            yield from self._container(value, depth)
-        elif isinstance(value, _WRAPPERS):
-            yield from self._wrapper(value, depth)
-        elif isinstance(value, CodeType):
-            yield from self._code(value, depth)
-        elif isinstance(value, FunctionType) and _is_own(value.__module__):
-            yield from self._function(value, depth)
-
-    @staticmethod
-    def _constant(value: object) -> _Line:
-        """The text "open" gives ("constant", "open"), and the class `Decimal` gives ("constant", "Decimal")."""
-        if isinstance(value, type):
-            return "constant", value.__name__
-        return "constant", repr(value).strip("'")
-
-    def _container(self, container: Any, depth: int) -> Iterator[_Line]:
-        """`{"new": "open"}` gives the lines of "new" and "open". A large container gives one "data" line."""
-        if summary := _summary_if_large(container):
-            yield "data", summary
-        elif isinstance(container, dict):
-            yield from self._parts(list(container.items()), depth)
-        elif isinstance(container, set | frozenset):  # the order of a set differs between processes
-            yield from self._parts(sorted(container, key=repr), depth)
-        else:
-            yield from self._parts(list(container), depth)
-
-    def _wrapper(self, wrapper: object, depth: int) -> Iterator[_Line]:
-        """`partial(scale, 100)` gives the lines of `scale` and 100. A method or property gives those of its code."""
-        attributes = ("func", "args", "keywords", "__func__", "fget", "fset")
-        return self._parts([getattr(wrapper, name, None) for name in attributes], depth)
-
-    def _code(self, code: CodeType, depth: int) -> Iterator[_Line]:
-        """`user.email + "!"` gives operations such as ("LOAD_ATTR", "email"), and then ("constant", "!")."""
-        for step in dis.get_instructions(code):
-            yield step.opname, str(step.argval) if isinstance(step.argval, str | int) else ""
-        yield from self._parts(code.co_consts, depth)
-
-    def _function(self, function: FunctionType, depth: int) -> Iterator[_Line]:
-        """`lambda row: clean(row, LIMIT)` gives the lines of its own code, of `clean`, and of the value of LIMIT."""
-        lines = list(self._code(function.__code__, depth))
-        yield from lines
-        names = list(dict.fromkeys(name for _, name in lines if not name.startswith("__")))
-        parts: list[object] = [function.__defaults__, function.__kwdefaults__]
-        for scope in self._scopes(function, names):
-            parts += map(scope.get, names)
-        with suppress(ValueError):  # a variable of the closure has no value yet
-            parts += _closure(function).values()
-        if not self._with_variables:
-            parts = list(filter(callable, parts))
-        yield from self._parts(parts, depth)
-
-    def _scopes(self, function: FunctionType, names: Iterable[str]) -> list[Mapping[str, object]]:
-        """The namespaces in which the names of a function may be defined.
-
-        The summary does not track to which object an attribute belongs. So for `helpers.clean(row)`, it looks for
-        `clean` in the globals, in the class `owner`, and in each module or class that the function uses as a global.
-        """
-        spaces: list[Any] = list(self._owner.__mro__)
-        for value in map(function.__globals__.get, names):
-            is_namespace = issubclass(type(value), ModuleType | type)
-            spaces.append(value if is_namespace else type(value))
-        own = [vars(space) for space in spaces if _is_own(vars(space).get("__module__", space.__name__))]
-        return [function.__globals__, *own]
-
-    def _parts(self, parts: Iterable[object], depth: int) -> Iterator[_Line]:
-        if depth < _DEPTH_MAX:
-            for part in parts:
-                if part is not None:
-                    yield from self.walk(part, depth + 1)
-
-
-def is_self_contained(value: Any, seen: tuple[object, ...] = (), pure: Set[str] = PURE_MODULES) -> bool:
-    """Whether a function reaches only its arguments, constants and `pure` modules, so that it has no side effects.
-
-    In doubt the answer must be False; the module docstring says why.
-
-    Args:
-        value: the function, or any value that a function reaches.
-        seen: the functions whose check is in progress. They are not checked again, so that recursion ends.
-        pure: the names of the modules that are trusted to have no side effects.
-    """
-    kind = type(value)
-    if kind in (tuple, frozenset):
-        return all(is_self_contained(part, seen, pure) for part in value)
-    if kind is CodeType:
-        return _is_pure_code(value)
-    if kind is FunctionType and value.__module__ not in pure:
-        return _is_pure_function(value, seen, pure)
-    if kind in (ModuleType, type, FunctionType, BuiltinFunctionType):
-        return _is_pure_import(value, pure)
-    return _is_pure_data(kind, pure)
-
-
-def _is_pure_code(code: CodeType) -> bool:
-    """Whether code and its nested functions avoid `_EFFECTS`. `row["n"] = 1` does, but `print(row)` does not."""
-    operations = {step.opname for step in dis.get_instructions(code)}
-    return _EFFECTS.isdisjoint({*code.co_names, *operations}) and is_self_contained(code.co_consts)
-
-
-def _is_pure_function(function: FunctionType, seen: tuple[object, ...], pure: Set[str]) -> bool:
-    """Whether the code, the default arguments and the outer variables of a function are all self-contained.
-
-    `lambda row: clean(row)` passes if `clean` passes. A function that assigns to a `nonlocal` variable fails.
-    """
-    if function in seen:
-        return True
-    code = function.__code__
-    lines = instructions(code)
-    if any(("STORE_DEREF", name) in lines for name in code.co_freevars):
-        return False
-    used_globals = {name: function.__globals__.get(name) for operation, name in lines if operation == "LOAD_GLOBAL"}
-    parts = [code, function.__defaults__, *(function.__kwdefaults__ or {}).values()]
+    walk = _Walk(owners, with_variables=with_variables)
     try:
-        for name, value in (*used_globals.items(), *_closure(function).items()):
-            parts += _reachable_values(code, name, value)
-        return all(is_self_contained(part, (*seen, function), pure) for part in parts)
-    except ValueError:  # a variable of the closure has no value yet
-        return False
+        for root in roots:
+            if root is not None:
+                walk.add(root, 0)
+        walk.add_attributes()
+    except _NotUnderstoodError:
+        # The lines so far may have the state of an object such as a connection, which differs in each process.
+        return Summary([("unknown", "")], is_complete=False)
+    return Summary(walk.lines, is_complete=True)
 
 
-def _is_pure_import(value: Any, pure: Set[str]) -> bool:
-    """Whether a module, class or library function is trusted. `math` and `Decimal` are, but not `os` or `print`."""
-    module = getattr(value, "__module__", value.__name__)
-    return module in pure and value.__name__ not in _EFFECTS
+class _NotUnderstoodError(Exception):
+    """Ends a walk."""
 
 
-def _is_pure_data(kind: type, pure: Set[str]) -> bool:
-    """Whether the objects of a class count as constants. `str` and `re.Pattern` do, but not `list` or `Logger`."""
-    return issubclass(kind, _CONSTANTS | slice) or kind.__module__ in pure - {"builtins"}
+class _Walk:
+    """One call of `summary`. It has a method for each kind of value."""
 
+    def __init__(self, owners: Sequence[type], *, with_variables: bool) -> None:
+        self.lines: Final[list[_Line]] = []
+        self._with_variables = with_variables
+        self._owners = {base for owner in owners for base in owner.__mro__}
+        self._namespaces: dict[Any, None] = {
+            base: None for owner in owners for base in owner.__mro__ if _is_own(base.__module__)
+        }
+        """The program's modules and classes that the code reaches."""
+        self._names: dict[str, None] = {}
+        """The attributes that the code uses, and its texts, which it may pass to `getattr`."""
+        self._computes_names = False
+        self._seen: dict[int, tuple[int, object]] = {}
+        """The number of each visited value, by `id`. It keeps the value alive, so that Python cannot reuse the `id`."""
+        self._package: str | None = None
+        """The package of the first function, which counts as the program even if it is installed."""
 
-def _reachable_values(code: CodeType, name: str, value: Any) -> list[object]:
-    """The values that must be self-contained for code to use the outer variable `name`.
+    def add(self, value: Any, depth: int) -> None:
+        """Add the lines of any value."""
+        kind = type(value)  # isinstance would evaluate a lazy proxy, such as Django's settings
+        if depth > _DEPTH_MAX or len(self.lines) > _LINES_MAX:
+            self._unknown()
+        elif kind is str:
+            self.lines.append(("str", value))
+        elif kind in _SCALARS:
+            self.lines.append(("constant", repr(value)))
+        elif kind in _CONTAINERS:
+            self._container(value, depth + 1)
+        elif kind is CodeType:
+            self._code(value, depth + 1)
+        elif kind is FunctionType:
+            self._function(value, depth + 1)
+        elif kind in _WRAPPERS:
+            names = ("func", "args", "keywords", "__func__", "fget", "fset")
+            self._add_all([getattr(value, name) for name in names if hasattr(value, name)], depth + 1)
+            self._variable(getattr(value, "__self__", None), depth + 1)
+        elif kind is BuiltinFunctionType or kind in _DESCRIPTORS:
+            self._builtin(value, depth + 1)
+        elif issubclass(kind, ModuleType):
+            self._module(value)
+        elif issubclass(kind, type):
+            self._class(value)
+        else:
+            self._object(value, depth + 1)
 
-    Code that only reads `STATES[key]` cannot change the dict, so only the values in the dict matter. With
-    `STATES.pop(key)`, the result is the dict itself, which is mutable and so is not self-contained.
-    """
-    is_lookup_table = type(value) in (dict, list, set) and _only_looks_up(code, name)
-    if not is_lookup_table:
-        return [value]
-    if isinstance(value, dict):
-        return list(value.values())
-    return list(value)
+    def add_attributes(self) -> None:
+        """Add the attributes of the reached modules and classes that the code may use, until no further one appears."""
+        done = set[tuple[object, str]]()
+        while waiting := [
+            (space, name) for space in self._namespaces for name in self._used_names(space) if (space, name) not in done
+        ]:
+            done.update(waiting)
+            for space, name in waiting:
+                self._variable(vars(space)[name], 0)
 
+    def _used_names(self, space: Any) -> list[str]:
+        if isinstance(space, ModuleType) and "__getattr__" not in vars(space):
+            for name in list(self._names):
+                try:  # this imports a lazy submodule, which `vars` does not list before
+                    call_program(partial(hasattr, space), name)
+                except CodecError:
+                    self._unknown()
 
-def _closure(function: FunctionType) -> dict[str, object]:
-    """The variables of a function's closure by name. Raises ValueError if a variable has no value yet."""
-    contents = [cell.cell_contents for cell in function.__closure__ or ()]
-    return dict(zip(function.__code__.co_freevars, contents, strict=True))
+        # Operators and calls use special methods without naming them. Those of a record only construct and compare it.
+        has_operators = isinstance(space, type) and space not in self._owners
+        names = []
+        for name, value in list(vars(space).items()):
+            if not name.startswith("__"):
+                is_used = name in self._names or (self._computes_names and not name.startswith("_abc_"))
+            else:
+                is_used = has_operators and _is_written_method(name, value)
+            if is_used:
+                names.append(name)
+        return sorted(names)
 
+    def _unknown(self) -> None:
+        """Give up. A summary without variables goes on, because it only has to show edits of the code that it has."""
+        if self._with_variables:
+            raise _NotUnderstoodError
 
-def _only_looks_up(code: CodeType, name: str) -> bool:
-    """Whether each use of a variable has the form `name[...]`, `name.get(...)` or `... in name`."""
-    depths: list[int] = []  # the depth of the stack above each loaded value of the variable
-    for step in dis.get_instructions(code):
-        if depths[-1:] == [0] and step.opname in ("LOAD_METHOD", "LOAD_ATTR"):
-            if step.argval != "get":
-                return False
-            depths.pop()
-        depths = [depth + dis.stack_effect(step.opcode, step.arg) for depth in depths]
-        if depths and depths[-1] <= 0:
-            if step.opname not in ("BINARY_SUBSCR", "CONTAINS_OP") and step.argrepr != "[]":
-                return False
-            depths.pop()
-        if step.opname in ("LOAD_GLOBAL", "LOAD_DEREF") and step.argval == name:
-            depths.append(0)
-    return all(_only_looks_up(one, name) for one in code.co_consts if isinstance(one, CodeType))
+    def _add_all(self, values: Iterable[object], depth: int) -> None:
+        for value in values:
+            self.add(value, depth)
+
+    def _is_new(self, value: object) -> bool:
+        """Whether the walk meets a value for the first time. Otherwise this adds a line that refers to it."""
+        if id(value) in self._seen:
+            self.lines.append(("again", str(self._seen[id(value)][0])))
+            return False
+        self._seen[id(value)] = len(self._seen), value
+        return True
+
+    def _variable(self, value: Any, depth: int, counters: Iterable[str] = ()) -> None:
+        """Add the value of an outer variable. `counters` are its attributes that the code itself increments."""
+        if type(value) is LazyImportType:
+            try:
+                value = call_program(LazyImportType.resolve, value)
+            except CodecError:
+                self._unknown()
+                return
+        kind = type(value)
+        if not self._with_variables and not callable(value) and not issubclass(kind, (ModuleType, *_WRAPPERS)):
+            self._reach(kind)
+        elif counters and not issubclass(kind, type | ModuleType) and _has_attributes(kind):
+            self._class(kind)
+            self.add({name: one for name, one in vars(value).items() if name not in counters}, depth)
+        else:
+            self.add(value, depth)
+
+    def _container(self, container: Any, depth: int) -> None:
+        if isinstance(container, dict | list) and not self._is_new(container):
+            return
+        if fingerprint := _hash_if_large(container):
+            self.lines.append(("data", fingerprint))
+            return
+        self.lines.append((type(container).__name__, str(len(container))))
+        if isinstance(container, Mapping):
+            self._add_all([part for item in list(container.items()) for part in item], depth)
+        elif isinstance(container, set | frozenset):  # the order of a set differs between processes
+            self._add_all(sorted(container, key=repr), depth)
+        else:
+            self._add_all(list(container), depth)
+
+    def _code(self, code: CodeType, depth: int) -> None:
+        """`user.email + "!"` gives lines such as ("LOAD_ATTR", "email") and ("str", "!").
+
+        Comments, docstrings and the names of local variables have no effect.
+        """
+        steps = list(dis.get_instructions(code))
+        for at, step in enumerate(steps):
+            if step.opname not in _OPERATIONS:
+                self._unknown()
+            if step.opcode in dis.hasconst or step.opname == "LOAD_COMMON_CONSTANT":
+                self.add(step.argval, depth)
+            elif step.opcode in dis.hasname:
+                self.lines.append((step.opname, step.argval))
+            else:
+                self.lines.append((step.opname, f"#{step.arg}"))
+
+            if step.opname == "IMPORT_NAME":
+                self._library(step.argval)
+            elif step.opname == "LOAD_GLOBAL":
+                has_constant_name = [one.opname for one in steps[at + 2 : at + 4]] in _CONSTANT_NAMES
+                self._computes_names |= step.argval == "getattr" and not has_constant_name
+            elif step.opname in ("LOAD_ATTR", "LOAD_SUPER_ATTR", "STORE_ATTR", "LOAD_CONST"):
+                self._names |= dict.fromkeys(_texts(step.argval))
+        self.lines.append(("handlers", code.co_exceptiontable.hex()))
+
+    def _function(self, function: FunctionType, depth: int) -> None:
+        """`lambda row: clean(row, LIMIT)` gives the lines of its own code, of `clean`, and of the value of LIMIT."""
+        if not self._is_new(function):
+            return
+        module = function.__globals__.get("__name__")
+        if not self._is_followed(module):
+            self.lines.append(("library", function.__name__))
+            self._library(module)
+            # A decorator of a library may call the program's functions.
+            self._add_all(
+                [vars(function)[name] for name in ("__wrapped__", "registry") if name in vars(function)], depth
+            )
+            return
+
+        self._package = self._package or _package_of(module)
+        self._code(function.__code__, depth)
+        for default in (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()):
+            self._variable(default, depth)
+
+        names, counters = _outer_variables(function.__code__)
+        for name in names:
+            if name in function.__globals__:
+                self._variable(function.__globals__[name], depth, counters.get(name, ()))
+            elif name in _DYNAMIC_BUILTINS or not hasattr(builtins, name):
+                self._unknown()
+        for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+            try:
+                value = cell.cell_contents
+            except ValueError:  # the variable has no value yet
+                self._unknown()
+            else:
+                self._variable(value, depth, counters.get(name, ()))
+
+    def _builtin(self, function: Any, depth: int) -> None:
+        """A function in C, such as `str.lower`, `math.floor` or `RATES.get`."""
+        self.lines.append(("library", function.__name__))
+        owner = getattr(function, "__objclass__", getattr(function, "__self__", None))
+        if issubclass(type(owner), ModuleType):
+            self._library(owner.__name__)  # type: ignore[union-attr]
+            if function.__name__ in _DYNAMIC_BUILTINS:
+                self._unknown()
+        else:
+            self._variable(owner, depth)
+
+    def _module(self, module: ModuleType) -> None:
+        self.lines.append(("module", module.__name__))
+        if not self._is_followed(module.__name__):
+            self._library(module.__name__)
+            return
+        self._namespaces[module] = None
+        if "__getattr__" in vars(module):
+            self._unknown()
+
+    def _class(self, kind: type) -> None:
+        self.lines.append(("class", kind.__name__))
+        self._reach(kind)
+        is_compiled = kind.__flags__ & _IMMUTABLE_CLASS
+        if is_compiled or not self._is_followed(kind.__module__):
+            self._library(kind.__module__)
+
+    def _reach(self, kind: type) -> None:
+        self._namespaces |= {base: None for base in kind.__mro__ if self._is_followed(base.__module__)}
+
+    def _library(self, module: object) -> None:
+        """Note that the code uses a module that the walk does not enter."""
+        if _package_of(module).lstrip("_") not in _PURE_LIBRARIES:
+            self._unknown()
+
+    def _object(self, value: Any, depth: int) -> None:
+        """Any other object gives the lines of its class and of its state, as pickle would store it."""
+        kind = type(value)
+        if not self._is_new(value):
+            return
+        if kind is _CACHED_FUNCTION:  # its stored results are no part of the code
+            self.add(value.__wrapped__, depth)
+        elif self._with_variables:
+            self._state(value, depth)
+        else:
+            self._class(kind)
+
+    def _state(self, value: Any, depth: int) -> None:
+        kind = type(value)
+        if any("__class__" in vars(base) for base in kind.__mro__[:-1]):  # a proxy, which any access would evaluate
+            raise _NotUnderstoodError
+        try:
+            reduced: Any = call_program(copyreg.dispatch_table.get(kind, methodcaller("__reduce_ex__", 4)), value)
+        except CodecError as error:
+            raise _NotUnderstoodError from error
+        self._class(kind)
+        if isinstance(reduced, str):  # only the name of a global, which suffices for a constant such as UNSET
+            self.lines.append(("global", reduced))
+            self._library(kind.__module__)
+        else:
+            self._add_all([*reduced[1:3], *(list(items or ()) for items in reduced[3:5])], depth)
+
+    def _is_followed(self, module: object) -> bool:
+        if not _is_own(module):
+            return False
+        if self._with_variables or self._package in (None, _package_of(module)):
+            return True
+        file = str(getattr(sys.modules.get(str(module)), "__file__", ""))
+        return "site-packages" not in file and "dist-packages" not in file
 
 
 def validators(kind: type, *, of_fields: bool = True) -> list[object]:
     """The functions of a class that run when a record is decoded."""
     code = getattr(kind, "__pydantic_decorators__", None)
     groups = ["model_validators", "field_validators"] if of_fields else ["model_validators"]
-    hooks = [vars(base).get(name) for base in kind.__mro__ for name in ("__post_init__", "model_post_init")]
-    hooks += [getattr(hook, "__wrapped__", None) for hook in hooks]
-    return hooks + [one.func for group in groups for one in getattr(code, group, {}).values()]
+    names = ("__post_init__", "__attrs_post_init__", "model_post_init")
+    hooks = [vars(base).get(name) for base in kind.__mro__ if _is_own(base.__module__) for name in names]
+    found = [*hooks, *(one.func for group in groups for one in getattr(code, group, {}).values())]
+    # For private attributes, pydantic adds a hook of its own, which may wrap that of the program.
+    return [one for one in found if one is not None and not is_of_library(one)]
+
+
+def is_of_library(function: object) -> bool:
+    """Whether a validator belongs to pydantic, and not to the program."""
+    inner = function.func if isinstance(function, partial) else function
+    return _package_of(getattr(inner, "__module__", "")) == "pydantic"
 
 
 def may_change(owner: type, field: str, *, is_scalar: bool) -> bool:
-    """Whether validators of a whole record may change a field. Code that only reads a scalar does not change it.
-
-    In doubt the answer must be True; the module docstring says why. `_is_plain` in records/field_types.py uses it.
-    """
-    indirect = ("setattr", "__setattr__", "force_setattr", "__dict__", "vars", "model_copy")
-    return any(
-        name in indirect or (name == field and not (is_scalar and operation == "LOAD_ATTR"))
-        for operation, name in instructions(validators(owner, of_fields=False), owner)
+    """Whether validators of a whole record may change a field. Code that only reads a scalar does not change it."""
+    lines, is_complete = summary(validators(owner, of_fields=False), [owner])
+    return not is_complete or any(
+        name in _INDIRECT_WRITES or (name == field and not (is_scalar and operation == "LOAD_ATTR"))
+        for operation, name in lines
     )
 
 
-def _summary_if_large(container: Sized) -> str:
+def _outer_variables(code: CodeType) -> tuple[list[str], dict[str, set[str]]]:
+    """The globals that code and its nested functions read, and the counters of each variable, as in `calls.n += 1`."""
+    names: dict[str, None] = {}
+    counters: dict[str, set[str]] = {}
+    waiting = [code]
+    while waiting:
+        steps = list(dis.get_instructions(current := waiting.pop()))
+        waiting += [one for one in current.co_consts if isinstance(one, CodeType)]
+        for at, step in enumerate(steps):
+            if step.opname == "LOAD_GLOBAL":
+                names[step.argval] = None
+            is_outer = step.opname in ("LOAD_GLOBAL", "LOAD_DEREF")
+            if is_outer and [one.opname for one in steps[at + 1 : at + 3]] == ["COPY", "LOAD_ATTR"]:
+                counters.setdefault(step.argval, set()).add(steps[at + 2].argval)
+    return list(names), counters
+
+
+def _is_written_method(name: str, value: object) -> bool:
+    """Whether an attribute of a class is a method that neither Python nor `dataclass` has generated."""
+    if type(value) is FunctionType:
+        return "annotate" not in name and name != "__repr__" and "__create_fn__" not in value.__code__.co_qualname
+    return type(value) in (staticmethod, classmethod)
+
+
+def _has_attributes(kind: type) -> bool:
+    return any("__dict__" in vars(base) for base in kind.__mro__)
+
+
+def _texts(constant: object) -> list[str]:
+    """The texts in a constant, split at dots as `attrgetter` does."""
+    if isinstance(constant, tuple | frozenset):
+        return [text for part in constant for text in _texts(part)]
+    return constant.split(".") if isinstance(constant, str) else []
+
+
+def _hash_if_large(container: Any) -> str:
     order: Any = "deterministic" if isinstance(container, set | frozenset) else None
-    with suppress(TypeError, ValueError, OverflowError, RecursionError):  # the container holds arbitrary objects
-        if len(data := msgspec.msgpack.encode(container, order=order)) > _DATA_BYTES_MAX:
-            return blake2b(data, digest_size=8).hexdigest()
-    return str(len(container)) if len(container) > _ELEMENTS_MAX else ""
+    if len(container) > _ELEMENTS_MAX:
+        with suppress(TypeError, ValueError, OverflowError, RecursionError):  # the container holds arbitrary objects
+            return blake2b(msgspec.msgpack.encode(container, order=order), digest_size=8).hexdigest()
+    return ""
+
+
+def _package_of(module: object) -> str:
+    return str(module).partition(".")[0]
 
 
 def _is_own(module: object) -> bool:
-    return str(module).partition(".")[0] not in _LIBRARIES
+    return _package_of(module) not in _LIBRARIES

@@ -1,6 +1,7 @@
 """Derives from a record type what the values of a field are, and how they are stored.
 
 Lookups use these types to check their arguments. For example, the str "1" could never find the stored int 1.
+The functions raise UsageError if the type of the field cannot be resolved.
 """
 
 import collections.abc
@@ -11,12 +12,14 @@ from contextlib import suppress
 from datetime import date, datetime, time
 from decimal import Decimal
 from enum import Enum
-from typing import Annotated, Any, Final, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints, is_typeddict
+from typing import Any, Final, Literal, NamedTuple, get_args, get_origin, is_typeddict
 from uuid import UUID
 
 import msgspec
 from msgspec import NODEFAULT, UNSET, Struct, UnsetType
 
+from nokv.client.errors import UsageError
+from nokv.client.spaces.hints import DICTS, UnresolvedHintError, annotated_names, field_hint, members
 from nokv.tables import values
 from nokv.tables.definition import FORMATS, CodecName, StoredField, Tag
 from nokv.tables.inference import may_change
@@ -28,6 +31,8 @@ ELEMENT: Final = ""
 READ_AS: Final[Mapping[str, type]] = {kind.__name__: kind for kind in (Decimal, datetime, date, time, UUID)}
 """The types that all codecs store as the same text. See StoredField."""
 AS_STORED: Final = "stored"
+_TUPLE_DEPTH_MAX: Final = 16
+"""The tuple depth of an alias that begins with itself, such as `type Nested = tuple[Nested | int, ...]`."""
 
 
 class FieldTypes(NamedTuple):
@@ -125,7 +130,12 @@ def lacks(record_type: object, field: str, each: str | bool = False) -> bool:
     A name that begins with two underscores always counts as lacking. Otherwise a stored index could make a program read
     Python's internal attributes, such as `__class__`.
     """
-    return ".__" in f".{field}" or {leaf.hint is _Gap.LACKING for leaf in _leaves(record_type, field, each)} == {True}
+    if ".__" in f".{field}":
+        return True
+    try:
+        return {leaf.hint is _Gap.LACKING for leaf in _leaves(record_type, field, each)} == {True}
+    except UsageError:  # a table may be declared before the classes that its annotations name
+        return False
 
 
 def unsupported_type(record_type: object, field: str, each: str | bool) -> str | None:
@@ -146,7 +156,7 @@ def stored_field(record_type: object, codec: CodecName, field: str, each: str | 
 
 def _stored_values(record_type: object, codec: CodecName, field: str, each: str | bool) -> StoredField:
     declared = field_types(record_type, codec, field, each)
-    leaves = _leaves(record_type, field, each)
+    leaves = _leaves(record_type, field, each, with_defaults=codec in FORMATS)
     names = tuple(sorted(declared.names)) if declared.is_declared else ()
     ways = {_read_as(leaf.hint) for leaf in leaves}
     if codec not in FORMATS or len(ways) != 1 or any(leaf[1:] != leaves[0][1:] for leaf in leaves):
@@ -160,10 +170,13 @@ def _stored_values(record_type: object, codec: CodecName, field: str, each: str 
     return StoredField(names, ways.pop(), dict(defaults))
 
 
-def _leaves(record_type: object, field: str, each: str | bool) -> list[_Leaf]:
-    with suppress(NameError, TypeError):  # an annotation cannot be resolved
-        return list(_follow(record_type, steps_of(field, each), 0, {}))
-    return [_Leaf(_Gap.UNKNOWN, None)]
+def _leaves(record_type: object, field: str, each: str | bool, *, with_defaults: bool = False) -> list[_Leaf]:
+    """Only `with_defaults` fills in `defaults` and `path`, for which the validators must be inspected."""
+    try:
+        return list(_follow(record_type, steps_of(field, each), 0, {} if with_defaults else None))
+    except UnresolvedHintError as error:
+        text = f"the type of the field {field!r} is needed for a key or an index, but {error}"
+        raise UsageError(f"{text}. Define or import the name at run time, for example with `lazy import`") from error
 
 
 def _hints(record_type: object, field: str, each: str | bool) -> list[Any]:
@@ -172,28 +185,25 @@ def _hints(record_type: object, field: str, each: str | bool) -> list[Any]:
 
 def _follow(hint: Any, steps: list[str], level: int, defaults: Mapping[int, object] | None) -> Iterator[_Leaf]:
     """The members of the type at the end of a path, except None. `hint` is the type before the step `level`."""
-    origin = get_origin(hint)
+    for member, metadata in members(hint):
+        yield from _follow_member(member, steps, level, None if _has_code(metadata) else defaults)
+
+
+def _follow_member(hint: Any, steps: list[str], level: int, defaults: Mapping[int, object] | None) -> Iterator[_Leaf]:
     arguments = get_args(hint)
-    kind = origin or hint
-    if origin is Annotated:
-        yield from _follow(arguments[0], steps, level, None if _has_code(arguments[1:]) else defaults)
-    elif origin in (Union, types.UnionType):
-        for part in arguments:
-            yield from _follow(part, steps, level, defaults)
-    elif hasattr(hint, "__supertype__"):  # a NewType
-        yield from _follow(hint.__supertype__, steps, level, defaults)
-    elif hint in (None, types.NoneType, UnsetType):
+    kind = get_origin(hint) or hint
+    if hint in (types.NoneType, UnsetType):
         return
     elif level == len(steps):
         yield _Leaf(hint, defaults)
-    elif hint in (Any, object) or (kind is dict and steps[level] != ELEMENT):
+    elif hint in (Any, object) or (kind in DICTS and steps[level] != ELEMENT):
         inner = arguments[1] if arguments else Any
         for leaf in _follow(inner, steps, level + 1, None if defaults is None else {**defaults, level: None}):
             yield leaf._replace(path=(steps[level], *leaf.path)) if steps[level] != ELEMENT else leaf
     elif not isinstance(kind, type):
         yield _Leaf(_Gap.UNKNOWN, None)
     elif steps[level] != ELEMENT:
-        yield from _follow_attribute(kind, steps, level, defaults)
+        yield from _follow_attribute(hint, steps, level, defaults)
     elif issubclass(kind, collections.abc.Iterable) and not issubclass(kind, str | bytes | Mapping):
         for part in [one for one in arguments if one is not ...] or [Any]:
             yield from _follow(part, steps, level + 1, defaults)
@@ -202,8 +212,9 @@ def _follow(hint: Any, steps: list[str], level: int, defaults: Mapping[int, obje
 
 
 def _follow_attribute(
-    kind: type, steps: list[str], level: int, defaults: Mapping[int, object] | None
+    owner: Any, steps: list[str], level: int, defaults: Mapping[int, object] | None
 ) -> Iterator[_Leaf]:
+    kind = get_origin(owner) or owner
     name = steps[level]
     is_last = level + 1 == len(steps)
     if issubclass(kind, Struct) and name == tag_field_of(kind) and not hasattr(kind, name):
@@ -217,18 +228,18 @@ def _follow_attribute(
         yield _Leaf(gap, None)
         return
 
-    field = _declared(kind).get(name)
+    hint = field_hint(owner, name)
+    field = None if defaults is None else _declared(kind).get(name)
     is_plain = is_typeddict(kind) or (field is not None and _is_plain(kind, name, field, is_last))
     default = None if field is None else _default(field)
     inner_defaults = _with_default(defaults, level, default) if is_plain else None
-    hint = get_type_hints(kind, include_extras=True)[name]
     for leaf in _follow(hint, steps, level + 1, inner_defaults):
         yield leaf._replace(path=(_stored_name(name, field), *leaf.path))
 
 
 def _gap_of(kind: type, name: str) -> _Gap | None:
     """What stands for the annotation of an attribute, or None if the class annotates the attribute."""
-    annotated = {attribute for base in kind.__mro__ for attribute in getattr(base, "__annotations__", ())}
+    annotated = annotated_names(kind)
     if name in annotated:
         return None
     is_closed = annotated or kind in (list, set, frozenset, tuple) or _types(kind, UNKNOWN).is_declared
@@ -296,7 +307,7 @@ def _constants(hint: Any) -> tuple[object, ...]:
 
 
 def _types(hint: Any, untyped: FieldTypes) -> FieldTypes:
-    if hint in (Any, object, dict):
+    if hint in (Any, object, *DICTS):
         return untyped
     with suppress(TypeError):  # a constant that no index supports
         if found := frozenset(filter(None, map(values.type_name, _constants(hint)))):
@@ -314,14 +325,14 @@ def _read_as(hint: Any) -> str:
     return next((name for name, kind in READ_AS.items() if hint is kind), "")
 
 
-def _tuple_depth(hint: Any) -> int:
+def _tuple_depth(hint: Any, outer: int = 0) -> int:
     kind = get_origin(hint) or hint
-    arguments = get_args(hint)
-    if not isinstance(kind, type) or not issubclass(kind, tuple):
-        return 0
-    return 1 + (_tuple_depth(arguments[0]) if arguments else 0)
+    if not isinstance(kind, type) or not issubclass(kind, tuple) or outer == _TUPLE_DEPTH_MAX:
+        return outer
+    first = [one.hint for argument in get_args(hint)[:1] for one in members(argument)]
+    return max((_tuple_depth(one, outer + 1) for one in first), default=outer + 1)
 
 
 def _is_container(kind: Any) -> bool:
     is_record = dataclasses.is_dataclass(kind) or hasattr(kind, "__struct_fields__") or hasattr(kind, "model_fields")
-    return isinstance(kind, type) and (is_record or issubclass(kind, list | set | frozenset | dict))
+    return isinstance(kind, type) and (is_record or issubclass(kind, (list, set, frozenset, *DICTS)))

@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 from msgspec import UNSET
 
+from nokv.client.spaces.hints import DICTS
 from nokv.tables import values
 from nokv.tables.definition import IndexDefinition, StoredField
 from nokv.tables.records.field_types import ELEMENT, READ_AS, steps_of
@@ -53,7 +54,7 @@ class Fields:
                 if found is None or found is UNSET:
                     break
                 try:
-                    if not isinstance(found, dict):
+                    if not isinstance(found, DICTS):
                         found = getattr(found, step)
                     elif stored is None or step in found:
                         found = found.get(step)

@@ -6,24 +6,19 @@ under None would then be wrong, so the write fails instead. This case is assumed
 index was created, or if the stored record has a value for the field.
 """
 
-import types
 from collections.abc import Callable, Mapping
-from typing import Annotated, Any, Final, Union, get_args, get_origin
+from typing import Any, Final, get_origin
 
 from msgspec import Struct
 
+from nokv.client.spaces.hints import members
 from nokv.tables.definition import IndexDefinition, StoredField, Tag
 
 
 def kinds_of(record_type: Any) -> dict[Tag, type[Struct]]:
     """The tagged Structs of a record type, by their tags."""
-    origin = get_origin(record_type)
-    if origin is Annotated:
-        return kinds_of(get_args(record_type)[0])
-    if origin in (Union, types.UnionType):
-        return {tag: kind for member in get_args(record_type) for tag, kind in kinds_of(member).items()}
-    kind = origin or record_type
-    return {kind.__struct_config__.tag: kind} if tag_field_of(kind) else {}
+    classes = [get_origin(one.hint) or one.hint for one in members(record_type)]
+    return {kind.__struct_config__.tag: kind for kind in classes if tag_field_of(kind)}
 
 
 def tag_field_of(kind: object) -> str | None:

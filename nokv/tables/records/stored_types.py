@@ -9,10 +9,12 @@ from typing import Any, Final, NamedTuple, get_origin
 import msgspec
 from msgspec import NODEFAULT, UNSET, Struct, inspect, structs
 
+from nokv.client.spaces.hints import DICTS
 from nokv.client.spaces.pydantic_types import uses_pydantic
 from nokv.tables.history import TypeField, digest
 
-EMPTY_FACTORIES: Final = (list, dict, set, frozenset, tuple)
+DICT_NAMES: Final = tuple(kind.__name__ for kind in DICTS)
+EMPTY_FACTORIES: Final = (list, *DICTS, set, frozenset, tuple)
 _LEVELS_MAX: Final = 5
 """The most levels of nested classes that a stored type describes.
 
@@ -62,10 +64,12 @@ class Description:
     def __init__(self, kind: Any) -> None:
         self.fields: Final[dict[str, TypeField]] = {}
         self.classes: Final[dict[type, None]] = {}
+        self.functions: Final[list[object]] = []
+        """The validators in a schema of pydantic, including those in `Annotated`."""
         self._references: dict[str, Any] = {}
         self.root: tuple[str, ...] = ()
         self.node: Any = None
-        with suppress(NameError, TypeError):  # a codec of the program may have any type
+        with suppress(NameError, TypeError, RecursionError):  # a codec of the program may have any type
             is_pydantic = uses_pydantic(kind)
             node = import_module("pydantic").TypeAdapter(kind).core_schema if is_pydantic else inspect.type_info(kind)
             self.root = self._texts(node, "", ())
@@ -134,6 +138,9 @@ class Description:
     def _of_pydantic(self, node: Mapping[str, Any]) -> Iterator[Member]:
         name = node["type"]
         inner = self._inner(node)
+        function = node.get("function", {}).get("function") if name.startswith("function-") else None
+        if function is not None and function not in self.functions:
+            self.functions.append(function)
 
         if "cls" in node and (fields := node.get("schema", node).get("fields")) is not None:
             yield _pydantic_object(node, fields)
@@ -146,7 +153,7 @@ class Description:
                 yield from self._of_pydantic(choice[0] if isinstance(choice, tuple) else choice)
         elif inner:
             # If a limit follows a validator, pydantic stores the limit as a keyword argument of a function.
-            limits = _plain(name, getattr(node.get("function", {}).get("function"), "keywords", {})).limits
+            limits = _plain(name, getattr(function, "keywords", {})).limits
             for member in self._of_pydantic(inner):
                 yield member._replace(limits={**member.limits, **limits})
             if name == "nullable":

@@ -11,6 +11,7 @@ from typing import Any
 from msgspec import Struct
 
 from nokv.client.errors import CodecError
+from nokv.client.spaces.hints import DICTS
 
 MayErase = Callable[[str, object], bool]
 """Whether a write may lose a value of the field with this path."""
@@ -114,7 +115,7 @@ def _merged(stored: Any, known: Any, new: Any, typed: tuple[object, object], pat
 def _part(typed: object, key: object) -> object:
     if isinstance(typed, Struct) and key in typed.__struct_encode_fields__:
         key = typed.__struct_fields__[typed.__struct_encode_fields__.index(key)]
-    return typed.get(key) if isinstance(typed, dict) else getattr(typed, str(key), None)
+    return typed.get(key) if isinstance(typed, DICTS) else getattr(typed, str(key), None)
 
 
 def _essential(document: Any, path: str, may_erase: MayErase) -> Any:

@@ -38,7 +38,8 @@ class Migration:
         upgrade: converts a record of the previous version to this version.
         downgrade: reverses `upgrade`, so that programs of both versions can use the table at the same time.
         changes: the stored names of all fields that `upgrade` adds, removes or changes, such as "lines.price". "*"
-            stands for any name. If it is None, the first `create` reads all records and infers the fields.
+            stands for any name. If it is None, the first `create` reads all records, and so does each lookup in an
+            index until `migrate`.
 
     Raises:
         TypeError: an argument has the wrong type.

@@ -72,8 +72,6 @@ class IndexChange(NamedTuple):
 
     name: str
     has_changed_field: bool = False
-    is_first_local: bool = False
-    is_first_with_fields_and_function: bool = False
     needs_function: bool = False
     opaque_fields: tuple[str, ...] = ()
     """The stored paths of the fields that only the record type can read."""
@@ -187,20 +185,6 @@ RULES: Final = (
         "Add `Migration(changes=())`, so that the index waits for `migrate()`",
         "older writers that lack the field {0.opaque_fields[0]!r} cannot maintain the index {0.name!r}",
     ),
-    Rule(
-        IndexChange,
-        lambda one: one.is_first_local,
-        "A table gets its first local index",
-        "First upgrade all programs to NoKV 0.6",
-        "programs with NoKV 0.5 or older cannot use a table with the local index {0.name!r}",
-    ),
-    Rule(
-        IndexChange,
-        lambda one: one.is_first_with_fields_and_function,
-        "A table gets its first index on both fields and a function",
-        "First upgrade all programs to NoKV 0.7",
-        "programs with NoKV 0.6 or older cannot use a table with the index {0.name!r} on fields and a function",
-    ),
     Rule(IndexChange, bool, "Any other index is added"),
 )
 
@@ -214,6 +198,8 @@ def obstacles(
     older: StoredType, newer: StoredType, steps: Sequence[Step], indexes: Sequence[IndexChange] = ()
 ) -> dict[str, Severity]:
     """The reasons why two releases cannot run side by side. `steps` are the migrations from `older` to `newer`."""
+    older = _with_plain_dicts(older)
+    newer = _with_plain_dicts(newer)
     before = older.fields
     for step in steps:
         before = {renamed(path, step.renamed): field for path, field in before.items()}
@@ -229,6 +215,21 @@ def obstacles(
             types = [" | ".join(one.types) for one in subject[1:]] if isinstance(subject, KeptField) else []
             found[rule.obstacle.format(subject, **dict(zip(("before", "now"), types, strict=False)))] = rule.severity
     return found
+
+
+def _with_plain_dicts(stored: StoredType) -> StoredType:
+    """Describe each frozendict as a dict, because both are stored alike."""
+
+    def plain(texts: tuple[str, ...]) -> tuple[str, ...]:
+        return tuple(sorted(text.replace("frozendict", "dict") for text in texts))
+
+    fields = {path: replace(field, types=plain(field.types)) for path, field in stored.fields.items()}
+    # The stored paths below a frozendict have no "*" for its keys.
+    for owner, field in sorted(stored.fields.items(), reverse=True):
+        if any("frozendict[" in text for text in field.types):
+            without_keys = re.compile(rf"^{re.escape(owner)}\.(?!\*)")
+            fields = {without_keys.sub(r"\g<0>*.", path): one for path, one in fields.items()}
+    return replace(stored, fields=fields, root=plain(stored.root))
 
 
 def _with_tuple_names(before: dict[str, TypeField], now: dict[str, TypeField]) -> dict[str, TypeField]:

@@ -43,6 +43,8 @@ class DryRun[R]:
 
         # Volatile
         unproved = [one for one in indexers if one.is_building or one.name in release.searched]
+        self.migrated: Final[set[str]] = set()
+        """The indexes with a field that a migration has changed in a record."""
         self._may_vary = [one for one in indexers if one.is_building or one.name in release.doubtful_by_type]
         self.tried: Final = dict.fromkeys([*unproved, *self._may_vary])
         """The indexers that may fail for a record, or give it other entries."""
@@ -140,9 +142,11 @@ class DryRun[R]:
         now = [self._versions.name_now(to, path) or "*"]
         for indexer in self._indexers:
             paths = self._schema.stored_paths(indexer.index)
-            if indexer not in self.tried and any(overlaps(one, now) for one in paths):
-                self.tried[indexer] = None
-                self._may_vary.append(indexer)
+            if any(overlaps(one, now) for one in paths):
+                self.migrated.add(indexer.name)
+                if indexer not in self.tried:
+                    self.tried[indexer] = None
+                    self._may_vary.append(indexer)
 
     def _is_plainly_written(self, record: Record[R], document: object) -> bool:
         """Whether a quick test shows that the record needs no `_try_writes` (ops/bench/table_changes.py)."""

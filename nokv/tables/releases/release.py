@@ -9,10 +9,10 @@
       has changed beside such a migration       calls a declared migration. The differences become suspects
 
 The history remembers the fingerprints of the releases that have passed. An index is compared again if a release with
-other code for this index has started since then, unless their validators trust each other (`History.trusts`).
+other code for this index has started since then, unless their validators trust each other (`History.trusts`). An index
+whose code is not understood completely is compared at every start.
 """
 
-from collections.abc import Iterator
 from functools import cached_property
 from typing import Any, Final
 
@@ -22,7 +22,6 @@ from nokv.tables.errors import TableError
 from nokv.tables.history import History, digest
 from nokv.tables.indexers import Indexers
 from nokv.tables.indexes import Indexer
-from nokv.tables.inference import IndexedField
 from nokv.tables.releases import compatibility
 from nokv.tables.releases.declaration import missing_indexes, raised, with_indexes
 from nokv.tables.schema import Schema
@@ -117,9 +116,9 @@ class Release[R]:
             # No hash is stored if the index had plain fields, or if a client of 0.6 has written the history. A missing
             # or trusted hash counts as a change only at the first start of the release.
             stored = self.history.index_codes.get(name)
-            own = self.schema.index_codes[name]
+            own, is_understood = self.schema.index_codes[name]
             is_trusted = self._has_started and (stored is None or self.history.trusts(name, own))
-            if stored != own and not is_trusted:
+            if not is_understood or (stored != own and not is_trusted):
                 names.add(name)
         return names & self.doubtful & self.schema.indexes.keys()
 
@@ -141,15 +140,17 @@ class Release[R]:
         """A hash of everything that the comparison of the indexes depends on, except the records."""
         return self._fingerprint(self.schema.code_digest, definition)
 
-    def indexed_fields(self) -> Iterator[IndexedField]:
-        """The fields of the indexes that stay after `migrate`."""
-        schema = self.schema
-        for name, index in self.definition.maintained.items():
-            if name not in schema.replaced(self.definition):
-                paths = schema.stored_paths(schema.index(self.definition, name, may_differ=True))
-                for field, own_path in zip(index.used_fields, paths, strict=False):
-                    stored = self.annex.field(field)
-                    yield IndexedField(name, stored.path or field, own_path, stored.types)
+    @property
+    def possibly_migrated(self) -> set[str]:
+        """The indexes on fields in which an older program may still write a value that a migration changes.
+
+        These are all of them if a pending migration has no `changes`. `migrate` cannot correct an index with a
+        function, so such an index stays doubtful.
+        """
+        if self.schema.versions.are_declared(self.definition.oldest):
+            return set()
+        names = {name for name, index in self.definition.maintained.items() if not index.needs_function}
+        return names - self.schema.replaced(self.definition).keys()
 
     @property
     def _has_started(self) -> bool:

@@ -50,8 +50,8 @@ class Trial[R]:
 
     @property
     def migrated_indexes(self) -> set[str]:
-        """The stored indexes whose values a pending migration changes."""
-        return self.release.searched.union(self.inferred.changed_indexes)
+        """The stored indexes whose values a pending migration may change."""
+        return self.release.searched | self.release.possibly_migrated
 
     def admit(self, *, is_strict: bool) -> None:
         """Decide whether `create` may continue.
@@ -70,6 +70,11 @@ class Trial[R]:
             if is_strict and Severity.STOPS in found.values():
                 raise TableError(text, table=self._table)
             log.warning("%s %s", subject(self._table), text)
+        definition = self.release.definition
+        is_undeclared = not self.release.schema.versions.are_declared(definition.oldest)
+        if is_undeclared and definition.indexes and self.release.is_new:
+            text = "%s has a migration without `changes`, so each lookup in an index reads the records until migrate()"
+            log.warning(text, subject(self._table))
         for to in sorted(self.inferred.reconfigured):
             log.warning("the migration to version %d gives other results, because a variable has changed", to)
         if failures:
@@ -110,7 +115,7 @@ class Trial[R]:
         definition gets a new `created_ts`. Without `may_pass`, the next start of the release repeats the trial.
         """
         release = self.release
-        changed = list(self.inferred.changed_indexes)
+        changed = sorted(release.possibly_migrated)
         searched = {release.schema.versions.newest: changed} if changed else {}
         findings = History(pinned=list(release.changed_defaults), searched=searched, suspects=self.suspects)
         after = history.with_findings_of(findings)
@@ -141,7 +146,7 @@ class Trial[R]:
     def _with_codes(self, history: History, definition: Definition) -> History:
         """Add the hashes of this release's indexes to the history, and remove those of dropped indexes."""
         release = self.release
-        for name, code in release.schema.index_codes.items():
+        for name, (code, _is_understood) in release.schema.index_codes.items():
             agreed_after: Iterable[str]
             if name in self.agreed:
                 # Use the history of the trial's snapshot, because another release may have started since.
@@ -194,16 +199,15 @@ class Trial[R]:
             errors.append(TableError(f"{text} in a migration, by their stored names", table=self._table))
         for to in sorted(self.inferred.edited):
             if to <= dry_run.highest:
-                text = f"has run a migration to version {to} with other results: restore it, and add a new version"
+                text = (
+                    f"has run a migration to version {to} with other code: restore it, and add a new version. If the "
+                    "edit keeps its results, declare its `changes`"
+                )
                 errors.append(TableError(text, table=self._table, code="version"))
         return errors
 
     def _refusals(self) -> list[NokvError]:
-        errors = self._wrong_migrations() + self.wrong_indexes()
-        if not errors and self.release.is_new:
-            for name, text in self.inferred.renamed_values.items():
-                errors.append(TableError(f"{text}: declare the index under a new name", table=self._table, index=name))
-        return errors + self.duplicates
+        return self._wrong_migrations() + self.wrong_indexes() + self.duplicates
 
     # ---- obstacles --------------------------------------------------------------------------------------------------
 
@@ -217,8 +221,6 @@ class Trial[R]:
         for name, is_stored in self.dry_run.renamed.items():
             if not is_stored and not any(name in one.fields for one in self.release.history.types):
                 yield f"no record has the field {name!r} of a Rename, so the name may be mistyped"
-        for name, text in self.inferred.changed_indexes.items():
-            yield f"the index {name!r} {text}, so each lookup in it reads all records until migrate()"
         for name in sorted(self.mismatches.keys() - self.release.schema.indexes.keys()):
             yield f"this release computes other entries for the index {name!r}, which it does not declare"
         if count := self.dry_run.unstable:
@@ -262,17 +264,12 @@ class Trial[R]:
         if self.release.is_newer:
             for name in sorted(schema.searched(definition, History()) - schema.replaced(definition).keys()):
                 yield IndexChange(name, has_changed_field=True)
-        has_local = any(index.local for index in definition.indexes.values())
-        has_fields_and_function = any(index.then_function for index in definition.indexes.values())
         for name in self.release.added:
             index = schema.indexes[name].definition
-            if index.then_function and not has_fields_and_function:
-                yield IndexChange(name, is_first_with_fields_and_function=True)
             fields = {field: schema.stored_field(field, each) for field, each in index.used_fields.items()}
             opaque = [one.path or field for field, one in fields.items() if not one.readable().read_as]
             yield IndexChange(
                 name,
-                is_first_local=index.local and not has_local,
                 needs_function=index.needs_function,
                 opaque_fields=tuple(opaque if is_typed and schema.records.stored_type.fields else ()),
             )

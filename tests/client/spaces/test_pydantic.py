@@ -201,7 +201,7 @@ class File(BaseModel):
     content: bytes | str
     price: Decimal = 0
     thumbnail: Thumbnail | None = None
-    parts: list[Annotated[File | Text, Field(discriminator="kind")]] = []
+    parts: list[Annotated["File | Text", Field(discriminator="kind")]] = []  # noqa: UP037
 
 
 class Page[T](BaseModel):

@@ -55,3 +55,8 @@ lazy from nokv.recipes.queue_layout import Schedule as Schedule
 
 if not TYPE_CHECKING:  # type checkers take the names from the imports above
     __all__ = [name for name in globals() if name[0].isalpha() and name != "TYPE_CHECKING"]
+
+
+def __dir__() -> list[str]:
+    """The public names, without the modules."""
+    return [*globals()["__all__"]]

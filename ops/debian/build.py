@@ -65,6 +65,7 @@ UNUSED_FILES: Final = (
 SYSTEM_FILES: Final = {
     "ssl/cert.pem": "/etc/ssl/certs/ca-certificates.crt",
     "ssl/certs": "/etc/ssl/certs",
+    "share/terminfo": "/lib/terminfo",
     "share/zoneinfo": "/usr/share/zoneinfo",
 }
 """Links in the interpreter's directory, so that certificates and time zones follow the system's updates."""
@@ -214,12 +215,15 @@ def add_interpreter(stage: Path, licenses: Path) -> None:
 
     for record in prefix.glob("conda-meta/*.json"):
         package = json.loads(record.read_bytes())
-        texts = Path(package["extracted_package_dir"], "info/licenses")
         if package["name"].startswith(UNUSED_PACKAGES):
             for name in package["files"]:
                 (prefix / name).unlink(missing_ok=True)
-        elif texts.is_dir():
-            shutil.copytree(texts, licenses / f"{package['name']}-{package['version']}")
+            continue
+        documents = licenses / f"{package['name']}-{package['version']}"
+        write(documents / "SPDX", f"{package['license']}\n")
+        if (texts := Path(package["extracted_package_dir"], "info/licenses")).is_dir():
+            shutil.copytree(texts, documents, dirs_exist_ok=True)
+    shutil.copytree(prefix / "share/licenses", licenses, dirs_exist_ok=True)  # those of GCC's runtime
 
     programs = [path for path in prefix.glob("bin/*") if path.name != PYTHON.name]
     for path in (*programs, *(path for pattern in UNUSED_FILES for path in sorted(prefix.glob(pattern)))):

@@ -14,7 +14,7 @@ VERSION: Final = "3.14"
 
 SUPPORT_MODULE: Final = "_nokv_backport"
 SUPPORT: Final = """\
-import builtins, sys, types
+import builtins, functools, sys, types
 
 
 class Lazy:
@@ -22,6 +22,7 @@ class Lazy:
         self.statement, self.name = statement, name
         sys.modules[importer].__class__ = Module
 
+    @functools.cache
     def resolve(self):
         names = {}
         exec(self.statement, names)

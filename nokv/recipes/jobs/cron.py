@@ -8,7 +8,7 @@ recipes/_async/jobs/schedules.py, which asks for the first time after the previo
 import re
 from datetime import UTC, datetime, tzinfo
 from typing import Final
-lazy from zoneinfo import ZoneInfo
+lazy import zoneinfo
 
 lazy from cronsim import CronSim, CronSimError
 
@@ -66,6 +66,6 @@ def next_time_ms(cron: str, zone: str, after_ms: int) -> int:
 
 def _zone(name: str) -> tzinfo:
     try:
-        return UTC if name == "UTC" else ZoneInfo(name)
+        return UTC if name == "UTC" else zoneinfo.ZoneInfo(name)
     except KeyError, ValueError, OSError:
         raise UsageError(f'the time zone {name!r:.80} is unknown: give a name such as "Europe/Oslo"') from None

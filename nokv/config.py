@@ -135,8 +135,8 @@ class NodeSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Ids of stores in the topology file for which a new cluster does not wait, such as 3 or 4,5. Remove it once the
     cluster runs: with it, nodes that have lost their data may found a second, empty cluster."""
     hold_data_format: bool = False
-    """Keep the data format of an upgraded cluster until `nokv-node ctl data-format --raise`, so that nodes can go back
-    to the old version. Calls that need a higher format fail meanwhile. false: the first such call raises the format."""
+    """Let a new cluster begin with data format 7 instead of the newest format, so that nodes can go back to 0.10 until
+    `nokv-node ctl data-format --raise`. An upgraded cluster keeps its format anyway, but rises to 7 by itself."""
     memory_bytes: Annotated[int, Traits(useful=("128M", "16T"), may_be_zero=True)] = 0
     """Memory that all processes of the node may use together. It determines the default of `node.buffer_bytes`. 0: the
     limit of the node's cgroup at its start, if there is one."""

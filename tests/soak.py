@@ -5,8 +5,7 @@ the same seeds, so that only the commit itself can cause a failure. New seeds fi
 - Each lane alternates between kinds of tests, so that a short run does some of each.
 - A rolling upgrade from the last release runs once, and is skipped without the git history. So is the backup to S3,
   without the program `weed` of SeaweedFS.
-- The tests of released commits run once, in a lane of their own, so that even a short run includes all of them.
-  The simulator's fixed seeds and planted bugs follow in that lane.
+- The simulator's fixed seeds and planted bugs run once, in a lane of their own.
 - The programs for Redis run once. They install their libraries into ~/.cache/nokv, and some need npm.
 - The client for Windows runs once under Wine. It is skipped without Wine or micromamba.
 - No lane starts a command after the time of the run is over.
@@ -52,11 +51,10 @@ NO_TESTS = 5
 SHOWN_LINES = 60
 """Number of lines that are printed of the output of a failed command."""
 CLUSTER_TESTS = (".venv/bin/python", "-m", "ops.cluster_tests")
-RELEASED_TESTS = (".venv/bin/python", "-m", "tests.released")
-REDIS_COPY = (".venv/bin/python", "-m", "ops.bench.copy_redis")
+REDIS_COPY = (".venv/bin/python", "-m", "ops.bench.gateway.copy_redis")
 REDIS_FAULTS = (".venv/bin/python", "-m", "ops.redis_programs.faults")
 KNOWN_SEEDS = (".venv/bin/pytest", "-q", "-m", "soak", "tests/sim/test_seeds.py")
-LONGER_S_MAX = {RELEASED_TESTS: 10800.0, REDIS_COPY: 2400.0, REDIS_FAULTS: 2400.0, KNOWN_SEEDS: 3600.0}
+LONGER_S_MAX = {REDIS_COPY: 2400.0, REDIS_FAULTS: 2400.0, KNOWN_SEEDS: 3600.0}
 """Limits for the commands that take more than STEP_S_MAX beside the other lanes on two cores."""
 SHORT_LOGS = ("raft.log_lag_bytes_max=2097152", "raft.log_retain_bytes=1048576", "raft.log_retain_entries=64")
 """Settings with which a store needs a snapshot after it has missed a few megabytes."""
@@ -203,11 +201,6 @@ def upgrade(rng: Random) -> Iterator[Command]:
     """Upgrade a real cluster under load from the last release, and resume watches across a downgrade."""
     yield *CLUSTER_TESTS, "upgrade"
     yield *CLUSTER_TESTS, "resumed-watches", "--seed", str(rng.randrange(SEED_MAX))
-
-
-def released(_rng: Random) -> Iterator[Command]:
-    """Run the public tests and the examples of all released commits against the current package."""
-    yield RELEASED_TESTS
 
 
 def known_seeds(_rng: Random) -> Iterator[Command]:
@@ -400,7 +393,7 @@ def main() -> int:
     seed = Random().randrange(SEED_MAX) if options.seed is None else options.seed
     print(f"seed {seed}", flush=True)
     computing = max(1, (os.cpu_count() or 1) - 1)
-    once = {"released": released, "known seeds": known_seeds}
+    once = {"known seeds": known_seeds}
     return soak([WITH_PROCESSES, *[COMPUTING] * computing, once], options.minutes, seed, {"backlogs": backlogs})
 
 

@@ -8,7 +8,6 @@ import ast
 from collections.abc import Iterator
 from functools import cache
 from graphlib import CycleError, TopologicalSorter
-from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -175,17 +174,6 @@ ORDER: dict[str, str] = {
 }
 """The folders and modules of a package, from the lowest layer to the highest. The package's docstring explains them."""
 
-RELEASED_PATHS = frozenset(
-    {
-        "client.routing.key_range",
-        "client.spaces.async_space",
-        "client.spaces.blocking_space",
-        "client.transactions.transactional",
-        "client.watching.async_watch",
-        "client.watching.blocking_watch",
-    }
-)
-"""Modules that only offer public names at the place where a release has defined them."""
 
 WORLD = frozenset(
     {
@@ -528,7 +516,7 @@ def test_a_package_has_no_import_cycles(package: str) -> None:
 @pytest.mark.parametrize("package", ORDER)
 def test_a_layer_of_a_package_imports_only_lower_layers(package: str) -> None:
     order = ORDER[package].split()
-    layers = {name: name.split(".")[1] for name in MODULES.keys() - RELEASED_PATHS if name.startswith(package + ".")}
+    layers = {name: name.split(".")[1] for name in MODULES if name.startswith(package + ".")}
     assert sorted(order) == sorted(set(layers.values()))
     wrong = [
         f"{MODULES[name]}:{line} imports nokv.{other}"
@@ -537,11 +525,6 @@ def test_a_layer_of_a_package_imports_only_lower_layers(package: str) -> None:
         if other in layers and order.index(layers[other]) > order.index(layer)
     ]
     assert not wrong, "\n".join(wrong)
-
-
-def test_released_paths_work_and_the_package_does_not_use_them() -> None:
-    assert all(import_module(f"nokv.{name}").__all__ for name in RELEASED_PATHS)
-    assert [name for name in MODULES for other, _ in imported_modules(name) if other in RELEASED_PATHS] == []
 
 
 ABOVE_CLIENT = [name for name in MODULES if name.partition(".")[0] in ("gateway", "otel", "recipes", "tables")]

@@ -11,11 +11,11 @@ permissions:
 jobs:
   soak:
     runs-on: ubuntu-24.04
-    timeout-minutes: 330 # the released tests run to their end, however short the soak is
+    timeout-minutes: 330
     steps:
       - uses: actions/checkout@v7
         with:
-          fetch-depth: 0 # for the released tests and the rolling upgrade
+          fetch-depth: 0 # for the rolling upgrade
       - uses: actions/setup-python@v7
         with:
           python-version-file: .python-version

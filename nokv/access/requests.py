@@ -20,14 +20,12 @@ import msgspec
 from nokv.access.rights import KeySet, Rights
 from nokv.proto import kv
 from nokv.proto.control import AllocIdsRequest, ChaosRequest, TransferLeaderRequest, TsoRequest
-from nokv.proto.formats import RaiseFormatRequest
 from nokv.proto.frame import Kind
 from nokv.proto.key_text import escaped
 from nokv.proto.placement.compaction import CompactRequest
 from nokv.proto.placement.moves import MoveWorkerRequest
 from nokv.proto.placement.scheduling import PrepareLoadRequest, SchedulersRequest
 from nokv.proto.region import prefix_end, printable
-from nokv.proto.replication.cluster_records import RECORDS_FORMAT
 from nokv.proto.replication.region_changes import ChangePeersRequest, MergeRequest, SplitRequest
 from nokv.proto.replication.scrub import ScrubRequest
 from nokv.proto.settings import ChangeSettingsRequest
@@ -250,12 +248,6 @@ def _prepare_load(rights: Rights, request: PrepareLoadRequest) -> str:
     return _any_write(rights, request.starts)
 
 
-def _raise_format(rights: Rights, request: RaiseFormatRequest) -> str:
-    """Any user may ask for a format up to RECORDS_FORMAT, because clients automatically request the format that a call
-    needs. Such a request is harmless, because a cluster with users has RECORDS_FORMAT already."""
-    return (ADMIN if request.data_format > RECORDS_FORMAT else ANY_RIGHT).check(rights, request)
-
-
 RULES: Final[dict[int, Rule]] = {
     Kind.KV_GET: _rule(kv.GetRequest, _read_key),
     Kind.KV_BATCH_GET: _rule(kv.BatchGetRequest, _read_keys),
@@ -288,7 +280,7 @@ RULES: Final[dict[int, Rule]] = {
     Kind.ACCESS: ANY_RIGHT,
     Kind.HOLD_SAFE_POINT: READER,
     Kind.PREPARE_LOAD: _rule(PrepareLoadRequest, _prepare_load),
-    Kind.RAISE_FORMAT: _rule(RaiseFormatRequest, _raise_format),
+    Kind.RAISE_FORMAT: ADMIN,
     Kind.NOTE: Rule(lambda rights, _body: "" if rights.gateway else "use notes without the right gateway"),
     Kind.STATUS: MONITOR,
     Kind.STORE_LIST: MONITOR,

@@ -8,9 +8,7 @@ also written before all batches (restore_order.py). The records that tell Redis 
 (*sweeps*) are written last, because a sweep that began earlier would miss the elements that are restored later.
 
 Keys that expire together in the backup, such as a record of a table and its index entries, must also expire together
-after the restore. Below data format 5, `put_until` stores the exact expiry time only in a region that nobody else uses.
-With such a format, a batch with expiry times keeps other batches of its region from beginning, and is written again if
-its commit was late.
+after the restore. So each value is written with its exact expiry time.
 
 The timestamp oracle is advanced beyond the backup's timestamp before the first write, because a later jump would expire
 the restored values.
@@ -18,7 +16,7 @@ the restored values.
 
 import asyncio
 from bisect import bisect_left, bisect_right
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from operator import add
@@ -49,7 +47,6 @@ from nokv.client.key_range import prefix_end
 from nokv.client.limits import Limits
 from nokv.client.lookup import Query
 from nokv.client.priority import LOW_PRIORITY_TRACE, PASSES_TRACE, Flagged
-from nokv.proto.formats import EXPIRY_FORMAT
 from nokv.proto.gateway_keys import SWEEPS
 from nokv.proto.ids import Ts, physical_ms, ts_of
 from nokv.proto.region import KEY_BYTES_MAX
@@ -57,9 +54,6 @@ from nokv.proto.region import KEY_BYTES_MAX
 BATCH_KEYS: Final = 500
 BATCH_BYTES: Final = 512 << 10
 """Size of a batch, which is one log entry: large enough to share a sync, small enough not to delay other writes."""
-EXACT_ATTEMPTS: Final = 20
-"""Maximum number of times that a batch is written to get exact expiry times. The limit is reached only if other
-programs use the batch's region meanwhile."""
 
 
 def verify(path: Directory) -> Chain:
@@ -138,7 +132,7 @@ async def carry_out(
 
     async with prepared_regions(db, live.blocks()):
         boundaries = [route.region.start for route in await db.cluster.regions()]
-        writer = _BatchWriter(db, plan, boundaries, shift_ms, jobs, report)
+        writer = _BatchWriter(db, plan, shift_ms, jobs, report)
         limits = db.limits  # read once, because both calls of `_data_batches` must give the same batches
         if plan.heads is None:
             steps = await asyncio.to_thread(early_heads, _data_batches(live, boundaries, limits, jobs))
@@ -160,7 +154,6 @@ async def carry_out(
         expired=expired,
         deleted=deleted,
         jump_ms=jump_ms,
-        delayed=writer.delayed,
     )
 
 
@@ -171,7 +164,6 @@ class _BatchWriter:
         self,
         db: nokv.AsyncClient,
         plan: RestorePlan,
-        boundaries: Sequence[bytes],
         shift_ms: int,
         jobs: int,
         report: Progress,
@@ -179,18 +171,14 @@ class _BatchWriter:
         self._db: Final = db
         self._merged: Final = plan.merged
         self._compares: Final = plan.unchanged > 0
-        self._boundaries: Final = boundaries
         self._shift_ms: Final = shift_ms
         self._jobs: Final = jobs
         self._report: Final = report
-        self._region_locks: Final = defaultdict[int, asyncio.Lock](asyncio.Lock)
 
         self.keys = 0
         self.value_bytes = 0
         self.expired = 0
         """The number of values that have expired during the restore."""
-        self.delayed = 0
-        """The number of values that expire later than in the backup, because their commit was late."""
 
     async def write(self, source: Iterator[list[Pair]], *, counts: bool = True) -> None:
         """Write all batches of `source`. Pass `counts=False` for keys that will be written again."""
@@ -201,9 +189,9 @@ class _BatchWriter:
     async def _run_job(self, source: Iterator[list[Pair]], *, counts: bool) -> None:
         for stored in source:
             batch = self._with_merged(stored)
-            written, late = await self._write_in_turn(batch)
+            with Flagged(LOW_PRIORITY_TRACE | PASSES_TRACE):
+                written = await _write_batch(self._db, batch, self._shift_ms, compares=self._compares)
             if counts:
-                self.delayed += late
                 self.keys += written
                 self.expired += len(batch) - written
                 self.value_bytes += sum(sizes_of(batch))
@@ -213,25 +201,6 @@ class _BatchWriter:
         if not self._merged:
             return batch
         return [(key, self._merged.get(key, value), expire_ms) for key, value, expire_ms in batch]
-
-    async def _write_in_turn(self, batch: Sequence[Pair]) -> tuple[int, int]:
-        """Like `_write_batch`, but a batch whose expiry times could become inexact keeps other batches of its region
-        from beginning until it is written."""
-        db = self._db
-        lock = self._region_locks[bisect_right(self._boundaries, batch[0][0])]
-        may_be_late = db.limits.data_format < EXPIRY_FORMAT and any(map(EXPIRY, batch))
-        if may_be_late:
-            async with lock:
-                with Flagged(PASSES_TRACE):
-                    return await _write_batch(db, batch, self._shift_ms, compares=self._compares)
-        await _wait_until_free(lock)
-        with Flagged(LOW_PRIORITY_TRACE | PASSES_TRACE):
-            return await _write_batch(db, batch, self._shift_ms, compares=self._compares)
-
-
-async def _wait_until_free(lock: asyncio.Lock) -> None:
-    await lock.acquire()
-    lock.release()
 
 
 async def _changed(tx: nokv.AsyncTxn, batch: Sequence[Pair], shift_ms: int) -> list[Pair]:
@@ -243,42 +212,34 @@ async def _changed(tx: nokv.AsyncTxn, batch: Sequence[Pair], shift_ms: int) -> l
     ]
 
 
-async def _write_batch(
-    db: nokv.AsyncClient, batch: Sequence[Pair], shift_ms: int, *, compares: bool
-) -> tuple[int, int]:
+async def _write_batch(db: nokv.AsyncClient, batch: Sequence[Pair], shift_ms: int, *, compares: bool) -> int:
     """Write a batch in one commit, with its expiry times moved by `shift_ms`. If `compares` is set, unchanged keys are
     left out.
 
-    Returns the number of values that had not expired, and how many of them now expire too late.
+    Returns the number of values that had not expired.
     """
     fences = list(filter(None, _fences_of(batch)))
     if not (fences or compares or any(map(EXPIRY, batch))):
         await db.put_many({key: value for key, value, _expire_ms in batch})
-        return len(batch), 0
+        return len(batch)
 
-    async def put_all(tx: nokv.AsyncTxn) -> tuple[nokv.AsyncTxn, int, int]:
+    async def put_all(tx: nokv.AsyncTxn) -> int:
         pairs = await _changed(tx, batch, shift_ms) if compares else batch
         now_ms = physical_ms(Ts(tx.start_ts)) - shift_ms
         written = len(batch) - len(pairs)
-        expiring = 0
         for key, value, expire_ms in pairs:
             if not expire_ms:
                 await tx.put(key, value)
             elif expire_ms > now_ms:
                 await tx.put_until(key, value, expire_ms + shift_ms)
-                expiring += 1
             else:
                 await tx.delete(key)  # the value has expired meanwhile, and an older value of the key must not stay
                 continue
             written += 1
         await tx.delete_many(fences)
-        return tx, written, expiring
+        return written
 
-    for _ in range(EXACT_ATTEMPTS):
-        committed, written, expiring = await db.attempts(timeout=db.config.timeout).run(put_all)
-        if not committed.expiry_delay_ms:
-            return written, 0
-    return written, expiring
+    return await db.attempts(timeout=db.config.timeout).run(put_all)
 
 
 async def _advance_oracle(db: nokv.AsyncClient, above: Ts) -> None:

@@ -52,7 +52,7 @@ class Restored(Struct, frozen=True):
 
     - `kept` and `deleted` count the keys of the cluster that the backup lacks.
     - `jump_ms` says how far the oracle was moved forward.
-    - `delayed` counts the values that expire later than in the backup, by the duration of a commit.
+    - `delayed` is always 0, because a restore keeps the exact expiry times.
     - `missing` lists the ranges about which the backup knows nothing.
     - `lead_ms` says how far the times of the backup are ahead of the nodes' clocks.
     """
@@ -272,7 +272,7 @@ async def timing_of(db: nokv.AsyncClient, source: Source, *, is_own: bool, reset
     return Timing(source_ms, 0 if jump_ms else target_ms - source_ms, jump_ms)
 
 
-def is_unchanged(pair: Pair, shift_ms: int, value: bytes | None, expire_ms: int | None) -> bool:
+def is_unchanged(pair: Pair, shift_ms: int, value: bytes | None, expire_ms: int) -> bool:
     """Whether a restore of `pair` would give its key this value and expiry."""
     return value == pair[1] and expire_ms == (pair[2] and pair[2] + shift_ms)
 

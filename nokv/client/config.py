@@ -20,9 +20,8 @@ Grammar::
 
 import os
 import re
-from collections.abc import Callable, Mapping
-from functools import partial
-from typing import Final, Self
+from collections.abc import Mapping
+from typing import Final
 from urllib.parse import parse_qsl, unquote
 
 from msgspec import Struct, structs
@@ -111,14 +110,6 @@ class ClientConfig(Struct, frozen=True, kw_only=True):
         )
         with_key = not self.curve or all(self.keyed_seeds.values())
         _require(with_key, "the nokv+curve URL lacks the node's public key: add ?server_key=...")
-
-    def __reduce__(self) -> tuple[Callable[[], Self], tuple[()]]:
-        """Pickle only the settings that differ from their defaults, because an older version may lack the others."""
-        values = structs.asdict(self)
-        for field in structs.fields(self):
-            if values[field.name] == field.default:
-                del values[field.name]
-        return partial(type(self), **values), ()
 
     @property
     def keyed_seeds(self) -> dict[str, str]:

@@ -76,7 +76,7 @@ class NokvError(Exception):
     start_ts: int = 0
     primary: bytes = b""
     _plain_parts: tuple[bool, list[tuple[bytes, int, bool, bool]], str] | None = None
-    """`_parts` in built-in types, so that version 0.8 can unpickle the error, and a JSON log can show its fields."""
+    """`_parts` in built-in types, so that a JSON log can show its fields."""
 
     def __init__(self, message: str, *, code: str = "", outcome: Outcome = "not_applied", region: int = 0) -> None:
         super().__init__(message)
@@ -650,8 +650,10 @@ def error_of(detail: wire.ErrorDetail) -> NokvError:
 
 def _upgrade_error(detail: wire.FormatTooLow) -> UpgradeRequiredError:
     text = f"this call needs data format {detail.needed}"
-    if detail.outdated or detail.silent or not detail.holding:
+    if detail.outdated or detail.silent:
         text += ", so all nodes must be upgraded first"
+    elif not detail.holding:
+        text += f": run `{RAISE_COMMAND}`"
     if detail.outdated:
         text += f"; an older version runs on {_stores_text(detail.outdated)}"
     if detail.silent:

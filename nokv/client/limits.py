@@ -42,17 +42,14 @@ class Limits(Struct, frozen=True):
     message_frames_max: int = 8192
     tso_window_ms: int = 3000
     data_format: int = 1
-    """The cluster has at least this data format. 1 if the node does not report its format."""
+    """The cluster has at least this data format."""
     commit_bytes_max: int = 256 << 20
     commit_keys_max: int = 1 << 20
 
     @classmethod
     def from_hello(cls, limits: Mapping[str, int]) -> Limits:
         """The limits in a HelloReply. Unknown names are ignored. Missing and invalid ones keep their defaults."""
-        known = {name: limits[name] for name in _NAMES if limits.get(name, 0) > 0}
-        # Nodes of version 0.4 and older have the same limits for a transaction and for a request. They send no
-        # `commit_*` limits, so these default to the `txn_*` limits.
-        return cls(**{name.replace("txn_", "commit_"): value for name, value in known.items()} | known)
+        return cls(**{name: limits[name] for name in _NAMES if limits.get(name, 0) > 0})
 
     def check_commit(self, keys: int, size_bytes: int) -> None:
         """Raise LimitError if a transaction is too large. If the limit equals `txn_*_max`, the error uses that name."""

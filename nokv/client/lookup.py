@@ -52,9 +52,8 @@ class Found(NamedTuple):
     pairs: list[KV]
     values: dict[bytes, bytes | None]
     """The values of the query's keys and of the keys that the pairs name. A key without a value maps to None."""
-    expiries: dict[bytes, int | None]
-    """The expiry times of the values that expire (see `KV.expire_ms`). None means unknown, because older nodes report
-    no expiry."""
+    expiries: dict[bytes, int]
+    """The expiry times of the values that expire (see `KV.expire_ms`)."""
 
     def present(self, keys: Iterable[bytes]) -> dict[bytes, bytes]:
         """The values of `keys`, in their order. Keys without a value are left out."""

@@ -99,9 +99,6 @@ class Progress(Struct, gc=False):
     """Identifies the last attempt, together with the primary. Earlier attempts with another start_ts had no effect."""
     outcome: Outcome = Outcome.NOT_APPLIED
     commit_ts: Ts = Ts(0)
-    ttl_ts: Ts = Ts(0)
-    """The timestamp at which expiry times were converted to TTLs for an older data format, or 0 if none were
-    converted."""
 
     @property
     def state(self) -> Literal["committed", "rolled_back", "unknown"]:

@@ -73,8 +73,6 @@ class StoreView(Struct, frozen=True, dict=True):
     leaderships to other stores."""
     lossy_network: bool = False
     """Whether the store's network loses packets. Such a store transfers its leaderships too."""
-    other_version: bool = False
-    """Whether the store runs another version than group 0's leader, as during an upgrade."""
     labels: Labels = NO_LABELS
     up_ms: int = INFINITE_MS
     """Time since the node started. 0 while one of its workers does not serve."""
@@ -329,8 +327,7 @@ def after_copy(store: StoreView, region: RegionView) -> StoreView:
 
 
 def kept_bytes_of(workers: Iterable[WorkerStats]) -> int:
-    """Compute `StoreView.kept_bytes`. Workers of older versions do not report how much free space they need to accept
-    writes again, so ROOM_BYTES is assumed."""
+    """Compute `StoreView.kept_bytes`. ROOM_BYTES is assumed for a worker that has not reported yet."""
     marks = (max(one.free_bytes_min, min(one.free_bytes_resume or ROOM_BYTES, ROOM_BYTES)) for one in workers)
     return max(marks, default=ROOM_BYTES)
 

@@ -34,6 +34,7 @@ DIRECTORY_RAISED: Final = _manifest(
 FORMAT_RAISED: Final = _manifest(
     "data_format_raised", "info", "the data format of the cluster has risen to {data_format}", kind="format"
 )
+FORMAT_BLOCKED: Final = _manifest("data_format_blocked", "warning", "{cause}; {remedy}")
 
 FOUNDERS_AWAITED: Final = _manifest("founders_awaited", "warning", "{cause}; {remedy}")
 FOUNDED: Final = _manifest("cluster_founded", "info", "the cluster is founded")

@@ -123,7 +123,7 @@ class Requests:
 
     def next_short(self, count_max: int, bytes_max: int = SHORT_BYTES_MAX) -> list[list[bytes]]:
         """The next requests, as far as they are short arrays without a line break in an argument. It returns the same
-        as `next`, several times faster (ops/bench/compare_redis.py)."""
+        as `next`, several times faster (ops/bench/gateway/compare_redis.py)."""
         if self._left:
             return []
         lines = bytes(self._buffer[self._at : self._at + min(bytes_max, SHORT_BYTES_MAX)]).split(b"\r\n")

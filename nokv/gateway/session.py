@@ -150,7 +150,7 @@ class Session(SessionState):
         return not (has_state or self.login.users.login_required or may_name_database(request)) and _can_join(request)
 
     async def answer_plain(self, request: Request) -> Sequence[Reply]:
-        """Like `answer` for one request that `is_plain`, but faster (ops/bench/compare_redis.py)."""
+        """Like `answer` for one request that `is_plain`, but faster (ops/bench/gateway/compare_redis.py)."""
         requests = (request,)
         if not self.timer.left_s() or self.pipeline.refuses(requests):
             return self._answered(requests, [TOO_LATE])

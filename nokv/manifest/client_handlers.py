@@ -14,7 +14,6 @@ from nokv.access.rights import Caller
 from nokv.proto.control import ControlCommand
 from nokv.proto.errors import ErrorDetail
 from nokv.proto.frame import Frame
-from nokv.proto.replication.cluster_records import RECORDS_FORMAT
 from nokv.workers.base.effects import Effects
 
 
@@ -40,12 +39,11 @@ class Proposal(Struct, frozen=True):
 
 
 class RecordChange(Struct, frozen=True):
-    """An outcome: the leader of group 0 changes cluster records, as soon as the cluster has `data_format`."""
+    """An outcome: the leader of group 0 changes cluster records."""
 
     changes: dict[str, bytes | None] | ErrorDetail
     """The new values, or the refusal by the current records. Only the leader is sure to have the current records, so
     another replica answers NotLeader in both cases."""
-    data_format: int = RECORDS_FORMAT
 
 
 Outcome = Proposal | RecordChange | ErrorDetail | Struct | None

@@ -17,11 +17,11 @@ from nokv.manifest.client_handlers import ClientCall, Handlers, Proposal, Record
 from nokv.manifest.group_zero.access import AccessDriver
 from nokv.manifest.group_zero.data_format import FormatDriver
 from nokv.manifest.group_zero.settings import SettingsDriver
-from nokv.proto import control, errors, formats
+from nokv.proto import control, errors
 from nokv.proto.access import RIGHTS_UNKNOWN
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO
-from nokv.proto.replication.cluster_records import RECORDS_FORMAT, ChangeRecords, RecordsChanged
+from nokv.proto.replication.cluster_records import RECORDS_FORMAT, ChangeRecords
 from nokv.workers.base.pending_request import PendingRequest
 from nokv.workers.replica.proposals import Waiter
 from nokv.workers.replica_host import ReplicaHost
@@ -135,11 +135,7 @@ class ClientRequests:
                 self._replies.answer(address, frame, reply)
 
     def _change_records(self, call: ClientCall, change: RecordChange) -> None:
-        """Propose a change of cluster records, or answer at once.
-
-        If the cluster does not have the data format of the change yet, this method begins to raise the format and
-        refuses the request for now, so that the client repeats it.
-        """
+        """Propose a change of cluster records, or answer at once."""
         address, frame = call.address, call.frame
         changes = change.changes
         author = call.caller.title
@@ -151,13 +147,7 @@ class ClientRequests:
             self._replies.answer(address, frame, _JUST_ELECTED)
         elif not isinstance(changes, dict):
             self._replies.answer(address, frame, changes)
-        elif self._state.data_format < RECORDS_FORMAT and all(value is None for value in changes.values()):
-            self._replies.answer(address, frame, RecordsChanged(revision))  # there is no record to remove
-        elif refusal := self._request_format(change.data_format, author, call.now_ms):
-            self._replies.answer(address, frame, refusal)
+        elif self._state.data_format < RECORDS_FORMAT:
+            self._replies.answer(address, frame, self._data_format.refusal(call.now_ms))
         elif self._replies.propose(address, frame, ChangeRecords(revision, changes), call.now_ms):
             self._settings.proposed(changes, author)
-
-    def _request_format(self, data_format: int, author: str, now_ms: int) -> errors.ErrorDetail | None:
-        outcome = self._data_format.request(data_format, author, now_ms)
-        return None if isinstance(outcome, formats.RaiseFormatReply) else outcome

@@ -228,6 +228,7 @@ class ManifestCore:
         self._safe_point: Final = SafePointDriver(
             config.gc, self.store_id, incarnation, state, machine.oracle, replica, workers=workers
         )
+        has_had_leader = state.tso_ahead or replica.log.last_index() >= replica.log.first_index()
         self._format: Final = FormatDriver(
             state,
             replica,
@@ -237,6 +238,7 @@ class ManifestCore:
             self._status.format_of_workers,
             clock_ms(),
             holds=config.node.hold_data_format,
+            is_new_cluster=not started.joins and not has_had_leader,
         )
         self._usage: Final = UsageBoard(state, self.heartbeats)
         self._access: Final = AccessDriver(
@@ -549,7 +551,9 @@ class ManifestCore:
         """Follow the data format of the cluster. As the leader, also raise it."""
         if self._format.tick(now_ms):
             self._heartbeat_sender.make_due(now_ms)
-        self.processes.set_data_format(self._format.formats.cluster, self.host.effects)
+        problem = self._format.problem
+        self._status.set_problems("format", () if problem is None else (problem,))
+        self.processes.set_data_format(self._format.formats.cluster, problem, self.host.effects)
         command = self._format.command()
         if command is not None:
             self._proposals.try_propose(command)
@@ -597,7 +601,7 @@ class ManifestCore:
         if self.founders.is_waiting and not self.host.checkpoint.blocks_engine:
             self.founders.advance(now_ms)
         if self._has_control_work and not self.host.checkpoint.blocks_engine:
-            if self.repairs.decide(self._format.formats.directory, self.host.effects, now_ms):
+            if self.repairs.decide(self.host.effects, now_ms):
                 self._heartbeat_sender.note_news()
             self._status.set_problems("repairs", self.repairs.problems)
         if self._heartbeat_sender.has_news:

@@ -30,6 +30,7 @@ from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.replication.cluster_records import ClusterRecords
 from nokv.proto.replication.link import TO_ROUTER, worker_address
 from nokv.proto.replication.region_changes import PeerRemoved
+from nokv.proto.stats import Problem
 from nokv.proto.stores import StoreStart
 from nokv.proto.vitals import StoreSpace
 from nokv.region.membership import without_peers
@@ -77,6 +78,7 @@ class Processes:
         self._behind: tuple[StoreId, ...] = ()
         self._space: dict[StoreId, StoreSpace] = {}
         self._data_format = FIRST_FORMAT
+        self._format_problem: Problem | None = None
         self._records = records
         self._freshness = Freshness.UNCONFIRMED if self._config.curve.dir else Freshness.CURRENT
         self._usage: dict[str, RoleUsage] = {}
@@ -161,10 +163,11 @@ class Processes:
             self._behind = behind
             self._send_stores(effects)
 
-    def set_data_format(self, data_format: int, effects: Effects) -> None:
-        """Tell workers and routers the data format of the cluster."""
-        if data_format != self._data_format:
+    def set_data_format(self, data_format: int, problem: Problem | None, effects: Effects) -> None:
+        """Tell workers and routers the data format of the cluster, and why it stays too low for writes."""
+        if data_format != self._data_format or problem != self._format_problem:
             self._data_format = data_format
+            self._format_problem = problem
             self._send_stores(effects)
             self.push_routing(effects)
 
@@ -209,6 +212,7 @@ class Processes:
             self._overrides,
             space=self._space,
             behind=self._behind,
+            format_problem=self._format_problem,
         )
         for worker in range(self._workers):
             self._send(worker, Kind.STORES, stores, effects)

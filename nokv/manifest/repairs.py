@@ -41,7 +41,7 @@ from nokv.manifest.former_voters import FormerVoters
 from nokv.manifest.full_workers import FullWorkers, cannot_follow
 from nokv.manifest.heartbeat_parts import HeartbeatPart
 from nokv.proto.control import WorkerHeartbeat
-from nokv.proto.formats import SCRUB_FORMAT
+from nokv.proto.formats import SERVING_FORMAT
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import Incarnation, PeerId, RegionId, StoreId, WorkerId
 from nokv.proto.placement.repairs import NO_NEEDS, Action, DamageOrder, DamageReport, RepairNeeds
@@ -179,7 +179,7 @@ class Repairs:
         """See NodeStatus.is_repairing. A store with a worker that cannot be repaired accepts no replicas."""
         if not self._damaged:
             return bool(self._former)
-        is_possible = self._lasting_obstacle(self._state.data_format) is None
+        is_possible = self._lasting_obstacle() is None
         return is_possible and not self._blocked.issuperset(self._damaged)
 
     @property
@@ -214,7 +214,7 @@ class Repairs:
         """See HeartbeatSource."""
         return HeartbeatPart(repairs=self.needs)
 
-    def decide(self, directory_format: int, effects: Effects, now_ms: int) -> bool:
+    def decide(self, effects: Effects, now_ms: int) -> bool:
         """Send each damaged or full worker its order. Returns whether `needs` has changed.
 
         REQUIRES: the engine can be written.
@@ -231,7 +231,7 @@ class Repairs:
         for worker_id in sorted(self._damaged):
             regions = self._regions_of(worker_id)
             damaged |= self._own_peers(regions)
-            given_up |= self._repair_worker(worker_id, regions, directory_format, effects, now_ms)
+            given_up |= self._repair_worker(worker_id, regions, effects, now_ms)
 
         is_giving_up = bool(self._damaged or given_up)
         wanted = () if is_giving_up else self._update_wanted()
@@ -245,10 +245,10 @@ class Repairs:
         return self.needs != before
 
     def _repair_worker(
-        self, worker_id: WorkerId, regions: list[Region], directory_format: int, effects: Effects, now_ms: int
+        self, worker_id: WorkerId, regions: list[Region], effects: Effects, now_ms: int
     ) -> dict[RegionId, PeerId]:
         """Send a damaged worker its order, and report its problem. Returns the replicas that the worker gives up."""
-        lasting = self._lasting_obstacle(directory_format)
+        lasting = self._lasting_obstacle()
         obstacle = lasting or self._obstacle(worker_id, regions, now_ms)
         action = Action.WAIT if obstacle is None else obstacle.action
         given_up: dict[RegionId, PeerId] = {}
@@ -316,7 +316,7 @@ class Repairs:
 
         return [region for region in directory if region.peer_on(self._store_id) and needs_worker(region)]
 
-    def _lasting_obstacle(self, directory_format: int) -> _Obstacle | None:
+    def _lasting_obstacle(self) -> _Obstacle | None:
         if len(self._state.stores()) == 1:
             return _Obstacle("no other node has replicas", RESTORE, Action.SERVE_OR_END)
         if not (self.settings.repair and self.settings.repair_damage):
@@ -324,10 +324,9 @@ class Repairs:
             return _Obstacle("the repair is off", remedy, Action.SERVE_OR_END)
         # Below this format, other nodes may run a version that does not report damage. Their replicas are not known to
         # be intact, so this store must keep its own replicas.
-        if self._state.data_format < SCRUB_FORMAT:
-            action = Action.SERVE_OR_END if directory_format < SCRUB_FORMAT else Action.SERVE
+        if self._state.data_format < SERVING_FORMAT:
             remedy = f"complete the upgrade, replace the node, or {RESTORE}"
-            return _Obstacle(f"a repair needs data format {SCRUB_FORMAT}", remedy, action)
+            return _Obstacle(f"a repair needs data format {SERVING_FORMAT}", remedy, Action.SERVE)
         return None
 
     def _obstacle(self, worker_id: WorkerId, regions: Iterable[Region], now_ms: int) -> _Obstacle | None:
@@ -420,7 +419,7 @@ class Repairs:
         return sum(sizes.values()) + max(sizes.values(), default=0)
 
     def _can_free(self, worker_id: WorkerId, now_ms: int) -> bool:
-        is_on = self.settings.repair and self.settings.repair_full_disk and self._state.data_format >= SCRUB_FORMAT
+        is_on = self.settings.repair and self.settings.repair_full_disk and self._state.data_format >= SERVING_FORMAT
         if not is_on or worker_id in self._damaged:
             return False
         if self._spare_regions(worker_id, now_ms):

@@ -11,24 +11,14 @@ from nokv.mvcc.atomic import INTEGER_OPS
 from nokv.mvcc.limits import LIMITS, Limits
 from nokv.mvcc.records import TXN_SIZE_MAX
 from nokv.proto.errors import CommitTsTooLow, InvalidArgument, LimitExceeded
-from nokv.proto.formats import (
-    EXPIRY_FORMAT,
-    FIRST_FORMAT,
-    LINE_FORMAT,
-    LISTED_CLAIM_FORMAT,
-    LONG_TXN_FORMAT,
-    SECONDARIES_FORMAT,
-)
 from nokv.proto.frame import DECODE_ERRORS
 from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.proto.kv import (
-    FORMAT_OF,
     LISTED_ITEMS_MAX,
     NAME_DIGITS,
     PAGES_PAIRS_MAX,
     SECONDARIES_MAX,
     SPANS_MAX,
-    WRITE_KINDS,
     AtomicOp,
     AtomicRequest,
     BatchGetRequest,
@@ -44,7 +34,6 @@ from nokv.proto.kv import (
     GetRequest,
     KvRequest,
     LookupRequest,
-    Mark,
     Mutation,
     MutationOp,
     OnePhaseRequest,
@@ -57,7 +46,6 @@ from nokv.proto.kv import (
     Span,
     TxnHeartbeatRequest,
     Until,
-    WithExpiry,
     integer_of,
     name_at,
 )
@@ -162,31 +150,6 @@ def validate(request: KvRequest, limits: Limits) -> Refusal | None:
             )
         case _:
             assert_never(request)
-
-
-def format_of(kind: int, request: KvRequest) -> int:
-    """The data format that the cluster must have for a valid request."""
-    if isinstance(request, DecidingRequest) and request.secondaries:
-        return SECONDARIES_FORMAT
-    if isinstance(request, SequenceRequest) and request.claim is not None and request.claim.line is not None:
-        return LINE_FORMAT
-    if isinstance(request, SequenceRequest) and request.claim is not None and request.claim.listed_ts:
-        return LISTED_CLAIM_FORMAT
-    if isinstance(request, TxnHeartbeatRequest) and (request.locked_keys or request.closes):
-        return LONG_TXN_FORMAT
-    return EXPIRY_FORMAT if kind in WRITE_KINDS and _names_expiry(request) else FORMAT_OF.get(kind, FIRST_FORMAT)
-
-
-def _names_expiry(request: KvRequest) -> bool:
-    changes: Sequence[Mutation | Mark] = ()
-    if isinstance(request, (OnePhaseRequest, PrewriteRequest)):
-        changes = request.mutations
-    elif isinstance(request, SequenceRequest) and request.claim is not None:
-        changes = request.claim.marks
-    for change in changes:
-        if type(change.ttl_ms) is Until or (change.op is _UPDATE and Assign in map(type, decode_steps(change.value))):
-            return True
-    return type(request) is ConditionalWriteRequest and WithExpiry in [type(one.value) for one in request.conditions]
 
 
 # ---- requests -------------------------------------------------------------------------------------------------------

@@ -41,7 +41,6 @@ from nokv.runtime.text_files import NotTextError, bare, decode_text
 from nokv.runtime.topology import REPLICAS_DEFAULT, Topology, TopologyError, parse
 from nokv.settings.dependent_defaults import (
     RULES,
-    defaults_of_switches,
     following,
     refuse_large_values,
     switch_doubts,
@@ -141,7 +140,7 @@ def load(
             raise ConfigError("", env.misnamed[0])
         if config.node.join:
             join_target(config.node.join)
-    switches = switch_doubts(flatten(config), origins)
+    switches = switch_doubts(flatten(config))
     warnings = (*env.misnamed, *doubts_of(layers), *switches, *label_doubts(topology.labels if topology else {}))
     return Settings(config, origins, topology, tuple(sources), warnings)
 
@@ -427,10 +426,6 @@ def merge(layers: Sequence[Layer]) -> tuple[NodeConfig, dict[str, str]]:
             is_chosen[path] = not layer.is_file or values[path] != defaults[path]
     if not is_chosen["limits.txn_bytes_max"]:
         refuse_large_values(values["limits.value_bytes_max"])
-    for path, value in defaults_of_switches(values, {path for layer in layers for path in layer.values}).items():
-        values[path] = value
-        defaults[path] = value
-        origins[path] = DEPENDENT_ORIGIN
     for path, rule in RULES.items():
         if not is_chosen[path] and (value := rule(values, defaults[path])) != defaults[path]:
             values[path] = value

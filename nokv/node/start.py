@@ -41,7 +41,7 @@ from nokv.node.supervision.service_manager import ServiceManager
 from nokv.node.supervision.supervisor import Supervisor
 from nokv.node.supervision.supervisor_status import SupervisorStatus
 from nokv.proto.control import StatusReply
-from nokv.proto.formats import is_being_raised
+from nokv.proto.formats import NEWEST_FORMAT, SERVING_FORMAT, is_being_raised
 from nokv.proto.ids import StoreId
 from nokv.proto.stats import AWAITS_FOUNDERS, SERVING
 from nokv.router.curve import check_allow_files, node_keys
@@ -198,8 +198,11 @@ class _Node:
         Raises:
             ConfigError, DataDirRefusedError, ProcessRefused, StorageError: the node cannot start.
         """
-        data_is_new = is_missing(self._config.node.data_dir)
-        data = DataDir.open(self._config.node.data_dir, wait_s=ENDING_S, joins=bool(self._config.node.join))
+        node = self._config.node
+        data_is_new = is_missing(node.data_dir)
+        # A node that joins gets the format of its cluster later.
+        new_format = SERVING_FORMAT if node.join or node.hold_data_format else NEWEST_FORMAT
+        data = DataDir.open(node.data_dir, wait_s=ENDING_S, new_format=new_format)
         run_dir_lock: int | None = None
         ports = ExitStack()
         try:

@@ -12,15 +12,9 @@ from msgspec import Struct
 from nokv.proto.errors import ErrorDetail, InvalidArgument, ServerIsBusy
 from nokv.proto.fixed_texts import PERMISSION, QUOTA, THROTTLED, UNKNOWN_RIGHTS
 from nokv.proto.frame import Kind
-from nokv.proto.replication.cluster_records import RECORDS_FORMAT
 
 RIGHTS_UNKNOWN: Final = ServerIsBusy(UNKNOWN_RIGHTS, 100)
 """The refusal while the `Freshness` of a node is not CURRENT."""
-LIMITS_FORMAT: Final = 4
-"""Roles can have limits from this data format on.
-
-Older nodes would ignore the limits, and would drop them when they change a role.
-"""
 BUSY_SHARE: Final = 0.125
 """When a router's requests reach this share of a role's `max_rate`, the other routers are told at once.
 
@@ -246,12 +240,6 @@ class LimitRole(Struct, array_like=True, frozen=True, tag=9):
 AccessChange = (
     AddRole | LimitRole | GrantRights | RevokeRights | RemoveRole | AddUser | ChangeUser | RemoveUser | SwitchAccess
 )
-
-
-def format_of(change: AccessChange) -> int:
-    """The data format that the cluster needs for a change."""
-    has_limits = isinstance(change, LimitRole) or (isinstance(change, AddRole) and change.role.has_limits)
-    return LIMITS_FORMAT if has_limits else RECORDS_FORMAT
 
 
 class ChangeAccessRequest(Struct, array_like=True, frozen=True):

@@ -19,7 +19,7 @@ from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import Region
 from nokv.proto.replication.cluster_records import ChangeRecords, ClusterRecords
 from nokv.proto.replication.scrub import ScrubStatus
-from nokv.proto.stats import NodeStatus, NodeSummary, RouterStats, WorkerStats
+from nokv.proto.stats import NodeStatus, NodeSummary, Problem, RouterStats, WorkerStats
 from nokv.proto.stores import ChangeStore, FoundingReport, LogExtent, RegisterStore, StoreLocation, StoreStart
 from nokv.proto.stores import StoreInfo as StoreInfo
 from nokv.proto.vitals import StoreSpace
@@ -65,7 +65,7 @@ class HelloReply(Struct, array_like=True, frozen=True):
     directory: bytes = b""
     lost: tuple[tuple[StoreId, bytes], ...] = ()
     reads_passes: bool = False
-    """Whether the node knows the bit PASSES of a frame."""
+    """Whether the node knows the bit PASSES of a frame, as all nodes do from 0.10 on. Clients refuse other nodes."""
 
 
 class PeerHello(Struct, array_like=True, frozen=True):
@@ -569,6 +569,8 @@ class Stores(Struct, array_like=True, frozen=True):
     """The disk space of the stores that are running. Empty while no disk is exhausted."""
     behind: tuple[StoreId, ...] = ()
     """Stores with a worker that has not applied its logs. A leader that must leave prefers the other stores."""
+    format_problem: Problem | None = None
+    """Why the cluster stays below SERVING_FORMAT."""
 
 
 class Routing(Struct, array_like=True, frozen=True):

@@ -364,7 +364,7 @@ REMEDY: Final[dict[type, Remedy]] = {
     DuplicateRequest: Remedy.FAIL,
     ClusterMismatch: Remedy.FAIL,
     ServerFault: Remedy.FAIL,
-    FormatTooLow: Remedy.FAIL,
+    FormatTooLow: Remedy.BACK_OFF,
     KeyIsLocked: Remedy.RESOLVE,
     WriteConflict: Remedy.RETRY_TXN,
     AlreadyExists: Remedy.FAIL,

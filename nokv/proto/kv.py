@@ -87,9 +87,8 @@ class BatchGetRequest(Struct, array_like=True, frozen=True):
 class BatchGetReply(Struct, array_like=True, frozen=True):
     """Values in the order of the request's keys, None if not found.
 
-    `expires` has the expiry of each value (see GetReply). At LATEST it is empty if no value expires. At other
-    timestamps it is empty only in replies of version 0.3 and older. `passed` has the `passed_ts` of each key (see
-    GetReply), or is empty if all are 0.
+    `expires` has the expiry of each value (see GetReply). At LATEST it is empty if no value expires. `passed` has
+    the `passed_ts` of each key (see GetReply), or is empty if all are 0.
     """
 
     values: tuple[bytes | None, ...]
@@ -546,8 +545,7 @@ DecidingRequest = ConditionalWriteRequest | CommitRequest
 def encode_request(request: Struct) -> bytes:
     """The body of a request.
 
-    Empty `secondaries` are left out, because nodes of data format 4 refuse the field. The unused last fields of a
-    `Claim` are left out too, because nodes of formats 5 and 6 refuse them.
+    Empty `secondaries` and the unused last fields of a `Claim` are left out, so that the log does not store them.
     """
     if type(request) is SequenceRequest and request.claim is not None and request.claim.line is None:
         unused = 1 if request.claim.listed_ts else 2
@@ -960,14 +958,6 @@ READ_KINDS: Final = frozenset(
     {Kind.KV_GET, Kind.KV_BATCH_GET, Kind.KV_SCAN, Kind.KV_LOOKUP, Kind.KV_CHANGES, Kind.KV_REFRESH}
 )
 WRITE_KINDS: Final = frozenset(REQUEST_OF) - READ_KINDS
-FORMAT_2_KINDS: Final = frozenset({Kind.KV_EXTENDED_ONE_PHASE, Kind.KV_PREWRITE_UPDATES, Kind.KV_REFRESH})
-"""Requests that nodes of data format 1 do not know."""
-FORMAT_OF: Final[dict[int, int]] = dict.fromkeys(FORMAT_2_KINDS, 2) | {
-    Kind.KV_CONDITIONAL_WRITE: 4,
-    Kind.KV_SEQUENCE: 4,
-}
-"""For each kind of request, the data format that the cluster must have (nokv.proto.formats). Other kinds need only the
-first format."""
 
 PLAIN_KINDS: Final[dict[int, int]] = {
     Kind.KV_ONE_PHASE_PREFETCHED: Kind.KV_ONE_PHASE,

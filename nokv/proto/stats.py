@@ -287,6 +287,8 @@ class GcStats(Struct, array_like=True, frozen=True, gc=False):
 
 AWAITS_FOUNDERS: Final = "awaits-founders"
 """The kind of the problem that a new store reports while it waits for the other founders of its cluster."""
+FORMAT_TOO_LOW: Final = "data-format"
+"""The kind of the problem that a node reports while other stores keep the cluster below SERVING_FORMAT."""
 
 
 class Problem(Struct, array_like=True, frozen=True):

@@ -102,13 +102,6 @@ SITES: Final[dict[str, str]] = {
 }
 """The names of all sites, and the state of the data at each."""
 
-EARLIER_NAMES: Final = {
-    "merge.fed": "merge.supplied",
-    "passage.end": "move_record.end",
-    "passage.settle": "move_record.settle",
-    "removal.sweep": "removal.written",
-}
-"""Names that version 0.1.0 has for some sites. They are still accepted."""
 
 Hook = Callable[[str], None]
 
@@ -143,7 +136,6 @@ def parse(text: str) -> Fault:
         ValueError: the text has another form, or the site does not exist.
     """
     name, _, rest = text.partition(":")
-    name = EARLIER_NAMES.get(name, name)
     count, _, action = rest.partition(":")
     action, _, amount = action.partition("=")
     if name not in SITES:

@@ -59,7 +59,7 @@ class RunningCode(Struct, frozen=True):
     supervisor: str
     digest: str
     restarts_node: bool
-    """Whether the supervisor has written the record, and so understands CHILD_OTHER_CODE."""
+    """Always true. The processes of 0.10 require the field, and read the record in a downgrade."""
 
 
 def digest(package: Path = _PACKAGE) -> str:

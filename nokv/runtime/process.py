@@ -168,8 +168,8 @@ def check_code(config: NodeConfig) -> None:
         running = installation.running_code(run_dir)
     except OSError as error:
         raise ProcessRefused(f"the code of the node cannot be checked: {error}") from error
-    if running is None or not running.restarts_node:
-        raise ProcessRefused("the supervisor has no record of its code, as in version 0.3 and older: restart the node")
+    if running is None:
+        raise ProcessRefused("the supervisor has no record of its code: restart the node")
     if running.digest != digest:
         raise ProcessRefused("other code was installed since the node started", CHILD_OTHER_CODE)
 

@@ -2,10 +2,6 @@
 of them should not have to find and change the others.
 
 A dependent setting keeps its default as long as that default fits, and always keeps a value that the operator chose.
-
-Two schedulers of version 0.2 were off by default and followed other rules. A configuration that switches one of them on
-explicitly may have been written for that version. So it keeps the old rules, unless it also has the setting that
-chooses between the old and the new rules (`defaults_of_switches`).
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -22,7 +18,7 @@ from nokv.config import (
 )
 from nokv.proto.frame import FRAME_BYTES_MAX, HEADER_BYTES
 from nokv.proto.region import KEY_BYTES_MAX
-from nokv.settings.values import DEPENDENT_ORIGIN, flatten
+from nokv.settings.values import flatten
 
 Values = Mapping[str, Any]
 """The value of every setting by dotted path."""
@@ -34,42 +30,12 @@ VALUE_BYTES_MAX: Final = 31 * MIB
 """The highest `limits.value_bytes_max` to which the other defaults can adapt. `cas` and watches send two values in one
 frame, so a value must be smaller than half of the frame limit of 64 MiB."""
 
-_SWITCHES: Final[Mapping[tuple[str, str], Values]] = {
-    ("schedule.split_by_load", "schedule.split_requests_per_s"): {"schedule.split_requests_per_s": 3000.0},
-    ("schedule.merge_small", "schedule.merge_fixed"): {
-        "schedule.merge_fixed": True,
-        "schedule.merge_bytes": 16 * MIB,
-        "schedule.merge_requests_per_s": 10.0,
-        "schedule.merge_after_s": 3600.0,
-    },
-}
-"""The defaults of version 0.2 for two schedulers. Each key has two settings: the first switches the scheduler on, and
-the second chooses between its old and its new rules."""
 
-
-def defaults_of_switches(values: Values, given: Collection[str]) -> dict[str, Any]:
-    """The defaults of version 0.2 for the schedulers that are switched on explicitly. `given` has the paths of the
-    settings that the operator has set."""
-    return {
-        path: value
-        for (switch, choice), defaults in _SWITCHES.items()
-        if switch in given and values[switch] and choice not in given
-        for path, value in defaults.items()
-        if path not in given
-    }
-
-
-def switch_doubts(values: Values, origins: Mapping[str, str]) -> list[str]:
-    """A warning for each switch that the operator has set to true, and that does not do what its name suggests."""
-    found = [
-        f"{switch} is set to true, which selects the rules of version 0.2: remove it for the current rules, or also "
-        f"set {choice}"
-        for switch, choice in _SWITCHES
-        if origins.get(choice) == DEPENDENT_ORIGIN and values[switch]
-    ]
-    if values.get("redis.hold_pipelines") and values["redis.fail_fast"]:  # `doctor` also reads older nodes
-        found.append("redis.hold_pipelines has no effect with redis.fail_fast")
-    return found
+def switch_doubts(values: Values) -> list[str]:
+    """A warning for each switch that the operator has set to true, and that has no effect."""
+    if values["redis.hold_pipelines"] and values["redis.fail_fast"]:
+        return ["redis.hold_pipelines has no effect with redis.fail_fast"]
+    return []
 
 
 def following(values: Values) -> set[str]:

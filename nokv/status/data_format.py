@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from nokv.proto.formats import EXPIRY_FORMAT, HOLD_SETTING, RAISE_COMMAND
+from nokv.proto.formats import HOLD_SETTING, RAISE_COMMAND
 from nokv.proto.stats import NodeStatus
 
 
@@ -22,21 +22,11 @@ class FormatState(Struct, frozen=True):
     """The stores whose settings prevent a raise of the format until an operator requests it."""
 
     @property
-    def rises_on_use(self) -> bool:
-        """Whether a call of an application can raise the format.
-
-        From EXPIRY_FORMAT on, only operators raise the format.
-        """
-        return bool(self.available) and not self.held_by and self.current + 1 < EXPIRY_FORMAT
-
-    @property
     def sentence(self) -> str:
         """The state in one line."""
         text = f"data format {self.current}"
         if self.held_by:
             text += f", held by node {', '.join(map(str, self.held_by))} ({HOLD_SETTING})"
-        if self.rises_on_use:
-            return f"{text}; the first call that needs a higher format raises it, and no node can go back afterwards"
         if self.available:
             return f"{text}; to allow format {self.available}: {RAISE_COMMAND}"
         return text

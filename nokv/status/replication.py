@@ -38,7 +38,7 @@ def replication_faults(stores: Sequence[StoreInfo], answers: Answers, routes: Se
     if not statuses or not routes:
         return ["the regions are unknown, because no node has listed them"]
     if not reports or not controls:
-        return ["the wanted voters are unknown, because the nodes run a version before 0.10: upgrade them"]
+        return ["the wanted voters are unknown, because no node has reported them"]
     if all(node.control_role != "leader" for node in nodes):
         return ["the wanted voters are unknown, because no leader of the control plane answers"]
 

@@ -18,7 +18,7 @@ Layout of a node's directory (each part is created when it is first needed):
 Stamp: ASCII text lines in this order. The last two are missing until the directory belongs to a store:
 
     nokv data directory
-    format 3              (of a node: see nokv.proto.formats; of a part: always 1)
+    format 7              (of a node: see nokv.proto.formats; of a part: always 1)
     holds node            (or: manifest, worker)
     cluster 123
     store 1
@@ -182,14 +182,14 @@ class DataDir:
         *,
         wait_s: float = 0,
         make: bool = True,
-        joins: bool = False,
+        new_format: int = FORMAT,
     ) -> DataDir:
         """Lock the directory. Create it if it is missing, empty, or was left incomplete by a crash.
 
         Args:
             wait_s: how long to wait for another process to release the directory.
             make: if False, a missing directory raises an error and is not created.
-            joins: whether the node joins a cluster. A new directory then gets the format of that cluster later.
+            new_format: the data format of a node's directory, if the directory is new.
 
         Raises:
             DataDirRefusedError: one of its subclasses; nothing was changed.
@@ -210,7 +210,7 @@ class DataDir:
             # Check again: another process may have created or upgraded the directory before this one got the lock.
             stamp = inspect(where, holds)
             if stamp is None:
-                stamp = Stamp(FORMAT if holds is DirectoryKind.NODE and not joins else FIRST_FORMAT, holds)
+                stamp = Stamp(new_format if holds is DirectoryKind.NODE else FIRST_FORMAT, holds)
                 write_stamp(where, stamp)
             if holds is DirectoryKind.NODE:
                 for part in where.iterdir():

@@ -7,7 +7,9 @@ that its request cannot be served.
   checks of a write. The replica finally checks its leadership. The refusal names the first check that fails. A refused
   request has changed nothing.
 - The rules for disk space, timestamps and contended keys are in policies/.
-- A request that older nodes do not know is refused until the cluster has its data format (nokv.proto.formats).
+- Below SERVING_FORMAT, a worker serves only reads, and the writes that resolve locks (nokv.proto.formats).
+- Clients before 0.10 do not know all stored forms, and can destroy the values that they read and write back. They name
+  no version, but their lookups and scans lack fields, so these reads are refused.
 - The epoch in the request is compared with the applied description of the region. The epoch is checked again
   when the entry is applied (state_machine.py).
 """
@@ -24,11 +26,11 @@ from nokv.config import NodeConfig
 from nokv.mvcc.evaluate import NEEDS_COMMIT_TS
 from nokv.mvcc.footprint import Footprint
 from nokv.mvcc.limits import LIMITS, Limits
-from nokv.mvcc.validate import format_of, validate
+from nokv.mvcc.validate import validate
 from nokv.proto import errors
 from nokv.proto.control import TransferLeaderReply, TransferLeaderRequest
-from nokv.proto.formats import EXPIRY_FORMAT, NEWEST_FORMAT
-from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
+from nokv.proto.formats import SERVING_FORMAT
+from nokv.proto.frame import DECODE_ERRORS, HEADER_BYTES, Frame, Kind, encode, encode_body
 from nokv.proto.ids import LATEST, RegionId, StoreId, Ts
 from nokv.proto.kv import (
     PLAIN_KINDS,
@@ -52,6 +54,7 @@ from nokv.proto.kv import (
 )
 from nokv.proto.region import KEY_BYTES_MAX, Region
 from nokv.proto.replication import memory
+from nokv.proto.stats import Problem
 from nokv.workers.base.pending_request import PendingRequest
 from nokv.workers.fairness.costs import SMALL_COST_MAX
 from nokv.workers.fairness.reply_budget import Allowance
@@ -84,6 +87,17 @@ apply."""
 KEY_READS: Final = frozenset({BatchGetRequest, LookupRequest})
 """Reads of several keys that are answered on arrival if they are small."""
 
+KINDS_OF_READERS: Final = READ_KINDS | {Kind.KV_CHECK_TXN_STATUS, Kind.KV_RESOLVE_LOCK, Kind.KV_BATCH_ROLLBACK}
+"""The reads, and the writes that resolve the locks which a read meets. All data formats have these writes."""
+
+FIELDS_MIN: Final[dict[int, int]] = {Kind.KV_LOOKUP: 11, Kind.KV_SCAN: 10}
+"""The number of fields that clients of 0.10 send in these requests."""
+FIXARRAY: Final = 0x90
+"""MessagePack adds this value to the length of a short array, and begins the array with the sum."""
+OUTDATED_CLIENT: Final = errors.InvalidArgument(
+    "client", "this client or Redis gateway could damage data that it does not know; upgrade it to NoKV 0.10 or later"
+)
+
 _transfer_decoder: Final = msgspec.msgpack.Decoder(TransferLeaderRequest)
 
 
@@ -104,15 +118,11 @@ def mvcc_limits(config: NodeConfig) -> Limits:
     )
 
 
-def _format_refusal(needed: int) -> errors.ErrorDetail:
-    """The refusal of a request that needs a newer data format.
-
-    Clients discover the formats up to 4 by trying a request, so they get FormatTooLow. They use a later format only
-    after a node has announced it, so they are told to retry until this leader knows the format too.
-    """
-    if needed < EXPIRY_FORMAT:
-        return errors.FormatTooLow(needed)
-    return errors.ServerIsBusy(f"the region's leader waits for data format {needed}")
+def _format_refusal(problem: Problem | None) -> errors.ErrorDetail:
+    """The refusal of a write below SERVING_FORMAT. Clients repeat the write, because the format rises by itself."""
+    if problem is None:
+        return errors.ServerIsBusy(f"the region's leader waits for data format {SERVING_FORMAT}")
+    return errors.ServerIsBusy(f"{problem.cause}; {problem.remedy}")
 
 
 class Admission:
@@ -150,7 +160,7 @@ class Admission:
         frame.deadline_ms -= waited_ms
         is_stamped = frame.kind in STAMPED_KINDS
         if is_stamped and frame.kind in PLAIN_KINDS:
-            frame = frame.with_kind(PLAIN_KINDS[frame.kind])  # replicas of older versions can apply only the plain kind
+            frame = frame.with_kind(PLAIN_KINDS[frame.kind])  # the log has only plain kinds
         if type(footprint.request) is ScanRequest and frame.has_low_priority:
             footprint.request = CheckedScan(*astuple(footprint.request))
 
@@ -198,6 +208,8 @@ class Admission:
         if not frame.deadline_ms:
             self._meter.expired += 1
             return errors.DeadlineExceeded("arrival")
+        if frame.kind in FIELDS_MIN and frame.message[frame.start + HEADER_BYTES] < FIXARRAY + FIELDS_MIN[frame.kind]:
+            return OUTDATED_CLIENT
         if (invalid := validate(request, host.limits)) is not None:
             self._meter.bad_input += 1
             return invalid
@@ -210,9 +222,8 @@ class Admission:
         if not footprint.is_within(region.start, region.end):
             return errors.EpochNotMatch(region_id, (region,))
 
-        data_format = self._state.data_format
-        if data_format < NEWEST_FORMAT and (needed := format_of(frame.kind, request)) > data_format:
-            return _format_refusal(needed) if replica.leads else replica.not_leader()
+        if self._state.data_format < SERVING_FORMAT and frame.kind not in KINDS_OF_READERS:
+            return _format_refusal(self._state.format_problem) if replica.leads else replica.not_leader()
         return replica.damage_refusal(footprint) if self._state.findings.is_damaged else None
 
     def _split_off(self, replica: Replica) -> list[Region]:

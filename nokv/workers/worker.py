@@ -32,7 +32,7 @@ from nokv.proto.control import (
     WorkerHeartbeat,
 )
 from nokv.proto.errors import ErrorDetail, MalformedFrame, ProtocolMismatch, ServerIsBusy, UnknownKind, encode_error
-from nokv.proto.formats import NEWEST_FORMAT, SCRUB_FORMAT
+from nokv.proto.formats import NEWEST_FORMAT, SERVING_FORMAT
 from nokv.proto.frame import DECODE_ERRORS, VERSION, Frame, FrameError, Kind, encode, encode_body, split
 from nokv.proto.ids import ClusterId, Incarnation, RegionId, StoreId, WorkerId
 from nokv.proto.kv import PLAIN_KINDS, REQUEST_DECODERS
@@ -294,7 +294,7 @@ class Worker:
         store can give up the replicas that fall behind."""
         host = self.host
         schedule = host.config.schedule
-        if self.state.data_format < SCRUB_FORMAT or not (schedule.repair and schedule.repair_full_disk):
+        if self.state.data_format < SERVING_FORMAT or not (schedule.repair and schedule.repair_full_disk):
             return False
         if not host.meter.file_bytes:
             return False  # the files are not measured yet
@@ -618,7 +618,7 @@ class Worker:
         self.stores = stores
         self.stores_changed = True
         self._set_overrides(stores.settings)
-        self.state.learn_format(stores.data_format)
+        self.state.learn_format(stores.data_format, stores.format_problem)
         self._follow_access()
         host.pacer.note_node(is_serving=stores.serving)
         self.state.note_stores_behind(stores.behind)

@@ -9,6 +9,7 @@ from typing import Final
 
 from nokv.proto.formats import FIRST_FORMAT
 from nokv.proto.ids import StoreId
+from nokv.proto.stats import Problem
 from nokv.workers.damage.findings import Findings
 
 
@@ -20,6 +21,8 @@ class WorkerState:
         self.findings: Final = findings
         self.data_format = FIRST_FORMAT
         """The data format that the cluster is known to have."""
+        self.format_problem: Problem | None = None
+        """See Stores.format_problem."""
         self.stores_behind: tuple[StoreId, ...] = ()
         """See Stores.behind."""
         self.is_shutting_down = False
@@ -76,10 +79,11 @@ class WorkerState:
         """Record that the log could be written again."""
         self.is_log_full = False
 
-    def learn_format(self, data_format: int) -> None:
+    def learn_format(self, data_format: int, problem: Problem | None = None) -> None:
         """Record the data format of the cluster. It never decreases, although a restarted manifest may report a lower
         format."""
         self.data_format = max(self.data_format, data_format)
+        self.format_problem = problem
 
     def note_stores_behind(self, store_ids: tuple[StoreId, ...]) -> None:
         """Record which stores have not applied their logs, or have a starved worker."""

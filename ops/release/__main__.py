@@ -27,7 +27,7 @@ def build(options: argparse.Namespace) -> None:
 
 
 def begin_next(_options: argparse.Namespace) -> None:
-    """After the release: store its data set and its names for the released tests, and begin the next version."""
+    """After the release: store its data set and its public names, and begin the next version."""
     versions.clean_commit(ROOT)
     commit = versions.released_commit(ROOT)
     subprocess.run([sys.executable, "-m", "tests.released.add", commit], cwd=ROOT, check=True)

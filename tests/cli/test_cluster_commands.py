@@ -23,6 +23,7 @@ from nokv.cli.doctor.finding import Level
 from nokv.cli.node import node
 from nokv.node.admin import Address, AdminClient, AdminError, AdminRequest, ConnectionFault, status_request
 from nokv.proto.control import HelloReply, RegionRoute, RegionStatus, StatusReply, StoreInfo
+from nokv.proto.formats import NEWEST_FORMAT, NodeFormats
 from nokv.proto.frame import VERSION, Frame, Kind
 from nokv.proto.ids import ClusterId, LogIndex, PeerId, StoreId, Term, WorkerId
 from nokv.proto.labels import Layout
@@ -63,6 +64,7 @@ def status_of(
         4,
         1,
         0,
+        formats=NodeFormats(NEWEST_FORMAT, NEWEST_FORMAT, NEWEST_FORMAT),
     )
     reports = tuple(
         RegionStatus(region, PeerId(region.id * 10), WorkerId(0), "leader", PeerId(region.id * 10), Term(2), *indexes)
@@ -124,7 +126,7 @@ def test_wait_ready_waits_for_a_node_that_catches_up_only_on_request(
         (5, 3, False, 0, "regions cannot have 5 replicas (schedule.replicas) on 3 nodes"),
         (5, 3, True, EXIT_UNREACHABLE, "--url names 4 nodes, but only 3 joined"),
         (3, 4, False, EXIT_UNREACHABLE, "regions 1, 2, 3, 4, 5: 3 of 4 voters"),
-        (3, None, False, EXIT_UNREACHABLE, "the nodes run a version before 0.10"),
+        (3, None, False, EXIT_UNREACHABLE, "no node has reported them"),
     ],
 )
 def test_wait_ready_waits_for_the_wanted_voters_on_request(
@@ -309,7 +311,7 @@ def test_a_command_that_stops_waiting_says_that_the_change_may_still_happen(
 
     def under_way(request: Frame) -> Answer:
         if request.kind == Kind.HELLO:
-            return HelloReply(VERSION, ClusterId(1), StoreId(1), "test")
+            return HelloReply(VERSION, ClusterId(1), StoreId(1), "test", reads_passes=True)
         return MoveWorkerReply(False, WorkerId(0), "copying") if request.kind == Kind.MOVE_WORKER else None
 
     nodes[0].other = under_way

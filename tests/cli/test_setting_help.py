@@ -2,7 +2,6 @@
 
 import json
 import re
-from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
@@ -44,17 +43,6 @@ def test_describe_prints_default_and_meaning_as_json() -> None:
 def test_describe_suggests_a_setting_for_a_misspelt_name(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(node, "nokv-node", ["config", "describe", "raft.tick"]) == EXIT_CONFIG
     assert "did you mean raft.tick_ms?" in capsys.readouterr().err
-
-
-@pytest.mark.parametrize("switch", ["split_by_load", "merge_small"])
-def test_config_check_and_doctor_warn_of_old_rules_in_a_file(switch: str, tmp_path: Path) -> None:
-    path = tmp_path / "nokv.toml"
-    path.write_text(f"[schedule]\n{switch} = true\n")
-
-    (warning,) = warnings_of_doctor("--config", str(path), "--data-dir", str(tmp_path))
-
-    assert warning.startswith(f"schedule.{switch} is set to true, which selects the rules of version 0.2")
-    assert warning in CliRunner().invoke(node, ["config", "check", str(path)]).stderr
 
 
 @pytest.mark.slow

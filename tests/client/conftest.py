@@ -44,3 +44,9 @@ def db(kind: str, nodes: FakeNodes) -> Iterator[AnyClient]:
 def free_port() -> int:
     """A port without a listener."""
     return reserved_port()
+
+
+@pytest.fixture
+def own_secondaries(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The client commits the secondaries itself, as it does for a transaction with many keys."""
+    monkeypatch.setattr("nokv.proto.kv.SECONDARIES_MAX", 0)

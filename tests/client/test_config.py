@@ -154,9 +154,8 @@ def test_the_error_about_a_url_does_not_show_its_password(url: str) -> None:
     assert "secret" not in str(caught.value)
 
 
-def test_a_pickled_configuration_names_a_new_setting_only_if_the_program_uses_it() -> None:
+def test_a_configuration_can_be_pickled() -> None:
     usual = config_of("nokv://a", {"timeout": 3})
     special = config_of(usual, {"discover": False})
 
-    assert b"discover" not in pickle.dumps(usual)
     assert pickle.loads(pickle.dumps([usual, special])) == [usual, special]

@@ -130,24 +130,6 @@ async def test_a_command_that_has_waited_too_long_for_its_key_is_not_executed():
         assert await gateway.db.get(b"hot") is None
 
 
-@pytest.mark.parametrize("lines", [["DEL k missing"], ["COPY k c"], ["WATCH k", "MULTI", "SET c 2", "EXEC"]])
-async def test_without_serializable_commits_the_keys_that_were_only_read_are_locked(lines, monkeypatch):
-    gateway, locked = MemoryGateway(), []
-
-    async def refuse_in_format_1(_tx, _keys):
-        raise nokv.UpgradeRequiredError("this call needs data format 2")
-
-    async def lock(_tx, *keys):
-        locked.extend(keys)
-
-    async with gateway.db:
-        await gateway("SET k 1")
-        monkeypatch.setattr(nokv.AsyncTxn, "expect_unchanged", refuse_in_format_1)
-        monkeypatch.setattr(nokv.AsyncTxn, "lock", lock)
-        assert (await gateway(*lines))[-1] in (1, [OK])
-        assert locked[0] in (b"k", b"missing")
-
-
 @pytest.fixture
 def all_are_large(monkeypatch):
     monkeypatch.setattr(queues, "PATIENCE_S", 0.001)

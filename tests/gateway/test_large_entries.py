@@ -5,14 +5,13 @@ from random import Random
 import msgspec
 import pytest
 
-from nokv.client.limits import Limits
 from nokv.gateway.data.chunks import CHUNK_BYTES
-from nokv.gateway.data.layout import MARK
-from nokv.gateway.resp import NO_LIST, OK
+from nokv.gateway.data.keyspace import Keyspace
+from nokv.gateway.data.layout import MARK, Metadata
+from nokv.gateway.resp import NO_LIST
 from nokv.gateway.sweeping.sweeper import sweep
 from nokv.gateway.sweeping.usage import checked_collections
 from nokv.proto.access import Role
-from nokv.testing.memory import store
 from tests.gateway.memory_gateway import MemoryGateway, answers
 from tests.gateway.security.policies import apply, logged_in
 
@@ -103,12 +102,12 @@ async def test_a_boxed_string_expires_with_its_placeholder(gateway, line, life_s
 
 @pytest.mark.parametrize("line", BOXING)
 async def test_a_boxed_string_of_format_5_is_read_and_gets_a_placeholder_with_its_next_write(monkeypatch, line):
-    monkeypatch.setattr(store, "NEWEST_FORMAT", 5)
     gateway = MemoryGateway()
     async with gateway.db:
-        [_, value] = await gateway(line, "GET k")
+        with monkeypatch.context() as format_5:
+            format_5.setattr(Keyspace, "_new_metadata", lambda _self, _name, kind: Metadata(kind, b"\1" * 8))
+            [_, value] = await gateway(line, "GET k")
         assert b"k" not in await stored(gateway)
-        monkeypatch.setattr(type(gateway.db), "limits", Limits(data_format=6))
         assert await gateway("GET k", "KEYS *", "APPEND k y") == [value, [b"k"], len(value) + 1]
         assert await gateway("GET k", "KEYS *") == [value + b"y", [b"k"]]
         await gateway.db.delete(b"k")
@@ -175,15 +174,3 @@ async def test_a_user_lists_only_its_own_long_names_even_if_others_are_stored_am
     [names] = await gateway("KEYS *", session=await logged_in(gateway, "app"))
 
     assert sorted(names) == [prefixes[0] + b"1", prefixes[2] + b"1"]
-
-
-@pytest.mark.parametrize(
-    "line", [f"SET {LONG} v", f"SADD {LONG[:257]} v", "SETRANGE k 2000000 x", f"SET k v EX {DISTANT_S}"], ids=len
-)
-async def test_the_new_forms_wait_for_data_format_5(monkeypatch, line):
-    monkeypatch.setattr(store, "NEWEST_FORMAT", 4)
-    gateway = MemoryGateway()
-    async with gateway.db:
-        refusal, other = await gateway(line, "SET other 1")
-        assert ("needs data format 5" in refusal, other) == (True, OK)
-        assert await stored(gateway) == {b"other": b"1"}

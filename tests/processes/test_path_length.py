@@ -1,4 +1,4 @@
-"""Common operations stay short, measured in calls of Python functions (ops/bench/path_length.py)."""
+"""Common operations stay short, measured in calls of Python functions (ops/bench/profiles/path_length.py)."""
 
 from collections import Counter
 
@@ -26,7 +26,7 @@ def test_no_process_exceeds_its_calls_for_an_operation() -> None:
         for process, limit in limits.items()
         if not min(1, limit) <= (calls := counted[operation][process].total()) <= limit
     ]
-    assert not wrong, "\n".join([*wrong, "`python -m ops.bench.path_length --top 30` names the functions"])
+    assert not wrong, "\n".join([*wrong, "`python -m ops.bench.profiles.path_length --top 30` names the functions"])
 
 
 def test_timers_do_not_count_even_if_they_run_in_half_of_the_repetitions() -> None:

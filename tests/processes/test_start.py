@@ -345,3 +345,21 @@ def test_help_and_unknown_commands_have_the_right_exit_codes() -> None:
     unknown = nokv_node("dance")
     assert unknown.returncode == EXIT_USAGE
     assert "dance" in unknown.stderr and not unknown.stdout
+
+
+@pytest.mark.slow
+def test_a_cluster_that_is_bootstrapped_without_a_node_has_all_features() -> None:
+    cluster = LocalCluster(3, 1, regions=1)
+    try:
+        for node in cluster.nodes[:2]:
+            node.add_arguments("--found-without", "3")
+            node.start()
+        with nokv.Client(cluster.url, timeout=120) as db:
+            db.put(b"key", b"value")
+            assert db.cluster.raise_data_format() == NEWEST_FORMAT
+
+            cluster.nodes[2].start()
+            cluster.wait_ready()
+            assert db.get(b"key") == b"value"
+    finally:
+        cluster.stop()

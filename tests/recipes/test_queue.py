@@ -150,15 +150,6 @@ def test_workers_of_a_cut_queue_take_the_jobs_in_order_without_a_transaction(bou
         assert list(db.scan()) == []
 
 
-def test_a_cut_queue_works_in_an_older_data_format(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("nokv.testing.memory.store.NEWEST_FORMAT", 5)
-    store = CountingStore(splits=[b"queue:job:"])
-    with MemoryClient(store) as db:
-        queue_in(db).put("job")
-        with queue_in(db).get(timeout=0) as job:
-            assert (job.value, store.requests[Kind.KV_SEQUENCE]) == ("job", 0)
-
-
 async def test_many_workers_do_each_job_once() -> None:
     async with AsyncMemoryClient(regions=2) as db:
         queue, done = AsyncQueue(db, b"queue:", nokv.Utf8()), list[str]()

@@ -1,4 +1,4 @@
-"""The package still has the public names of each release, and the check notices a loss."""
+"""The package still has the public names of the last release, and the check notices a loss."""
 
 from pathlib import Path
 
@@ -6,22 +6,16 @@ import pytest
 
 import nokv
 from nokv.cli.data import data
-from ops.release.commits import RELEASES
 from tests.released.names.checking import broken
 
 pytestmark = pytest.mark.pure_python  # compiled functions have no signatures
 
-LISTS = Path(__file__).with_name("names")
-LINES = sorted({line for path in LISTS.glob("*.txt") for line in path.read_text(encoding="utf-8").splitlines()})
+LINES = (Path(__file__).with_name("names") / "public.txt").read_text(encoding="utf-8").splitlines()
 
 
 def about(text: str) -> list[str]:
     """The released lines that begin with a text."""
     return [line for line in LINES if line.startswith(text)]
-
-
-def test_the_last_release_has_a_list() -> None:
-    assert (LISTS / f"{next(iter(RELEASES))}.txt").exists()
 
 
 def test_every_released_name_still_exists_and_accepts_its_calls() -> None:

@@ -8,7 +8,7 @@ import sys
 import time
 from collections import Counter
 
-from nokv.proto.formats import FIRST_FORMAT, NEWEST_FORMAT
+from nokv.proto.formats import NEWEST_FORMAT, SERVING_FORMAT
 from nokv.runtime.variant import variant
 from tests.sim.faults import FAULTS, kinds_of
 from tests.sim.impairments.kinds import IMPAIRMENTS, impairments_of
@@ -47,7 +47,7 @@ def main() -> int:
     parser.add_argument("--short", action="store_true", help="small clusters and few operations, for many seeds")
     parser.add_argument("--dying", action="store_true", help="short runs whose clients die at each step of a commit")
     parser.add_argument("--damage", action="store_true", help="also damage the files of workers on one to three nodes")
-    formats = range(FIRST_FORMAT, NEWEST_FORMAT + 1)
+    formats = range(SERVING_FORMAT, NEWEST_FORMAT + 1)
     parser.add_argument("--format", type=int, default=0, choices=formats, help="the data format of all seeds")
     parser.add_argument("--seconds", type=int, default=SECONDS, help="virtual seconds until the faults end")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="number of processes")

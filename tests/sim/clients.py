@@ -28,7 +28,7 @@ from tests.sim.watch import Broken
 
 OPERATOR: Final = 99
 """The number of the operator's client, which no fault affects."""
-NEW_KINDS: Final = (Kind.KV_CONDITIONAL_WRITE, Kind.KV_LEASED_WRITE, Kind.KV_SEQUENCE, Kind.KV_LOOKUP)
+AVOIDED_KINDS: Final = (Kind.KV_CONDITIONAL_WRITE, Kind.KV_LEASED_WRITE, Kind.KV_SEQUENCE, Kind.KV_LOOKUP)
 TASKS_EACH: Final = 2
 """Number of tasks of the workload that share a client."""
 OPERATIONS_MAX: Final = 1_000_000
@@ -75,7 +75,7 @@ class Clients:
         self._seats[seat] = client, tasks
 
     def connect(self, seat: int, timeout_s: float = TIMEOUT_S, **options: Any) -> AsyncClient:
-        """Create a client at a place of the network. Every third one sends only what nodes of version 0.3 know."""
+        """Create a client at a place of the network. Every third one avoids requests as with a silent oracle."""
         addresses = self._cluster.addresses
         self._numbers += 1
         client = AsyncClient(
@@ -87,7 +87,7 @@ class Clients:
             **options,
         )
         if seat % 3 == 1:
-            client._sender.older_nodes._avoided_until.update(dict.fromkeys(NEW_KINDS, math.inf))
+            client._sender.leader_timestamps._avoided_until.update(dict.fromkeys(AVOIDED_KINDS, math.inf))
         return client
 
     def kill(self, seat: int) -> None:

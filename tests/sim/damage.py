@@ -18,7 +18,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from nokv.manifest.core import ManifestCore
-from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.ids import StoreId
 from nokv.proto.region import Region
 from nokv.region.membership import conf_state_of
@@ -46,7 +45,7 @@ def draw_damage(seed: int, kinds: tuple[str, ...], always: frozenset[str], workl
     kinds = tuple(kind for kind in kinds if kind not in NEVER)
     options = draw(seed, kinds=kinds, always=always, workload=workload, seconds=seconds)
     schedule = replace(options.config.schedule, replicas=options.replicas)
-    return replace(options, config=replace(options.config, schedule=schedule), data_format=NEWEST_FORMAT)
+    return replace(options, config=replace(options.config, schedule=schedule))
 
 
 class DamageWorld(World):

@@ -28,7 +28,7 @@ from nokv.config import (
     check,
     router_count,
 )
-from nokv.proto.formats import FIRST_FORMAT, NEWEST_FORMAT
+from nokv.proto.formats import NEWEST_FORMAT
 from nokv.testing.workloads.bank import Bank
 from nokv.testing.workloads.catalog import WORKLOADS
 from nokv.testing.workloads.counter import Counter
@@ -69,8 +69,6 @@ COLLECTED_SHARE: Final = 0.2
 """Probability that garbage collection removes old versions after seconds."""
 ODD_SHARE: Final = 0.2
 """Probability that a limit has an unusual value. Each limit is drawn separately."""
-FORMATS: Final = (*[NEWEST_FORMAT] * 3, FIRST_FORMAT, *[NEWEST_FORMAT] * 3, NEWEST_FORMAT - 1)
-"""The data formats, which the seeds take in turn."""
 
 
 class Options(Struct, frozen=True):
@@ -97,8 +95,8 @@ class Options(Struct, frozen=True):
     means no store."""
     call_us: int = 0
     """The CPU time that workers report for a call. With a high value, few clients overload a worker."""
-    data_format: int = FIRST_FORMAT
-    """The format of new data directories. Clients raise the first format to 2 when they need it."""
+    data_format: int = NEWEST_FORMAT
+    """The format of new data directories."""
 
     def describe(self) -> str:
         """The options in one line."""

@@ -26,7 +26,7 @@ from tests.sim.faults import kinds_of
 from tests.sim.impairments.availability import ImpairedWorld, draw_healthy
 from tests.sim.impairments.kinds import impairments_of
 from tests.sim.mutants import SEEDS_MAX, Mutant, applied
-from tests.sim.options import FORMATS, SECONDS, Options, draw
+from tests.sim.options import SECONDS, Options, draw
 from tests.sim.recovery import RecoveryWorld, draw_disaster
 from tests.sim.scaling import ScalingWorld, draw_cluster
 from tests.sim.short import ShortWorld, draw_short
@@ -87,7 +87,7 @@ def _world(seed: int, job: Job, out: Callable[[str], None] | None) -> World:
 
 def _plain_world(seed: int, job: Job, out: Callable[[str], None] | None) -> World:
     def in_format(options: Options) -> Options:
-        return msgspec.structs.replace(options, data_format=job.data_format or FORMATS[seed % len(FORMATS)])
+        return msgspec.structs.replace(options, data_format=job.data_format or options.data_format)
 
     if job.load:
         return ScalingWorld(draw_cluster(seed), job.load, out)
@@ -142,7 +142,7 @@ def many(seeds: Sequence[int], job: Job, *, jobs: int, hash_seed: int = 0, minut
 def job_of(mutant: Mutant) -> Job:
     """The runs that find a planted bug."""
     job = Job(mutant.workload, mutant.faults, mutant.seconds, mutant.name, mutant.impaired, damage=mutant.damage)
-    return msgspec.structs.replace(job, recover=mutant.recover, short=mutant.short, data_format=mutant.data_format)
+    return msgspec.structs.replace(job, recover=mutant.recover, short=mutant.short)
 
 
 def hunt(mutant: Mutant, *, jobs: int) -> Report | None:

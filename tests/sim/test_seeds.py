@@ -9,9 +9,7 @@ from collections.abc import Sequence
 from itertools import combinations
 
 import pytest
-from msgspec.structs import replace
 
-from nokv.proto.formats import FIRST_FORMAT
 from tests.sim.__main__ import replay, summary
 from tests.sim.faults import FAULTS, kinds_of
 from tests.sim.mutants.kinds import CYCLE
@@ -37,8 +35,7 @@ FOUND_BY_JOBS = (
     (559, Job("serial-lists")),
     (690, Job("serial-ranges")),
 )
-"""Seeds that have found a bug with a certain workload or certain faults. Known seeds have the first data format
-unless their job names another."""
+"""Seeds that have found a bug with a certain workload or certain faults."""
 KINDS = kinds_of("all")
 SHORT = Job(seconds=8)
 """A job that takes less than half the usual time. `./run soak` runs seeds for the whole time."""
@@ -77,7 +74,7 @@ def test_clusters_keep_their_promises_under_random_faults(first: int) -> None:
 @pytest.mark.parametrize(("seed", "job"), [*((seed, Job()) for seed in FOUND), *FOUND_BY_JOBS])
 def test_seeds_that_have_found_a_bug_pass(seed: int, job: Job) -> None:
     """The run of a seed changes with the code, so a seed may no longer reach the bug that it has found."""
-    report = one(seed, replace(job, data_format=job.data_format or FIRST_FORMAT))
+    report = one(seed, job)
     assert not report.failure, report.failure
 
 
@@ -183,7 +180,7 @@ def test_a_run_without_any_of_the_chosen_faults_is_void() -> None:
 def test_a_report_has_the_command_that_repeats_the_run() -> None:
     """The command is one line and contains all options on which the run depends."""
     assert replay(7, Job()) == "./run sim --seeds 7 --trace"
-    assert replay(7, Job(data_format=4)) == "./run sim --seeds 7 --trace --format 4"
+    assert replay(7, Job(data_format=7)) == "./run sim --seeds 7 --trace --format 7"
     assert replay(7, Job(faults="")) == "./run sim --seeds 7 --trace --faults ''"
     job = Job("bank", "net", 5, "read-index-skipped")
     wanted = "./run sim --seeds 7 --trace --workload bank --faults net --mutant read-index-skipped --seconds 5"

@@ -133,6 +133,6 @@ def test_a_new_replica_is_created_despite_two_crashes(name: str, how: str) -> No
 
     assert region.peer_on(StoreId(NEW)) is None
     crash_at(cluster, [(name, how), (name, how)], NEW)
-    cluster.loop.after(1500 * MS, begin)
+    cluster.loop.after(2500 * MS, begin)
     check(world, 2)
     assert {store_id for store_id, _process, _peer in world.watch.replicas()[region.id]} == {1, 2, 3, NEW} - {old}

@@ -264,6 +264,6 @@ def test_the_end_of_a_lease_repeats_a_function_only_if_the_definition_has_change
 def test_only_a_node_with_an_unknown_directory_ends_the_leases_that_a_client_knows() -> None:
     session, counts = Session(), []
     for directory in (b"first", b"first", b"founded again", b"", b""):
-        session.accept(HelloReply(VERSION, 1, 1, "test", directory=directory))  # type: ignore[arg-type]
+        session.accept(HelloReply(VERSION, 1, 1, "test", directory=directory, reads_passes=True))  # type: ignore[arg-type]
         counts.append(session.new_nodes)
     assert counts == [1, 1, 2, 3, 4]

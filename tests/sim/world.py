@@ -25,7 +25,6 @@ from msgspec import Struct, structs
 from nokv import NokvError
 from nokv.config import NodeConfig, ScheduleSection, StorageSection, election_timeout_ms
 from nokv.manifest.processes import MERGED_AFTER_MS
-from nokv.proto.formats import FIRST_FORMAT
 from nokv.runtime import fault_sites
 from nokv.testing.checkers.history import History, Outcome, tally
 from nokv.testing.workloads.site import Workload
@@ -196,8 +195,6 @@ class World:
     def _wait_for_format(self) -> None:
         """Clients learn the data format when they connect, so all nodes must have it before."""
         wanted, nodes = self.options.data_format, self.cluster.nodes.values()
-        if wanted == FIRST_FORMAT:
-            return
         while (formats := {node.announced_format for node in nodes}) != {wanted}:
             if self.loop.now_us > 2 * SERVES_WITHIN_US:
                 raise Broken(f"the nodes have the data formats {formats} instead of {wanted}")

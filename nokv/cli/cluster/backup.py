@@ -542,11 +542,6 @@ def _print_restored(done: Restored, took_s: float) -> None:
         click.echo(f"kept {counted(done.kept, 'key')} that the backup lacks; --replace deletes such keys")
     if done.deleted:
         click.echo(f"deleted {counted(done.deleted, 'key')} that the backup lacks")
-    if done.delayed:
-        click.echo(
-            f"the expiry of {counted(done.delayed, 'key')} is slightly late, because other programs used the cluster; "
-            "if they belong to tables, raise the data format and repeat the restore with --overwrite"
-        )
     if done.jump_ms:
         click.echo(f"moved the cluster's time {duration(done.jump_ms)} forward, past the timestamps of the backup")
 

@@ -20,7 +20,7 @@ from nokv.config import MIB
 from nokv.node.admin import AdminClient, AdminError, AdminRequest
 from nokv.proto.access import is_denial
 from nokv.proto.control import StoreInfo
-from nokv.proto.errors import ServerIsBusy, UnknownKind
+from nokv.proto.errors import ServerIsBusy
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.placement.compaction import CompactionReport, CompactionStage, CompactReply, CompactRequest
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_DENIED, EXIT_FINE, EXIT_UNREACHABLE
@@ -110,8 +110,6 @@ class NodeCompaction:
         try:
             self._wait()
         except AdminError as error:
-            if isinstance(error.detail, UnknownKind):
-                return [Result(self._store.id, None, error="its version cannot compact", exit_code=EXIT_DEGRADED)]
             if is_denial(error.detail):
                 raise CommandError(error.reason, EXIT_DENIED) from error
             code = EXIT_UNREACHABLE if _may_pass(error) else EXIT_DEGRADED

@@ -24,10 +24,9 @@ from nokv.node.scrubs import CALL_MS, ClusterScrub, Stage, WorkerScrub
 from nokv.proto import key_text
 from nokv.proto.access import is_denial
 from nokv.proto.control import StatusReply
-from nokv.proto.formats import RAISE_COMMAND, SCRUB_FORMAT, is_being_raised
 from nokv.proto.ids import StoreId, Ts
 from nokv.proto.region import PeerRole, Region
-from nokv.proto.stats import NodeStatus
+from nokv.proto.stats import FORMAT_TOO_LOW, NodeStatus
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_DENIED, EXIT_FINE, EXIT_UNREACHABLE, EXIT_USAGE
 from nokv.status.scrub import scrub_problems
 lazy from nokv import Client
@@ -106,11 +105,11 @@ def _nodes(reach: Reach) -> list[NodeStatus]:
 
 
 def _need_format(nodes: list[NodeStatus]) -> None:
-    formats = [node.formats for node in nodes]
-    current = max((one.cluster for one in formats), default=SCRUB_FORMAT)
-    if current < SCRUB_FORMAT and not is_being_raised(formats):
-        fault = f"the cluster has data format {current}, and a scrub needs format {SCRUB_FORMAT}"
-        raise CommandError(f"{fault}: upgrade all nodes, then run {RAISE_COMMAND}", EXIT_DEGRADED)
+    """Without this check, `--wait` would never end while an absent store keeps the data format too low for a scrub."""
+    for node in nodes:
+        for problem in node.problems:
+            if problem.kind == FORMAT_TOO_LOW:
+                raise CommandError(f"no scrub runs, because {problem.cause}; {problem.remedy}", EXIT_DEGRADED)
 
 
 def _need_region(reach: Reach, region_id: int) -> Region:

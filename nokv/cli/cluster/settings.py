@@ -16,7 +16,6 @@ from nokv.cli.common.output import emit_json, table
 from nokv.cli.common.questions import warn
 from nokv.cli.common.reach import Reach, address_of
 from nokv.node.admin import AdminError, AdminRequest
-from nokv.proto.errors import UnknownKind
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import StoreId
 from nokv.proto.settings import SettingsReply, SettingsRequest
@@ -61,7 +60,7 @@ def show_nodes(url: str, topology: str, *, as_json: bool) -> int:
     with Reach(url, topology) as reach:
         answers = _ask(reach, reach.need(timeout_ms=2 * ANSWER_MS).stores, ANSWER_MS)
     replies = {store_id: answer for store_id, answer in answers.items() if isinstance(answer, SettingsReply)}
-    faults = {store_id: _fault(answer) for store_id, answer in answers.items() if isinstance(answer, AdminError)}
+    faults = {store_id: answer.reason for store_id, answer in answers.items() if isinstance(answer, AdminError)}
     for store_id, fault in faults.items():
         click.echo(f"node {store_id}: {fault}", err=True)
     if not replies:
@@ -120,10 +119,6 @@ def _use_of(path: str, answer: SettingsReply | AdminError, revision: int) -> str
     origin = answer.origins[path]
     remedy = f"; `nokv-node config unset {path}` on its machine takes that back" if origin == RUN_TIME_ORIGIN else ""
     return f"{path} is {json.dumps(answer.values[path])} ({origin}){remedy}"
-
-
-def _fault(error: AdminError) -> str:
-    return "its version cannot send its settings" if isinstance(error.detail, UnknownKind) else error.reason
 
 
 def _report_conflicts(answers: Answers) -> int:

@@ -78,7 +78,4 @@ def _instead_of(scheme: str) -> str:
         return "give the cluster with --url"
     if scheme == "file":
         return "omit file://"
-    return (
-        "give a local path and copy the files with another program, or mount the storage. "
-        f"Files that an earlier version has written for this URL are in ./{scheme}:"
-    )
+    return "give a local path and copy the files with another program, or mount the storage"

@@ -8,7 +8,7 @@ from typing import Final
 from nokv.cli.doctor.facts import ClusterFacts, ReplicaFacts
 from nokv.cli.doctor.finding import Finding, fail, ok, unknown, warn
 from nokv.proto.control import RegionStatus, StatusReply, StoreInfo
-from nokv.proto.formats import HOLD_SETTING, RAISE_COMMAND
+from nokv.proto.formats import RAISE_COMMAND, SERVING_FORMAT
 from nokv.proto.ids import StoreId
 from nokv.proto.region import PeerRole, Region, printable
 from nokv.proto.settings import SettingsReply
@@ -252,14 +252,11 @@ def _reported(facts: ClusterFacts) -> list[Finding]:
 
 
 def _data_format(facts: ClusterFacts) -> list[Finding]:
-    """Warn if any client call can raise the data format. Such a call would make a downgrade impossible, at a time that
-    the operator has not chosen."""
     state = format_state([answer.node for answer in facts.answers.values() if isinstance(answer, StatusReply)])
     if state is None:
         return []
-    if state.rises_on_use:
-        hold = f"nokv-node start --set {HOLD_SETTING}=true ...   # or: to keep the way back"
-        return [warn("data-format", state.sentence, RAISE_COMMAND, hold)]
+    if state.current < SERVING_FORMAT:
+        return [fail("data-format", f"{state.sentence}; writes need format {SERVING_FORMAT}", RAISE_COMMAND)]
     return [ok("data-format", state.sentence)]
 
 
@@ -464,6 +461,6 @@ def check_settings(own_warnings: Sequence[str], nodes: Mapping[str, SettingsRepl
         doubts = filter(None, (doubt(path, answer.values[path]) for path in given))
         found += [
             warn("settings", f"the node at {address}: {text}", "nokv-node config show --cluster")
-            for text in (*switch_doubts(answer.values, answer.origins), *doubts)
+            for text in (*switch_doubts(answer.values), *doubts)
         ]
     return found or [ok("settings", "no setting causes a warning")]

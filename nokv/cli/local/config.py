@@ -99,9 +99,9 @@ def check_file(file: Path) -> None:
             click.echo(f"{file}: {len(topology.stores)} stores, {len(topology.regions)} regions", err=True)
             return
         layers = [file_layer(decode_text(file.read_bytes()), str(file))]
-        merged, origins = merge(layers)
+        merged, _origins = merge(layers)
         check(merged)
-    for text in (*doubts_of(layers), *switch_doubts(flatten(merged), origins)):
+    for text in (*doubts_of(layers), *switch_doubts(flatten(merged))):
         warn(text)
     click.echo(f"{file}: sound", err=True)
 
@@ -187,8 +187,7 @@ def set_value(path: str, value: str, cluster: bool, yes: bool, url: str, topolog
 
 
 def _confirmed_value(path: str, value: str, origin: str, *, yes: bool) -> str:
-    """The value to send. A duration or size is converted to a plain number, because nodes of older versions know fewer
-    units.
+    """The value to send. A duration or size is converted to a plain number, which the command then shows.
 
     Raises:
         CommandError: the value does not have the type of the setting, or the operator has not confirmed it.

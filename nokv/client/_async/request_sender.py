@@ -34,7 +34,6 @@ from nokv.client.errors import BusyError, LimitError, NokvError, SnapshotTooOldE
 from nokv.client.key_range import KeyRange
 from nokv.client.routing.discovery import Discovery
 from nokv.client.routing.local_reads import LocalReads
-from nokv.client.routing.older_nodes import OlderNodes
 from nokv.client.routing.region_cache import RegionCache, learn_topology
 from nokv.client.routing.retry import (
     Exchange,
@@ -47,6 +46,7 @@ from nokv.client.routing.retry import (
     failure_of,
     is_temporary,
 )
+from nokv.client.routing.silent_oracle import LeaderTimestamps
 from nokv.proto.access import is_throttling
 from nokv.proto.control import HelloReply, RegionRoute, RoutesRequest, StoreInfo
 from nokv.proto.errors import KeyIsLocked, NotLeader, OutcomeUnknown, decode_error
@@ -99,7 +99,7 @@ class RequestSender:
         self.routes: Final = RouteLoader(
             self.net, self.cache, self._ask_routes, connect_timeout_s=config.connect_timeout
         )
-        self.older_nodes: Final = OlderNodes(self.net.now)
+        self.leader_timestamps: Final = LeaderTimestamps(self.net.now)
         self._local_reads: Final = LocalReads(self.cache, config.zone)
         self._attempt_timeout: Final = AttemptTimeout()
         self.was_throttled = False

@@ -77,7 +77,6 @@ from nokv.client.transactions.commit_attempt import CommitAttempt
 from nokv.client.transactions.retry_state import OnRetry
 from nokv.client.transactions.txn_function import take_isolation
 from nokv.client.transactions.write import ConditionError, Declined, PendingWrite, Write, check_size
-from nokv.proto.formats import LISTED_CLAIM_FORMAT
 from nokv.proto.frame import Kind
 from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.proto.kv import AtomicOp, Claim, Condition, Mutation, MutationOp, ReadMode, SequenceReply, are_within, name_at
@@ -924,14 +923,10 @@ class Client:
     def needs_listing(self, mark: bytes, item: bytes) -> bool:
         """Whether a `claim` needs `names`, because the keys `item` and `mark` lie in different regions.
 
-        Returns False if the data format does not support `names`. Raises the same errors as `claim`.
+        Raises the same errors as `claim`.
         """
         with self._begin("claim") as ctx:
-            if (self._sender.route_of(ctx, mark)).region.covers(item):
-                return False
-            if self._session.limits.data_format < LISTED_CLAIM_FORMAT:
-                self._sender.refresh_limits(ctx)
-        return self._session.limits.data_format >= LISTED_CLAIM_FORMAT
+            return not (self._sender.route_of(ctx, mark)).region.covers(item)
 
     # ---- calls ------------------------------------------------------------------------------------------------------
 

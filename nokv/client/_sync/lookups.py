@@ -14,7 +14,7 @@ with a new timestamp.
 
 In a table with several regions, concurrent lookups of short pages share both steps and one timestamp. Otherwise the
 worker that has the index would get one request per lookup, and would thereby limit the throughput of the whole table
-(`python -m ops.bench.scaling`, load `global-find`). A shared step is tried once. If the step leaves a lookup
+(`python -m ops.bench.scaling.workers`, load `global-find`). A shared step is tried once. If the step leaves a lookup
 incomplete, that lookup is repeated separately, so a lock delays no other call.
 
 A *stable* key seldom changes, such as the definition of a table. Workers cache its value under a lease.
@@ -37,11 +37,10 @@ from nokv.client.errors import NokvError
 from nokv.client.key_range import Cursor
 from nokv.client.lookup import NO_RANGE, Found, Query, SharedLookup, are_one_snapshot, missing_keys
 from nokv.client.results import pairs_of
-from nokv.client.routing.older_nodes import UnsupportedError
 from nokv.client.routing.retry import Exchange, OnRefusal, RegionRequest
+from nokv.client.routing.silent_oracle import NoTimestampError
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import ErrorDetail
-from nokv.proto.formats import WIDE_LOOKUP_FORMAT
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import LATEST, RegionId, Ts
 from nokv.proto.kv import PAGES_PAIRS_MAX, Condition, LookupReply, LookupRequest
@@ -73,7 +72,7 @@ class Lookups:
         self._sender = sender = reads.sender
         self._cache = sender.cache
         self._reads = reads
-        self._check_refusal = partial(sender.older_nodes.check, _LOOKUP)
+        self._check_refusal = sender.leader_timestamps.check
         # The last `LookupReply.group` of each region. If regions of one node have the same number, one request can
         # probably read from all of them.
         self._groups: dict[RegionId, int] = {}
@@ -88,7 +87,6 @@ class Lookups:
         # Maps each stable key that needs a lease to another key. The worker of that other key is asked for the lease.
         self._wanted_leases: dict[bytes, bytes] = {}
         self._leases_task = BlockingBackgroundTask(sender.net, self._ask_for_leases)
-        self._limits_task = BlockingBackgroundTask(sender.net, sender.refresh_limits)
         # For each stable key, whether its table spanned several regions in the last lookup.
         self._is_spread: dict[bytes, bool] = {}
         self._coalescer: BlockingCoalescer[SharedLookup, Found | None] = BlockingCoalescer(
@@ -122,13 +120,6 @@ class Lookups:
             stable, near = self._wanted_leases.popitem()
             with suppress(NokvError):
                 self.read(partial(self._sender.context, "lease", 1.0), Query([near, stable], stable=stable), NEW)
-
-    def follow_format(self) -> None:
-        """If the known data format is too old for lookups across regions, ask in the background whether the cluster has
-        raised it. The newer format saves requests."""
-        session = self._sender.session
-        if session.limits.data_format < WIDE_LOOKUP_FORMAT and self._sender.net.now() >= session.limits_due:
-            self._limits_task.wake()
 
     def _note_lease(self, key: bytes, reply: LookupReply) -> None:
         self._leases[key] = (reply.values[key], self._sender.session.new_nodes), reply.leased_until
@@ -184,11 +175,10 @@ class Lookups:
 
         if not self._may_combine(len(first.keys)):
             return unanswered
-        with suppress(UnsupportedError):
+        with suppress(NoTimestampError):
             reply = self._sender.call(ctx, _LOOKUP, self._cache.lookup, first.range.start, build, _decode, check)
             whole = Found(reply.ts, [], reply.values, dict(reply.expiries))
-            # An older node returns no pages, so the two lists may differ in length.
-            pages = {call: pairs_of(page) for call, page in zip(sent, reply.pages, strict=False)}
+            pages = {call: pairs_of(page) for call, page in zip(sent, reply.pages, strict=True)}
             whole.pairs.extend(chain.from_iterable(pages.values()))
             missing = missing_keys(first, whole)
             ctx.read_ts = reply.ts
@@ -206,19 +196,18 @@ class Lookups:
         is_wide = self._may_combine(len(query.keys))
         needs_first = not cursor.done or (is_new and is_wide and query.keys)
         has_first = needs_first or ((is_new or query.stable) and self._are_together(query))
-        if has_first and self._sender.older_nodes.allows(_LOOKUP):
+        if has_first and self._sender.leader_timestamps.allows(_LOOKUP):
             position = cursor.start, cursor.end, cursor.done
             try:
                 return self._ask_leader(ctx, query, cursor, ts, is_wide)
-            except UnsupportedError:
+            except NoTimestampError:
                 cursor.start, cursor.end, cursor.done = position
         return Found(self._reads.new_timestamp(ctx) if is_new else ts, [], {}, {}), False
 
     def _may_combine(self, keys: int) -> bool:
         """Whether one request may read this many keys even if they lie in different regions."""
         limits = self._sender.session.limits
-        is_known = limits.data_format >= WIDE_LOOKUP_FORMAT and self._sender.older_nodes.allows(_LOOKUP)
-        return is_known and keys <= min(WIDE_KEYS_MAX, limits.batch_keys_max)
+        return self._sender.leader_timestamps.allows(_LOOKUP) and keys <= min(WIDE_KEYS_MAX, limits.batch_keys_max)
 
     def _are_together(self, query: Query) -> bool:
         """Whether one request can probably read all keys. If not, it is faster to ask their regions in parallel."""
@@ -285,7 +274,7 @@ class Lookups:
         its lease.
 
         Raises:
-            UnsupportedError: a node is too old for lookups.
+            NoTimestampError: a leader gets no timestamps.
             NokvError: see RequestSender.call.
         """
         replies = list[LookupReply]()
@@ -334,11 +323,9 @@ class Lookups:
             limit = min(left, self._sender.session.limits.scan_page_keys_max)
             pairs += pairs_of(self._reads.scan_page(ctx, cursor, limit=limit, ts=ts, keys_only=False))
             return True
-        if query.stable:
-            self.follow_format()
         missing = missing_keys(query, found)
         if len(missing) > 1 and self._may_combine(len(missing)) and not self._are_together(Query(missing)):
-            with suppress(UnsupportedError):
+            with suppress(NoTimestampError):
                 replies = self._ask_workers(ctx, missing, found, query.stable if query.stable in missing else b"")
                 if LATEST in [one.changed_ts for one in replies]:
                     self._reads.check_history(ctx, ts)

@@ -13,7 +13,6 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from itertools import zip_longest
 from typing import Final
 
 import msgspec
@@ -43,7 +42,6 @@ from nokv.proto.kv import (
     ScanRequest,
 )
 from nokv.proto.region import Region
-from nokv.proto.table_keys import local_index_of
 
 BATCH_KEYS: Final = 1024
 """Keys in one request, so that no request occupies a node for long. Halved if a reply would be too large."""
@@ -187,7 +185,7 @@ class Reads:
                 if answer[0] == Kind.OK:
                     reply = ctx.decode(_decode_batch, answer[1])
                     values.update(zip(group, reply.values, strict=True))
-                    for key, expire_ms in zip_longest(group, reply.expires):  # older nodes send no expiries
+                    for key, expire_ms in zip(group, reply.expires, strict=False):  # empty if no value expires
                         if expire_ms != 0 and values[key] is not None:
                             expiries[key] = expire_ms
                     continue
@@ -263,8 +261,7 @@ class Reads:
             for cursor, ((_kind, route, _body, _trace), store_id, answer) in zip(cursors, answers, strict=True):
                 if answer[0] == Kind.OK:
                     reply = ctx.decode(_decode_count, answer[1])
-                    sent = [key for key, _ in reply.pairs if not (records and local_index_of(key, records))]
-                    counts.append(reply.count + len(sent))  # older nodes send the keys
+                    counts.append(reply.count)
                     cursor.advance(cursor.clip(route.region), reply)
                     if route.leader_store != store_id:
                         self._cache.leader_answered(route, store_id)

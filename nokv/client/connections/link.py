@@ -124,6 +124,8 @@ class Session:
         """Why the client must not use a node, or None."""
         if reply.protocol != VERSION:
             return _other_protocol(reply.protocol)
+        if not reply.reads_passes:
+            return ProtocolError(f"the node runs NoKV {reply.version}: upgrade the nodes to 0.10 or later first")
         if self.cluster_id and reply.cluster_id != self.cluster_id:
             text = f"the node belongs to cluster {reply.cluster_id}, not to {self.cluster_id}"
             return ProtocolError(text, code="cluster_mismatch", ours=self.cluster_id, theirs=reply.cluster_id)
@@ -147,7 +149,7 @@ class Session:
 
     def take_limits(self, reply: HelloReply) -> None:
         """Use the limits of a node. A node that has just started may not know the cluster's data format yet. So the
-        client lowers its known format only if the node has an older version or another data directory."""
+        client lowers its known format only if the node has another data directory."""
         limits = dict(reply.limits)
         if "data_format" in limits and self._directories.get(reply.store_id, reply.directory) == reply.directory:
             limits["data_format"] = max(limits["data_format"], self.limits.data_format)
@@ -222,7 +224,6 @@ class Link:
         self.outbox: dict[int, bytes] = {}
         """The frames of the pending requests that were not sent yet."""
         self._connection: Connection | None = None
-        self.trace_mask = ~PASSES_TRACE
         """Removes the flags from a trace that the node is not known to understand."""
         self._node: tuple[int, bytes] = (0, b"")
         self._silence = NO_REPLY
@@ -352,8 +353,6 @@ class Link:
             if kind == _OK:
                 reply = _decode_hello_reply(body)
                 self._node = (reply.store_id, reply.directory)
-                if reply.reads_passes:
-                    self.trace_mask |= PASSES_TRACE
                 refusal: NokvError | None = self._session.accept(reply)
             elif kind == _ERROR:
                 detail = decode_error(body)

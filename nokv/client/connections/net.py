@@ -114,7 +114,7 @@ class Links:
         if link is None or link.checked is not endpoint:
             link = self.connect(endpoint)
         request_id = next(self._ids)
-        frame = request_frame(request_id, kind, region_id, body, due - now, trace & link.trace_mask)
+        frame = request_frame(request_id, kind, region_id, body, due - now, trace)
         link.add(request_id, frame, deliver, due)
         return link, request_id
 

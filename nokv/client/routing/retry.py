@@ -37,8 +37,8 @@ from nokv.client.connections.link import LOST_ANSWER, NO_ANSWER, NOT_YET, UNSENT
 from nokv.client.errors import ConflictError, ConnectError, NokvError, ProtocolError, TransientError, error_of
 from nokv.client.outcome import Event, Outcome
 from nokv.client.priority import NO_DISK_WAIT_TRACE
-from nokv.client.routing.older_nodes import OlderNodes
 from nokv.client.routing.region_cache import RegionCache
+from nokv.client.routing.silent_oracle import LeaderTimestamps
 from nokv.proto import errors
 from nokv.proto.access import is_throttling
 from nokv.proto.control import RegionRoute
@@ -46,7 +46,7 @@ from nokv.proto.errors import REMEDY, ErrorDetail, InvalidArgument, Remedy, Snap
 from nokv.proto.fixed_texts import APPEND_LIMIT, NO_LEASE, OVERTAKEN, REFRESH_LIMIT, START_TS
 from nokv.proto.frame import Kind, trace_text
 from nokv.proto.ids import StoreId
-from nokv.proto.kv import FORMAT_OF, READ_KINDS, STAMPED_KINDS, KvReply
+from nokv.proto.kv import READ_KINDS, STAMPED_KINDS, KvReply
 from nokv.proto.waiting.reservations import reserved_key
 
 BUSY_ANSWERS_MAX: Final = 3
@@ -146,21 +146,20 @@ class WriteStep(Enum):
     PLAIN = "send it with a timestamp of the client, because the leader cannot take one or has no lease"
     NEW_STAMP = "send it again, so that it gets a later commit timestamp"
     NEW_START = "send the blind write with a new start timestamp"
-    RAISE_FORMAT = "send it again when the cluster has raised its data format"
     CONTEND = "wait for the lock and send it again, or give up (precedence.py)"
     TWO_PHASES = "use the general protocol, because one log entry cannot refresh the reads"
     FAIL = "neither this request nor a duplicate can commit"
 
 
 def after_refused_write(
-    outcome: Outcome, older: OlderNodes, kind: int, detail: ErrorDetail, *, is_blind: bool
+    outcome: Outcome, timestamps: LeaderTimestamps, kind: int, detail: ErrorDetail, *, is_blind: bool
 ) -> WriteStep:
     """Decide how a commit in one request continues."""
     # After a lost answer, the write must keep even a stale start timestamp: the region's refusal does not tell whether
     # the earlier request was applied.
     reason = getattr(detail, "reason", "")
     needs_new_start = (is_stale(detail) and outcome is not Outcome.UNKNOWN) or reason == OVERTAKEN
-    if kind in STAMPED_KINDS and (older.learn(kind, detail) or (is_blind and needs_new_start) or reason == NO_LEASE):
+    if kind in STAMPED_KINDS and (timestamps.learn(detail) or (is_blind and needs_new_start) or reason == NO_LEASE):
         return WriteStep.PLAIN
     match detail:
         case errors.KeyIsLocked() if not is_blind:
@@ -173,7 +172,7 @@ def after_refused_write(
             return WriteStep.NEW_START
     if REMEDY[type(detail)] is Remedy.RETRY_TXN or is_failed_update(detail):
         return WriteStep.FAIL
-    return WriteStep.RAISE_FORMAT if needs_format(kind, detail) else WriteStep.USUAL
+    return WriteStep.USUAL
 
 
 def may_run_again(error: NokvError) -> bool:
@@ -190,11 +189,6 @@ def is_temporary(result: object) -> TypeGuard[ErrorDetail]:
     """Whether the same request is sent again, because the answer concerns only its route or the load of a node."""
     remedies = Remedy.REROUTE, Remedy.BACK_OFF, Remedy.RETRY_SAME
     return REMEDY.get(type(result)) in remedies or isinstance(result, errors.DeadlineExceeded)
-
-
-def needs_format(kind: int, result: object) -> bool:
-    """Whether a request is sent again when the cluster has raised its data format."""
-    return kind in FORMAT_OF and isinstance(result, errors.FormatTooLow | errors.UnknownKind)
 
 
 def is_failed_update(detail: ErrorDetail) -> bool:
@@ -307,6 +301,8 @@ def _after_refusal(
                     raise ctx.failed(NokvError(str(cause), code=cause.code))
                 tried.skipped[store_id] = SkipReason.DISK_FULL
                 return _next_store(ctx, cache, route, tried)
+            if isinstance(detail, errors.FormatTooLow) and (detail.outdated or detail.silent or detail.holding):
+                raise ctx.failed(cause)  # without such stores, the node may only have to learn the format
             if key := reserved_key(detail):
                 note_refusal()
                 tried.reserved_answers += 1

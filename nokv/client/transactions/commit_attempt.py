@@ -4,7 +4,7 @@
 An attempt is a plain value without an outcome, so background work can keep it. Each step returns a new attempt::
 
     first_attempt(write)
-      with_ttls, with_time_limit, with_leases    preparations, if the write needs them; one request can send the result
+      with_time_limit, with_leases               preparations, if the write needs them; one request can send the result
         at_snapshot, then after_reads            the general protocol, after the client has read the conditions
         without_reads or joined, at_snapshot     the general protocol, if its requests can check the conditions
           last_request                           the keys that the primary's region commits without locks
@@ -22,8 +22,8 @@ from nokv.client.transactions.write import ConditionError, LateCommitError, Writ
 from nokv.proto import kv
 from nokv.proto.errors import ErrorDetail, ReadConflict
 from nokv.proto.frame import Kind
-from nokv.proto.ids import Ts, physical_ms
-from nokv.proto.kv import SPANS_MAX, Condition, MutationOp, Secondaries, Until, are_within
+from nokv.proto.ids import Ts
+from nokv.proto.kv import SPANS_MAX, Condition, MutationOp, Secondaries, are_within
 from nokv.proto.region import Region, RegionEpoch
 
 ONE_PHASE_KEYS_MAX: Final = 4096
@@ -87,15 +87,6 @@ class CommitAttempt(WriteContent, frozen=True):
         return self.fits_entry and are_within(spans, region.start, region.end)
 
     # ---- steps ------------------------------------------------------------------------------------------------------
-
-    def with_ttls(self, now_ts: Ts) -> CommitAttempt:
-        """Replace each expiry time by the TTL that remains at `now_ts`. The request has to carry this timestamp."""
-        now_ms = physical_ms(now_ts)
-        mutations = [
-            replace(one, ttl_ms=max(1, one.ttl_ms.expire_ms - now_ms)) if isinstance(one.ttl_ms, Until) else one
-            for one in self.mutations
-        ]
-        return replace(self, mutations=mutations, stamp_ts=now_ts)
 
     def with_time_limit(self, commit_before: Ts) -> CommitAttempt:
         """Let the region refuse a commit in one request from this timestamp on."""
@@ -203,13 +194,6 @@ def first_attempt(write: Write) -> CommitAttempt:
         write.snapshot_ts,
         write.begun_s,
         write.yields,
-        write.operation,
-        write.stamp_ts,
-        write.min_commit_ts,
-        write.leased,
-        write.leased_until,
-        write.secondaries,
-        write.commit_before,
     )
 
 

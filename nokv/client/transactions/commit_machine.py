@@ -40,7 +40,6 @@ from nokv.client.transactions.write import BATCH_BYTES_MAX, WINDOW_BATCHES, chun
 from nokv.proto import errors, kv
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import ErrorDetail
-from nokv.proto.formats import LONG_TXN_FORMAT
 from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import CommitRequest, ResolveLockRequest, TxnOutcome
@@ -137,15 +136,12 @@ class CommitMachine:
         progress: Progress,
         last_region: Region | None,
         limits: Limits,
-        *,
-        delegates: bool = False,
     ) -> None:
         """Begin a commit.
 
         Args:
             progress: tells whether the request of ONE_PHASE may still commit. The machine only reads it.
             last_region: the region that commits in one phase, or None for a commit in two phases.
-            delegates: the request that commits the primary also names the secondaries, so that the leaders commit them.
 
         REQUIRES: the attempt has a snapshot, and only `last_region` has its remaining conditions.
         """
@@ -161,8 +157,8 @@ class CommitMachine:
         """The other windows that have locks."""
         self._last_region: Final = last_region
         self._size_bytes: Final = sum([len(one.key) + len(one.value) for one in attempt.mutations[:SIZED_KEYS_MAX]])
-        self._delegates: Final = delegates and len(attempt.mutations) <= kv.SECONDARIES_MAX
-        self._can_close: Final = limits.data_format >= LONG_TXN_FORMAT
+        self._delegates: Final = len(attempt.mutations) <= kv.SECONDARIES_MAX
+        """Whether the request that commits the primary names the secondaries, so that the leaders commit them."""
         self._ttl_ms_max: Final = limits.lock_ttl_ms_max
         self._was_pushed = False
 
@@ -192,7 +188,7 @@ class CommitMachine:
         Readers push the `min_commit_ts` of the primary's lock, which forces the commit to take a new timestamp. Readers
         cannot push a *closed* lock.
         """
-        return self._can_close and (self._was_pushed or bool(self.locked_windows))
+        return self._was_pushed or bool(self.locked_windows)
 
     @property
     def has_cleanup(self) -> bool:
@@ -241,7 +237,7 @@ class CommitMachine:
         """A request that keeps the lock on the primary alive. With `closes`, the request closes the lock instead (see
         `must_close`)."""
         lock = self.primary, self.attempt.snapshot_ts, 1 if closes else min(self.lock_ttl_ms(now_s), self._ttl_ms_max)
-        body = kv.TxnHeartbeatRequest(route.region.epoch, *lock, len(self.locked) * self._can_close, closes)
+        body = kv.TxnHeartbeatRequest(route.region.epoch, *lock, len(self.locked), closes)
         return RegionRequest(Kind.KV_TXN_HEARTBEAT, route, body)
 
     def _prewrite(self, route: RegionRoute, chunk: list[kv.Mutation], ttl_ms: int) -> RegionRequest:
@@ -249,9 +245,9 @@ class CommitMachine:
         start_ts = self.attempt.snapshot_ts
         assigns = self.phase is Phase.PREWRITE_OTHERS
         # A reader that meets the lock can push min_commit_ts above its read timestamp instead of waiting. After each
-        # push, the commit must check its reads again, so repeated pushes could starve it. A commit with reads therefore
-        # allows pushes only if it can stop them later (`must_close`).
-        min_commit_ts = 0 if self.attempt.reads.spans and not self._can_close else start_ts + 1
+        # push, the commit must check its reads again, so repeated pushes could starve it. So the commit stops them
+        # later (`must_close`).
+        min_commit_ts = start_ts + 1
         lock = self.primary, start_ts, ttl_ms, min_commit_ts, len(self.attempt.mutations)
         return RegionRequest(kind, route, kv.REQUEST_OF[kind](route.region.epoch, tuple(chunk), *lock, assigns))
 

@@ -6,7 +6,7 @@ A commit in one request is the cheapest protocol. The others are forms of the *g
 from enum import Enum
 
 from nokv.client.limits import Limits
-from nokv.client.routing.older_nodes import OlderNodes
+from nokv.client.routing.silent_oracle import LeaderTimestamps
 from nokv.client.transactions.commit_attempt import CommitAttempt
 from nokv.client.transactions.write import Declined
 from nokv.proto.frame import Kind
@@ -26,7 +26,7 @@ def choose_protocol(
     attempt: CommitAttempt,
     region: Region | None,
     limits: Limits,
-    older_nodes: OlderNodes,
+    leader_timestamps: LeaderTimestamps,
     declined: Declined | None = None,
 ) -> CommitProtocol:
     """The cheapest protocol that can commit the write.
@@ -35,7 +35,7 @@ def choose_protocol(
         region: the region of the primary. If it is None, a commit in one request finds out whether it is possible.
         declined: why a commit in one request has failed, if it was tried.
     """
-    declined = declined or _obstacle_to_one_request(attempt, region, limits, older_nodes)
+    declined = declined or _obstacle_to_one_request(attempt, region, limits, leader_timestamps)
     if declined is None:
         return CommitProtocol.ONE_REQUEST
 
@@ -44,14 +44,14 @@ def choose_protocol(
         return CommitProtocol.TWO_PHASES
 
     is_blind_with_conditions = bool(attempt.conditions) and not attempt.snapshot_ts
-    leader_checks_conditions = not attempt.stamp_ts and older_nodes.allows(Kind.KV_CONDITIONAL_WRITE)
+    leader_checks_conditions = not attempt.stamp_ts and leader_timestamps.allows(Kind.KV_CONDITIONAL_WRITE)
     if is_blind_with_conditions and leader_checks_conditions:
         return CommitProtocol.LOCKS_WITHOUT_READS
     return CommitProtocol.LOCKS
 
 
 def _obstacle_to_one_request(
-    attempt: CommitAttempt, region: Region | None, limits: Limits, older_nodes: OlderNodes
+    attempt: CommitAttempt, region: Region | None, limits: Limits, leader_timestamps: LeaderTimestamps
 ) -> Declined | None:
     if len(attempt.mutations) > limits.txn_keys_max or attempt.size_bytes > limits.txn_bytes_max:
         return Declined.TOO_LARGE
@@ -64,8 +64,8 @@ def _obstacle_to_one_request(
     if not attempt.lies_in(region):
         return Declined.MANY_REGIONS
 
-    # Older data formats have only plain requests, which carry a timestamp of the client and no conditions.
+    # A plain request carries a timestamp of the client and no conditions.
     stamped_kind, plain_kind = attempt.request_kinds()
-    if not plain_kind and (attempt.stamp_ts or not older_nodes.allows(stamped_kind)):
+    if not plain_kind and (attempt.stamp_ts or not leader_timestamps.allows(stamped_kind)):
         return Declined.NOT_STAMPED
     return None

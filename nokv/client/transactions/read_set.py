@@ -14,7 +14,6 @@ from typing import Final, NamedTuple
 
 from nokv.client.errors import LimitError
 from nokv.client.key_range import KeyRange, range_with, successor
-from nokv.client.limits import Isolation as Isolation  # a released import path
 from nokv.proto.kv import SPANS_MAX, Span
 
 READS_MAX: Final = 100_000

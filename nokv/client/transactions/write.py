@@ -15,12 +15,10 @@ from msgspec import Struct, field
 
 from nokv.client.errors import LimitError, NokvError
 from nokv.client.limits import BATCH_KEYS_MAX, Limits
-from nokv.client.outcome import Outcome as Outcome  # a released import path
 from nokv.client.outcome import Progress
 from nokv.client.transactions.read_set import NO_READS, ReadSpans
-from nokv.proto import kv
-from nokv.proto.ids import Ts, physical_ms
-from nokv.proto.kv import Condition, Mutation, MutationOp, Secondaries, Until, WithExpiry
+from nokv.proto.ids import Ts
+from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import printable
 
 BATCH_BYTES_MAX: Final = 1 << 20
@@ -92,12 +90,6 @@ class WriteContent(Struct, frozen=True):
         """Whether a value expires. Its lifetime counts from the commit timestamp, which must therefore be recent."""
         return any(map(_TTL, self.mutations))
 
-    @property
-    def names_expiry(self) -> bool:
-        """Whether a mutation or a condition has an expiry time, which needs data format 5."""
-        checks = WithExpiry in [type(condition.value) for condition in self.conditions]
-        return checks or Until in [type(mutation.ttl_ms) for mutation in self.mutations]
-
 
 class Write(WriteContent, frozen=True):
     """What a caller wants to commit. Commit each object only once.
@@ -112,28 +104,11 @@ class Write(WriteContent, frozen=True):
     """Whether the commit gives way to other transactions instead of waiting, because the caller will queue and try
     again (precedence.py)."""
 
-    # These six fields and `commit_before` preset the choices of the first `CommitAttempt`, which describes them. They
-    # stay for released programs; this package never sets them.
-    stamp_ts: Ts = Ts(0)
-    min_commit_ts: Ts = Ts(0)
-    leased: Sequence[Condition] = ()
-    leased_until: Ts = Ts(0)
-    secondaries: Secondaries = ()
-    operation: kv.AtomicRequest | kv.SequenceRequest | None = None
-
     progress: Progress = field(default_factory=Progress)
     """The commit records the outcome here, so that the caller has it after an error or a cancellation, too."""
     fence: Fence | None = None
     """Raises an error if the write must not commit any more. commits.py explains why this check also holds if the
     process pauses after calling the function."""
-    commit_before: Ts = Ts(0)
-
-    @property
-    def expiry_delay_ms(self) -> int | None:
-        """How much later than their expiry times the committed values expire. None if the write has no expiry times."""
-        commit_ts = self.progress.commit_ts
-        ttl_ts = self.progress.ttl_ts
-        return physical_ms(commit_ts) - physical_ms(ttl_ts or commit_ts) if self.names_expiry else None
 
     def identify(self, error: NokvError) -> None:
         """Name the write in an error with an unknown outcome, for `client.resolve`."""

@@ -99,9 +99,9 @@ class LeaderPlacement:
 
 
 def _is_healthy(store: StoreView) -> bool:
-    """Whether a store can relieve a starved leader. An older version would hand the leadership back for the zone."""
+    """Whether a store can relieve a starved leader."""
     is_slow = bool(store.behind) or any(map(is_delayed, store.cpu.values()))
-    return takes_preferred_leaders(store) and not is_slow and not store.other_version
+    return takes_preferred_leaders(store) and not is_slow
 
 
 def _has_fault(store: StoreView) -> bool:

@@ -4,16 +4,18 @@ A replica whose version of NoKV does not understand a log entry would silently d
 format is raised only when such an older program can never run again.
 
 1. Each store reports in its heartbeats which format it knows, and which format its data directory has.
-2. A client requests a format. If all stores know it and send heartbeats, the leader of group 0 asks them to record the
-   format in their data directories. From then on an older program refuses to start there.
+2. An operator requests a format. If all stores know it and send heartbeats, the leader of group 0 asks them to record
+   the format in their data directories. From then on an older program refuses to start there. SERVING_FORMAT needs no
+   request: a node records it at its start, and asks the other stores to do the same.
 3. When all directories have the format, the leader proposes RaiseFormat. The directories of a new cluster have the
-   newest format from the beginning, so a new cluster skips step 2.
+   newest format from the beginning, so a new cluster skips step 2. It does not wait for founders that have never
+   started.
 4. Workers accept the requests of the format when their manifest has learned that it is recorded.
 
 - The formats of directories and of the cluster never decrease. So an old report is still true, and a new leader or a
   repeated request can continue after any step.
-- A store with the setting `node.hold_data_format` prevents step 2, unless an operator has made the request. The setting
-  belongs to each node, because storing it in group 0 would itself need a higher format.
+- A store with the setting `node.hold_data_format` prevents step 2, unless an operator has made the request. Its new
+  directory gets only SERVING_FORMAT.
 - Every store that has not left must have the format. This includes a store without replicas, because it may get
   replicas later.
 - An older program cannot come back with another data directory, which would lack the raised format. Group 0 refuses to
@@ -80,7 +82,7 @@ def obstacles_to(
 
 
 def common_format(stores: Iterable[StoreId], heartbeats: Heartbeats) -> int:
-    """The highest format that the directories of all these stores are known to have."""
+    """The highest format that the directories of all these stores are known to have. `stores` must not be empty."""
     last_seen = map(heartbeats.store, stores)
     return min(FIRST_FORMAT if seen is None else seen.heartbeat.node.formats.directory for seen in last_seen)
 

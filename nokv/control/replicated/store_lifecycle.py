@@ -23,7 +23,6 @@ from typing import Final
 from msgspec import Struct
 
 from nokv.proto.errors import StoreRefused
-from nokv.proto.formats import IPV6_FORMAT
 from nokv.proto.ids import StoreId
 from nokv.proto.region import PeerRole, Region
 from nokv.proto.stores import StoreEvent, StoreInfo, StoreRecord, StoreRefusalReason, StoreState
@@ -67,16 +66,6 @@ def address_fault(store: StoreInfo) -> str:
             return f"the {name} address {text!r:.80} is not host:port"
     key = store.server_key
     return "" if not key or _KEY.fullmatch(key) else f"the key ({len(key)} characters) is not 40 characters of Z85"
-
-
-def ipv6_fault(store: StoreInfo, formats: Mapping[StoreId, int]) -> str:
-    """Why other stores could not connect to a new store, or "" if they can. `formats` has the highest data format that
-    each store knows, or 0 if the store has not reported its format."""
-    older = [store_id for store_id, known in formats.items() if 0 < known < IPV6_FORMAT]
-    for address in (store.client_addr, store.peer_addr):
-        if older and address.startswith("["):
-            return f"store {min(older)} cannot connect to the IPv6 address {address}: upgrade all nodes first"
-    return ""
 
 
 def join_fault(

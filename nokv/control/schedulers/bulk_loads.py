@@ -26,7 +26,6 @@ from nokv.control.schedulers.common import (
     accepts_replicas,
     has_room,
     is_fresh,
-    is_upgrading,
     may_change_stores,
     settled_regions,
     spread_of,
@@ -63,8 +62,6 @@ def filled_keys(settings: ScheduleSection) -> int:
 
 def prepare_loads(view: ClusterView, settings: ScheduleSection, pending: Collection[bytes]) -> Work[Preparation]:
     """Plan the splits and moves for `pending`, the start keys of the announced regions that are not ready."""
-    if is_upgrading(view, settings):
-        return Preparation([], set(pending))
     settled = {region.description.start: region for region in (yield from settled_regions(view))}
     plans = _splits(settled, pending)
     being_split = {plan.region_id for plan in plans}

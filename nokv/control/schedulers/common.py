@@ -195,12 +195,6 @@ def may_change_worker(region: RegionView, store: StoreView) -> bool:
     return not store.disk_full and has_room(store, region)
 
 
-def is_upgrading(view: ClusterView, settings: ScheduleSection) -> bool:
-    """Whether stores run different versions. Splits for overloaded workers and for bulk loads wait meanwhile: older
-    versions drop `Region.automatic_start`, so the new boundaries would become fixed and would not be merged again."""
-    return any(store.other_version and not is_gone(store, settings) for store in view.stores.values())
-
-
 def voters_possible(view: ClusterView, settings: ScheduleSection) -> int:
     """How many voters a region should have on the stores that are neither gone nor leaving."""
     return voters_wanted(len(view.stores.keys() - stores_to_vacate(view, settings).keys()), settings.replicas)

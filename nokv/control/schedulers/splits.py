@@ -31,7 +31,6 @@ from nokv.control.schedulers.common import (
     cuts_structure,
     format_cores,
     is_large,
-    is_upgrading,
     may_split,
     size_limits,
 )
@@ -97,7 +96,7 @@ def split_by_load(view: ClusterView, settings: ScheduleSection) -> Work[list[Ope
     if settings.split_requests_per_s:
         return (yield from _split_by_requests(view, settings.split_requests_per_s))
     ready = view.overloaded - view.unmeasured
-    if not ready or not (settings.balance_workers or settings.balance_leaders) or is_upgrading(view, settings):
+    if not ready or not (settings.balance_workers or settings.balance_leaders):
         return []
     loads = WorkerLoads(view, settings)
     sources = [worker for worker in loads.overloaded() if worker in ready]

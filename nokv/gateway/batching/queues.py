@@ -215,7 +215,7 @@ class Queues:
 
 async def _await_next_requests(batch: _Batch) -> None:
     """Delay the next batch for these keys, so that the clients that have just got their replies can join it. Otherwise
-    the clients of a busy key would form two groups, with a commit for each (ops/bench/compare_redis.py)."""
+    the clients of a busy key would form two groups, with a commit for each (ops/bench/gateway/compare_redis.py)."""
     expected = min(BATCH_JOBS_MAX, len(batch.jobs) + len(batch.waiting))
     idle = 0
     while (count := len(batch.waiting)) < expected and idle < REQUEST_ITERATIONS:

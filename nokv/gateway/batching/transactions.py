@@ -31,7 +31,6 @@ from nokv.gateway.fairness.turns import START_S
 from nokv.gateway.outcomes import commit_ts_of
 from nokv.gateway.request_timer import LARGE_REQUEST_S
 from nokv.gateway.resp import Reply
-from nokv.proto.formats import EXPIRY_FORMAT
 
 BATCH_KEYS_MAX: Final = 256
 """The number of keys at which a batch is full. Nodes treat a request with more keys as bulk work."""
@@ -254,28 +253,21 @@ class _Transaction:
         self._access: Final = access
         self._are_unrelated: Final = are_unrelated
         self._drains: Final = drains
-        self._locks_reads = False
-        """Whether the commit locks the keys that were only read, instead of checking that they are unchanged.
-
-        Data format 1 has no such check. The flag is set when the cluster has refused a commit because of its format.
-        """
         self._announced = False
         """Whether the commit of the latest attempt has been announced."""
         self._results: Final[_Results] = []
 
     async def run(self) -> _Results:
         """Commit and announce the transaction. Returns the jobs that have run, with their replies."""
-        while not await self._try_commit():
-            self._locks_reads = True
+        await self._commit()
         if not self._jobs[0].only_reads and self._access is not Access.OVERWRITE:
-            checks_expiry = self._db.limits.data_format >= EXPIRY_FORMAT
-            self._shared.guesses.learn(self._store.first_reads, self._store.tx.mutations, with_strings=checks_expiry)
+            self._shared.guesses.learn(self._store.first_reads, self._store.tx.mutations)
         if not self._announced:
             self._announce()
         return self._results
 
-    async def _try_commit(self) -> bool:
-        """Make attempts until one commits. Returns False if the transaction must begin again with `_locks_reads`."""
+    async def _commit(self) -> None:
+        """Make attempts until one commits."""
         attempts = self._db.attempts(timeout=LARGE_REQUEST_S, lazy=True)
         attempts.reserves = _may_reserve(self._jobs, self._keys)
         self._keep_alive = _KeepAlive(self._jobs, attempts, are_unrelated=self._are_unrelated)
@@ -283,13 +275,8 @@ class _Transaction:
             await attempts.run_expecting(self._attempt)
         except nokv.CommitUnknownError as error:
             await _confirm_commit(self._db, error, self._jobs)
-        except nokv.UpgradeRequiredError:
-            if self._locks_reads:
-                raise
-            return False
         finally:
             self._keep_alive.stop()
-        return True
 
     async def _attempt(self, tx: AsyncTxn) -> None:
         """Load the keys, run the jobs, and pass their changes to `tx`. The caller commits `tx`."""
@@ -318,8 +305,6 @@ class _Transaction:
 
     def _may_guess(self) -> bool:
         """Whether the jobs may run on remembered values (data/guesses.py), instead of reading their keys first."""
-        if self._locks_reads:
-            return False
         # A single INCR reads first. In an outage it then fails with a known outcome, and its client may repeat it.
         return self._access is Access.ELEMENTS or (self._access is Access.COUNTERS and len(self._jobs) > 1)
 
@@ -333,7 +318,7 @@ class _Transaction:
                 if _may_start(job):
                     self._results.append((job, await _run_job(job, store, is_alone=len(jobs) == 1)))
             if not jobs[0].only_reads:
-                await store.write(locks_reads=self._locks_reads)
+                await store.write()
         finally:
             if store.has_met_limit and await self._db.current_limits() != store.limits:
                 raise _SeparateError  # the limit was outdated, so the jobs run again with the current limits

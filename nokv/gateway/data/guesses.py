@@ -1,6 +1,7 @@
 """The stored values that this gateway has last seen in its writing transactions. A transaction uses these values as
-*guesses* instead of reading. So a push, a pop or a busy counter takes one round trip (ops/bench/compare_redis.py). Each
-guess becomes a condition of the NoKV client's `Write`, so a wrong guess makes the commit fail without an effect.
+*guesses* instead of reading. So a push, a pop or a busy counter takes one round trip
+(ops/bench/gateway/compare_redis.py). Each guess becomes a condition of the NoKV client's `Write`, so a wrong guess
+makes the commit fail without an effect.
 
 - A wrong guess wastes a commit. So the guesses for a name that other clients also write are used only after they have
   been right several times in a row.
@@ -62,7 +63,7 @@ class Guesses:
         is_known = all((entry := self._valid(key)) and entry[0].hits_needed <= 0 for key in keys)
         return {key: self._entries[key][1] for key in keys} if is_known else {}
 
-    def learn(self, read: Found, mutations: Sequence[Mutation], *, with_strings: bool) -> None:
+    def learn(self, read: Found, mutations: Sequence[Mutation]) -> None:
         """Record what a transaction has read and committed."""
         if len(mutations) > MUTATIONS_MAX:
             return
@@ -79,7 +80,7 @@ class Guesses:
         for key, value in (values | _written_values(mutations)).items():
             entries.pop(key, None)
             streak = streaks.get(key.partition(MARK)[0])
-            if streak and key not in expiring and _is_guessable(key, value, with_strings=with_strings):
+            if streak and key not in expiring and _is_guessable(key, value):
                 entries[key] = streak, value
 
         while len(entries) > KEYS_MAX:
@@ -113,16 +114,14 @@ def _written_values(mutations: Sequence[Mutation]) -> dict[bytes, bytes | None]:
     }
 
 
-def _is_guessable(key: bytes, value: bytes | None, *, with_strings: bool) -> bool:
+def _is_guessable(key: bytes, value: bytes | None) -> bool:
     """Whether to remember the value of a string, of the metadata of a collection, or of an element."""
     _name, mark, element = key.partition(MARK)
     if value is None:
         return not element
     if len(value) > VALUE_BYTES_MAX:
         return False
-    if not mark:
-        return with_strings
-    if element:
+    if not mark or element:
         return True
     metadata = decode_metadata(value)
     return not metadata.expire_ms and not metadata.has_chunks

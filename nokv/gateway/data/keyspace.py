@@ -28,12 +28,10 @@ from nokv.gateway.data.guesses import Guesses
 from nokv.gateway.data.layout import BOXED, END, MARK, Kind, Metadata, Sweep, stored_keys
 from nokv.gateway.fairness.share import PAGE_KEYS, Buffer, Share
 from nokv.gateway.resp import OBJECT_BYTES
-from nokv.proto.formats import LARGE_ENTRIES_FORMAT, PLACEHOLDER_FORMAT, RAISE_COMMAND
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import Condition, WithExpiry
 
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
-NEEDS_FORMAT: Final = f"needs data format {LARGE_ENTRIES_FORMAT} ({RAISE_COMMAND})"
 MANY_KEYS: Final = 2000
 """A read of at least this many keys uses larger pages, because all round trips must fit into one deadline."""
 ASSUMED_KEYS_MAX: Final = 256
@@ -72,7 +70,6 @@ class _Expiry(Enum):
 
     TTL = "a duration, which counts from the commit"
     TIME = "a time since 1970"
-    KEPT = "the expiry of the stored value"
 
 
 class _Slot:
@@ -180,11 +177,7 @@ class Keyspace:
             for at, (name, (string_key, key)) in enumerate(zip(missing, pairs, strict=True), 1):
                 if not at % MANY_KEYS:
                     await self._share.time_slice().pause()
-                expire_ms = found.expiries.get(name, 0)
-                if expire_ms is None:  # older nodes send the expiry time only in replies to scans
-                    page = await self._lookup(Query((), KeyRange(name, name + b"\0"), 1))
-                    expire_ms = sum(pair.expire_ms for pair in page.pairs)
-                self._add(name, found.values[string_key], expire_ms, found.values[key])
+                self._add(name, found.values[string_key], found.expiries.get(name, 0), found.values[key])
 
     async def load_ahead(self, names: Iterable[bytes]) -> None:
         """Like `load`, for predicted names. A command must still call `load` before it uses one."""
@@ -263,7 +256,7 @@ class Keyspace:
             self.now_ms = physical_ms(found.ts) or self.now_ms
             self._guesses = None
             for key in list(assumed):
-                if not Condition(key, assumed.pop(key)).holds_for(found.values[key], found.expiries.get(key) or 0):
+                if not Condition(key, assumed.pop(key)).holds_for(found.values[key], found.expiries.get(key, 0)):
                     raise ConditionError(key)
         if is_small:
             self.first_reads.values.update(found.values)
@@ -362,14 +355,11 @@ class Keyspace:
 
     def replace(self, name: bytes, value: bytes) -> None:
         """Set a string and keep its expiry."""
-        self._set(name, value, self.expire_ms(name), self._slots[name].change or _Expiry.KEPT)
+        self._set(name, value, self.expire_ms(name), self._slots[name].change or _Expiry.TIME)
 
     def _set(self, name: bytes, value: bytes | None, expire_ms: int, origin: _Expiry) -> None:
         slot = self._slots[name]
         size_bytes = len(value or b"")
-        if self.limits.data_format < LARGE_ENTRIES_FORMAT and expire_ms - self.now_ms > VALUE_TTL_MS_MAX:
-            self.has_met_limit = True
-            raise CommandError(f"ERR invalid expire time: more than 34 years {NEEDS_FORMAT}")
         old = slot.value
         if isinstance(old, Collection):
             self.count_write(0, -sum(len(one or b"") for one in old.changes.values()), -len(old.changes))
@@ -403,20 +393,10 @@ class Keyspace:
         return slot.value
 
     def _new_metadata(self, name: bytes, kind: Kind) -> Metadata:
-        if rest := name[layout.HEAD_BYTES :] if len(name) > layout.NAME_BYTES_MAX else b"":
-            if len(name) > layout.KEY_BYTES_MAX:
-                self._check_format("key_bytes_max", layout.KEY_BYTES_MAX, len(name))
-            self._check_format("collection_name_bytes_max", layout.NAME_BYTES_MAX, len(name))
-        has_key = len(name) <= layout.KEY_BYTES_MAX and self.limits.data_format >= PLACEHOLDER_FORMAT
+        rest = name[layout.HEAD_BYTES :] if len(name) > layout.NAME_BYTES_MAX else b""
+        has_key = len(name) <= layout.KEY_BYTES_MAX
         first = layout.PLACEHOLDER_TAG if kind is Kind.STRING and has_key else b"\1"
         return Metadata(kind, first + os.urandom(layout.GENERATION_BYTES - 1), rest=rest)
-
-    def _check_format(self, what: str, limit: int, actual: int) -> None:
-        """Raise LimitError for a limit that applies only to the older data formats."""
-        if self.limits.data_format < LARGE_ENTRIES_FORMAT:
-            self.has_met_limit, error = True, LimitError(what, limit, actual)
-            error.args = (f"{error}: more {NEEDS_FORMAT}",)
-            raise error
 
     def create(self, name: bytes, kind: Kind) -> Collection:
         """Replace a value of any type and size by an empty collection. The former collection can still be read."""
@@ -435,7 +415,6 @@ class Keyspace:
             self.has_met_limit = True
             if value_bytes > (bytes_max := max(limits.value_bytes_max, layout.LARGE_VALUE_BYTES_MAX)):
                 raise LimitError("redis_value_bytes_max", bytes_max, value_bytes)
-            self._check_format("value_bytes_max", limits.value_bytes_max, value_bytes)
         self._written_bytes += added_bytes
         self._written_keys += added_keys
         limits.check_commit(self._written_keys, self._written_bytes)
@@ -461,8 +440,7 @@ class Keyspace:
     async def write(self, *, locks_reads: bool = False) -> None:
         """Pass the changes to the client's transaction.
 
-        With `locks_reads`, the names that were only read are locked. Data format 1 needs this, because it has no
-        serializable commits.
+        With `locks_reads`, the names that were only read are locked, instead of being checked at the commit.
         """
         tx = self.tx
         time_slice = self._share.time_slice()
@@ -564,7 +542,7 @@ class Keyspace:
             # Subtract half a millisecond, because `put` rounds the TTL up.
             await self.tx.put(name, value, ttl=(slot.expire_ms - self.now_ms - 0.5) / 1000)
         else:
-            await self.tx.put_until(name, value, slot.expire_ms, kept=slot.change is _Expiry.KEPT)
+            await self.tx.put_until(name, value, slot.expire_ms)
 
     async def _write_collection(self, collection: Collection) -> None:
         stored = collection.stored
@@ -638,7 +616,7 @@ class Keyspace:
 
 
 async def read_strings(db: AsyncClient, names: Iterable[bytes], share: Share) -> dict[bytes, bytes | None] | None:
-    """Read strings without a transaction, and usually without a timestamp (ops/bench/compare_redis.py, GET).
+    """Read strings without a transaction, and usually without a timestamp (ops/bench/gateway/compare_redis.py, GET).
 
     Returns None if one of the names may be a collection. Long names without a value are left out. Raises as
     `Keyspace.load`.

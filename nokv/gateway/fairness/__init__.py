@@ -1,4 +1,4 @@
-"""Divides the gateway between its users and connections. `ops/bench/gateway_neighbours.py` measures the result.
+"""Divides the gateway between its users and connections. `ops/bench/gateway/gateway_neighbours.py` measures the result.
 
 share          what one connection uses, and when its commands may start
 turns          the time of the one thread: small commands go first, and bulk work takes turns

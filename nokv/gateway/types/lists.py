@@ -160,7 +160,7 @@ async def extend(call: Call, items: Collection, values: Sequence[bytes], *, left
 async def _take(call: Call, items: Collection, count: int, *, left: bool) -> list[bytes]:
     runs = _decode(items.state)
     end = 0 if left else -1
-    if count == 1 < (run := runs[end]).length:  # the usual pop (ops/bench/compare_redis.py)
+    if count == 1 < (run := runs[end]).length:  # the usual pop (ops/bench/gateway/compare_redis.py)
         value = await items.get(subkey := run.subkey(0 if left else run.length - 1))
         assert value is not None, "the list lacks an element"
         items.delete(subkey)

@@ -36,7 +36,6 @@ from nokv.proto.access import (
     RoleUsage,
     SwitchAccess,
     denial,
-    format_of,
     is_diagnosis,
 )
 from nokv.proto.control import HoldSafePointRequest, RegionRoute, StatusReply
@@ -184,7 +183,7 @@ class AccessDriver:
         return AccessReply(policy, caller.user, shown_usage)
 
     def _change_policy(self, call: ClientCall, request: ChangeAccessRequest) -> RecordChange:
-        return RecordChange(self.changes(call.address, request.change), format_of(request.change))
+        return RecordChange(self.changes(call.address, request.change))
 
     def changes(self, address: bytes, change: AccessChange) -> dict[str, bytes | None] | errors.ErrorDetail:
         """The changes of the cluster records for a client's request, or its refusal."""

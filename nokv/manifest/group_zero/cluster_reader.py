@@ -36,7 +36,6 @@ from nokv.control.stores.heartbeats import Heartbeats
 from nokv.control.work import Work, select
 from nokv.manifest.stores.labels import StoreLabels
 from nokv.proto.control import StoreHeartbeat
-from nokv.proto.formats import DISK_SHARES_FORMAT
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.labels import Labels
 from nokv.proto.placement.scheduling import (
@@ -47,7 +46,6 @@ from nokv.proto.region import FIRST_EPOCH, PeerRole, Region, RegionEpoch
 from nokv.proto.stats import SERVING
 from nokv.proto.stores import StoreInfo, StoreState
 from nokv.proto.vitals import FRESH_MS
-from nokv.version import __version__
 from nokv.workers.replica.replica import Replica
 
 
@@ -182,8 +180,7 @@ class ClusterReader:
         for info in sorted(self._state.stores(), key=lambda info: info.id):
             yield
             stores[info.id] = self.store_view(info, now_ms)
-        if self._state.data_format >= DISK_SHARES_FORMAT:
-            stores = with_byte_weights(stores)
+        stores = with_byte_weights(stores)
         # Compute the cached property `worker_costs` now, while the pass can pause after each store.
         yield from select(stores.values(), lambda store: store.worker_costs)
         for region in listed:
@@ -248,7 +245,6 @@ class ClusterReader:
             copy_timeout_age_ms=copy_timeout_age_ms,
             slow_disk=any(one.stats.slow_disk for one in workers),
             lossy_network=any(one.stats.lossy_network for one in workers),
-            other_version=seen.heartbeat.node.version != __version__,
             labels=seen.heartbeat.labels,
             up_ms=seen.heartbeat.node.uptime_ms if all(one.state == "up" for one in workers) else 0,
             repairs=seen.heartbeat.repairs,

@@ -20,7 +20,6 @@ from nokv.control.replicated.state import ControlState
 from nokv.manifest.client_handlers import ClientCall, Handler, Handlers, Proposal
 from nokv.manifest.group_zero.access import own_hold
 from nokv.proto import control, errors
-from nokv.proto.formats import HOLD_OWNER_FORMAT
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import Incarnation, StoreId, Ts, physical_ms
 from nokv.proto.replication.link import TO_OWN_STORE, worker_address
@@ -124,8 +123,7 @@ class SafePointDriver:
         if not self._oracle.leading:
             return errors.ServerIsBusy("the oracle is starting")
         purpose = request.purpose.encode()[:NAME_BYTES_MAX].decode(errors="ignore")
-        owner = (user, purpose) if self._state.data_format >= HOLD_OWNER_FORMAT else ("", "")
-        return control.HoldSafePoint(request.name, request.ts, self._oracle.clock_ms + request.ttl_ms, *owner)
+        return control.HoldSafePoint(request.name, request.ts, self._oracle.clock_ms + request.ttl_ms, user, purpose)
 
     def forward_txn_status(self, request: control.PeerTxnStatusRequest, effects: Effects) -> None:
         """Send a question about an old transaction to the leader of its primary key's region."""

@@ -2,7 +2,7 @@
 answers administrators. A pass pauses every SLICE_US, so that the process issues timestamps meanwhile.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -60,7 +60,7 @@ from nokv.proto.placement.scheduling import (
 )
 from nokv.proto.replication.link import TO_OWN_STORE
 from nokv.proto.replication.region_changes import ChangeRefusalReason
-from nokv.proto.stats import NodeStatus, WorkerPause
+from nokv.proto.stats import WorkerPause
 from nokv.region.spread import Spread
 from nokv.workers.base.effects import Effects
 from nokv.workers.region_changes.causes import is_redirect, is_usual_wait, refusal_cause, shortened
@@ -212,7 +212,7 @@ class SchedulerDriver:
             if seen is not None and now_ms - seen.seen_ms <= LEARNER_LIST_MS_MAX:
                 self.learners.add(seen.heartbeat.added_learners, now_ms)
             if seen is not None and now_ms - seen.seen_ms <= PAUSE_MS_MIN:
-                self._planner.starvation.inherit(_pauses_of(seen.heartbeat.node), seen.seen_ms)
+                self._planner.starvation.inherit(seen.heartbeat.node.pauses, seen.seen_ms)
 
     def _end(self, now_ms: int) -> None:
         for operation in self._pending():
@@ -340,7 +340,7 @@ class SchedulerDriver:
             queue.step_refused(id_, why, now_ms, final=is_final(detail))
         elif isinstance(operation.plan.steps[at], MoveToWorker):
             reply = _move_reply.decode(outcome.body)
-            if failure := reply.last_failure or reply.failed:  # older nodes send only `failed`
+            if failure := reply.last_failure or reply.failed:
                 self._note_failure(operation, failure)
             queue.step_accepted(id_, reply.failed or reply.state or "its effect")
         else:
@@ -410,11 +410,6 @@ class SchedulerDriver:
                 for name in sorted(SCHEDULERS)
             )
         )
-
-
-def _pauses_of(node: NodeStatus) -> Iterable[WorkerPause]:
-    """The pauses that a node lists. Version 0.9 lists only the starved workers."""
-    return node.pauses or [WorkerPause(*one, PAUSE_MS_MIN, PAUSE_MS_MIN, 0, has_proof=True) for one in node.starved]
 
 
 def is_final(detail: errors.ErrorDetail) -> bool:

@@ -4,8 +4,7 @@ A node announces its labels in each heartbeat, so a change needs only a restart 
 writes them to a cluster record, so that a node that starts also learns the labels of stores that are down.
 
 - The last heartbeat of a store takes precedence over the record.
-- Labels do not raise the data format, so an upgrade that adds them can still be undone. Below RECORDS_FORMAT there is
-  no record, and a store that has not sent a heartbeat to this process has no labels.
+- The record is written from SERVING_FORMAT on.
 """
 
 from collections.abc import Mapping
@@ -18,10 +17,11 @@ from nokv.control.replicated.state import ControlState
 from nokv.control.stores.heartbeats import Heartbeats
 from nokv.events import administration
 from nokv.events.journal import Journal
+from nokv.proto.formats import SERVING_FORMAT
 from nokv.proto.frame import encode_body
 from nokv.proto.ids import StoreId
 from nokv.proto.labels import NO_LABELS, Labels, label_doubts
-from nokv.proto.replication.cluster_records import RECORDS_FORMAT, ChangeRecords
+from nokv.proto.replication.cluster_records import ChangeRecords
 
 RECORD: Final = "labels/stores"
 """The cluster record: a MessagePack map from store id to [zone, rack, host]. It exists only if a store has a label."""
@@ -53,7 +53,7 @@ class StoreLabels:
 
     def command(self, journal: Journal, now_ms: int) -> ChangeRecords | None:
         """The command that the leader should propose now, if the record is out of date."""
-        if self._state.data_format < RECORDS_FORMAT or now_ms < self._next_command_ms:
+        if self._state.data_format < SERVING_FORMAT or now_ms < self._next_command_ms:
             return None
         labels = self.all()
         if labels == self._recorded():

@@ -21,7 +21,6 @@ from nokv.control.replicated.store_lifecycle import (
     DecommissionContext,
     address_fault,
     decommission_fault,
-    ipv6_fault,
 )
 from nokv.control.stores.heartbeats import NEVER_MS, Heartbeats
 from nokv.events.attempts import Attempt, Attempts
@@ -129,7 +128,7 @@ class StoreLifecycle:
         if request.store.id > STORE_ID_MAX:
             return errors.InvalidArgument("store", f"store id {request.store.id} is above {STORE_ID_MAX}")
         key = request.store.server_key
-        wrong = address_fault(request.store) or ipv6_fault(request.store, self._known_formats())
+        wrong = address_fault(request.store)
         if wrong:
             return errors.InvalidArgument("store", wrong)
         if self._may_join is not None and not self._may_join(key):
@@ -137,10 +136,6 @@ class StoreLifecycle:
                 request.store.id, StoreRefusalReason.KEY_NOT_LISTED, KEY_NOT_LISTED.format(key=key)
             )
         return Proposal(RegisterStore(request.store, request.nonce, request.known_format))
-
-    def _known_formats(self) -> dict[StoreId, int]:
-        seen = {info.id: self._heartbeats.store(info.id) for info in self._state.stores()}
-        return {store_id: one.heartbeat.node.formats.highest for store_id, one in seen.items() if one is not None}
 
     def _decommission(self, call: ClientCall, request: DecommissionRequest) -> Proposal | errors.ErrorDetail:
         if not self._replica.leads:

@@ -154,8 +154,7 @@ def _read_records[R](
     expiries = {} if ttl is None else dict.fromkeys(puts.keys() - kept, Expiry(ttl))
     for primary in kept:
         key = layout.records + primary
-        at_ms = found.expiries.get(key, 0)
-        expiry = expiry_of(tx, key) if at_ms is None else kept_expiry(tx, key, at_ms)
+        expiry = kept_expiry(tx, key, found.expiries.get(key, 0))
         if expiry and expiry != NEVER:
             expiries[primary] = expiry
     return _Read(keys, found, prepared, old, expiries, draft)

@@ -18,6 +18,7 @@ import msgspec
 from nokv.client.expiry_clock import ExpiryClock
 from nokv.control.leader.tso import Oracle
 from nokv.proto import kv
+from nokv.proto.access import AccessPolicy, AccessReply
 from nokv.proto.control import (
     Hello,
     HelloReply,
@@ -42,6 +43,7 @@ from nokv.proto.formats import NEWEST_FORMAT, NodeFormats, RaiseFormatReply
 from nokv.proto.frame import VERSION, Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import TS_STEP, ClusterId, PeerId, RegionId, StoreId, Ts, physical_ms, ts_of
 from nokv.proto.notes import NoteRequest, NoteStore
+from nokv.proto.placement.scheduling import PrepareLoadReply
 from nokv.proto.region import FIRST_EPOCH, Peer, Region, RegionEpoch
 from nokv.proto.stats import NodeStatus, OracleStats, RouterStats
 from nokv.proto.waiting.changes import AwaitChangeReply, decode_await
@@ -200,6 +202,10 @@ class MemoryStore:
                 case Kind.NOTE:
                     note = msgspec.msgpack.decode(frame.body, type=NoteRequest)
                     return self._notes.answer(note, round(self._clock() * 1000))
+                case Kind.ACCESS:
+                    return AccessReply(AccessPolicy())  # there are no users
+                case Kind.PREPARE_LOAD:
+                    return PrepareLoadReply()
                 case Kind.RAISE_FORMAT:
                     return RaiseFormatReply(NEWEST_FORMAT)
                 case _:
@@ -268,7 +274,7 @@ class MemoryStore:
             return ProtocolMismatch(VERSION, hello.protocol)
         if hello.cluster_id not in (0, CLUSTER):
             return ClusterMismatch(CLUSTER, hello.cluster_id)
-        return HelloReply(VERSION, CLUSTER, STORE, "memory", {"data_format": NEWEST_FORMAT})
+        return HelloReply(VERSION, CLUSTER, STORE, "memory", {"data_format": NEWEST_FORMAT}, reads_passes=True)
 
     def _routes(self, request: RoutesRequest) -> RoutesReply:
         ordered = sorted((leader.region for leader in self._leaders.values()), key=lambda region: region.start)

@@ -5,7 +5,7 @@ Each operation is written to the history file before its request is sent, so the
 complete. SIGTERM lets running operations finish and then ends the process. Times are nanoseconds of the machine's
 monotonic clock, which is the same for all processes.
 
-`ops/txn_chaos.py` starts the cluster and these processes, and checks the histories.
+`./run chaos` starts the cluster and these processes, and checks the histories.
 """
 
 import argparse

@@ -21,7 +21,6 @@ from nokv.config import GcSection
 from nokv.mvcc.footprint import footprint_of
 from nokv.mvcc.records import NO_TS, LockRecord, WriteKind, decode_lock
 from nokv.proto import errors
-from nokv.proto.formats import LONG_TXN_FORMAT, SECONDARIES_FORMAT
 from nokv.proto.frame import Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, RegionId, StoreId, Ts, physical_ms
 from nokv.proto.kv import CheckTxnStatusReply, CheckTxnStatusRequest, ResolveLockRequest, WriteRequest
@@ -38,7 +37,6 @@ from nokv.workers.base.effects import Effects, ask_control_plane
 from nokv.workers.replica.proposals import PendingWrite
 from nokv.workers.replica.replica import Replica
 from nokv.workers.state.undecided import OVERDUE_MS, UndecidedTxns
-from nokv.workers.worker_state import WorkerState
 
 QUERIES_MAX: Final = 256
 """Maximum number of pending status queries of one region."""
@@ -152,7 +150,6 @@ class LockCleanup:
         replicas: Mapping[RegionId, Replica],
         touch: Callable[[Replica], None],
         undecided: UndecidedTxns,
-        state: WorkerState,
     ) -> None:
         """`touch` includes a replica in the next pass of the loop."""
         self.config = config
@@ -161,7 +158,6 @@ class LockCleanup:
         self._replicas: Final = replicas
         self._touch: Final = touch
         self._undecided: Final = undecided
-        self._state: Final = state
 
         self._scans: dict[RegionId, _LockScans] = {}
         self.reply_addresses: set[bytes] = set()  # addresses of other regions' inquiries that have no reply yet
@@ -268,18 +264,18 @@ class LockCleanup:
         if region_id in self._replicas:
             scans = self._scans_of(region_id)
             scans.next_expired_scan_ms = scans.grace_ms = 0
-            scans.asks_early = self._state.data_format >= SECONDARIES_FORMAT
+            scans.asks_early = True
 
     # ---- inquiries about transactions ------------------------------------------------------------------------------
 
     def inquire_for_readers(self, effects: Effects, now_ms: int) -> None:
         """Ask the transactions whose locks have refused reads to commit above these reads."""
-        if self._state.data_format >= LONG_TXN_FORMAT:
-            for region_id, lock, ts in self._undecided.blocked:
-                if (replica := self._replicas.get(region_id)) is not None and replica.leads:
-                    (scans := self._scans_of(region_id)).drop_expired_queries(now_ms)
-                    if len(scans.queries) < QUERIES_MAX:
-                        self._inquire(replica, scans, lock.key, lock, effects, now_ms, is_live=True, read_ts=ts)
+        for region_id, lock, ts in self._undecided.blocked:
+            if (replica := self._replicas.get(region_id)) is not None and replica.leads:
+                scans = self._scans_of(region_id)
+                scans.drop_expired_queries(now_ms)
+                if len(scans.queries) < QUERIES_MAX:
+                    self._inquire(replica, scans, lock.key, lock, effects, now_ms, is_live=True, read_ts=ts)
         self._undecided.blocked.clear()
 
     def _inquire(

@@ -92,7 +92,7 @@ The higher frequency keeps the lease valid for further reads.
 ANNOUNCE_TICKS: Final = 10
 """Longest time for which a hibernating leader postpones sending its commit index to its followers.
 
-Sending the index after each write takes a fifth of the workers' time in `python -m ops.bench.many_regions`.
+Sending the index after each write takes a fifth of the workers' time in `python -m ops.bench.scaling.many_regions`.
 """
 MANY_REGIONS: Final = 32
 """Leaders delay sending their commit index only if their worker has at least this many recently used replicas."""

@@ -24,7 +24,7 @@ from nokv.events.journal import Journal
 from nokv.events.maintenance import REPLICA_DAMAGED
 from nokv.mvcc.footprint import Footprint
 from nokv.proto import errors
-from nokv.proto.formats import SCRUB_FORMAT
+from nokv.proto.formats import SERVING_FORMAT
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, LATEST, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, Ts
 from nokv.proto.kv import UNISSUED_START_TS, GcRequest, LookupRequest, ReadMode, ReadRequest
@@ -795,7 +795,7 @@ class Replica:
         A conflict in group 0 is only recorded, because a node cannot work without its replica of group 0.
         """
         is_group_zero = self.region_id == GROUP_ZERO
-        can_be_repaired = self._host.state.data_format >= SCRUB_FORMAT
+        can_be_repaired = self._host.state.data_format >= SERVING_FORMAT
         if append.term < self.term or self.state is State.RESTORING or not (is_group_zero or can_be_repaired):
             return False
         index = conflicting_index(self.log, self.commit, append)

@@ -15,7 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from nokv.events import maintenance
-from nokv.proto.formats import SCRUB_FORMAT
+from nokv.proto.formats import SERVING_FORMAT
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
 from nokv.proto.ids import Incarnation, RegionId, StoreId, WorkerId
 from nokv.proto.replication.scrub import (
@@ -153,7 +153,7 @@ class Scrubber(Job):
             return
         if self._changes.changed:
             self._follow_replicas()
-        if self._host.state.data_format < SCRUB_FORMAT:
+        if self._host.state.data_format < SERVING_FORMAT:
             return  # other nodes may not understand the messages of a scrub
         if now_ms >= self._next_wish_ms and (self._scrub is not None or self._differences):
             self._ask_for_comparisons(now_ms, wall_ms)

@@ -6,7 +6,7 @@ A worker holds one lease for all its clients, so even clients that seldom call b
 lease from the leader of the definition's region. While the lease is in use, the worker requests the next lease when
 half of the time has passed.
 
-- A lease is a lock that changes nothing and commits no key. Writers of all versions wait until it has expired.
+- A lease is a lock that changes nothing and commits no key. Writers wait until it has expired.
 - The lock is removed before its expiry only by the log entry that writes the next lease, which does not end earlier.
 - The end of a lease is a timestamp. A lookup that relies on the lease reads below this timestamp, and a write commits
   below it (`commit_before`). Clocks only decide when to ask for a lease, and whether a commit is worth a try.
@@ -58,7 +58,7 @@ from nokv.workers.replica.waiters import PendingWrite
 from nokv.workers.state.state_machine import RegionStateMachine
 
 LEASE_MS: Final = 1000
-"""The usual duration of a lease. Clients of versions 0.4 and 0.5 share only locks of this duration."""
+"""The usual duration of a lease."""
 LEASE_MS_MAX: Final = 3000
 ROUND_TRIPS: Final = 5
 """If workers are saturated, a lease lasts this many times as long as the last request for a lease took, so that the
@@ -348,8 +348,6 @@ class GrantedLeases:
         """Stop renewing the leases on the keys of a client's write. If the write commits a leased key, returns the
         function that resumes the renewals after the commit."""
         request = footprint.request
-        if type(request) is PrewriteRequest and not request.txn_size:
-            return None  # a client of version 0.4 or 0.5 takes a lease itself
         written = filter(footprint.names, self.grants) if footprint.bounds else self.grants.keys() & footprint.keys
         grants = [self.grants[key] for key in written]
 

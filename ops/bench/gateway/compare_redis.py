@@ -1,4 +1,5 @@
-"""`python -m ops.bench.compare_redis`: compares the rates of the gateway and of Redis with `appendfsync always`.
+"""`python -m ops.bench.gateway.compare_redis`: compares the rates of the gateway and of Redis with `appendfsync
+always`.
 
 The program starts Redis, one node and a gateway. Each round measures each case on both servers, which take turns to go
 first. It prints the medians as a Markdown table. Exit code 0 if each ratio reaches its floor; else 3.

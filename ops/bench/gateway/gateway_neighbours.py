@@ -1,4 +1,5 @@
-"""`python ops/bench/gateway_neighbours.py`: measures how much busy connections delay the others in the Redis gateway.
+"""`python ops/bench/gateway/gateway_neighbours.py`: measures how much busy connections delay the others in the Redis
+gateway.
 
 The program starts one node and a gateway. One connection sends a GET or a SET every 2 ms, first alone and then beside
 each load. Exit code 0 if their medians grow at most `--ratio` times; else 3.

@@ -1,4 +1,4 @@
-"""`python -m ops.bench.redis_sizes`: measures whether a command on one element is slower in a large collection.
+"""`python -m ops.bench.gateway.redis_sizes`: measures whether a command on one element is slower in a large collection.
 
 For each type, the program starts one node and a gateway, and fills a small and a large collection. One connection sends
 each command to both in turn. Lists and sorted sets are measured again after `--size` elements were popped. All types

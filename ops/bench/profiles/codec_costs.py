@@ -1,6 +1,6 @@
 """The CPU time that `Json` needs to encode a record with four fields, including the check that it loses no data.
 
-Usage: `python ops/bench/codec_costs.py`. It needs pydantic, and no node.
+Usage: `python ops/bench/profiles/codec_costs.py`. It needs pydantic, and no node.
 """
 
 import dataclasses

@@ -1,4 +1,5 @@
-"""`python -m ops.bench.hot_functions CASE`: shows which functions take the CPU time in a case of the comparisons.
+"""`python -m ops.bench.profiles.hot_functions CASE`: shows which functions take the CPU time in a case of the
+comparisons.
 
 For the busiest process of each kind, it prints which threads have used its CPU time. The thread of Python code is
 called "main", and "sockets" are those of ZeroMQ. Then come the functions in which Python code ran, found by py-spy:
@@ -122,7 +123,7 @@ class Profiler:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Profile a case. Exit code 2 if py-spy is missing."""
     parser = argparse.ArgumentParser(
-        prog="python -m ops.bench.hot_functions",
+        prog="python -m ops.bench.profiles.hot_functions",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )

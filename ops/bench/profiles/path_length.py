@@ -1,5 +1,6 @@
-"""`python -m ops.bench.path_length [--top N]`: counts the calls of Python functions that an operation of one client
-causes in each process of a node. They take most of the CPU time, and unlike times they do not depend on the machine.
+"""`python -m ops.bench.profiles.path_length [--top N]`: counts the calls of Python functions that an operation of one
+client causes in each process of a node. They take most of the CPU time, and unlike times they do not depend on the
+machine.
 
 Each repetition of each request is counted separately. Timers add calls to some repetitions, and to more of them on a
 busy machine. So the result is the repetition at the lower quartile. Compiled modules are not counted.

@@ -11,17 +11,18 @@ DATA: Final = Path("/tmp")
 COMPARISON: Final = f"--json --dir {DATA} --rounds 3 --seconds 3 --warmup 0.3"
 PARTS: Final = {
     # The cases with eight regions are compared with those on one node, so they share their rounds.
-    "application-1": f"ops.bench.compare_postgres --cases '*-1n,*-8r*' --orm {COMPARISON}",
-    "application-3": f"ops.bench.compare_postgres --cases '*-3n' --orm {COMPARISON}",
-    "etcd-1": f"ops.bench.compare_etcd --cases '*b-1r,put-8c-1r,get-8c-1r' {COMPARISON}",
+    "application-1": f"ops.bench.comparison.compare_postgres --cases '*-1n,*-8r*' --orm {COMPARISON}",
+    "application-3": f"ops.bench.comparison.compare_postgres --cases '*-3n' --orm {COMPARISON}",
+    "etcd-1": f"ops.bench.comparison.compare_etcd --cases '*b-1r,put-8c-1r,get-8c-1r' {COMPARISON}",
     # With one size of values, the cases with many keys need no clusters of their own.
-    "etcd-8": "ops.bench.compare_etcd --cases '*-16b-8r,put-8c-8r,get-8c-8r,txn-1c-8r,scan,*-many' --value 128 "
+    "etcd-8": "ops.bench.comparison.compare_etcd --cases '*-16b-8r,put-8c-8r,get-8c-8r,txn-1c-8r,scan,*-many' "
+    "--value 128 "
     f"--etcd-load python {COMPARISON}",
     # `measure` adds the compiled modules to these two parts.
-    "compiled-postgres": "ops.bench.compare_postgres --cases "
+    "compiled-postgres": "ops.bench.comparison.compare_postgres --cases "
     f"'get-8?-1n,insert-8?-1n,update-8c-1n,job-8c-1n' {COMPARISON}",
-    "compiled-etcd": f"ops.bench.compare_etcd --cases 'put-8c-?r,get-8c-?r' --etcd-load python {COMPARISON}",
-    "redis": "ops.bench.compare_redis --json --rounds 3 --seconds 2",
+    "compiled-etcd": f"ops.bench.comparison.compare_etcd --cases 'put-8c-?r,get-8c-?r' --etcd-load python {COMPARISON}",
+    "redis": "ops.bench.gateway.compare_redis --json --rounds 3 --seconds 2",
     "workers": "ops.bench.scaling.workers --json --own-clients --between 2 --between 4 --rounds 3 --seconds 3 "
     "owned-get owned-find owned owned-update global jobs owned-job",
     "schedulers": "ops.bench.scaling.schedulers",
@@ -32,14 +33,14 @@ PARTS: Final = {
     "movement": "ops.bench.storage.movement",
     "movement-postgres": "ops.bench.storage.movement --postgres",
     "table-files": "ops.bench.table_files --records 500000 --rounds 3",
-    "batch-jobs": "ops.bench.neighbours --json --rounds 3",
+    "batch-jobs": "ops.bench.scaling.neighbours --json --rounds 3",
     "table-changes": "ops.bench.table_changes --json --rounds 3 --records 20000",
     "overload": "ops.bench.overload --json update --factors 10",
-    "data": "ops.bench.data_costs --megabytes 100",
+    "data": "ops.bench.storage.data_costs --megabytes 100",
     "control-plane": "tests.server.manifest.bench --json 100x2000 100x20000",
     "idle": "ops.cluster_tests idle-cost --settle 10 --rounds 3 --seconds 2",
-    "contention": "ops.bench.contention --json --processes 16 --rounds 3 --seconds 3",
-    "many-regions": "ops.bench.many_regions --regions 8 1000 --keys 20000 --rounds 3 --seconds 3 --warmup 0.5",
+    "contention": "ops.bench.scaling.contention --json --processes 16 --rounds 3 --seconds 3",
+    "many-regions": "ops.bench.scaling.many_regions --regions 8 1000 --keys 20000 --rounds 3 --seconds 3 --warmup 0.5",
     "crash-all": "ops.cluster_tests crashes --kill all --rounds 3",
     "crash-one": "ops.cluster_tests crashes --kill child --rounds 3",
     "zone-loss": "ops.cluster_tests zone-loss --losses 4 --seconds 1",

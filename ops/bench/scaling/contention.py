@@ -1,4 +1,5 @@
-"""`python ops/bench/contention.py`: measures many client processes that write the same four keys in four regions.
+"""`python ops/bench/scaling/contention.py`: measures many client processes that write the same four keys in four
+regions.
 
 The program starts a cluster with default settings. For `put_many` and for a transaction that reads and increments the
 keys, it alternates between one process and each number of `--processes`, and prints the median of `--rounds` rounds.

@@ -1,4 +1,4 @@
-"""`python ops/bench/many_regions.py`: measures what many regions cost a cluster that is in use.
+"""`python ops/bench/scaling/many_regions.py`: measures what many regions cost a cluster that is in use.
 
 A region is a Raft group, and a cluster can have thousands of them. Regions without requests must not slow down the
 others or the recovery after a power failure.

@@ -1,6 +1,6 @@
 """Measures how much a batch job delays the gets and puts of another client, and how much it yields to them.
 
-    python -m ops.bench.neighbours [--nodes 3] [--users] [--job scan]
+    python -m ops.bench.scaling.neighbours [--nodes 3] [--users] [--job scan]
 
 The other client makes one call at a time, with 2 ms between its calls. Each result is the median of the rounds.
 """

@@ -1,4 +1,5 @@
-"""`python ops/bench/transactions.py`: measures the cost of serializable isolation and of a hot key for `tx.add`.
+"""`python ops/bench/scaling/transactions.py`: measures the cost of serializable isolation and of a hot key for
+`tx.add`.
 
 The program starts a cluster with eight regions. Each comparison alternates between its two variants, with blocking
 client processes, and reports the median of the ratios of `--rounds` rounds.

@@ -1,5 +1,5 @@
-"""`python ops/bench/watch_scaling.py`: measures whether the cost of watches for each item stays the same at ten times
-the size.
+"""`python ops/bench/scaling/watch_scaling.py`: measures whether the cost of watches for each item stays the same at ten
+times the size.
 
 Each case runs on a new node. The cost is the CPU time of the client and the node together, and the bytes that the
 client receives. Exit code 0 if no cost grows by more than `--ratio`; else 3.

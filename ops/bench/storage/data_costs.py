@@ -1,4 +1,4 @@
-"""`python -m ops.bench.data_costs`: measures what data cost: time to load and copy them, disk space and memory.
+"""`python -m ops.bench.storage.data_costs`: measures what data cost: time to load and copy them, disk space and memory.
 
 The program loads one node with one worker, and joins a second node, which gets a replica of each region in turn. The
 cluster has no other load, and the program requests the replicas itself, so that it measures no waits of the schedulers.
@@ -76,4 +76,4 @@ def run(options: Options, *, log: Log) -> Report:
 PROGRAM: Final = Program("nokv.data-costs.v1", Options, run, __doc__, only_measures=True)
 
 if __name__ == "__main__":
-    sys.exit(execute("python -m ops.bench.data_costs", PROGRAM, sys.argv[1:]))
+    sys.exit(execute("python -m ops.bench.storage.data_costs", PROGRAM, sys.argv[1:]))

@@ -1,4 +1,4 @@
-"""`python ops/bench/deleted_keys.py`: measures how much deleted keys slow down scans until they are removed.
+"""`python ops/bench/storage/deleted_keys.py`: measures how much deleted keys slow down scans until they are removed.
 
 The program starts two separate nodes with default settings, and writes ranges of `--keys` keys plus one more key at the
 end. On one node it deletes all keys but the last one of each range, in several ways. It measures how long a scan needs

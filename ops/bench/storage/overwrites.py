@@ -1,4 +1,5 @@
-"""`python ops/bench/overwrites.py`: checks that garbage collection keeps up with overwrites beside unchanged keys.
+"""`python ops/bench/storage/overwrites.py`: checks that garbage collection keeps up with overwrites beside unchanged
+keys.
 
 A node is loaded, and a few keys that are scattered among the others are then overwritten at a constant rate. The exit
 code is 1 if the data file grows after three times `gc.lifetime_ms`, or if more old versions are left than that time

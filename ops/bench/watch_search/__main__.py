@@ -4,7 +4,6 @@ costs    The CPU time that a watch, or the log of a continuous backup, adds to t
          evenly spread changes among `--keys` keys. The limit is 0.1 times the cost with `--release`, which is 0.8.
          After a restart, and with expiring values, it is 1.1 times. The states of the data build on each other: plain,
          then a tenth of the keys overwritten, then another tenth expiring.
-upgrade  How long `--keys` keys that the release has written need to get their summaries. There is no limit.
 lag      With `--lag-keys` keys and 100 writes a second, a new watch delivers its first change within 2 s. It is again
          less than 1 s behind within 10 s after a batch of 10,000 scattered or adjacent keys.
 
@@ -23,11 +22,11 @@ from msgspec import Struct
 from nokv.testing.cluster import ClusterError
 from ops.bench.systems.nokv_peer import parse_version
 from ops.bench.systems.version_process import CHECKOUT
-from ops.bench.watch_search import costs, data, lag, upgrade
+from ops.bench.watch_search import costs, lag
 from ops.bench.watch_search.cases import CASES, State, Step
 from ops.cluster_tests.program import Log, Program, execute
 
-PARTS: Final = ("costs", "upgrade", "lag")
+PARTS: Final = ("costs", "lag")
 STATES: Final[tuple[State, ...]] = get_args(State)
 
 
@@ -48,7 +47,6 @@ class Report(Struct):
     """The result of a run."""
 
     comparisons: list[costs.Comparison] = []
-    summaries: upgrade.Upgrade | None = None
     delays: list[lag.Delays] = []
 
     @property
@@ -77,8 +75,6 @@ def run(options: Options, *, log: Log) -> Report:
         root = Path(directory).absolute()
         if "costs" in parts:
             report.comparisons = _compare(options, root, steps, log)
-        if "upgrade" in parts:
-            report.summaries = _upgrade(options, root, log)
         if "lag" in parts:
             report.delays = lag.measure(root, options.lag_keys, options.rounds, log)
     return report
@@ -97,15 +93,6 @@ def _compare(options: Options, root: Path, steps: list[Step], log: Log) -> list[
         costs.started(parse_version(f"release={options.release}"), root, options.keys, log) as release,
     ):
         return costs.compare(this, release, steps, options.rounds, log)
-
-
-def _upgrade(options: Options, root: Path, log: Log) -> upgrade.Upgrade:
-    release = parse_version(f"release={options.release}")
-    directory = costs.directory_of(release, root, options.keys)
-    if not data.is_loaded(directory):
-        with costs.started(release, root, options.keys, log):
-            pass  # the process loads the data before it ends
-    return upgrade.measure(directory, options.keys, log)
 
 
 PROGRAM: Final = Program(

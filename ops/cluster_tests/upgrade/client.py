@@ -6,7 +6,7 @@ and uses only the public interface of the last release.
 
 Every operation writes new keys, so that a later write cannot hide the loss of an earlier one. The operations are in
 turn a put and a transaction over several regions. The value of a key is the name of its operation. Some operations
-also use a table, a queue and a lock that the clients share (`Shared`), if the data format allows tables.
+also use a table, a queue and a lock that the clients share (`Shared`).
 """
 
 import hashlib
@@ -46,8 +46,6 @@ class Shared:
                 self.db.run(lambda tx: (job.finish(tx), tx.append(b"done:" + job.value.encode(), b"x")))
             with self.lock:
                 self.db.put(b"turns", b"%d" % (int(self.db.get(b"turns", b"0")) + 1))
-        except nokv.UpgradeRequiredError:
-            pass  # the cluster has format 1, so the insert has written nothing
         except nokv.NokvError as error:
             return f"{type(error).__name__}: {error}"
         return ""

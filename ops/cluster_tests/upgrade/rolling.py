@@ -5,9 +5,9 @@ time. All nodes are upgraded, then the first node goes back to the release and i
 region is split, and both clients must make progress. At the end both versions of the client read all writes.
 The clients share a table, a queue and a lock, and a Redis gateway of each version changes the same collections.
 
-Upgraded nodes hold the data format, as the manual recommends. Transactions that need a format which the release does
-not know must be refused until the format is raised; otherwise they must commit after each restart. If the raised format
-is new, the release must refuse the data directory of a node, and the cluster must not let the release join.
+If the format that is raised at the end is new, the release must refuse the data directory of a node, and the cluster
+must not let the release join. With `--data-format`, the cluster begins at a format below 7, which the release holds.
+The first upgraded node must raise that format, and only then does the new client begin.
 
 The run passes if no call failed, no acknowledged write is lost, all replicas are equal, and no log contains a
 traceback. The run is skipped if the history does not have the release, as in a shallow clone or a source archive.
@@ -30,14 +30,15 @@ from msgspec import Struct
 import nokv
 from nokv.node.admin import Address
 from nokv.node.settings import variable_of
-from nokv.proto.formats import FIRST_FORMAT, HOLD_SETTING
+from nokv.proto.formats import HOLD_SETTING, SERVING_FORMAT
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DATA_DIR
+from nokv.storage.datadir import DataDir
 from nokv.testing.cluster import ClusterError, LocalCluster
 from nokv.testing.local_node import LocalNode
 from nokv.testing.ports import PortLease
 from ops.cluster_tests.load import POLL_S, SHOWN, WAIT_S, unequal_regions
 from ops.cluster_tests.program import Log, Program, Skipped
-from ops.cluster_tests.upgrade import new_features, redis_collections
+from ops.cluster_tests.upgrade import redis_collections
 from ops.release.commits import LAST_RELEASE as LAST_RELEASE
 
 ROOT: Final = Path(__file__).parents[3]
@@ -50,6 +51,7 @@ class Options(Struct, frozen=True):
 
     release: str = LAST_RELEASE
     operations: int = 200
+    data_format: int = SERVING_FORMAT
 
 
 class Report(Struct):
@@ -66,11 +68,10 @@ class Report(Struct):
 
 
 class Version(Struct, frozen=True):
-    """A version of NoKV. `directory` contains its package. `holds`: its nodes hold the data format."""
+    """A version of NoKV. `directory` contains its package."""
 
     name: str
     directory: Path
-    holds: bool = False
 
     def python(self, *arguments: str | Path, stdin: int = subprocess.DEVNULL) -> subprocess.Popen[str]:
         """Start Python with the package of this version."""
@@ -94,16 +95,11 @@ class Version(Struct, frozen=True):
 
     def data_format(self) -> int:
         """The highest data format that the package knows."""
-        if not (self.directory / "nokv/proto/formats.py").exists():
-            return FIRST_FORMAT
         return int(self.output_of("-c", "from nokv.proto.formats import NEWEST_FORMAT; print(NEWEST_FORMAT)")[0])
 
     def install_on(self, node: LocalNode) -> None:
-        """Use this version from the node's next start on. An older version refuses the setting for the hold."""
+        """Use this version from the node's next start on."""
         node.environ["PYTHONPATH"] = str(self.directory)
-        node.environ.pop(HOLD_VARIABLE, None)
-        if self.holds:
-            node.environ[HOLD_VARIABLE] = "true"
 
 
 class Operation(Struct, frozen=True):
@@ -235,24 +231,14 @@ def upgrade(
     steps = [*((node, new) for node in cluster.nodes), (first, old), (first, new)]
     wait_for_progress(clients, operations)
     with nokv.Client(cluster.url, timeout=WAIT_S) as db:
-        upgraded = set[int]()
         for number, (node, version) in enumerate(steps, start=1):
             restart(cluster, node, version)
-            upgraded = upgraded | {node.store_id} if version is new else upgraded - {node.store_id}
             db.cluster.split(bytes([number * 256 // (len(steps) + 1)]) + b"split")
             wait_for_progress(clients, operations)
-            if old_format < new_features.FORMAT:
-                new_features.expect_refusal(db, {one.store_id for one in cluster.nodes} - upgraded, upgraded)
-            else:
-                new_features.expect_commits(db)
-            new_features.expect_expiry_times(db, exact=False)
             counts = ", ".join(f"{client.version.name} client {client.acknowledged()}" for client in clients)
             log(f"node {node.store_id} runs the {version.name} version; operations: {counts}")
         raised = db.cluster.raise_data_format()
-        new_features.expect_commits(db)
     wait_for_progress(clients, operations)
-    with nokv.Client(cluster.url, timeout=WAIT_S) as db:  # a running client may not have asked for the format yet
-        new_features.expect_expiry_times(db, exact=True)
     log(f"the cluster has data format {raised}, and the old version knows format {old_format}")
     if raised > old_format:
         expect_no_way_back(cluster, old)
@@ -276,14 +262,20 @@ def run(options: Options, *, log: Log) -> Report:
     with TemporaryDirectory(prefix="nokv-upgrade-") as temporary:
         directory = Path(temporary)
         extract(options.release, directory)
-        old, new = Version("old", directory), Version("new", Path(nokv.__file__).parents[1], holds=True)
+        old, new = Version("old", directory), Version("new", Path(nokv.__file__).parents[1])
         log(f"from {options.release}, which reports {old.number()}, to {new.number()}")
         cluster = LocalCluster(nodes=3, workers=1, regions=4)
         for node in cluster.nodes:
             old.install_on(node)
+            node.environ[HOLD_VARIABLE] = "true"
+            DataDir.open(cluster.data_root / f"node-{node.store_id}", new_format=options.data_format).close()
         with cluster:
             with ExitStack() as load:
-                clients = [load.enter_context(writing(version, cluster.url, directory)) for version in (old, new)]
+                clients = [load.enter_context(writing(old, cluster.url, directory))]
+                if options.data_format < SERVING_FORMAT:
+                    wait_for_progress(clients, options.operations)
+                    restart(cluster, cluster.nodes[0], new)
+                clients.append(load.enter_context(writing(new, cluster.url, directory)))
                 gateways = [load.enter_context(gateway(version, cluster.url)) for version in (old, new)]
                 turns = load.enter_context(redis_collections.changing(gateways))
                 upgrade(cluster, old, new, clients, options.operations, log)
@@ -300,5 +292,9 @@ PROGRAM: Final = Program(
     Options,
     run,
     __doc__,
-    {"release": {"help": "commit of the old version"}, "operations": {"help": "of each client after each restart"}},
+    {
+        "release": {"help": "commit of the old version"},
+        "operations": {"help": "of each client after each restart"},
+        "data_format": {"help": "of the cluster at first, from 2 to 7"},
+    },
 )

@@ -108,7 +108,7 @@ OBTAINED: Final = {
 
 INTERNAL: Final = {
     "Client": "lookup commit write_if settle enqueue claim await_turn needs_listing",
-    "Txn": """assumptions before_cleanup was_entered has_failed expiry_delay_ms mutations writes reading_with expect
+    "Txn": """assumptions before_cleanup was_entered has_failed mutations writes reading_with expect
         may_assume confirm lookup""",
     "Snapshot": "lookup",
     "Attempts": """begun_s reserves reservation is_last add_conflict may_go_on repeat_without_guesses starts_late

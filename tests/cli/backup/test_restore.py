@@ -11,7 +11,7 @@ from nokv import HistoryChangedError, QuotaExceededError
 from nokv.backup.dump import back_up
 from nokv.backup.errors import BackupDamagedError, BackupRefusedError
 from nokv.backup.files import Directory
-from nokv.backup.restore import BATCH_KEYS, EXACT_ATTEMPTS, restore
+from nokv.backup.restore import BATCH_KEYS, restore
 from nokv.backup.restore_space import check_disks
 from nokv.cli.cluster.backup import explained_failures
 from nokv.cli.common.entry import CommandError
@@ -157,22 +157,16 @@ class LateCommits(MemoryStore):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("data_format", "lead_s", "late", "delayed"),
-    [(4, 0, 3, 0), (4, YEAR_S, 3, 0), (4, 0, EXACT_ATTEMPTS, BATCH_KEYS), (5, YEAR_S, EXACT_ATTEMPTS, 0)],
-)
-async def test_equal_expiry_times_stay_equal_or_are_reported(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, data_format: int, lead_s: int, late: int, delayed: int
-) -> None:
-    monkeypatch.setattr("nokv.testing.memory.store.NEWEST_FORMAT", data_format)
+@pytest.mark.parametrize("lead_s", [0, YEAR_S])
+async def test_equal_expiry_times_stay_equal_although_commits_are_late(tmp_path: Path, lead_s: int) -> None:
     async with await cluster(lead_s=lead_s) as db:
         await db.put_many({b"%04d" % number: b"x" for number in range(BATCH_KEYS + 1)}, ttl=100)
         await back_up(db, tmp_path)
-    store = LateCommits(late)
+    store = LateCommits(20)
     with MemoryClient(store) as other:
         async with AsyncMemoryClient(store) as db:
             done = await restore(db, Directory(tmp_path), reset_clock=True)
-        assert (done.delayed, len({pair.expire_ms for pair in other.scan()})) == (delayed, 2 if delayed else 1)
+        assert (done.delayed, len({pair.expire_ms for pair in other.scan()})) == (0, 1)
 
 
 async def test_values_with_different_ttls_are_written_in_batches(tmp_path: Path) -> None:

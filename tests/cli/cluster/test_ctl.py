@@ -91,7 +91,7 @@ def test_a_node_without_fault_injection_says_how_to_allow_it(
 def test_the_data_format_is_shown_and_a_refused_raise_names_the_nodes(
     second: FakeNode, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    hello = HelloReply(VERSION, ClusterId(1), StoreId(2), "test")
+    hello = HelloReply(VERSION, ClusterId(1), StoreId(2), "test", reads_passes=True)
     second.other = lambda request: hello if request.kind == Kind.HELLO else None
     second.stores = second.stores[1:2]
     second.status = StatusReply(msgspec.structs.replace(node_status(2), version="0.3.0", formats=NodeFormats(known=2)))

@@ -237,10 +237,9 @@ def test_a_node_that_has_no_leader_and_sends_no_directory_is_a_failure() -> None
     assert found(check_cluster(facts), "quorum").level is Level.FAIL
 
 
-def test_a_data_format_that_any_call_can_raise_is_a_warning() -> None:
-    held, free = NodeFormats(withheld=3), NodeFormats(known=3)
-    assert found(check_cluster(cluster(node(1, formats=held), node(2, formats=free))), "data-format").level is Level.OK
-    assert found(check_cluster(cluster(node(1, formats=free))), "data-format").level is Level.WARN
+def test_a_data_format_that_is_too_low_for_writes_fails() -> None:
+    assert found(check_cluster(cluster(node(1, formats=NodeFormats(8, 7, 7)))), "data-format").level is Level.OK
+    assert found(check_cluster(cluster(node(1, formats=NodeFormats(7, 7, 6)))), "data-format").level is Level.FAIL
 
 
 def test_a_node_that_others_hear_needs_another_address() -> None:

@@ -6,6 +6,7 @@ import msgspec
 
 from nokv.cli.top.rows import ClusterSample
 from nokv.proto.control import RegionRoute, RegionStatus, StatusReply, StoreInfo
+from nokv.proto.formats import NEWEST_FORMAT, NodeFormats
 from nokv.proto.ids import ClusterId, LogIndex, PeerId, StoreId, Term, WorkerId
 from nokv.proto.region import Region
 from nokv.proto.stats import NodeStatus, NodeSummary, RouterStats, WorkerStats, WorkerStatus
@@ -46,6 +47,7 @@ def node(
         regions=4,
         leaders=1,
         regions_without_leader=0,
+        formats=NodeFormats(NEWEST_FORMAT, NEWEST_FORMAT, NEWEST_FORMAT),
     )
     return StatusReply(msgspec.structs.replace(status, **more), regions, summary)
 

@@ -436,7 +436,7 @@ def test_a_call_has_the_same_trace_in_hooks_errors_logs_and_requests(
     assert retried == [put]
     sent = [(one.kind, f"{one.trace:08x}") for one in received if one.kind != Kind.HELLO]
     assert sent[:3] == [(Kind.TSO, put), (Kind.KV_ONE_PHASE, put), (Kind.KV_ONE_PHASE, put)]
-    assert {trace for sort, trace in sent if sort == Kind.KV_BATCH_GET} == {many}
+    assert {trace for sort, trace in sent if sort == Kind.KV_LOOKUP} == {many}
     assert sent[-1] == (Kind.KV_ATOMIC, add) and caught.value.trace == add
     lines = [record.getMessage() for record in caplog.records if f"trace {put}" in record.getMessage()]
     assert len(lines) == 2 and "attempt 1" in lines[0] and lines[1].startswith("put: ok after")

@@ -5,14 +5,12 @@ from itertools import pairwise
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 import nokv
 from nokv.client._async import interface as async_interface
 from nokv.client._async import range_deletions as async_deletions
 from nokv.client._sync import interface as sync_interface
 from nokv.client._sync import range_deletions as sync_deletions
-from nokv.mvcc.evaluate import evaluate_read
 from nokv.proto import kv
 from nokv.proto.access import denial, throttling
 from nokv.proto.errors import NotLeader
@@ -74,17 +72,16 @@ def test_a_count_has_bounds(filled: AnyClient) -> None:
     assert [count(filled, b"a035", b"q002"), count(filled, b"h", b"j"), count(filled, b"j005", b"p")] == [47, 0, 35]
 
 
-def test_a_count_is_exact_with_an_older_node_a_split_and_a_new_leader(filled: AnyClient, cluster: FakeCluster) -> None:
+def test_a_count_is_exact_with_a_split_and_a_new_leader(filled: AnyClient, cluster: FakeCluster) -> None:
     @cluster.rule
-    def older_node(received: ReceivedRequest) -> object:
+    def split_and_new_leader(received: ReceivedRequest) -> object:
         if received.kind != Kind.KV_SCAN:
             return None
         if cluster.count(Kind.KV_SCAN) == 4:
             cluster.split(b"q020")
             cluster.put([(b"a039+", b"too late")])
             return NotLeader(RegionId(received.region_id))
-        is_older = received.region_id == 2 and received.store_id == cluster.leaders[received.region_id]
-        return evaluate_read(cluster.engine, replace(received.decoded(), count_only=False)) if is_older else None
+        return None
 
     assert count(filled) == len(KEYS)
 
@@ -130,10 +127,7 @@ def test_each_page_of_a_count_has_a_whole_timeout(filled: AnyClient, cluster: Fa
     assert cluster.count(Kind.KV_SCAN) > calls.pages
 
 
-@pytest.mark.parametrize("is_older", [False, True])
-def test_entries_that_an_imported_definition_has_left_are_no_records(
-    db: AnyClient, cluster: FakeCluster, is_older: bool
-) -> None:
+def test_entries_that_an_imported_definition_has_left_are_no_records(db: AnyClient, cluster: FakeCluster) -> None:
     kind = nokv.Table if db.kind == "blocking" else nokv.AsyncTable
     plain, indexed = (
         kind(db.client, "t", nokv.Json(dict[str, str]), key=("shop", "id"), indexes=indexes)
@@ -144,12 +138,6 @@ def test_entries_that_an_imported_definition_has_left_are_no_records(
     exported = dict(db.scan())
     db.wait(indexed.create())
     db.put_many(exported)
-
-    @cluster.rule
-    def older_node(received: ReceivedRequest) -> object:
-        if is_older and received.kind == Kind.KV_SCAN:
-            return evaluate_read(cluster.engine, replace(received.decoded(), count_only=False))
-        return None
 
     assert len(db.scan(prefix=b"_table/t/r/")) == 20
     assert db.wait(plain.count()) == 10

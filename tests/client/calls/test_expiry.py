@@ -10,7 +10,6 @@ import pytest
 
 import nokv
 from nokv.client.transactions.write import ConditionError, Write
-from nokv.mvcc.validate import format_of
 from nokv.proto.errors import NotLeader, ServerIsBusy, WriteConflict
 from nokv.proto.frame import Kind, split
 from nokv.proto.ids import RegionId, Ts, physical_ms, ts_of
@@ -48,7 +47,6 @@ def test_put_until_expires_at_its_time_however_long_the_transaction_takes() -> N
                 tx.put_until(b"past", b"3", 1)
             clock.advance(0.5)
         clock.advance(0.001)
-        assert tx.expiry_delay_ms == 0
         assert {pair.key: pair.expire_ms for pair in db.scan()} == {b"a": end_ms, b"replaced": 0}
 
 
@@ -61,14 +59,13 @@ def test_put_until_names_the_unit_if_the_time_is_not_a_number(moment: Any) -> No
 END_MS = 1 << 30
 
 
-def slow_cluster(data_format: int) -> Simulation:
-    """Two regions, in which each write takes 7 ms and must have the data format."""
-    cluster = FakeCluster(cuts=(b"h",), limits={"data_format": data_format})
+def slow_cluster() -> Simulation:
+    """Two regions, in which each write takes 7 ms."""
+    cluster = FakeCluster(cuts=(b"h",))
 
     @cluster.rule
     def delay(received: ReceivedRequest) -> None:
         if received.kind in WRITE_KINDS:
-            assert format_of(received.kind, received.decoded()) <= cluster.limits["data_format"]
             pass_time(cluster, 7)
 
     return Simulation(cluster)
@@ -82,47 +79,28 @@ async def put_in_two_phases(db: nokv.AsyncClient, expire_ms: int, *, kept: bool 
             await tx.put_until(key, b"1", expire_ms, kept=kept)
         await tx.add(b"a")
     (stored_ms,) = {pair.expire_ms async for pair in db.scan()}
-    assert kept or tx.expiry_delay_ms == stored_ms - expire_ms
     return stored_ms
 
 
-def test_expiry_times_of_a_running_client_are_exact_once_the_operator_has_raised_the_format() -> None:
-    sim = slow_cluster(4)
+def test_expiry_times_are_exact_in_a_slow_commit() -> None:
+    sim = slow_cluster()
 
     async def scenario() -> None:
         async with sim.client() as db:
-            assert await put_in_two_phases(db, END_MS) > END_MS
-            sim.cluster.limits["data_format"] = 5
-            await asyncio.sleep(1.1)
             assert await put_in_two_phases(db, END_MS) == END_MS
             assert await put_in_two_phases(db, END_MS, kept=True) == END_MS
-            assert sim.cluster.count(Kind.RAISE_FORMAT) == 0
 
     sim.run(scenario())
 
 
-def test_the_delays_of_a_kept_expiry_do_not_add_up_in_an_older_format() -> None:
-    sim = slow_cluster(4)
-
-    async def scenario() -> None:
-        async with sim.client() as db:
-            first_ms = expire_ms = await put_in_two_phases(db, END_MS)
-            for _ in range(20):
-                expire_ms = await put_in_two_phases(db, expire_ms, kept=True)
-            assert abs(expire_ms - first_ms) <= first_ms - END_MS
-
-    sim.run(scenario())
-
-
-@pytest.mark.parametrize("data_format", [4, 5])
 @pytest.mark.parametrize("key", [b"b", b"z"])
-def test_a_blind_write_names_and_checks_an_expiry_in_every_format(data_format: int, key: bytes) -> None:
-    sim = slow_cluster(data_format)
+def test_a_blind_write_names_and_checks_an_expiry(key: bytes) -> None:
+    sim = slow_cluster()
 
     async def scenario() -> None:
         async with sim.client() as db:
-            await db.commit(put := Write([Mutation(MutationOp.PUT, b"a", b"1", Until(END_MS))]))
-            expire_ms, change = END_MS + put.expiry_delay_ms, [Mutation(MutationOp.PUT, key, b"2")]
+            await db.commit(Write([Mutation(MutationOp.PUT, b"a", b"1", Until(END_MS))]))
+            expire_ms, change = END_MS, [Mutation(MutationOp.PUT, key, b"2")]
             with pytest.raises(ConditionError):
                 await db.commit(Write(change, [Condition(b"a", WithExpiry(b"1", expire_ms + 1))]))
             await db.commit(Write(change, [Condition(b"a", WithExpiry(b"1", expire_ms))]))

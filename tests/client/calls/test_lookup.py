@@ -51,8 +51,8 @@ def test_a_lookup_agrees_with_a_dict(stored, own, splits, keys, bounds, limit, r
 STORED = {b"i": b"1", b"r1": b"record", b"z": b"definition"}
 
 
-def three_regions(data_format: int = 5) -> FakeCluster:
-    cluster = FakeCluster(store_count=1, cuts=(b"m", b"t"), limits={"data_format": data_format})
+def three_regions() -> FakeCluster:
+    cluster = FakeCluster(store_count=1, cuts=(b"m", b"t"))
     cluster.put(STORED.items())
     return cluster
 
@@ -102,13 +102,6 @@ def test_the_regions_of_a_worker_share_a_request(keys_read: int, regions: list[i
 
     assert dict(found.pairs) | found.values == STORED
     assert [one.region_id for one in cluster.received] == regions
-
-
-def test_older_nodes_get_only_the_keys_of_the_region() -> None:
-    found = find(cluster := three_regions(data_format=4), times=2)
-
-    assert dict(found.pairs) | found.values == STORED
-    assert [(one.keys, one.may_continue) for one in cluster.requests(Kind.KV_LOOKUP)] == [((), False)]
 
 
 @pytest.mark.parametrize("is_behind", [False, True])

@@ -9,7 +9,7 @@ import pytest
 import nokv
 from nokv.client.transactions.write import Write
 from nokv.proto.frame import Kind
-from nokv.proto.kv import Condition, Mutation, MutationOp
+from nokv.proto.kv import COMMIT_KINDS, Condition, Mutation, MutationOp
 from nokv.testing import MemoryClient
 from tests.client.fakes.fake_cluster import FakeCluster, Fault
 from tests.client.fakes.simulation import Simulation
@@ -37,7 +37,7 @@ def test_the_outcome_of_every_write_can_be_looked_up(name: str, fault: Fault) ->
     async def scenario() -> None:
         async with sim.client(timeout=3) as db:
             before = await db.now()
-            rule = cluster.rule(lambda got: fault if got.kind in (Kind.KV_ONE_PHASE, Kind.KV_ATOMIC) else None)
+            rule = cluster.rule(lambda got: fault if got.kind in COMMIT_KINDS else None)
             with pytest.raises(nokv.NokvError) as caught:
                 await WRITES[name](db)
             assert caught.value.outcome == "unknown"

@@ -7,7 +7,8 @@ from itertools import count, pairwise
 import pytest
 
 import nokv
-from nokv.proto.errors import FormatTooLow, UnknownKind
+from nokv.proto.errors import ServerIsBusy
+from nokv.proto.fixed_texts import ORACLE_IS_SILENT
 from nokv.proto.frame import Kind
 from nokv.recipes import AsyncLock, AsyncQueue
 from tests.client.fakes.fake_cluster import FakeCluster
@@ -144,7 +145,7 @@ def test_calls_in_several_regions_need_no_more_than_in_version_0_3() -> None:
 
 
 def test_an_insert_into_several_regions_sends_one_request_to_each_and_still_finds_duplicates() -> None:
-    sim = Simulation(FakeCluster(cuts=(b"_table/users/r",), limits={"data_format": 5}))
+    sim = Simulation(FakeCluster(cuts=(b"_table/users/r",)))
 
     async def scenario() -> None:
         async with sim.client() as db:
@@ -167,15 +168,13 @@ def test_an_insert_into_several_regions_sends_one_request_to_each_and_still_find
     sim.run(scenario())
 
 
-@pytest.mark.parametrize("is_older", [False, True], ids=["format 3", "nodes of 0.3"])
-def test_calls_work_without_the_new_requests_and_do_not_raise_the_format(is_older: bool) -> None:
+def test_calls_work_while_the_leaders_get_no_timestamps() -> None:
     cluster = FakeCluster()
-    refused = {Kind.KV_CONDITIONAL_WRITE, Kind.KV_SEQUENCE, *([Kind.KV_LOOKUP] * is_older)}
-    cluster.rule(lambda one: (UnknownKind(one.kind) if is_older else FormatTooLow(4)) if one.kind in refused else None)
+    refused = {Kind.KV_CONDITIONAL_WRITE, Kind.KV_SEQUENCE, Kind.KV_LOOKUP}
+    cluster.rule(lambda one: ServerIsBusy(ORACLE_IS_SILENT) if one.kind in refused else None)
 
-    assert round_trips(cluster)["find"] == (3 if is_older else 1)
-    assert [cluster.count(kind) for kind in refused] == [1] * len(refused)
-    assert cluster.count(Kind.RAISE_FORMAT) == 0
+    assert round_trips(cluster)["find"] == 3
+    assert sum(map(cluster.count, refused)) == 1
 
 
 @pytest.mark.parametrize("name", ["find", "insert", "order"])
@@ -195,7 +194,7 @@ def test_concurrent_tasks_share_their_messages(name: str, monkeypatch: pytest.Mo
 
 
 def test_a_transaction_does_not_lose_against_the_locks_of_its_clients_last_commit() -> None:
-    sim, runs = Simulation(FakeCluster(cuts=(b"m",), limits={"data_format": 5})), []
+    sim, runs = Simulation(FakeCluster(cuts=(b"m",))), []
     sim.cluster.commits_secondaries = False
 
     async def write(tx: nokv.AsyncTxn, value: bytes) -> None:

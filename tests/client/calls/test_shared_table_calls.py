@@ -16,7 +16,7 @@ CUTS = (b"_table/t/i/", b"_table/t/i/mail/", b"_table/t/r/")
 
 
 def run(scenario, **options) -> None:
-    sim = Simulation(FakeCluster(cuts=CUTS, limits={"data_format": 5}))
+    sim = Simulation(FakeCluster(cuts=CUTS))
 
     async def main() -> None:
         async with sim.client(**options) as db:
@@ -85,7 +85,7 @@ def test_each_insert_with_an_unknown_outcome_resolves_to_its_own_outcome(loss: F
 
 
 def test_an_insert_needs_no_locks_after_a_split_has_cut_off_only_the_definition() -> None:
-    sim = Simulation(FakeCluster(limits={"data_format": 5}))
+    sim = Simulation(FakeCluster())
 
     async def main() -> None:
         async with sim.client() as db:

@@ -8,8 +8,8 @@ import pytest
 
 import nokv
 from nokv.client.batching.write_ids import AGE_S_MAX, BLOCK_SIZE
-from nokv.client.routing.older_nodes import OLD_NODE_S
-from nokv.proto.errors import ErrorDetail, ServerIsBusy, SnapshotTooOld, UnknownKind
+from nokv.client.routing.silent_oracle import SILENT_ORACLE_S
+from nokv.proto.errors import ErrorDetail, ServerIsBusy, SnapshotTooOld
 from nokv.proto.fixed_texts import ORACLE_IS_SILENT, OVERTAKEN
 from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts
@@ -26,7 +26,6 @@ WRITES: dict[str, Callable[[nokv.AsyncClient], Awaitable[object]]] = {
     "add": lambda db: db.add(b"k"),
     "concurrent puts": lambda db: asyncio.gather(db.put(b"k", b"v"), db.put(b"l", b"v")),
 }
-OLD_NODE = UnknownKind(Kind.KV_ATOMIC_PREFETCHED)
 SILENT = ServerIsBusy(ORACLE_IS_SILENT)
 TOO_OLD = SnapshotTooOld(Ts(1), Ts(2))
 
@@ -103,7 +102,7 @@ def test_a_block_is_not_used_after_a_new_connection(sim: Simulation) -> None:
     assert sent(sim) == ["timestamp", "plain"]
 
 
-@pytest.mark.parametrize("refusal", [OLD_NODE, SILENT, TOO_OLD, UNISSUED_START_TS])
+@pytest.mark.parametrize("refusal", [SILENT, TOO_OLD, UNISSUED_START_TS])
 def test_a_refused_write_continues_with_a_new_timestamp(sim: Simulation, refusal: ErrorDetail) -> None:
     async def scenario(db: nokv.AsyncClient) -> None:
         sim.cluster.fail_next(Kind.KV_ATOMIC, refusal)
@@ -125,18 +124,18 @@ def test_an_overtaken_write_continues_as_a_plain_write_without_a_pause(sim: Simu
     assert sent(sim) == ["stamped", "timestamp", "plain", "stamped"]
 
 
-def test_an_older_node_is_asked_again_only_after_a_pause(sim: Simulation) -> None:
+def test_a_leader_without_timestamps_is_asked_again_only_after_a_pause(sim: Simulation) -> None:
     async def scenario(db: nokv.AsyncClient) -> None:
-        sim.cluster.fail_next(Kind.KV_ATOMIC, OLD_NODE)
-        for pause_s in (0, 0, OLD_NODE_S, 0, 0):
+        sim.cluster.fail_next(Kind.KV_ATOMIC, SILENT)
+        for pause_s in (0, 0, SILENT_ORACLE_S, 0, 0):
             await db.add(b"k")
             await asyncio.sleep(pause_s)
 
     run_with_block(sim, scenario)
-    assert sent(sim) == ["stamped", *["timestamp", "plain"] * 4, "stamped"]
+    assert sent(sim) == ["stamped", *["timestamp", "plain"] * 3, "stamped", "stamped"]
 
 
-@pytest.mark.parametrize("refusal", [OLD_NODE, SILENT])
+@pytest.mark.parametrize("refusal", [SILENT])
 @pytest.mark.parametrize("fault", Fault)
 def test_a_write_without_an_answer_keeps_its_identity_and_commits_above_a_new_timestamp(
     sim: Simulation, fault: Fault, refusal: ErrorDetail

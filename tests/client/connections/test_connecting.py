@@ -129,7 +129,9 @@ def test_a_node_may_start_after_the_client(kind: str, free_port: int) -> None:
     nodes.__exit__(None, None, None)
 
 
-HELLO_OF_ANOTHER_CLUSTER = encode(Kind.OK, 1, 0, encode_body(HelloReply(VERSION, ClusterId(99), StoreId(1), "x")))
+HELLO_OF_ANOTHER_CLUSTER = encode(
+    Kind.OK, 1, 0, encode_body(HelloReply(VERSION, ClusterId(99), StoreId(1), "x", reads_passes=True))
+)
 
 
 @pytest.mark.parametrize(
@@ -170,7 +172,7 @@ def test_a_node_refuses_a_client_of_another_cluster(kind: str, nodes: FakeNodes)
 
 def test_a_connected_client_warns_once_about_a_node_of_another_cluster() -> None:
     session = Session()
-    session.accept(HelloReply(VERSION, ClusterId(5), StoreId(1), "test", FakeCluster().limits))
+    session.accept(HelloReply(VERSION, ClusterId(5), StoreId(1), "test", FakeCluster().limits, reads_passes=True))
     warnings = []
     for _ in range(2):
         link = Link("node:6658", session, lambda _link: None, hello_id=1, handshake_due=0)

@@ -66,7 +66,7 @@ def take(link: Link) -> list[bytes]:
 
 
 def hello_reply(cluster: int = 7, protocol: int = VERSION, limits: dict[str, int] | None = None) -> bytes:
-    reply = HelloReply(protocol, ClusterId(cluster), StoreId(1), "x", limits or {})
+    reply = HelloReply(protocol, ClusterId(cluster), StoreId(1), "x", limits or {}, reads_passes=True)
     return encode(Kind.OK, 1, 0, encode_body(reply))
 
 
@@ -289,8 +289,8 @@ def test_a_request_that_expires_before_the_handshake_names_an_unresolved_host() 
 )
 def test_only_another_directory_or_an_older_version_lowers_the_data_format(directory, limits, known) -> None:
     session = Session()
-    session.accept(HelloReply(VERSION, 7, 1, "test", {"data_format": 5}, directory=b"a"))
+    session.accept(HelloReply(VERSION, 7, 1, "test", {"data_format": 5}, directory=b"a", reads_passes=True))
 
-    session.accept(HelloReply(VERSION, 7, 1, "test", limits, directory=directory))
+    session.accept(HelloReply(VERSION, 7, 1, "test", limits, directory=directory, reads_passes=True))
 
     assert session.limits.data_format == known

@@ -8,7 +8,7 @@ from nokv.proto.ids import ClusterId, StoreId
 
 def connect(session: Session, store_id: int, directory: bytes, *lost: tuple[StoreId, bytes]) -> Link:
     link = Link(f"node{store_id}:1", session, lambda _link: None, hello_id=1, handshake_due=1.0)
-    reply = HelloReply(VERSION, ClusterId(7), StoreId(store_id), "", {}, directory, lost)
+    reply = HelloReply(VERSION, ClusterId(7), StoreId(store_id), "", {}, directory, lost, reads_passes=True)
     link.received(encode(Kind.OK, 1, 0, encode_body(reply)))
     return link
 

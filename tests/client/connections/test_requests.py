@@ -530,12 +530,11 @@ def test_get_many_asks_all_regions_at_the_same_time() -> None:
     async def scenario() -> None:
         async with sim.client() as db:
             await db.get_many([b"a", b"k", b"z"])
+            ts = await db.now()
             began = sim.now()
-            found = await db.get_many([b"z", b"nothing", b"a", b"k", b"a"])
+            found = await db.get_many([b"z", b"nothing", b"a", b"k", b"a"], at=ts)
             assert list(found.items()) == [(b"z", b"3"), (b"a", b"1"), (b"k", b"2")]
-            assert sim.now() - began == pytest.approx(4 * LATENCY_S), (
-                "one round trip for the timestamp, one for all regions"
-            )
+            assert sim.now() - began == pytest.approx(2 * LATENCY_S)
 
     sim.run(scenario())
 
@@ -570,6 +569,7 @@ def test_get_many_sends_smaller_requests_if_replies_are_too_large() -> None:
     sim.run(scenario())
 
 
+@pytest.mark.usefixtures("own_secondaries")
 def test_put_many_takes_one_request_if_all_keys_are_in_one_region() -> None:
     sim = Simulation(FakeCluster(cuts=(b"m",)))
 

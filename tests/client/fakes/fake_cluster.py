@@ -56,6 +56,15 @@ from nokv.storage.memory_engine import MemoryEngine
 
 CLUSTER_ID = ClusterId(77)
 
+KINDS_WITH_SPANS = (
+    Kind.KV_EXTENDED_ONE_PHASE,
+    Kind.KV_PREWRITE_UPDATES,
+    Kind.KV_REFRESH,
+    Kind.KV_CONDITIONAL_WRITE,
+    Kind.KV_SEQUENCE,
+    Kind.KV_LOOKUP,
+)
+
 
 class Fault(Enum):
     """A fault that loses a message."""
@@ -303,7 +312,7 @@ class FakeCluster:
             return self._not_leader(region.id)
         request = kv.REQUEST_DECODERS[received.kind].decode(received.body)
         if request.epoch != region.epoch or (
-            received.kind in (*kv.FORMAT_OF, Kind.KV_LOOKUP)
+            received.kind in KINDS_WITH_SPANS
             and not received.is_leased
             and not footprint_of(request).is_within(region.start, region.end)
         ):
@@ -348,7 +357,7 @@ class FakeCluster:
         self.names.append(hello.client_name)
         if hello.cluster_id not in (0, self.cluster_id):
             return ClusterMismatch(self.cluster_id, hello.cluster_id)
-        return HelloReply(VERSION, self.cluster_id, received.store_id, "test", self.limits)
+        return HelloReply(VERSION, self.cluster_id, received.store_id, "test", self.limits, reads_passes=True)
 
     def routes(self, request: RoutesRequest) -> RoutesReply:
         """One page of the directory."""

@@ -14,6 +14,8 @@ from random import Random
 from types import SimpleNamespace
 from unittest.mock import patch
 
+from msgspec.structs import replace
+
 from nokv.client._sync.transactions.commits import Commits
 from nokv.client._sync.transactions.locks import LockResolver
 from nokv.client._sync.transactions.one_phase import CommitParts
@@ -22,8 +24,9 @@ from nokv.client.connections.net import WITHDRAWN
 from nokv.client.errors import NokvError, TimeoutError, error_of
 from nokv.client.limits import Limits
 from nokv.client.outcome import Outcome
-from nokv.client.routing.older_nodes import OlderNodes
 from nokv.client.routing.retry import Exchange, Failure, RegionRequest, is_temporary
+from nokv.client.routing.silent_oracle import LeaderTimestamps
+from nokv.client.transactions.commit_attempt import first_attempt
 from nokv.client.transactions.commit_machine import KeyGroup
 from nokv.client.transactions.read_set import ReadSpans
 from nokv.client.transactions.write import Write
@@ -278,7 +281,7 @@ class ModelClient:
         self.net = SimpleNamespace(now=lambda: 0.0, restart_with=lambda _user: None, on_close=lambda _finish: None)
         self.cache, self.session = SimpleNamespace(lookup=lambda _key: None), SimpleNamespace(limits=Limits())
         self.write_ids = SimpleNamespace(drop=lambda: None)
-        self.older_nodes = OlderNodes(self.net.now)
+        self.leader_timestamps = LeaderTimestamps(self.net.now)
         self._oracle = self
 
     def step(self) -> None:
@@ -296,7 +299,7 @@ class ModelClient:
     def route_of(self, _ctx, key):
         return self.model.groups([key])[0][0]
 
-    def send_all(self, _ctx, requests, on_send):
+    def send_all(self, _ctx, requests, on_send=lambda _request: None):
         self.step()
         for request in requests:
             on_send(request)
@@ -337,6 +340,9 @@ class ModelClient:
             self.model.now_ms += 1
             self.model.apply(kv.BatchRollbackRequest(EPOCH, (lock.key,), lock.start_ts))
 
+    def remember(self, _transaction, _commit_ts) -> None:
+        """The model has no later calls."""
+
     def clean_up(self, machine, trace) -> bool:
         self.decided.append(machine)
         return True
@@ -350,12 +356,14 @@ class ModelClient:
 def run_commit(model: CommitModel, mutations: Sequence[Mutation], protocol: str) -> str:
     """Run one commit. Returns its outcome. `protocol`: "stamped", "plain" or "two phases"."""
     reads, start_ts = ReadSpans((), fits_entry=protocol != "two phases"), model.next_ts()
-    write = Write(mutations, reads=reads, snapshot_ts=start_ts, stamp_ts=start_ts * (protocol == "plain"))
+    write = Write(mutations, reads=reads, snapshot_ts=start_ts)
     client = ModelClient(model, write)
     with patch("nokv.client._sync.transactions.commits.BackgroundCommits", lambda *_parts: client):
         commits = Commits(CommitParts(*[client] * 5), None, (), lambda *_write: NokvError("", outcome="unknown"))
+    attempt = replace(first_attempt(write), stamp_ts=start_ts * (protocol == "plain"))
     try:
-        commits.commit(CallContext("commit", 0.0, 1.0, RANDOM), write)
+        with patch("nokv.client._sync.transactions.commits.first_attempt", lambda _write: attempt):
+            commits.commit(CallContext("commit", 0.0, 1.0, RANDOM), write)
     except NokvError as error:
         assert (error.outcome == "unknown") == (write.progress.outcome is Outcome.UNKNOWN)
     for machine in client.decided if model.choose(2) == 0 else ():  # the client cleans up, or dies before

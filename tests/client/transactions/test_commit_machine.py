@@ -166,6 +166,7 @@ def plant(bug: str, patch: pytest.MonkeyPatch) -> None:
     ],
 )
 @pytest.mark.pure_python
+@pytest.mark.usefixtures("own_secondaries")
 def test_the_model_detects_planted_bugs(bug: str, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     cuts, keys = SHAPES["three keys in two regions"]
     plant(bug, monkeypatch)
@@ -310,6 +311,7 @@ def test_all_prewrites_are_sent_together_with_the_primary_first() -> None:
         assert (decoded.lock_ttl_ms, decoded.txn_size) == (LOCK_TTL_MS, 2)
 
 
+@pytest.mark.usefixtures("own_secondaries")
 def test_the_primary_is_committed_before_the_secondaries() -> None:
     """The timestamp is taken after the last prewrite, and secondaries are sent after the answer for the primary."""
     machine, requests = in_phase(Phase.PREWRITE)
@@ -381,6 +383,7 @@ def test_final_refusals_end_the_commit_in_every_phase(detail: ErrorDetail) -> No
     "detail", [NotLeader(RegionId(1)), EpochNotMatch(RegionId(1)), ServerIsBusy("x"), DeadlineExceeded("x")]
 )
 @pytest.mark.parametrize("phase", [Phase.PREWRITE, Phase.COMMIT, Phase.COMMIT_SECONDARIES])
+@pytest.mark.usefixtures("own_secondaries")
 def test_refusals_because_of_routes_or_load_repeat_the_same_requests(detail: ErrorDetail, phase: Phase) -> None:
     machine, requests = in_phase(phase)
     for request in requests:
@@ -444,6 +447,7 @@ def test_a_transaction_rolled_back_by_another_client_fails(detail: ErrorDetail) 
     assert machine.phase is Phase.ROLLBACK_PRIMARY
 
 
+@pytest.mark.usefixtures("own_secondaries")
 def test_a_secondary_committed_by_another_client_is_done() -> None:
     machine, requests = in_phase(Phase.COMMIT_SECONDARIES)
     machine.answered(requests[0], LockNotFound(b"z", START))

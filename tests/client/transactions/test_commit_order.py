@@ -55,19 +55,3 @@ def test_a_short_transaction_takes_one_timestamp() -> None:
             assert sim.cluster.count(Kind.TSO) == 1
 
     sim.run(scenario())
-
-
-def test_a_transaction_with_an_expiry_time_commits_at_the_timestamp_of_its_ttl() -> None:
-    sim = Simulation()
-
-    async def scenario() -> None:
-        async with sim.client() as db:
-            await db.connect()
-            async with db.begin() as tx:
-                await tx.put_until(b"k", b"new", 1 << 30)
-                await asyncio.sleep(0.002)
-
-            assert sim.cluster.count(Kind.TSO) == 2
-            assert tx.commit_ts == sim.cluster.last_ts
-
-    sim.run(scenario())

@@ -9,8 +9,8 @@ import pytest
 import nokv
 from nokv.client.transactions.commit_machine import HEARTBEAT_MS, CommitMachine
 from nokv.client.transactions.write import ConditionError, PendingWrite, Write
-from nokv.proto.errors import KeyIsLocked, ReadConflict, ServerFault, ServerIsBusy, UnknownKind
-from nokv.proto.fixed_texts import NO_LEASE
+from nokv.proto.errors import KeyIsLocked, ReadConflict, ServerFault, ServerIsBusy
+from nokv.proto.fixed_texts import NO_LEASE, ORACLE_IS_SILENT
 from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Condition, Mutation, MutationOp
@@ -43,6 +43,7 @@ def sim() -> Simulation:
 
 
 @pytest.mark.parametrize("keys", [(b"a",), (b"a", b"z")])
+@pytest.mark.usefixtures("own_secondaries")
 def test_an_unreadable_reply_leaves_the_outcome_unknown(sim: Simulation, keys: tuple[bytes, ...]) -> None:
     sim.cluster.rule(lambda one: repr(sim.cluster.apply(one.decoded())) if one.kind == Kind.KV_ONE_PHASE else None)
 
@@ -57,6 +58,7 @@ def test_an_unreadable_reply_leaves_the_outcome_unknown(sim: Simulation, keys: t
 
 
 @pytest.mark.parametrize("keys", [(b"a",), (b"a", b"z")])
+@pytest.mark.usefixtures("own_secondaries")
 def test_a_lost_answer_on_a_full_disk_leaves_the_outcome_unknown_and_names_the_disk(sim: Simulation, keys) -> None:
     answers = iter([Fault.LOSE_REPLY])
     sim.cluster.rule(lambda one: next(answers, FULL_DISK) if one.kind == Kind.KV_ONE_PHASE else None)
@@ -154,8 +156,8 @@ def test_each_call_of_write_if_has_its_own_outcome(sim: Simulation) -> None:
     sim.run(scenario())
 
 
-def test_several_jobs_for_older_nodes_have_the_errors_of_a_transaction(sim: Simulation) -> None:
-    answers = {Kind.KV_SEQUENCE: UnknownKind(Kind.KV_SEQUENCE), Kind.KV_ONE_PHASE: Fault.LOSE_REPLY}
+def test_several_jobs_with_a_silent_oracle_have_the_errors_of_a_transaction(sim: Simulation) -> None:
+    answers = {Kind.KV_SEQUENCE: ServerIsBusy(ORACLE_IS_SILENT), Kind.KV_ONE_PHASE: Fault.LOSE_REPLY}
     sim.cluster.rule(lambda one: answers.get(one.kind))
 
     async def scenario() -> None:
@@ -165,7 +167,6 @@ def test_several_jobs_for_older_nodes_have_the_errors_of_a_transaction(sim: Simu
             assert await caught.value.resolve()
 
     sim.run(scenario())
-    assert not sim.cluster.count(Kind.RAISE_FORMAT)
 
 
 # ---- time -----------------------------------------------------------------------------------------------------------
@@ -173,7 +174,7 @@ def test_several_jobs_for_older_nodes_have_the_errors_of_a_transaction(sim: Simu
 
 @pytest.mark.parametrize("keys", [(b"a",), (b"a", b"z")], ids=["one region", "two regions"])
 @pytest.mark.parametrize("value", [b"old", b"new"])
-@pytest.mark.parametrize("refusal", ["no lease", "late", "older node"])
+@pytest.mark.parametrize("refusal", ["no lease", "late", "silent oracle"])
 def test_a_blind_write_checks_a_stable_key_that_the_leader_cannot(sim: Simulation, refusal, value, keys) -> None:
     """The key is written just before the leader refuses."""
     cluster = sim.cluster
@@ -186,7 +187,7 @@ def test_a_blind_write_checks_a_stable_key_that_the_leader_cannot(sim: Simulatio
         if [one.is_leased for one in cluster.received].count(True) == 1:
             cluster.put([(b"k", value)])
         late = ReadConflict(b"a", received.decoded().start_ts)
-        return {"no lease": ServerIsBusy(NO_LEASE), "late": late}.get(refusal, UnknownKind(Kind.KV_LEASED_WRITE))
+        return {"no lease": ServerIsBusy(NO_LEASE), "late": late}.get(refusal, ServerIsBusy(ORACLE_IS_SILENT))
 
     async def scenario() -> None:
         async with sim.client(timeout=20.0) as db:
@@ -199,7 +200,7 @@ def test_a_blind_write_checks_a_stable_key_that_the_leader_cannot(sim: Simulatio
 
 
 def test_a_plain_commit_of_an_expiring_value_renews_its_timestamp(sim: Simulation) -> None:
-    sim.cluster.fail_next(Kind.KV_ONE_PHASE, UnknownKind(Kind.KV_ONE_PHASE_PREFETCHED), ServerIsBusy("x"))
+    sim.cluster.fail_next(Kind.KV_ONE_PHASE, ServerIsBusy(ORACLE_IS_SILENT), ServerIsBusy("x"))
 
     async def scenario() -> None:
         async with sim.client() as db:
@@ -210,6 +211,7 @@ def test_a_plain_commit_of_an_expiring_value_renews_its_timestamp(sim: Simulatio
     assert accepted.start_ts == refused.start_ts < refused.min_commit_ts < accepted.min_commit_ts
 
 
+@pytest.mark.usefixtures("own_secondaries")
 def test_a_slow_commit_locks_its_primary_and_has_heartbeats_until_its_decision(sim: Simulation) -> None:
     cluster = sim.cluster
     cluster.limits = {"lock_ttl_ms_max": 7000}
@@ -233,6 +235,7 @@ def test_a_slow_commit_locks_its_primary_and_has_heartbeats_until_its_decision(s
 # ---- traces and hooks -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.usefixtures("own_secondaries")
 def test_the_cleanup_has_the_trace_and_the_priority_of_its_commit(sim: Simulation) -> None:
     async def scenario() -> None:
         async with sim.client() as db:

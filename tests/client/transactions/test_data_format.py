@@ -1,20 +1,19 @@
-"""Commits with new kinds of requests in a cluster that was upgraded, completely or in part."""
+"""Commits wait while a node has a data format that is too low, and errors name what prevents a raise."""
 
 from collections.abc import Awaitable, Callable
 
 import pytest
-from msgspec.structs import replace
 
 import nokv
-from nokv.proto.control import StatusReply
-from nokv.proto.errors import FormatTooLow, ServerIsBusy, UnknownKind
-from nokv.proto.formats import NEWEST_FORMAT, NodeFormats
+from nokv.proto.errors import FormatTooLow, ServerIsBusy
+from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import Kind
 from nokv.proto.ids import StoreId
-from nokv.proto.kv import FORMAT_OF
 from nokv.testing import MemoryClient
-from tests.client.fakes.fake_cluster import FakeCluster, Fault, ReceivedRequest
+from tests.client.fakes.fake_cluster import FakeCluster
 from tests.client.fakes.simulation import Simulation
+
+NEWER_KINDS = (Kind.KV_CONDITIONAL_WRITE, Kind.KV_EXTENDED_ONE_PHASE, Kind.KV_PREWRITE_UPDATES, Kind.KV_REFRESH)
 
 Transaction = Callable[[nokv.AsyncTxn], Awaitable[None]]
 
@@ -60,76 +59,42 @@ def commit(sim: Simulation, transaction: Transaction) -> tuple[nokv.NokvError | 
     return outcome
 
 
-def refuse_new_kinds(sim: Simulation, control: FormatTooLow) -> None:
-    sim.cluster.rule(lambda received: FormatTooLow(2) if received.kind in FORMAT_OF else None)
-    sim.cluster.rule(lambda received: control if received.kind == Kind.RAISE_FORMAT else None)
-
-
 @transactions
-def test_a_commit_sends_no_additional_request_if_the_cluster_has_the_format(transaction: Transaction) -> None:
+def test_a_commit_waits_until_the_leader_has_learned_the_format(transaction: Transaction) -> None:
     sim = cluster()
-    assert commit(sim, transaction)[0] is None
+    for kind in NEWER_KINDS:
+        sim.cluster.fail_next(kind, FormatTooLow(4), ServerIsBusy("the region's leader waits for data format 7"))
+    error, data = commit(sim, transaction)
+    assert (error, data[b"a"]) == (None, b"1")
     assert sim.cluster.count(Kind.RAISE_FORMAT) == 0
 
 
-@transactions
-def test_the_first_commit_waits_until_the_format_is_raised(transaction: Transaction) -> None:
-    sim = cluster()
-    for kind in FORMAT_OF:
-        sim.cluster.fail_next(kind, FormatTooLow(2), FormatTooLow(2))
-    sim.cluster.fail_next(Kind.RAISE_FORMAT, ServerIsBusy("raising"), ServerIsBusy("raising"))
-    error, data = commit(sim, transaction)
-    assert (error, data[b"a"]) == (None, b"1")
+def test_a_commit_in_a_cluster_that_keeps_a_low_format_names_the_command() -> None:
+    sim = Simulation(FakeCluster())
+    sim.cluster.rule(lambda received: FormatTooLow(4) if received.kind in NEWER_KINDS else None)
+
+    async def scenario() -> None:
+        async with sim.client() as db:
+            with pytest.raises(nokv.TimeoutError, match="nokv-node ctl data-format --raise") as caught:
+                await db.run(in_one_region)
+            assert caught.value.outcome == "not_applied"
+
+    sim.run(scenario())
 
 
-@transactions
-def test_a_commit_fails_at_once_and_names_the_nodes_that_prevent_the_format(transaction: Transaction) -> None:
+def test_a_refused_raise_names_the_nodes_that_prevent_it_at_once() -> None:
     sim = cluster()
-    refuse_new_kinds(sim, FormatTooLow(2, (StoreId(1), StoreId(2)), (StoreId(3),)))
-    error, data = commit(sim, transaction)
-    assert isinstance(error, nokv.UpgradeRequiredError)
+    sim.cluster.fail_next(Kind.RAISE_FORMAT, FormatTooLow(7, (StoreId(1), StoreId(2)), (StoreId(3),)))
+
+    async def scenario() -> nokv.UpgradeRequiredError:
+        async with sim.client() as db:
+            with pytest.raises(nokv.UpgradeRequiredError) as caught:
+                await db.cluster.raise_data_format()
+            return caught.value
+
+    error = sim.run(scenario())
     assert (error.outcome, error.retryable, error.outdated, error.silent) == ("not_applied", False, (1, 2), (3,))
     assert all(words in str(error) for words in ("all nodes must be upgraded", "stores 1, 2", "store 3"))
-    assert data == {}
-    assert sim.cluster.count(Kind.RAISE_FORMAT) == 1
-
-
-@transactions
-def test_older_nodes_are_named_although_they_do_not_know_the_requests(transaction: Transaction) -> None:
-    sim = cluster()
-    sim.cluster.fail_next(Kind.STATUS, ServerIsBusy("starting"))
-
-    @sim.cluster.rule
-    def older_nodes(received: ReceivedRequest) -> object:
-        if received.kind == Kind.STATUS and received.store_id != 2:
-            return StatusReply(replace(sim.cluster.status(received.store_id), formats=NodeFormats()))
-        return UnknownKind(received.kind) if received.kind in {*FORMAT_OF, Kind.RAISE_FORMAT} else None
-
-    error, data = commit(sim, transaction)
-    assert isinstance(error, nokv.UpgradeRequiredError)
-    assert (error.outcome, error.outdated, data) == ("not_applied", (1, 3), {})
-
-
-@pytest.mark.parametrize("refusal", [FormatTooLow(2, holding=(StoreId(2),)), FormatTooLow(2, outdated=(StoreId(2),))])
-def test_the_error_of_a_held_format_names_the_setting_and_the_command(refusal: FormatTooLow) -> None:
-    """The second refusal is that of a leader of version 0.3."""
-    sim = cluster()
-    refuse_new_kinds(sim, refusal)
-    holds = StatusReply(replace(sim.cluster.status(2), formats=NodeFormats(withheld=3)))
-    sim.cluster.rule(lambda received: holds if received.kind == Kind.STATUS else None)
-    error, data = commit(sim, with_updates)
-    assert isinstance(error, nokv.UpgradeRequiredError)
-    assert (error.outcome, error.outdated, error.holding, data) == ("not_applied", (), (2,), {})
-    assert "node.hold_data_format of store 2" in str(error) and "nokv-node ctl data-format --raise" in str(error)
-
-
-def test_the_outcome_is_known_although_an_earlier_attempt_got_no_answer() -> None:
-    sim = cluster()
-    sim.cluster.fail_next(Kind.KV_EXTENDED_ONE_PHASE, Fault.LOSE_REQUEST)
-    refuse_new_kinds(sim, FormatTooLow(2, (StoreId(1),)))
-    error, data = commit(sim, in_one_region)
-    assert isinstance(error, nokv.UpgradeRequiredError)
-    assert (error.outcome, data) == ("not_applied", {})
 
 
 def test_a_store_in_memory_has_the_newest_format() -> None:

@@ -6,7 +6,6 @@ from contextlib import nullcontext
 import pytest
 
 import nokv
-from nokv.client.limits import Limits
 from nokv.mvcc.limits import APPLY_LIMITS
 from nokv.proto import kv
 from nokv.proto.errors import LimitExceeded, RolledBack
@@ -51,11 +50,6 @@ def test_a_transaction_beyond_a_limit_sends_nothing(sim: Simulation, value_bytes
     with pytest.raises(nokv.LimitError, match=name):
         put_all(sim, dict.fromkeys([*KEYS, b"last"], bytes(value_bytes)))
     assert not sim.cluster.count(Kind.KV_PREWRITE)
-
-
-def test_older_nodes_keep_their_limits_for_transactions() -> None:
-    with pytest.raises(nokv.LimitError, match="txn_keys_max is 10000"):
-        Limits.from_hello({"txn_keys_max": 10_000}).check_commit(10_001, 0)
 
 
 def test_a_refusal_rolls_back_the_earlier_windows_and_sends_no_later_one(sim: Simulation) -> None:

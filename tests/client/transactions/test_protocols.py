@@ -3,12 +3,12 @@
 import pytest
 
 from nokv.client.limits import Limits
-from nokv.client.routing.older_nodes import OlderNodes
+from nokv.client.routing.silent_oracle import LeaderTimestamps
 from nokv.client.transactions.commit_attempt import ONE_PHASE_KEYS_MAX, CommitAttempt
 from nokv.client.transactions.protocols import CommitProtocol, choose_protocol
 from nokv.client.transactions.write import Declined
-from nokv.proto.errors import FormatTooLow
-from nokv.proto.frame import Kind
+from nokv.proto.errors import ServerIsBusy
+from nokv.proto.fixed_texts import ORACLE_IS_SILENT
 from nokv.proto.ids import RegionId, Ts
 from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import FIRST_EPOCH, Region
@@ -25,11 +25,14 @@ def insert(*keys: bytes, **fields) -> CommitAttempt:
     return put(*keys, conditions=[Condition(key) for key in keys], **fields)
 
 
-def nodes_without(*kinds: int) -> OlderNodes:
-    nodes = OlderNodes(lambda: 0.0)
-    for kind in kinds:
-        nodes.learn(kind, FormatTooLow(4))
-    return nodes
+def answering_oracle() -> LeaderTimestamps:
+    return LeaderTimestamps(lambda: 0.0)
+
+
+def silent_oracle() -> LeaderTimestamps:
+    timestamps = answering_oracle()
+    timestamps.learn(ServerIsBusy(ORACLE_IS_SILENT))
+    return timestamps
 
 
 @pytest.mark.parametrize(
@@ -47,11 +50,11 @@ def nodes_without(*kinds: int) -> OlderNodes:
     ],
 )
 def test_a_write_takes_the_cheapest_protocol_that_can_commit_it(write: CommitAttempt, protocol: CommitProtocol) -> None:
-    assert choose_protocol(write, REGION, Limits(), nodes_without()) is protocol
+    assert choose_protocol(write, REGION, Limits(), answering_oracle()) is protocol
 
 
-def test_an_older_data_format_reads_the_conditions_but_commits_a_put_in_one_request() -> None:
-    nodes = nodes_without(Kind.KV_CONDITIONAL_WRITE, Kind.KV_ONE_PHASE_PREFETCHED)
+def test_with_a_silent_oracle_the_client_reads_the_conditions_but_commits_a_put_in_one_request() -> None:
+    nodes = silent_oracle()
 
     assert choose_protocol(insert(b"a"), REGION, Limits(), nodes) is CommitProtocol.LOCKS
     assert choose_protocol(put(b"a"), REGION, Limits(), nodes) is CommitProtocol.ONE_REQUEST
@@ -60,9 +63,11 @@ def test_an_older_data_format_reads_the_conditions_but_commits_a_put_in_one_requ
 def test_a_write_whose_leader_has_no_lease_takes_two_phases() -> None:
     write = insert(b"a", leased=[Condition(b"z")])
 
-    assert choose_protocol(write, REGION, Limits(), nodes_without(), Declined.NOT_STAMPED) is CommitProtocol.TWO_PHASES
+    assert (
+        choose_protocol(write, REGION, Limits(), answering_oracle(), Declined.NOT_STAMPED) is CommitProtocol.TWO_PHASES
+    )
 
 
 @pytest.mark.parametrize("declined", Declined)
 def test_a_declined_commit_in_one_request_is_not_chosen_again(declined: Declined) -> None:
-    assert choose_protocol(put(b"a"), REGION, Limits(), nodes_without(), declined) is not CommitProtocol.ONE_REQUEST
+    assert choose_protocol(put(b"a"), REGION, Limits(), answering_oracle(), declined) is not CommitProtocol.ONE_REQUEST

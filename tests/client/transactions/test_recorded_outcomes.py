@@ -15,8 +15,8 @@ from tests.client.transactions.write_scripts import ENDINGS, SCRIPTED_KINDS, SHA
 
 RECORD = Path(__file__).with_name("recorded_outcomes.txt")
 SECOND_STEPS = {
-    "lose_request": ("split", "locked", "conflict", "late", "too_old", "old_node", "disk_full", "outage"),
-    "lose_reply": ("split", "too_old", "old_node", "fault", "always_busy", "cancel_in_pause"),
+    "lose_request": ("split", "locked", "conflict", "late", "too_old", "silent_oracle", "disk_full", "outage"),
+    "lose_reply": ("split", "too_old", "silent_oracle", "fault", "always_busy", "cancel_in_pause"),
     "locked": ("split", "too_large", "lose_request", "always_busy", "outage", "cancel"),
 }
 """What follows a step after which the client has to remember something."""

@@ -8,11 +8,9 @@ import pytest
 
 import nokv
 from nokv.client.transactions import read_set
-from nokv.mvcc import reader
 from nokv.mvcc.limits import APPLY_LIMITS, LIMITS
 from nokv.proto.frame import Kind
 from nokv.proto.ids import ts_of
-from nokv.proto.kv import BatchGetReply
 from nokv.testing import ManualClock, MemoryClient
 from tests.client.fakes.fake_cluster import FakeCluster, Fault
 from tests.client.fakes.memory_stores import CountingStore
@@ -169,13 +167,10 @@ def test_a_value_that_expires_before_the_commit_is_a_conflict(
     assert conflict is None if waited_s < 5 else "has expired" in str(conflict)
 
 
-@pytest.mark.parametrize("is_old", [False, True], ids=["node", "node of 0.3"])
 @pytest.mark.parametrize("read", ["get", "get_many", "scan"])
-def test_a_short_transaction_notices_an_expiry(monkeypatch: pytest.MonkeyPatch, read: str, is_old: bool) -> None:
+def test_a_short_transaction_notices_an_expiry(read: str) -> None:
     """Without a pause before its commit, only the expiry makes the transaction take a new timestamp."""
     sim = Simulation()
-    if is_old:
-        monkeypatch.setattr(reader, "BatchGetReply", lambda values, *_rest: BatchGetReply(values))
 
     async def scenario() -> None:
         async with sim.client(isolation="serializable") as db:

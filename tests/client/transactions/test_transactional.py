@@ -278,6 +278,7 @@ def test_threads_share_the_background_threads_of_a_client(
         assert db.get(b"z") == b"%d" % (count * rounds)
 
 
+@pytest.mark.usefixtures("own_secondaries")
 def test_close_waits_for_the_cleanup_of_commits(nodes: FakeNodes, cluster: FakeCluster) -> None:
     with nokv.Client(nodes.url) as db:
         for at in range(5):
@@ -285,6 +286,7 @@ def test_close_waits_for_the_cleanup_of_commits(nodes: FakeNodes, cluster: FakeC
     assert cluster.count(Kind.KV_ONE_PHASE) == 5 and cluster.locks() == 0
 
 
+@pytest.mark.usefixtures("own_secondaries")
 def test_the_blocking_commit_error_resolves_without_await(nodes: FakeNodes, cluster: FakeCluster) -> None:
     rule = cluster.rule(lambda received: Fault.LOSE_REPLY if received.kind == Kind.KV_ONE_PHASE else None)
     with nokv.Client(nodes.url) as db:

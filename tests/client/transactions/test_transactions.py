@@ -3,7 +3,7 @@
 import asyncio
 import pickle
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from itertools import pairwise
 
 import pytest
@@ -85,12 +85,14 @@ async def increment(tx: nokv.AsyncTxn, key: bytes) -> int:
 
 
 @pytest.mark.parametrize(("keys", "round_trips"), [([b"a"], 1), ([b"a", b"b"], 1), ([b"a", b"z"], 2), (KEYS, 2)])
+@pytest.mark.usefixtures("own_secondaries")
 def test_a_commit_takes_one_round_trip_in_one_region_and_two_in_several(keys: list[bytes], round_trips: int) -> None:
     """Requests to one node are sent together."""
     assert round_trips_of_commit(keys) == (round_trips, 0)
 
 
 @pytest.mark.usefixtures("two_phases")
+@pytest.mark.usefixtures("own_secondaries")
 def test_a_two_phase_commit_takes_three_round_trips() -> None:
     """One of them is for the commit timestamp."""
     assert round_trips_of_commit(KEYS) == (3, 1)
@@ -208,6 +210,7 @@ def test_heartbeats_find_the_next_leader(leader: Callable[[Simulation], None]) -
     sim.run(scenario())
 
 
+@pytest.mark.usefixtures("own_secondaries")
 def test_heartbeats_do_not_wait_for_the_cleanup_of_other_commits() -> None:
     """A region with locks of earlier commits does not answer. The open commit still needs its heartbeats in time."""
     sim = three_regions(live_clock=True)
@@ -226,7 +229,7 @@ def test_heartbeats_do_not_wait_for_the_cleanup_of_other_commits() -> None:
             older = Ts(await db.now())
             mutation = Mutation(MutationOp.PUT, b"k", b"older")
             sim.cluster.apply(kv.PrewriteRequest(EPOCH, (mutation,), b"k", older, 7000))
-            under_way = asyncio.create_task(db.run(put_all, b"v", [b"a", b"k"]))
+            under_way = asyncio.create_task(commit_once(db, b"v", [b"a", b"k"]))
             for number in range(4):
                 await asyncio.sleep(0.7)
                 await db.run(put_all, b"v", [b"b%d" % number, b"z%d" % number])
@@ -269,6 +272,7 @@ def test_secondaries_of_many_transactions_share_requests() -> None:
     assert sim.cluster.messages[StoreId(3)] <= 4, "one message of prewrites, few of secondaries"
 
 
+@pytest.mark.usefixtures("own_secondaries")
 def test_secondaries_are_sent_separately_after_a_shared_request_has_failed() -> None:
     """Each commit sends its own request if one of them may be the reason. No lock is left."""
     sim = three_regions()
@@ -290,6 +294,7 @@ def test_secondaries_are_sent_separately_after_a_shared_request_has_failed() -> 
     assert len(alone) == 2 * 3, "after the two refusals that may concern one commit, with three transactions each"
 
 
+@pytest.mark.usefixtures("own_secondaries")
 def test_secondaries_find_the_next_leader() -> None:
     """No other call updates the routes, and the first store to try has died."""
     sim = three_regions()
@@ -339,6 +344,7 @@ def test_a_commit_survives_any_single_fault(kind: Kind, fault: Fault | ServerIsB
 
 
 @pytest.mark.parametrize("kind", [Kind.KV_ONE_PHASE, Kind.KV_PREWRITE, Kind.KV_COMMIT])
+@pytest.mark.usefixtures("own_secondaries")
 def test_a_commit_survives_splits_in_every_phase(kind: Kind) -> None:
     """Keys are grouped by region again."""
     sim = three_regions()
@@ -367,6 +373,7 @@ def test_a_commit_survives_splits_in_every_phase(kind: Kind) -> None:
 
 @pytest.mark.parametrize("keys", [[b"a"], KEYS])
 @pytest.mark.parametrize("applied", [True, False])
+@pytest.mark.usefixtures("own_secondaries")
 def test_a_commit_without_an_answer_can_be_resolved_later(keys: list[bytes], applied: bool) -> None:
     """The error can be pickled, and resolves to the true outcome."""
     sim = three_regions(live_clock=True)
@@ -482,6 +489,12 @@ def test_the_lock_ttl_includes_the_age_of_the_transaction() -> None:
 # ---- locks of other transactions ------------------------------------------------------------------------------------
 
 
+async def commit_once(db: nokv.AsyncClient, value: bytes, keys: Sequence[bytes]) -> None:
+    """A transaction with a single attempt waits for locks instead of giving way."""
+    async with db.begin() as tx:
+        await put_all(tx, value, keys)
+
+
 def prewrite(sim: Simulation, keys: list[bytes], start_ts: Ts, ttl_ms: int = LOCK_TTL_MS) -> None:
     """Create the locks of a transaction whose client has died. The primary is the first key."""
     puts = tuple(Mutation(MutationOp.PUT, key, b"theirs") for key in keys)
@@ -519,7 +532,7 @@ def test_a_write_continues_soon_after_a_lock_has_expired() -> None:
 
     async def scenario() -> None:
         async with sim.client(timeout=20.0, txn_timeout=20.0) as db:
-            for write in (lambda: db.put(KEYS[0], b"ours"), lambda: db.run(put_all, b"ours")) * 4:
+            for write in (lambda: db.put(KEYS[0], b"ours"), lambda: commit_once(db, b"ours", KEYS)) * 4:
                 began = sim.now()
                 prewrite(sim, KEYS[:1], Ts(await db.now()))
                 await write()
@@ -529,6 +542,7 @@ def test_a_write_continues_soon_after_a_lock_has_expired() -> None:
 
 
 @pytest.mark.usefixtures("either_way")
+@pytest.mark.usefixtures("own_secondaries")
 def test_a_reader_does_not_roll_back_a_transaction_before_its_primary_is_locked() -> None:
     """A reader may meet a secondary's lock first."""
     sim = three_regions(live_clock=True)
@@ -854,6 +868,7 @@ def test_a_cancelled_commit_is_rolled_back_unless_it_was_sent(after_round_trips:
     sim.run(scenario())
 
 
+@pytest.mark.usefixtures("own_secondaries")
 def test_close_waits_until_secondaries_are_committed() -> None:
     sim = three_regions()
 
@@ -867,6 +882,7 @@ def test_close_waits_until_secondaries_are_committed() -> None:
 
 
 @pytest.mark.pure_python
+@pytest.mark.usefixtures("own_secondaries")
 def test_a_full_cleanup_queue_makes_the_caller_clean_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """If the queue of the background cleanup is full, a commit returns only after its secondaries are committed."""
     monkeypatch.setattr(background_commits, "QUEUE_MAX", 0)
@@ -890,6 +906,7 @@ def test_a_full_cleanup_queue_makes_the_caller_clean_up(monkeypatch: pytest.Monk
     sim.run(scenario())
 
 
+@pytest.mark.usefixtures("own_secondaries")
 def test_close_ends_in_time_if_secondaries_cannot_be_committed() -> None:
     sim = three_regions()
 
@@ -970,7 +987,7 @@ def test_functions_cannot_end_a_managed_transaction() -> None:
 def test_transaction_limits_are_checked_before_anything_is_sent() -> None:
     """The error has the limit and the actual value. The transaction continues without the refused write."""
     sim = three_regions()
-    sim.cluster.limits |= {"txn_keys_max": 3, "txn_bytes_max": 100}
+    sim.cluster.limits |= {"txn_keys_max": 3, "txn_bytes_max": 100, "commit_keys_max": 3, "commit_bytes_max": 100}
 
     async def scenario() -> None:
         async with sim.client() as db:

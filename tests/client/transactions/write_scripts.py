@@ -17,7 +17,6 @@ from nokv.client.transactions.write import PendingWrite, Write
 from nokv.mvcc.key_state import outcome_of
 from nokv.proto import errors, kv
 from nokv.proto.fixed_texts import NO_LEASE, ORACLE_IS_SILENT, REFRESH_LIMIT, RESERVED
-from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import Kind
 from nokv.proto.ids import StoreId, Ts, physical_ms, ts_of
 from nokv.proto.kv import Condition, Mutation, MutationOp
@@ -46,12 +45,10 @@ class Call:
 
 
 SHAPES: dict[str, Callable[[Play], Awaitable[list[Call]]]] = {}
-FORMATS: dict[str, int] = {}
 
 
-def shape(function, data_format: int = NEWEST_FORMAT):
+def shape(function):
     SHAPES[function.__name__] = function
-    FORMATS[function.__name__] = data_format
     return function
 
 
@@ -166,12 +163,10 @@ async def fenced_write(play):
     return [commit_of(play.db, Write(puts(b"a/1"), fence=lambda *, is_late: None))]
 
 
-async def expiry_time_in_format_4(play):
+@shape
+async def expiry_time(play):
     until = kv.Until(physical_ms(Ts(play.cluster.last_ts)) + 1000 * DAY_S)
     return [commit_of(play.db, Write(puts(b"a/1", ttl_ms=until), [Condition(b"a/1")]))]
-
-
-shape(expiry_time_in_format_4, data_format=4)
 
 
 @shape
@@ -246,7 +241,6 @@ REFUSALS: dict[str, Callable[[ReceivedRequest], errors.ErrorDetail]] = {
     "disk_full": lambda _: errors.DiskFull(StoreId(1), 1, 2),
     "no_lease": lambda _: errors.ServerIsBusy(NO_LEASE),
     "silent_oracle": lambda _: errors.ServerIsBusy(ORACLE_IS_SILENT),
-    "old_node": lambda request: errors.UnknownKind(request.kind),
     "too_old": lambda _: errors.SnapshotTooOld(Ts(1), Ts(2)),
     "fault": lambda _: errors.ServerFault("checksum", "damaged"),
 }
@@ -310,7 +304,7 @@ class Play:
     endings: list[Ending] = field(default_factory=list)
 
     def run(self) -> Play:
-        self.cluster = FakeCluster(cuts=BORDERS, limits={"data_format": FORMATS[self.shape]})
+        self.cluster = FakeCluster(cuts=BORDERS)
         self.cluster.put(STORED)
         self.sim = Simulation(self.cluster, seed=self.seed)
         self._steps = list(self.script)

@@ -182,7 +182,7 @@ def http_paths() -> Iterator[str]:
 
 
 def event_names() -> Iterator[str]:
-    """The names of the log events. 0.7 has no package that declares them."""
+    """The names of the log events."""
     for module in pkgutil.iter_modules([str(PACKAGE / "events")], "nokv.events."):
         for value in vars(import_module(module.name)).values():
             members = value if isinstance(value, tuple) else (value,)

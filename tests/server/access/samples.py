@@ -127,7 +127,7 @@ WRITES: Final[Samples] = {
 }
 WRITES[Kind.KV_LEASED_WRITE] = WRITES[Kind.KV_CONDITIONAL_WRITE]
 
-FOR_APPLICATIONS: Final = {Kind.TSO, Kind.ROUTES, Kind.ACCESS, Kind.HOLD_SAFE_POINT, Kind.RAISE_FORMAT}
+FOR_APPLICATIONS: Final = {Kind.TSO, Kind.ROUTES, Kind.ACCESS, Kind.HOLD_SAFE_POINT}
 """The kinds without keys that a user with a prefix may send."""
 
 _BODIES: Final[dict[Kind, Struct]] = {

@@ -103,12 +103,6 @@ def test_no_replica_moves_to_a_store_that_is_leaving() -> None:
     assert [operation.plan.kind for operation in prepare(model, starts_of(4))] == [OperationKind.SPLIT]
 
 
-def test_nothing_is_prepared_while_a_node_has_another_version() -> None:
-    model = Model(1, stores=3, regions=1, replicas=3)
-    model.stores[StoreId(2)] = msgspec.structs.replace(model.stores[StoreId(2)], other_version=True)
-    assert prepare(model, starts_of(4)) == []
-
-
 @pytest.mark.parametrize("merge_fixed", [False, True])
 def test_an_announced_region_is_not_merged_until_the_load_stops_renewing_it(merge_fixed: bool) -> None:
     model, settings = Model(1, stores=1, regions=2, replicas=1), ScheduleSection(merge_fixed=merge_fixed)

@@ -118,17 +118,6 @@ def test_a_short_peak_changes_nothing() -> None:
     assert run(model, 9) == []
 
 
-def test_nothing_is_split_by_load_during_an_upgrade() -> None:
-    """An older version would make the boundary fixed."""
-    model = Model(1, stores=3, regions=1, replicas=3, workers=2)
-    model.stores[StoreId(3)] = replace(model.stores[StoreId(3)], other_version=True)
-    model.spots = [(0.0, 1.0, CORE)]
-    assert run(model, 60) == []
-    model.stores[StoreId(4)] = replace(model.stores[StoreId(3)], id=StoreId(4), age_ms=2_000_000)
-    model.stores[StoreId(3)] = replace(model.stores[StoreId(3)], other_version=False)
-    assert run(model, 60), "a store that is gone does not count"
-
-
 def test_a_saturated_leader_shares_its_load_with_its_followers() -> None:
     model = Model(1, stores=3, regions=1, replicas=3)
     model.spots = [(0.0, 1.0, CORE)]

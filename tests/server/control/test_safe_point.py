@@ -267,12 +267,11 @@ def test_the_safe_point_for_the_quota_of_a_role_passes_only_the_holds_of_others(
     assert [own_safe_point(state, policy, role) for role in "abc"] == [None, ts_of(200), ts_of(500)]
 
 
-@pytest.mark.parametrize(("data_format", "owner"), [(4, ("", "")), (5, ("ada", "export"))])
-def test_a_hold_gets_its_owner_only_if_all_replicas_store_it(data_format: int, owner: tuple[str, str]) -> None:
-    state, oracle = SimpleNamespace(data_format=data_format, tso_ahead=9), SimpleNamespace(leading=True, clock_ms=0)
+def test_a_hold_names_its_user_and_its_purpose() -> None:
+    state, oracle = SimpleNamespace(tso_ahead=9), SimpleNamespace(leading=True, clock_ms=0)
     driver = SafePointDriver(GcSection(), 1, 1, state, oracle, SimpleNamespace(leads=True), workers=1)
 
     safe_point, _reply = SafePoint().held(driver.hold(HoldSafePointRequest("a", 5, 1000, "export"), "ada"))
 
-    assert safe_point.holders == (Hold("a", 5, 1000, *owner),)
-    assert ("(ada) (export)" in described(safe_point.holders[0])) == any(owner)
+    assert safe_point.holders == (Hold("a", 5, 1000, "ada", "export"),)
+    assert "(ada) (export)" in described(safe_point.holders[0])

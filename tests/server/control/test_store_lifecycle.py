@@ -14,7 +14,6 @@ from nokv.control.replicated.store_lifecycle import (
     TRANSITIONS,
     DecommissionContext,
     decommission_fault,
-    ipv6_fault,
 )
 from nokv.proto.control import ControlCommand, PutRegion, PutStore
 from nokv.proto.errors import InvalidArgument, StoreRefused
@@ -267,10 +266,3 @@ def test_a_second_store_cannot_leave_if_the_first_one_needs_it() -> None:
     assert refusal(3, on_its_way, zero, {1, 2, 4}, {2}) is None, (
         "the region has two remaining replicas and a learner that replaces the third"
     )
-
-
-def test_a_store_joins_with_an_ipv6_address_only_if_no_store_is_too_old_for_it() -> None:
-    ipv6 = StoreInfo(StoreId(0), "[fd00::4]:6658", "[fd00::4]:6659")
-    assert ipv6_fault(ipv6, {StoreId(1): 7, StoreId(2): 0}) == ""
-    assert "store 2 cannot connect" in ipv6_fault(ipv6, {StoreId(1): 7, StoreId(2): 6})
-    assert ipv6_fault(StoreInfo(StoreId(0), "n4:6658", "n4:6659"), {StoreId(2): 6}) == ""

@@ -91,7 +91,7 @@ class Cores:
         **manifest: int,
     ) -> None:
         """Found the cluster. `latency_ms` is the shortest delay of a message. `waits`: the founders wait for each other
-        as real nodes do; otherwise each begins at once, as in a cluster that version 0.3 has founded."""
+        as real nodes do; otherwise each begins at once."""
         self.rng = Random(seed)
         self.gc = gc or GcSection()
         self.proposals_max = proposals_max

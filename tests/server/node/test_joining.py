@@ -59,7 +59,7 @@ class Cluster:
 @pytest.fixture
 def data(tmp_path: Path) -> Any:
     """An empty data directory."""
-    opened = DataDir.open(tmp_path / "data", joins=True)
+    opened = DataDir.open(tmp_path / "data", new_format=1)
     yield opened
     opened.close()
 

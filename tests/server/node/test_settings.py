@@ -387,12 +387,9 @@ def test_a_default_does_not_follow_beyond_a_chosen_limit(tmp_path: Path, path: s
     assert NodeConfig().limits.entry_bytes_max < config.limits.entry_bytes_max <= 32 << 20
 
 
-def test_a_scheduler_that_is_switched_on_explicitly_keeps_the_rules_of_the_previous_version() -> None:
-    schedule = merge([file_layer("[schedule]\nsplit_by_load = true\nmerge_small = true\nmerge_after_s = 5", "f")])[
-        0
-    ].schedule
-    assert (schedule.split_requests_per_s, schedule.merge_fixed) == (3000, True)
-    assert (schedule.merge_bytes, schedule.merge_requests_per_s, schedule.merge_after_s) == (16 << 20, 10, 5)
+def test_a_scheduler_that_is_switched_on_explicitly_has_its_default_rules() -> None:
+    config, _origins = merge([file_layer("[schedule]\nsplit_by_load = true\nmerge_small = true", "f")])
+    assert config.schedule == merge([])[0].schedule
 
 
 def test_a_configuration_that_chooses_the_rules_of_its_schedulers_has_the_present_defaults() -> None:
@@ -518,12 +515,3 @@ def test_the_limits_for_clients_are_those_of_the_configuration() -> None:
 def test_a_host_name_that_begins_like_a_loopback_address_is_not_one() -> None:
     hosts = ("localhost", "127.0.0.1", "127.1", "127.example.com", "10.0.0.1")
     assert [config_module.is_loopback(host) for host in hosts] == [True, True, True, False, False]
-
-
-@pytest.mark.parametrize(
-    ("sets", "count"),
-    [([], 0), (["schedule.merge_small=true"], 1), (["schedule.merge_small=true", "schedule.merge_fixed=true"], 0)],
-)
-def test_a_switch_that_selects_the_rules_of_0_2_gets_a_warning(sets: list[str], count: int, tmp_path: Path) -> None:
-    warnings = load(config_path=None, environ={}, flags={}, sets=sets, cwd=tmp_path).warnings
-    assert ["rules of version 0.2" in text for text in warnings] == [True] * count

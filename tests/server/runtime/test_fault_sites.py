@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv.runtime.fault_sites import EARLIER_NAMES, SITES, Countdown, Fault, arm, parse, site
+from nokv.runtime.fault_sites import SITES, Countdown, Fault, arm, parse, site
 
 SOURCE = Path(nokv.__file__).parent
 PASSED = re.compile(r'\bsite\("([^"]+)"\)')
@@ -70,8 +70,3 @@ wal.synced:1:stall  wal.synced:1:stall=  wal.synced:1:stall=0  wal.synced:1:kill
 def test_malformed_faults_are_refused(text: str) -> None:
     with pytest.raises(ValueError, match=r"fault site|is neither"):
         parse(text)
-
-
-def test_earlier_names_of_sites_are_accepted() -> None:
-    assert parse("passage.end:1:kill") == Fault("move_record.end", 1)
-    assert set(EARLIER_NAMES.values()) <= set(SITES) and not set(EARLIER_NAMES) & set(SITES)

@@ -4,6 +4,7 @@ import msgspec
 
 from nokv.config import NodeConfig
 from nokv.proto.control import RegionRoute, RegionStatus, StatusReply, StoreHeartbeat, StoreInfo
+from nokv.proto.formats import NEWEST_FORMAT, NodeFormats
 from nokv.proto.frame import Kind
 from nokv.proto.ids import ClusterId, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, WorkerId
 from nokv.proto.region import FIRST_EPOCH, Peer, Region
@@ -153,6 +154,7 @@ def node_status(store_id: int, *, states: tuple[str, ...] = ("up", "up"), contro
         2,
         1,
         0,
+        formats=NodeFormats(NEWEST_FORMAT, NEWEST_FORMAT, NEWEST_FORMAT),
     )
 
 

@@ -47,14 +47,15 @@ def health(
 
 
 @pytest.mark.parametrize(
-    ("directories", "recorded", "ready"), [((5, 5, 5), 1, False), ((5, 5, 5), 5, True), ((5, 5, 4), 4, True)]
+    ("directories", "recorded", "ready"),
+    [((8, 8, 8), 7, False), ((8, 8, 8), 8, True), ((8, 8, 7), 7, True), ((7, 4, 4), 4, False)],
 )
 def test_a_cluster_is_ready_when_it_uses_the_format_of_all_directories(
     directories: tuple[int, ...], recorded: int, ready: bool
 ) -> None:
     answers: dict[str, StatusReply | str] = {
         one.client_addr: StatusReply(
-            msgspec.structs.replace(node_status(one.id), formats=NodeFormats(5, own, recorded))
+            msgspec.structs.replace(node_status(one.id), formats=NodeFormats(8, own, recorded))
         )
         for one, own in zip(STORES, directories, strict=True)
     }
@@ -161,7 +162,6 @@ def test_a_recovery_is_offered_if_the_other_nodes_confirm_the_silence() -> None:
     [
         (NodeFormats(3, 3, 3), "data format 3"),
         (NodeFormats(1, 1, 1), "data format 1"),
-        (NodeFormats(3, 1, 1), "raises it, and no node can go back afterwards"),
         (
             NodeFormats(1, 1, 1, withheld=3),
             "(node.hold_data_format); to allow format 3: nokv-node ctl data-format --raise",
@@ -173,9 +173,9 @@ def test_the_health_says_whether_the_data_format_can_rise(formats: NodeFormats, 
     assert state is not None and state.sentence.endswith(words)
 
 
-def test_the_health_names_the_command_for_a_format_that_no_call_raises() -> None:
+def test_the_health_names_the_command_that_raises_the_format() -> None:
     state = health_of(*(status(store, formats=NodeFormats(5, 4, 4)) for store in (1, 2, 3))).data_format
-    assert state is not None and not state.rises_on_use
+    assert state is not None
     assert state.sentence == "data format 4; to allow format 5: nokv-node ctl data-format --raise"
 
 

@@ -91,8 +91,8 @@ def test_a_join_that_only_some_nodes_know_is_awaited() -> None:
     assert faults(status(1, two), status(2), status(3)) == ["not all nodes list node 3 yet"]
 
 
-def test_one_newer_node_is_needed_to_know_the_wanted_voters() -> None:
-    assert "before 0.10" in faults(status(1, None), status(2, None), status(3, None))[0]
+def test_one_report_is_enough_to_know_the_wanted_voters() -> None:
+    assert "no node has reported" in faults(status(1, None), status(2, None), status(3, None))[0]
     assert faults(status(1, None), status(2, None), status(3)) == []
 
 

@@ -126,7 +126,7 @@ def test_a_directory_keeps_its_format_until_it_is_raised(
     def full(_path: Path, _data: bytes) -> None:
         raise OutOfSpaceError("no space left")
 
-    DataDir.open(tmp_path, joins=True).close()
+    DataDir.open(tmp_path, new_format=1).close()
     DataDir.open(tmp_path).close()
     claim_node(tmp_path, ClusterId(77), StoreId(3))
     if is_full:

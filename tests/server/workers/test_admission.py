@@ -1,14 +1,14 @@
 """The limit for writes of the same key, and requests that need a newer data format."""
 
 import pytest
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from nokv.config import LimitsSection, NodeConfig
 from nokv.proto import control, errors, kv
 from nokv.proto.frame import Kind, encode, encode_body
-from nokv.proto.ids import Ts, physical_ms, ts_of
+from nokv.proto.ids import LATEST, Ts, physical_ms, ts_of
 from nokv.proto.region import FIRST_EPOCH
-from nokv.proto.updates import Add, Assign, encode_steps
+from nokv.proto.stats import Problem
 from nokv.workers.gc import old_versions
 from nokv.workers.policies.contention import KeyThrottle
 from tests.server.workers.cluster import Answer, Cluster
@@ -75,47 +75,51 @@ def test_a_throttled_key_refuses_new_writes_but_not_the_end_of_transactions() ->
     assert cluster.core(leader).metrics.stats().throttled == len(refused)
 
 
-@pytest.mark.parametrize("kind", sorted(kv.FORMAT_OF))
-def test_a_new_kind_of_request_is_refused_until_the_cluster_has_its_format(kind: Kind) -> None:
+def tell_format(cluster: Cluster, leader: int, data_format: int, problem: Problem | None = None) -> None:
+    stores = control.Stores(cluster.core(leader).stores.stores, data_format=data_format, format_problem=problem)
+    cluster.stores[leader].inbox.append((b"M", encode(Kind.STORES, 0, 0, encode_body(stores))))
+
+
+def test_below_the_serving_format_reads_and_their_lock_resolution_are_served() -> None:
     cluster = Cluster()
     cluster.data_format = 1
-    leader, start_ts = cluster.leader(), cluster.timestamp()
-    updates = (kv.Mutation(kv.MutationOp.UPDATE, b"k", encode_steps([Add(1)])),)
-    request = {
-        Kind.KV_EXTENDED_ONE_PHASE: kv.ExtendedOnePhaseRequest(FIRST_EPOCH, updates, start_ts),
-        Kind.KV_PREWRITE_UPDATES: kv.PrewriteUpdatesRequest(FIRST_EPOCH, updates, b"k", start_ts, 3000),
-        Kind.KV_REFRESH: kv.RefreshRequest(FIRST_EPOCH, ((b"a", b"b"),), start_ts, cluster.timestamp()),
-        Kind.KV_CONDITIONAL_WRITE: kv.ConditionalWriteRequest(FIRST_EPOCH, updates, start_ts),
-        Kind.KV_SEQUENCE: kv.SequenceRequest(FIRST_EPOCH, b"receipt", start_ts, b"item:", ((b"", b"v"),)),
-    }[kind]
-    assert cluster.answer(cluster.send(leader, kind, request)).detail == errors.FormatTooLow(kv.FORMAT_OF[kind])
-    assert isinstance(cluster.answer(cluster.send(leader % 3 + 1, kind, request)).detail, errors.NotLeader)
-    for data_format in (kv.FORMAT_OF[kind], 1):  # a manifest that has restarted may not know the format yet
-        stores = control.Stores(cluster.core(leader).stores.stores, data_format=data_format)
-        cluster.stores[leader].inbox.append((b"M", encode(Kind.STORES, 0, 0, encode_body(stores))))
-    assert not cluster.answer(cluster.send(leader, kind, request)).refused
-
-
-NAMES = (kv.Mutation(kv.MutationOp.PUT, b"k", b"v", kv.Until(1 << 41)),)
-KEEPS = (kv.Mutation(kv.MutationOp.UPDATE, b"k", encode_steps([Assign(b"v")])),)
-CHECKS = (kv.Condition(b"k", kv.WithExpiry(b"v", 0)),)
-CLAIM = kv.Claim(1, (kv.Mark(kv.MutationOp.UPDATE, b"mark:", b"", KEEPS[0].value),))
+    leader, ts = cluster.leader(), cluster.timestamp()
+    requests = {
+        Kind.KV_GET: kv.GetRequest(FIRST_EPOCH, b"k", ts),
+        Kind.KV_CHECK_TXN_STATUS: kv.CheckTxnStatusRequest(FIRST_EPOCH, b"k", ts, ts, ts, True),
+        Kind.KV_BATCH_ROLLBACK: kv.BatchRollbackRequest(FIRST_EPOCH, (b"k",), ts),
+    }
+    assert not [
+        kind for kind, request in requests.items() if cluster.answer(cluster.send(leader, kind, request)).refused
+    ]
 
 
 @pytest.mark.parametrize(
-    "write",
+    ("kind", "read", "fields"),
     [
-        kv.OnePhaseRequest(FIRST_EPOCH, NAMES, Ts(0)),
-        kv.PrewriteRequest(FIRST_EPOCH, NAMES, b"k", Ts(0), 3000),
-        kv.ExtendedOnePhaseRequest(FIRST_EPOCH, KEEPS, Ts(0)),
-        kv.PrewriteUpdatesRequest(FIRST_EPOCH, KEEPS, b"k", Ts(0), 3000),
-        kv.ConditionalWriteRequest(FIRST_EPOCH, (kv.Mutation(kv.MutationOp.DELETE, b"k"),), Ts(0), conditions=CHECKS),
-        kv.SequenceRequest(FIRST_EPOCH, b"receipt", Ts(0), b"item:", claim=CLAIM),
+        (Kind.KV_LOOKUP, kv.LookupRequest(FIRST_EPOCH, (b"k",), LATEST), 9),
+        (Kind.KV_SCAN, kv.ScanRequest(FIRST_EPOCH, b"a", b"z", 10, Ts(1)), 8),
     ],
 )
-def test_a_write_that_names_keeps_or_checks_an_expiry_is_refused_in_format_4(write: kv.WriteRequest) -> None:
+def test_the_reads_of_clients_that_could_damage_data_are_refused(kind: Kind, read: kv.ReadRequest, fields: int) -> None:
     cluster = Cluster()
-    cluster.data_format = 4
-    kind = next(Kind(kind) for kind, body in kv.REQUEST_OF.items() if body is type(write))
-    sent = cluster.send(cluster.leader(), kind, replace(write, start_ts=cluster.timestamp()))
-    assert cluster.answer(sent).detail == errors.ServerIsBusy("the region's leader waits for data format 5")
+    leader = cluster.leader()
+    refusal = cluster.answer(cluster.send(leader, kind, astuple(read)[:fields])).detail
+    assert isinstance(refusal, errors.InvalidArgument) and "upgrade it to NoKV 0.10" in refusal.reason
+    assert not cluster.answer(cluster.send(leader, kind, read)).refused
+
+
+def test_a_write_is_refused_with_the_cause_until_the_cluster_has_the_serving_format() -> None:
+    cluster = Cluster()
+    cluster.data_format = 6
+    leader, kind = cluster.leader(), Kind.KV_ONE_PHASE
+    request = kv.OnePhaseRequest(FIRST_EPOCH, (kv.Mutation(kv.MutationOp.PUT, b"k", b"v"),), cluster.timestamp())
+    assert isinstance(cluster.answer(cluster.send(leader, kind, request)).detail, errors.ServerIsBusy)
+    assert isinstance(cluster.answer(cluster.send(leader % 3 + 1, kind, request)).detail, errors.NotLeader)
+
+    tell_format(cluster, leader, 6, Problem("data-format", "store 3 is absent", "start it"))
+    assert cluster.answer(cluster.send(leader, kind, request)).detail.reason == "store 3 is absent; start it"
+
+    tell_format(cluster, leader, 7)
+    tell_format(cluster, leader, 1)  # a manifest that has restarted may not know the format yet
+    assert not cluster.answer(cluster.send(leader, kind, request)).refused

@@ -4,7 +4,6 @@ import pytest
 
 from nokv.config import MIB
 from nokv.proto import errors, kv
-from nokv.proto.formats import SCRUB_FORMAT
 from nokv.proto.frame import Kind
 from nokv.proto.ids import LATEST, StoreId
 from nokv.proto.region import FIRST_EPOCH
@@ -18,13 +17,12 @@ FREE_BYTES = {Space.ENOUGH: 1 << 40, Space.FULL: 200 * MIB, Space.EXHAUSTED: 100
 class Disks:
     """Three stores, of which the first one leads."""
 
-    def __init__(self, data_format: int = SCRUB_FORMAT) -> None:
+    def __init__(self) -> None:
         self.cluster = Cluster()
         self.leader = self.cluster.leader()
         self.store_ids = sorted(self.cluster.stores, key=lambda store_id: store_id != self.leader)
         self.cores = [self.cluster.core(store_id) for store_id in self.store_ids]
         for core in self.cores:
-            core.state.data_format = data_format
             core.host.meter.file_bytes = 1000 * MIB
 
     def set(self, *levels: Space) -> None:
@@ -99,12 +97,6 @@ def test_an_exhausted_follower_takes_part_again_when_another_store_fails() -> No
 def test_all_replicas_get_deletes_if_all_disks_are_full(others: Space) -> None:
     disks = Disks()
     disks.set(others, Space.EXHAUSTED, others)
-    assert all(disks.get_a_delete())
-
-
-def test_a_follower_keeps_no_reserve_before_the_upgrade_is_complete() -> None:
-    disks = Disks(SCRUB_FORMAT - 1)
-    disks.set(Space.ENOUGH, Space.EXHAUSTED, Space.ENOUGH)
     assert all(disks.get_a_delete())
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from nokv.config import NodeConfig, RaftSection, ScheduleSection
 from nokv.proto.control import Drain
-from nokv.proto.formats import SCRUB_FORMAT
+from nokv.proto.formats import SERVING_FORMAT
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.replication.scrub import ScrubStatus
@@ -175,7 +175,7 @@ def test_only_a_crash_causes_a_scrub_after_the_start(is_orderly: bool) -> None:
     assert (status(cluster, 3).age_ms > 4000) == is_orderly
 
 
-@pytest.mark.parametrize("data_format", [SCRUB_FORMAT - 1, SCRUB_FORMAT])
+@pytest.mark.parametrize("data_format", [SERVING_FORMAT - 1, SERVING_FORMAT])
 def test_scrubs_begin_after_their_interval_if_all_nodes_understand_them(data_format: int) -> None:
     cluster = Cluster(config=NodeConfig(schedule=ScheduleSection(scrub_interval_s=3.0)))
     cluster.data_format = data_format
@@ -184,7 +184,7 @@ def test_scrubs_begin_after_their_interval_if_all_nodes_understand_them(data_for
     assert not cluster.sent[Kind.PEER_SCRUB]
     cluster.run(3000)
 
-    assert bool(cluster.sent[Kind.PEER_SCRUB]) == (data_format == SCRUB_FORMAT)
+    assert bool(cluster.sent[Kind.PEER_SCRUB]) == (data_format == SERVING_FORMAT)
 
 
 def test_a_scrub_shows_no_progress_while_all_other_replicas_are_damaged() -> None:

@@ -24,9 +24,8 @@ def puts(key: bytes) -> tuple[kv.Mutation]:
 class Txn:
     """A transaction that has locked KEY in region 2. Its primary is in region 1."""
 
-    def __init__(self, data_format: int = 5) -> None:
+    def __init__(self) -> None:
         self.cluster = Cluster(region(1, b"", b"m"), region(2, b"m", b""))
-        self.cluster.data_format = data_format
         self.cluster.run(1000)
         self.ts = self.cluster.timestamp()
         self.ask(2, Kind.KV_PREWRITE, kv.PrewriteRequest(FIRST_EPOCH, puts(KEY), b"a", self.ts, 60_000))
@@ -133,11 +132,10 @@ def test_an_idle_region_commits_the_locks_within_two_ticks(change) -> None:
     assert txn.is_unlocked()
 
 
-@pytest.mark.parametrize(("data_format", "refusal"), [(5, errors.ReadConflict), (4, errors.ServerIsBusy)])
-def test_a_refused_request_commits_no_secondary(data_format, refusal) -> None:
-    txn = Txn(data_format)
+def test_a_refused_request_commits_no_secondary() -> None:
+    txn = Txn()
 
-    assert isinstance(txn.decide(conditions=(kv.Condition(b"b", b"missing"),)), refusal)
+    assert isinstance(txn.decide(conditions=(kv.Condition(b"b", b"missing"),)), errors.ReadConflict)
     txn.cluster.run(3 * TICK_MS)
     assert not txn.is_unlocked()
 
@@ -171,12 +169,11 @@ def meet_lock(txn: Txn) -> None:
         txn.cluster.run(100)
 
 
-@pytest.mark.parametrize("data_format", [4, 5])
-def test_a_reader_without_rights_spares_a_live_lock_and_does_not_wait_for_a_lost_announcement(data_format) -> None:
-    txn = Txn(data_format)
+def test_a_reader_without_rights_spares_a_live_lock_and_does_not_wait_for_a_lost_announcement() -> None:
+    txn = Txn()
 
     meet_lock(txn)
     assert txn.ask(1, Kind.KV_ONE_PHASE, kv.OnePhaseRequest(FIRST_EPOCH, puts(b"a"), txn.ts)).commit_ts
     meet_lock(txn)
 
-    assert txn.is_unlocked() == (data_format == 5)  # an inquiry to an older node would roll back
+    assert txn.is_unlocked()

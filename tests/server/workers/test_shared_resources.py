@@ -7,7 +7,6 @@ from nokv.access.policy import ENABLED_RECORD
 from nokv.proto import kv
 from nokv.proto.access import User
 from nokv.proto.control import CONFIRMATION_TERM, PeerTsoGrant, Stores
-from nokv.proto.formats import LONG_TXN_FORMAT
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import Ts, ts_of
 from nokv.proto.region import FIRST_EPOCH
@@ -102,7 +101,6 @@ def test_progress_extends_the_life_of_locks_that_readers_can_pass(
     is_pushable: bool, closes: bool, locked_keys: int, is_refused: bool
 ) -> None:
     cluster, leader = with_users()
-    cluster.core(leader).state.learn_format(LONG_TXN_FORMAT)
     ts = cluster.timestamp()
     prewrite = kv.PrewriteRequest(FIRST_EPOCH, PUT, b"k", ts, 20_000, Ts((ts + 1) * is_pushable))
     first = kv.TxnHeartbeatRequest(FIRST_EPOCH, b"k", ts, 20_000, 1, closes)

@@ -8,13 +8,11 @@ from unittest.mock import patch
 from msgspec import Struct
 from msgspec.structs import replace
 
-from nokv.client._async.transactions.commits import Commits
-from nokv.client.calls.call_context import CallContext
-from nokv.client.routing.older_nodes import OlderNodes
+from nokv.client._async.transactions import commits
+from nokv.client.routing.silent_oracle import LeaderTimestamps
+from nokv.client.transactions.commit_attempt import CommitAttempt, first_attempt
 from nokv.client.transactions.write import Write
-from nokv.proto.formats import FIRST_FORMAT
 from nokv.proto.frame import Kind
-from nokv.proto.ids import Ts
 from tests.sim.options import SECONDS
 
 Patches = Sequence[Any]
@@ -38,7 +36,6 @@ class Mutant(Struct, frozen=True):
     anomaly: str = ""
     recover: bool = False
     short: bool = False
-    data_format: int = FIRST_FORMAT
     damage: bool = False
 
     def is_found_by(self, failure: str) -> bool:
@@ -59,7 +56,6 @@ def mutant(
     anomaly: str = "",
     recover: bool = False,
     short: bool = False,
-    data_format: int = FIRST_FORMAT,
     damage: bool = False,
 ) -> Callable[[Callable[[], Patches]], Callable[[], Patches]]:
     """Register a planted bug under the name of its function."""
@@ -67,20 +63,17 @@ def mutant(
     def register(plant: Callable[[], Patches]) -> Callable[[], Patches]:
         name = plant.__name__.replace("_", "-")
         assert name not in MUTANTS, f"there are two planted bugs named {name}"
-        MUTANTS[name] = Mutant(
-            name, plant, faults, workload, seed, impaired, seconds, anomaly, recover, short, data_format, damage
-        )
+        MUTANTS[name] = Mutant(name, plant, faults, workload, seed, impaired, seconds, anomaly, recover, short, damage)
         return plant
 
     return register
 
 
 def unstamped() -> Patches:
-    """A commit has no new timestamp, like that of a short transaction of version 0.3. A new one hides some bugs."""
-    commit = Commits.commit
+    """A commit uses its snapshot's timestamp instead of a new one, which hides some bugs."""
 
-    async def patched(self: Commits, ctx: CallContext, write: Write) -> Ts:
-        return await commit(self, ctx, replace(write, stamp_ts=write.stamp_ts or write.snapshot_ts))
+    def patched(write: Write) -> CommitAttempt:
+        return replace(first_attempt(write), stamp_ts=write.snapshot_ts)
 
-    allows = patch.object(OlderNodes, "allows", lambda _self, kind: kind != Kind.KV_LOOKUP)
-    return [patch.object(Commits, "commit", patched), allows]
+    allows = patch.object(LeaderTimestamps, "allows", lambda _self, kind: kind != Kind.KV_LOOKUP)
+    return [patch.object(commits, "first_attempt", patched), allows]

@@ -99,7 +99,6 @@ def lookup_accepts_newer_values() -> Patches:
     return [
         patch.object(Lookups, "_ask_workers", patched),
         patch("nokv.client._async.lookups.are_one_snapshot", lambda *_given: True),
-        patch("nokv.client._async.lookups.WIDE_LOOKUP_FORMAT", 1),
     ]
 
 

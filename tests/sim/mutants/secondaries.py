@@ -7,7 +7,6 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from nokv.mvcc.two_phase import prewrite
-from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.kv import OnePhaseReply
 from nokv.workers.replica.proposals import Pipeline
@@ -16,7 +15,7 @@ from nokv.workers.state.state_machine import RegionStateMachine
 from nokv.workers.transactions.secondaries import Secondaries
 from tests.sim.mutants.kinds import Patches, mutant
 
-short_mutant = partial(mutant, faults="", short=True, data_format=NEWEST_FORMAT)
+short_mutant = partial(mutant, faults="", short=True)
 
 
 @short_mutant(workload="bank", seed=4, anomaly="wrong total")

@@ -191,17 +191,17 @@ def commit_timestamp_before_the_prewrites() -> Patches:
 @mutant(faults="", workload="lists", seed=31, seconds=6)
 def decision_below_a_fence() -> Patches:
     """The last region chooses a commit timestamp below the timestamps of reads in the other regions."""
-    last_request, commit, read = CommitMachine.last_request, Commits.commit, TxnView.read
+    last_request, send, read = CommitMachine.last_request, Commits._send, TxnView.read
 
     def patched(self: CommitMachine, _groups: object) -> CommitAttempt:
         return replace(last_request(self, ()), min_commit_ts=0)
 
-    async def slow(self: Commits, ctx: CallContext, write: Write) -> Ts:
+    async def slow(self: Commits, ctx: CallContext, write: Write, attempt: CommitAttempt, *given: Any) -> None:
         """A delay after the client's timestamp is no bug, but lets other reads come between."""
         if write.snapshot_ts:
-            write = replace(write, stamp_ts=await self._parts.oracle.get_timestamp(ctx))
+            attempt = replace(attempt, stamp_ts=await self._parts.oracle.get_timestamp(ctx))
             await self._sender.net.sleep(0.02)
-        return await commit(self, ctx, write)
+        await send(self, ctx, write, attempt, *given)
 
     async def slow_read(self: TxnView, *given: Any) -> Any:
         """Nor is a pause between two reads, which lets a commit come between."""
@@ -209,7 +209,7 @@ def decision_below_a_fence() -> Patches:
         await self._net.sleep(0.03)
         return found
 
-    delays = patch.object(Commits, "commit", slow), patch.object(TxnView, "read", slow_read)
+    delays = patch.object(Commits, "_send", slow), patch.object(TxnView, "read", slow_read)
     return [patch.object(CommitMachine, "last_request", patched), *delays]
 
 

@@ -9,11 +9,10 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from nokv.client._async.admin.data_format import call_with_format, raise_format
 from nokv.client._async.request_sender import RequestSender
 from nokv.client.access_arguments import as_limit, as_public_keys, as_text, as_texts, role_of
 from nokv.client.calls.call_context import CallContext
-from nokv.client.errors import ProtocolError, UsageError
+from nokv.client.errors import UsageError
 from nokv.client.limits import BytesLike
 from nokv.proto.access import (
     AccessChange,
@@ -32,10 +31,9 @@ from nokv.proto.access import (
     RoleUsage,
     SwitchAccess,
     User,
-    format_of,
 )
 from nokv.proto.frame import Kind, encode_body
-from nokv.proto.replication.cluster_records import RECORDS_FORMAT, RecordsChanged
+from nokv.proto.replication.cluster_records import RecordsChanged
 
 APPLIED_S: Final = 1.0
 """Longest wait until the other nodes apply a change. A running node applies the change within one round trip."""
@@ -53,7 +51,7 @@ class AsyncAccess:
     - UsageError: a name or key is invalid, something to change or remove does not exist, or the cluster would be left
       without an administrator.
     - PermissionDeniedError: rights are enabled, and the client's user is no administrator.
-    - UpgradeRequiredError: a node runs an older version, or is down before the first change of an upgraded cluster.
+    - UpgradeRequiredError: an absent node keeps an upgraded cluster below data format 7.
     - NokvError: as for a write.
     """
 
@@ -86,12 +84,7 @@ class AsyncAccess:
             NokvError: as for a write.
         """
         with self._begin("access") as ctx:
-            try:
-                return await self._sender.call_control(ctx, Kind.ACCESS, encode_body(AccessRequest()), _decode_access)
-            except ProtocolError as error:
-                if error.code != "unknown_kind":
-                    raise
-                return AccessReply(AccessPolicy())  # a cluster with an older node has no users
+            return await self._sender.call_control(ctx, Kind.ACCESS, encode_body(AccessRequest()), _decode_access)
 
     async def enable(self) -> None:
         """Apply users and roles from now on. The client's key must belong to an administrator or to a node."""
@@ -221,11 +214,7 @@ class AsyncAccess:
         """Make any change, for programs that copy users and roles. `operation` names the call in errors and hooks."""
         body = encode_body(ChangeAccessRequest(change))
         with self._begin(operation) as ctx:
-            # A leader of an older version would ignore the limits of a role, so all nodes must support them first.
-            if (needed := format_of(change)) > RECORDS_FORMAT:
-                await raise_format(self._sender, ctx, needed)
-            kind = Kind.CHANGE_ACCESS
-            changed = await call_with_format(self._sender, ctx, RECORDS_FORMAT, kind, body, _decode_changed)
+            changed = await self._sender.call_control(ctx, Kind.CHANGE_ACCESS, body, _decode_changed)
             await self._wait_until_applied(ctx, changed.revision)
 
     async def _wait_until_applied(self, ctx: CallContext, revision: int) -> None:

@@ -8,14 +8,13 @@ from typing import Any, Final
 
 import msgspec
 
-from nokv.client._async.admin.data_format import call_with_format, raise_format
 from nokv.client._async.admin.region_changes import RegionChanges
-from nokv.client.errors import ProtocolError, UsageError
+from nokv.client.errors import UsageError
 from nokv.client.limits import as_bytes
 from nokv.client.results import ClusterStatus, cluster_status
 from nokv.client.routing.region_cache import is_listed
 from nokv.proto.control import HoldSafePointRequest, RegionRoute, StatusRequest, StoreInfo, TsoReply, TsoRequest
-from nokv.proto.formats import NEWEST_FORMAT
+from nokv.proto.formats import NEWEST_FORMAT, RaiseFormatReply, RaiseFormatRequest
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import StoreId, Ts
 from nokv.proto.notes import NoteReply, NoteRequest
@@ -28,7 +27,7 @@ from nokv.proto.placement.scheduling import (
     SchedulersRequest,
     SchedulerStatus,
 )
-from nokv.proto.replication.cluster_records import RECORDS_FORMAT, RecordsChanged
+from nokv.proto.replication.cluster_records import RecordsChanged
 from nokv.proto.settings import ChangeSettingsRequest, SettingsReply, SettingsRequest
 from nokv.proto.stats import Hold
 from nokv.proto.stores import DecommissionReply, DecommissionRequest, StoresReply, StoresRequest, StoreState, StoreView
@@ -138,16 +137,14 @@ class AsyncCluster(RegionChanges):
     async def raise_data_format(self) -> int:
         """Let the cluster use the features of this client's version, and return its data format.
 
-        The first call that needs such a feature also raises the format, unless a node has the setting
-        `node.hold_data_format`. Afterwards no node can go back to an older version. `status` shows the formats of each
-        node.
+        Afterwards no node can go back to a version that lacks this format. `status` shows the formats of each node.
 
         Raises:
             UpgradeRequiredError: a node runs an older version, or is down.
             NokvError: as for a write.
         """
-        with self._begin("raise_data_format") as ctx:
-            return (await raise_format(self._sender, ctx, NEWEST_FORMAT, by_operator=True)).data_format
+        request = RaiseFormatRequest(NEWEST_FORMAT, by_operator=True)
+        return (await self._control("raise_data_format", Kind.RAISE_FORMAT, request, RaiseFormatReply)).data_format
 
     # ---- settings ---------------------------------------------------------------------------------------------------
 
@@ -166,8 +163,7 @@ class AsyncCluster(RegionChanges):
 
         Raises:
             UsageError: a setting is unknown, belongs to each node, or has an invalid value.
-            UpgradeRequiredError: this is the first setting of an upgraded cluster, and a node is old, down or holds
-                the data format.
+            UpgradeRequiredError: an absent node keeps an upgraded cluster below data format 7.
             NokvError: as for a write.
         """
         with self._begin("change_settings") as ctx:
@@ -176,9 +172,7 @@ class AsyncCluster(RegionChanges):
                 msgspec.msgpack.decode(body, type=ChangeSettingsRequest)
             except (msgspec.ValidationError, TypeError, ValueError, OverflowError) as error:
                 raise ctx.failed(UsageError(f"a setting needs a text, a number, a bool or None: {error}")) from None
-            return (
-                await call_with_format(self._sender, ctx, RECORDS_FORMAT, Kind.CHANGE_SETTINGS, body, _decode_changed)
-            ).revision
+            return (await self._sender.call_control(ctx, Kind.CHANGE_SETTINGS, body, _decode_changed)).revision
 
     # ---- stores -----------------------------------------------------------------------------------------------------
 
@@ -297,9 +291,4 @@ class AsyncCluster(RegionChanges):
 
     async def _request_preparation(self, body: bytes) -> PrepareLoadReply:
         with self._begin("prepare_load") as ctx:
-            try:
-                return await self._sender.call_control(ctx, Kind.PREPARE_LOAD, body, _decode_prepare)
-            except ProtocolError as error:
-                if error.code != "unknown_kind":
-                    raise
-                return PrepareLoadReply()
+            return await self._sender.call_control(ctx, Kind.PREPARE_LOAD, body, _decode_prepare)

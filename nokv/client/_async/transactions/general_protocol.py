@@ -13,7 +13,8 @@ updates or serializable reads outside the primary's region.
 This module does step 1, and repeats a blind write after a conflict. `LockingCommit` does steps 2 to 4.
 
 Concurrent blind writes with conditions, such as inserts, first try steps 2 to 4 as one transaction. They then share its
-requests and locks (`python -m ops.bench.scaling`, load `global`). After a refusal, each write continues by itself.
+requests and locks (`python -m ops.bench.scaling.workers`, load `global`). After a refusal, each write continues by
+itself.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -126,7 +127,7 @@ class GeneralProtocol:
         found = await lookups.read(begin, Query(list(dict.fromkeys(keys)), stable=stable), ts)
         for one in conditions:
             if one.end is None:
-                holds = one.holds_for(found.values[one.key], found.expiries.get(one.key) or 0)
+                holds = one.holds_for(found.values[one.key], found.expiries.get(one.key, 0))
             else:
                 holds = not (await lookups.read(begin, Query((), KeyRange(one.key, one.end), 1), found.ts)).pairs
             if not holds:

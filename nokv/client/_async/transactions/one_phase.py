@@ -12,7 +12,6 @@ import math
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from nokv.client._async.admin.data_format import request_format
 from nokv.client._async.reads import Reads
 from nokv.client._async.request_sender import DECODERS, RequestSender
 from nokv.client._async.transactions.locks import LockResolver
@@ -20,7 +19,7 @@ from nokv.client._async.transactions.reservations import Reservations
 from nokv.client._async.twins.oracle import AsyncOracle
 from nokv.client.calls.call_context import CallContext
 from nokv.client.connections.net import WITHDRAWN
-from nokv.client.errors import LockedError, NokvError, ProtocolError, UnreachableError, UpgradeRequiredError, error_of
+from nokv.client.errors import LockedError, NokvError, ProtocolError, UnreachableError, error_of
 from nokv.client.outcome import MAY_COMMIT_LATER, Event, Outcome, Progress, report
 from nokv.client.routing.retry import Failure, WriteStep, after_refused_write, is_stale
 from nokv.client.transactions.commit_attempt import CommitAttempt
@@ -128,7 +127,7 @@ class OnePhaseCommit:
         progress.start_ts = attempt.snapshot_ts or progress.start_ts
         if attempt.stamp_ts and self._plain_kind:
             self._kind = self._plain_kind
-        elif attempt.stamp_ts or not sender.older_nodes.allows(self._kind):
+        elif attempt.stamp_ts or not sender.leader_timestamps.allows(self._kind):
             return await self._change_to_plain()
         elif not attempt.snapshot_ts and progress.outcome is not Outcome.UNKNOWN:
             progress.start_ts = self._parts.oracle.write_ids.take()
@@ -188,7 +187,9 @@ class OnePhaseCommit:
             self._parts.oracle.write_ids.drop()
         if not is_blind and self._rules().yields_to(refusal) and outcome is not Outcome.UNKNOWN:
             raise error_of(refusal)
-        return after_refused_write(outcome, self._parts.sender.older_nodes, self._kind, refusal, is_blind=is_blind)
+        return after_refused_write(
+            outcome, self._parts.sender.leader_timestamps, self._kind, refusal, is_blind=is_blind
+        )
 
     async def _take_step(self, step: WriteStep, failure: Failure) -> Reply | Declined | None:
         """Prepare the next request, or return the result of the commit."""
@@ -208,8 +209,9 @@ class OnePhaseCommit:
                 return Declined.TOO_LARGE
             case WriteStep.NEW_STAMP:
                 await self._renew_timestamp(is_needed=True)
-            case WriteStep.CONTEND | WriteStep.RAISE_FORMAT:
-                return await self._remove_obstacle(refusal)
+            case WriteStep.CONTEND:
+                assert isinstance(refusal, KeyIsLocked)
+                return await self._wait_for_owner(refusal)
             case WriteStep.NEW_START:
                 self._progress.note(Event.RULED_OUT)
                 self._has_conflicted = True
@@ -232,15 +234,11 @@ class OnePhaseCommit:
         if not self._attempt.snapshot_ts:
             self._parts.reservations.end_turn(self._ctx)
 
-    async def _remove_obstacle(self, refusal: ErrorDetail) -> Reply | None:
-        """Wait for the owner of a lock, or for a higher data format. If the commit gives up instead, it may find that
-        a lost request has committed."""
+    async def _wait_for_owner(self, lock: KeyIsLocked) -> Reply | None:
+        """Wait for the owner of a lock. A commit that gives up instead may find that a lost request has committed."""
         try:
-            if isinstance(refusal, KeyIsLocked):
-                await self._parts.resolver.wait_for_owners(self._ctx, self._rules(), [refusal])
-            else:
-                await request_format(self._parts.sender, self._ctx, self._kind)
-        except LockedError, UpgradeRequiredError:
+            await self._parts.resolver.wait_for_owners(self._ctx, self._rules(), [lock])
+        except LockedError:
             if self._progress.outcome is Outcome.UNKNOWN and (reply := await self._settle()):
                 return reply
             raise

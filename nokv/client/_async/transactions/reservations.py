@@ -3,9 +3,8 @@ polling. nokv.workers.waiting.wait_queues has the rules of the leaders.
 
 - A transaction waits between two attempts, so it holds no locks while it waits. Only atomic updates, such as `tx.add`,
   wait for a reservation during the commit.
-- A reservation only avoids conflicts. If a leader does not answer or belongs to an older version, the call continues
-  with its next attempt. Only a long or large attempt keeps waiting for a silent leader, because a conflict would waste
-  much work.
+- A reservation only avoids conflicts. If a leader does not answer, the call continues with its next attempt. Only a
+  long or large attempt keeps waiting for a silent leader, because a conflict would waste much work.
 - A leader ends a reservation when it has answered the write of the call. Reservations that no write has used are
   released in the background, and expire if the release is lost.
 - The reservation of a long or large attempt is renewed in the background until the attempt ends, and is made again if a
@@ -41,8 +40,7 @@ from nokv.client.calls.contention import (
 from nokv.client.errors import RESERVE_HINT, BusyError, ConflictError, NokvError, UnreachableError
 from nokv.client.routing.retry import Failure, RegionRequest, is_temporary, learn
 from nokv.proto.control import RegionRoute
-from nokv.proto.errors import REMEDY, EpochNotMatch, ErrorDetail, KeyIsLocked, Remedy
-from nokv.proto.formats import LONG_TXN_FORMAT
+from nokv.proto.errors import REMEDY, EpochNotMatch, KeyIsLocked, Remedy
 from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts
 from nokv.proto.region import printable
@@ -97,7 +95,7 @@ class Reservations(Forkable):
     def can_queue(self, allowed_s: float) -> bool:
         """Whether a call that may take `allowed_s` seconds can wait for a reservation. A call that cannot wait gets no
         turn in the queue, so its commit should not give way to other transactions."""
-        return allowed_s > 2 * TICK_S and self._sender.older_nodes.allows(Kind.KV_RESERVE) and not is_nested()
+        return allowed_s > 2 * TICK_S and not is_nested()
 
     async def acquire(self, ctx: CallContext, reservation: Reservation) -> bool:
         """Wait until the keys are reserved, and return whether they are. The wait ends early enough to leave time for
@@ -120,7 +118,7 @@ class Reservations(Forkable):
             raise ConflictError(f"too many older transactions wait for {printable(key)} ({RESERVE_HINT})", key=key)
         # Start the renewals even without a grant, because they also reserve the keys at a leader that was unreachable.
         if reservation.is_renewed and reservation.trace:
-            parts_sent = self._parts_of(reservation) if outcome is WaitOutcome.GRANTED else 0
+            parts_sent = reservation.parts if outcome is WaitOutcome.GRANTED else 0
             last_s = self._net.now() + (self._sender.config.reserve_timeout or math.inf) - HOLD_MS_MAX / 1000
             self._renewals.add(reservation, Renewal(min(ctx.deadline, last_s), parts_sent))
         return outcome is WaitOutcome.GRANTED
@@ -256,7 +254,7 @@ class Reservations(Forkable):
                     reservation.contended.update(reply.contended)
                 if all(reply.granted for reply in replies):
                     part += 1
-                    if part >= self._parts_of(reservation):
+                    if part >= reservation.parts:
                         reservation.granted(hold_ms)
                         return WaitOutcome.GRANTED
                     self._renewals.add(reservation, Renewal(ctx.deadline, None))
@@ -299,15 +297,9 @@ class Reservations(Forkable):
             return FailedRound.REPEAT
         for request, result, store_id, answer in failed:
             learn(self._cache, route=request.route, store_id=store_id, answer=answer)
-            self._sender.older_nodes.learn(Kind.KV_RESERVE, detail := cast("ErrorDetail", result))
-            if answer[0] != Kind.ERROR or REMEDY[type(detail)] is not Remedy.REROUTE:
+            if answer[0] != Kind.ERROR or REMEDY[type(result)] is not Remedy.REROUTE:
                 return FailedRound.GIVE_UP
         return FailedRound.REPEAT
-
-    def _parts_of(self, reservation: Reservation) -> int:
-        """The number of parts in which the reservation's keys are sent. Older nodes get only the first part, because on
-        these nodes each part would replace the previous part."""
-        return reservation.parts if self._sender.session.limits.data_format >= LONG_TXN_FORMAT else 1
 
     # ---- renewals and releases --------------------------------------------------------------------------------------
 
@@ -335,7 +327,7 @@ class Reservations(Forkable):
         renewals = {one: renewal for one, renewal in self._renewals.states.copy().items() if now < renewal.deadline}
         lost = await self._lost_after_renewal(renewals)
         for one, renewal in renewals.items():
-            if one in lost and renewal.parts_sent == self._parts_of(one):
+            if one in lost and renewal.parts_sent == one.parts:
                 renewal.parts_sent = 0
             with suppress(NokvError):
                 await self._reserve_again(one, renewal, next_s)
@@ -343,9 +335,6 @@ class Reservations(Forkable):
 
     async def _lost_after_renewal(self, reservations: Collection[Reservation]) -> Collection[Reservation]:
         """Renew reservations. Returns those that a leader no longer has. A missing answer does not count as a loss."""
-        # Older nodes cannot renew without the keys. Report all reservations as lost, so that `_renew` sends the keys.
-        if self._sender.session.limits.data_format < LONG_TXN_FORMAT:
-            return reservations
         owners = {request: one for one in reservations for request in self._requests_without_keys(one, HOLD_MS_MAX)}
         ctx = self._sender.context("reserve", ATTEMPT_S)
         requests = list(owners)
@@ -367,7 +356,7 @@ class Reservations(Forkable):
         grant. Stop at `until`, because the parts that the leaders already have must then be renewed."""
         ctx = self._sender.context("reserve", 2 * RENEW_S)
         strict = reservation.strictness is Strictness.STRICT
-        while renewal.parts_sent is not None and renewal.parts_sent < self._parts_of(reservation):
+        while renewal.parts_sent is not None and renewal.parts_sent < reservation.parts:
             if self._renewals.states.get(reservation) is not renewal:
                 return
             replies = await self._ask(ctx, reservation, renewal.parts_sent, HOLD_MS_MAX, strict=strict, waits=False)

@@ -57,7 +57,6 @@ from nokv.client.transactions.read_set import WRITTEN_READS_MAX, ReadSet, ReadSp
 from nokv.client.transactions.txn_content import Assumption, TxnState
 from nokv.client.transactions.write import WINDOW_KEYS_MAX, ConditionError, Fence, Write
 from nokv.client.transactions.write_buffer import WriteBuffer, mutations_of, updated, value_of
-from nokv.proto.formats import EXPIRY_FORMAT
 from nokv.proto.ids import physical_ms, repeated_start_ts
 from nokv.proto.kv import Condition, GetReply, Mutation, MutationOp, Until, WithExpiry
 from nokv.proto.updates import Add, Append, Max, Min, Step, decode_steps, has_bounds
@@ -196,11 +195,6 @@ class AsyncTxn:
     def size_bytes(self) -> int:
         """Bytes of all keys and values written so far. The limit is `commit_bytes_max`."""
         return self._buffer.size_bytes
-
-    @property
-    def expiry_delay_ms(self) -> int | None:
-        """How much later than requested the values of `put_until` expire. None unless it has committed such values."""
-        return self._write.expiry_delay_ms if self._write and self._commit_ts else None
 
     @property
     def mutations(self) -> Sequence[Mutation]:
@@ -462,12 +456,10 @@ class AsyncTxn:
         """Like `put`, but the value expires at a time, in milliseconds since 1970 by the oracle's clock.
 
         If the time has passed, the value expires after 1 ms. A time in 1970, such as 0 or a time in seconds, also
-        causes a RuntimeWarning. With an older data format, the value may expire later, by up to the commit's duration:
-        see docs/reference/compatibility.md.
+        causes a RuntimeWarning.
 
         Args:
-            kept: the key has this expiry already. With an older data format, the value may then also expire a little
-                earlier, so that the delays of many writes do not add up.
+            kept: has no effect.
 
         Raises:
             LimitError, UsageError: as for `put`.
@@ -484,9 +476,8 @@ class AsyncTxn:
         key = checked_key(key, limits.key_bytes_max)
         value = checked_value(value, limits)
         checked_ttl(max(1, expire_ms - physical_ms(self._view.ts)) / 1000)
-        early_ms = self._parts.commits.expected_delay_ms if kept and limits.data_format < EXPIRY_FORMAT else 0
         await self._prepare_writes((key,))
-        self._buffer.write(Mutation(MutationOp.PUT, key, value, Until(max(1, int(expire_ms) - early_ms))), limits)
+        self._buffer.write(Mutation(MutationOp.PUT, key, value, Until(max(1, int(expire_ms)))), limits)
 
     async def put_many(
         self, pairs: Mapping[bytes, BytesLike] | Iterable[tuple[BytesLike, BytesLike]], *, ttl: float | None = None

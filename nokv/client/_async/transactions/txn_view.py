@@ -68,7 +68,7 @@ class TxnView:
         timeout would waste much work."""
         self.stable_reads: dict[tuple[bytes, ReadSet], bytes | None] = {}
         """The values of the stable keys that were read, by key and by the `ReadSet` to which the read belongs."""
-        self._known: dict[bytes, tuple[bytes | None, int | None]] = {}
+        self._known: dict[bytes, tuple[bytes | None, int]] = {}
         """The value and the expiry time of each key that was read, so that a second read needs no request."""
         self._known_bytes = 0
         self._last_call: CallContext | None = None
@@ -123,7 +123,7 @@ class TxnView:
         return found
 
     def _record(
-        self, query: Query, found: Found, known: Mapping[bytes, tuple[bytes | None, int | None]], reads: ReadSet | None
+        self, query: Query, found: Found, known: Mapping[bytes, tuple[bytes | None, int]], reads: ReadSet | None
     ) -> None:
         """Cache the values in `found`, add the `known` values to `found`, and record all its keys in `reads`."""
         size_bytes = 0

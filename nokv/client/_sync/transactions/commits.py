@@ -10,7 +10,7 @@ may depend on *stable* keys, which seldom change, such as the definition of a ta
 1. If all keys of the write lie in one region, **one request** checks and commits it (one_phase.py). Stable keys in
    other regions do not count while the leader has leases on their values (nokv.workers.transactions.value_leases).
 2. Otherwise the write takes the **general protocol** with locks (general_protocol.py). So does a write within one
-   region if it is too large for one log entry, or if an older data format cannot check its conditions.
+   region if it is too large for one log entry, or if it has conditions and the leader gets no timestamp.
 
 Three objects describe a commit:
 
@@ -60,14 +60,9 @@ from nokv.client.transactions.write import (
     Write,
 )
 from nokv.proto.errors import OutcomeUnknown
-from nokv.proto.formats import CONDITIONS_FORMAT, EXPIRY_FORMAT
 from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts, repeated_start_ts, ts_of
 from nokv.proto.kv import OnePhaseReply, OnePhaseRequest
-
-EXPECTED_DELAY_MS_MAX: Final = 1000
-"""The upper limit of `expected_delay_ms`. A longer delay comes from a failure, and says nothing about the next
-commit."""
 
 FENCE_S: Final = 1.5
 """The time limit of a fenced commit in one request. It is below the usual timeouts of programs that wait for the
@@ -89,9 +84,6 @@ class Commits:
         self._unknown_error = unknown_error
         self._background = BackgroundCommits(parts.sender, parts.resolver)
         self.general: Final = GeneralProtocol(LockingParts(parts, lookups, self._background, unknown_error))
-        self.expected_delay_ms = 0
-        """How much later than requested the values of the last commit with `_with_ttls` expire. The next commit is
-        expected to have the same delay."""
 
     def commit(self, ctx: CallContext, write: Write) -> Ts:
         """Commit a write, and return its commit timestamp. `write.progress` has the outcome, also if this raises.
@@ -103,8 +95,6 @@ class Commits:
         """
         progress = write.progress
         attempt = first_attempt(write)
-        if self._sender.session.limits.data_format < EXPIRY_FORMAT and write.names_expiry:
-            attempt = self._with_ttls(ctx, attempt, progress)
         if write.fence is not None:
             attempt = self._fenced(ctx, attempt, write.fence)
 
@@ -119,8 +109,6 @@ class Commits:
             self._sender.back_off(ctx, conflict)
             self._send(ctx, write, attempt.at_snapshot(Ts(0), write.begun_s, yields=False))
 
-        if progress.ttl_ts:
-            self.expected_delay_ms = min(EXPECTED_DELAY_MS_MAX, write.expiry_delay_ms or 0)
         return progress.commit_ts
 
     def commit_transaction(
@@ -185,37 +173,20 @@ class Commits:
 
     # ---- preparations -----------------------------------------------------------------------------------------------
 
-    def _with_ttls(self, ctx: CallContext, attempt: CommitAttempt, progress: Progress) -> CommitAttempt:
-        """Convert absolute expiry times for a data format below 5, which supports only TTLs.
-
-        The request then carries a timestamp of the client. Such a request cannot have conditions, so the client checks
-        the conditions itself. If a region needs a later commit timestamp, the values expire late.
-        """
-        self._sender.refresh_limits(ctx)  # the format may have been raised
-        if self._sender.session.limits.data_format >= EXPIRY_FORMAT:
-            return attempt
-        progress.ttl_ts = self._parts.oracle.get_timestamp(ctx)
-        progress.start_ts = attempt.snapshot_ts or progress.ttl_ts
-        return attempt.with_ttls(progress.ttl_ts)
-
     def _fenced(self, ctx: CallContext, attempt: CommitAttempt, fence: Fence) -> CommitAttempt:
-        """Call the fence, and limit the time of the commit. With an older data format, the request cannot carry
-        `commit_before`, so only the fence is called."""
+        """Call the fence, and limit the time of the commit."""
         ts = attempt.snapshot_ts
         if not ts or self._now() - attempt.begun_s > RECENT_S:
             _begun_s, ts = self.general.recent_snapshot(ctx)
         fence(is_late=False)
-        if self._sender.session.limits.data_format < CONDITIONS_FORMAT or attempt.stamp_ts:
-            return attempt
         return attempt.with_time_limit(Ts(ts + _FENCE_SPAN))
 
     def _with_leases(self, ctx: CallContext, attempt: CommitAttempt) -> CommitAttempt:
-        """Use leases for the stable keys outside the primary's region, if the cluster supports leases."""
+        """Use leases for the stable keys outside the primary's region."""
         region = (self._sender.route_of(ctx, attempt.mutations[0].key)).region
-        if attempt.stamp_ts or region.covers_all([one.key for one in attempt.stable]):
+        if region.covers_all([one.key for one in attempt.stable]):
             return attempt
-        self._lookups.follow_format()
-        if not self._sender.older_nodes.allows(Kind.KV_LEASED_WRITE):
+        if not self._sender.leader_timestamps.allows(Kind.KV_LEASED_WRITE):
             return attempt
         return attempt.with_leases(region, self._lookups.leased_until)
 
@@ -231,7 +202,7 @@ class Commits:
             route = sender.cache.lookup(attempt.mutations[0].key)
             # If the write may be applied, a commit in one request finds out its outcome before it declines.
             region = None if route is None or progress.outcome is Outcome.UNKNOWN else route.region
-            protocol = choose_protocol(attempt, region, sender.session.limits, sender.older_nodes, declined)
+            protocol = choose_protocol(attempt, region, sender.session.limits, sender.leader_timestamps, declined)
             if protocol is not CommitProtocol.ONE_REQUEST:
                 break
 

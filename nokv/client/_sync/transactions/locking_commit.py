@@ -8,7 +8,6 @@ import math
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from nokv.client._sync.admin.data_format import request_format
 from nokv.client._sync.lookups import Lookups
 from nokv.client._sync.transactions.background_commits import BackgroundCommits
 from nokv.client._sync.transactions.one_phase import CommitParts, OnePhaseCommit
@@ -19,7 +18,7 @@ from nokv.client.errors import (
     error_of,
 )
 from nokv.client.outcome import Event, Outcome, Progress, report
-from nokv.client.routing.retry import RegionRequest, is_temporary, needs_format
+from nokv.client.routing.retry import RegionRequest, is_temporary
 from nokv.client.transactions.commit_attempt import CommitAttempt
 from nokv.client.transactions.commit_machine import HEARTBEAT_MS, CommitMachine, Phase
 from nokv.client.transactions.precedence import Precedence
@@ -29,7 +28,6 @@ from nokv.client.transactions.write import (
     Fence,
 )
 from nokv.proto.errors import ErrorDetail, KeyIsLocked, OutcomeUnknown
-from nokv.proto.formats import SECONDARIES_FORMAT
 from nokv.proto.ids import RegionId, Ts
 from nokv.proto.kv import PrewriteUpdatesRequest
 from nokv.proto.region import Region
@@ -71,9 +69,8 @@ class LockingCommit:
         self._fence: Final = fence
 
         self._limits: Final = self._sender.session.limits
-        self._delegates: Final = self._limits.data_format >= SECONDARIES_FORMAT
         last_region = None if protocol is CommitProtocol.TWO_PHASES else region
-        self._machine: Final = CommitMachine(attempt, progress, last_region, self._limits, delegates=self._delegates)
+        self._machine: Final = CommitMachine(attempt, progress, last_region, self._limits)
         self._precedence: Final = Precedence(attempt, self._machine.locked)
 
         self._has_read_conditions: Final = protocol is not CommitProtocol.LOCKS_WITHOUT_READS
@@ -146,7 +143,7 @@ class LockingCommit:
     def _after_commit(self) -> None:
         ctx = self._ctx
         machine = self._machine
-        if self._delegates and machine.phase is Phase.DONE:
+        if machine.phase is Phase.DONE:
             # The next call of this client may meet a secondary's lock before the leaders have committed it. Remember
             # the outcome, so that the next call can resolve the lock at once.
             self._parts.resolver.remember((self._attempt.snapshot_ts, machine.primary), machine.commit_ts)
@@ -195,16 +192,13 @@ class LockingCommit:
         exchanges = sender.send_all(ctx, requests, machine.sent)
         locks: list[KeyIsLocked] = []
         for one in exchanges:
-            if not needs_format(one.request.kind, one.result):
-                locks += machine.answered(one.request, one.result)
+            locks += machine.answered(one.request, one.result)
         if not machine.is_open:
             return
 
         if len(machine.locked_windows) > windows:
             ctx.reset_backoff()
         for one in exchanges:
-            if needs_format(one.request.kind, one.result):
-                request_format(sender, ctx, one.request.kind)
             if self._precedence.yields_to(one.result) and isinstance(one.result, ErrorDetail):
                 raise error_of(one.result)
         sender.recover(ctx, [one for one in exchanges if is_temporary(one.result)])

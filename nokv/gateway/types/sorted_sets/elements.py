@@ -46,7 +46,7 @@ async def zadd(call: Call, request: Request) -> Reply:
     """ZADD and ZINCRBY."""
     options, words = _split_add(request)
     _check_add(options, words)
-    if len(words) == 2 and not options:  # the usual request (ops/bench/compare_redis.py)
+    if len(words) == 2 and not options:  # the usual request (ops/bench/gateway/compare_redis.py)
         item = Item(score_in(words[0]), words[1])
         zset = SortedSet(call.store.open(request[1], Kind.ZSET))
         [current] = await zset.scores(words[1:])

@@ -38,7 +38,6 @@ from nokv.client.errors import PermissionDeniedError
 from nokv.client.lookup import Query
 from nokv.client.results import Change
 from nokv.client.spaces.codecs import Codec
-from nokv.proto.formats import LINE_FORMAT
 from nokv.proto.kv import Line, SequenceReply
 from nokv.recipes._sync.jobs.histories import Histories
 from nokv.recipes._sync.jobs.job_writes import (
@@ -134,7 +133,7 @@ class NextJobs[V]:
 
     @property
     def _leader_serves_line(self) -> bool:
-        return self.db.limits.data_format >= LINE_FORMAT and self.hints.may_write_tickets and not self.skips_leader
+        return self.hints.may_write_tickets and not self.skips_leader
 
     def take_at_once(self, *, may_wait: bool) -> tuple[Taken[V], Written] | Joined | None:
         """Ask the leader for jobs. Returns None if the caller must continue with a transaction, which reads first.

@@ -5,7 +5,6 @@ three or four operations within a few round trips, which independent clients rar
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from statistics import median
 from typing import Final
 
@@ -44,11 +43,8 @@ async def use_once(site: Site) -> None:
     runs test what happens if the first such commit comes during faults."""
 
     async def use() -> None:
-        # This commit needs a recent data format. If a node fails before the cluster has recorded that format, the
-        # commit is refused. The test run then continues without the commit.
-        with suppress(nokv.UpgradeRequiredError):
-            async with site.db.begin(isolation="serializable") as tx:
-                await tx.max(key_of("first use"), 1)
+        async with site.db.begin(isolation="serializable") as tx:
+            await tx.max(key_of("first use"), 1)
 
     if site.random.random() < FIRST_USE:
         await until_done(site, use)

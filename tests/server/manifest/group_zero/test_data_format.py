@@ -3,6 +3,7 @@
 import msgspec
 import pytest
 
+from nokv.manifest.group_zero.data_format import FormatDriver
 from nokv.proto.control import Assign, Register, Stores, WorkerHeartbeat
 from nokv.proto.errors import ErrorDetail, FormatTooLow, InvalidArgument, ServerIsBusy, StoreRefused, decode_error
 from nokv.proto.formats import RaiseFormat, RaiseFormatReply, RaiseFormatRequest
@@ -16,10 +17,16 @@ from nokv.workers.base.effects import Effects
 from tests.server.control.builders import store
 from tests.server.manifest.cores import GROUP, TICK_MS, Cores
 
-OLD_NODE = JoinRequest(store(0, port=9000), b"old")
+OLD_NODE = JoinRequest(store(0, port=9000), b"old", known_format=7)
 
 
-def report_workers(cores: Cores, *stores: int, known: int = 2) -> None:
+@pytest.fixture(autouse=True)
+def _next_format(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("nokv.manifest.group_zero.data_format.NEWEST_FORMAT", 8)
+    monkeypatch.setattr("tests.server.manifest.cores.NEWEST_FORMAT", 8)
+
+
+def report_workers(cores: Cores, *stores: int, known: int = 8) -> None:
     """Let the workers of these stores report the highest format that they know."""
     heartbeat = WorkerHeartbeat(WorkerId(0), Incarnation(1), 100, (), WorkerStats(state="up"), known_format=known)
     for at in stores:
@@ -34,32 +41,52 @@ def restart_holding(cores: Cores, at: int) -> None:
 
 
 def upgraded(*, old: tuple[int, ...] = (), holding: tuple[int, ...] = ()) -> Cores:
-    """Three stores with directories of format 1, which have heard from each other."""
+    """Three stores with directories of format 7, which have heard from each other."""
     cores = Cores(heartbeat_ms=300)
     for at in holding:
         restart_holding(cores, at)
     report_workers(cores, 1, 2, 3)
-    report_workers(cores, *old, known=1)
+    report_workers(cores, *old, known=7)
     cores.leader()
     cores.run(500)
     return cores
 
 
 def founded(*running: int) -> Cores:
-    """Three stores with directories of format 2, some of which have started."""
+    """Three stores with directories of format 8, some of which have started."""
     cores = Cores(heartbeat_ms=300)
     for at, node in cores.nodes.items():
         cores.crash(at)
-        node.data_format = 2
+        node.data_format = 8
     for at in running:
         cores.start(at)
     return cores
 
 
+def with_absent_store(directory_format: int) -> Cores:
+    """A cluster of format 1 whose stores 1 and 2 have started again with this version."""
+    cores = Cores(heartbeat_ms=300)
+    cores.crash(3)
+    with pytest.MonkeyPatch.context() as earlier_version:
+        earlier_version.setattr(FormatDriver, "command", lambda _self: None)
+        cores.leader()
+        cores.run(500)
+        for at in (1, 2):
+            cores.stop(at)
+    for node in cores.nodes.values():
+        node.data_format = directory_format
+    for at in (1, 2):
+        cores.start(at)
+    report_workers(cores, 1, 2)
+    cores.leader()
+    cores.run(ABSENT_MS + 500)
+    return cores
+
+
 def request(cores: Cores, *, by_operator: bool = False) -> RaiseFormatReply | ErrorDetail:
-    """Request format 2 until the answer is final, as a client does."""
+    """Request format 8 until the answer is final, as a client does."""
     for _ in range(200):
-        code, body = cores.ask_store(cores.leader(), Kind.RAISE_FORMAT, RaiseFormatRequest(2, by_operator))
+        code, body = cores.ask_store(cores.leader(), Kind.RAISE_FORMAT, RaiseFormatRequest(8, by_operator))
         if code == Kind.OK:
             return msgspec.msgpack.decode(body, type=RaiseFormatReply)
         if not isinstance(detail := decode_error(body), ServerIsBusy):
@@ -79,67 +106,80 @@ def recorded(cores: Cores) -> set[int]:
 def test_an_upgraded_cluster_keeps_its_format_until_a_client_requests_a_higher_one() -> None:
     cores = upgraded()
     cores.run(1000)
-    assert directories(cores) == recorded(cores) == {1}
+    assert directories(cores) == recorded(cores) == {7}
     began_ms = cores.now_ms
-    assert request(cores) == RaiseFormatReply(2)
-    assert directories(cores) == {2}
+    assert request(cores) == RaiseFormatReply(8)
+    assert directories(cores) == {8}
     assert cores.now_ms - began_ms < 6 * TICK_MS
 
 
-def test_a_new_cluster_gets_the_newest_format_when_all_founders_have_started() -> None:
+def test_a_new_cluster_gets_the_newest_format_without_a_founder_that_has_never_started() -> None:
     cores = founded(1, 2)
-    assert request(cores) == FormatTooLow(2, silent=(StoreId(3),))
+    cores.until(lambda: recorded(cores) == {8})
     cores.start(3)
-    cores.until(lambda: recorded(cores) == {2}, within_ms=1500)
+    cores.until(lambda: recorded(cores) == {8}, within_ms=1500)
+
+
+def test_directories_of_the_first_format_reach_the_serving_format_although_they_are_held() -> None:
+    cores = upgraded(holding=(1, 2, 3))
+    assert directories(cores) == recorded(cores) == {7}
+
+
+def test_every_node_names_the_absent_store_that_keeps_the_format_too_low_until_it_returns() -> None:
+    cores = with_absent_store(1)
+    assert recorded(cores) == {1}
+    for at in (1, 2):
+        (problem,) = [one for one in cores.core(at).node_status(cores.now_ms).problems if one.kind == "data-format"]
+        assert problem.others == (3,)
+        assert "store 3 is absent" in problem.cause and "decommission 3" in problem.remedy
+    change = ChangeSettingsRequest({"gc.lifetime_ms": 60_000})
+    assert cores.refusal(Kind.CHANGE_SETTINGS, change) == FormatTooLow(7, silent=(StoreId(3),))
+
+    cores.start(3)
+    cores.until(lambda: recorded(cores) == {7})
+    cores.run(TICK_MS)
+    assert "data-format" not in [one.kind for one in cores.core(1).node_status(cores.now_ms).problems]
 
 
 def test_an_older_node_is_named_at_once_and_all_nodes_can_still_go_back() -> None:
     cores = upgraded(old=(1, 3))
-    assert cores.refusal(Kind.RAISE_FORMAT, RaiseFormatRequest(2)) == FormatTooLow(2, outdated=(1, 3))
+    assert cores.refusal(Kind.RAISE_FORMAT, RaiseFormatRequest(8)) == FormatTooLow(8, outdated=(1, 3))
     cores.run(1000)
-    assert directories(cores) == recorded(cores) == {1}
+    assert directories(cores) == recorded(cores) == {7}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("holding", [(1,), (2,), (1, 2, 3)])
 def test_only_an_operator_raises_a_format_that_a_node_holds(holding: tuple[int, ...]) -> None:
     cores = upgraded(holding=holding)
-    assert request(cores) == FormatTooLow(2, holding=holding)
+    assert request(cores) == FormatTooLow(8, holding=holding)
     cores.run(1000)
-    assert directories(cores) == recorded(cores) == {1}
-    assert request(cores, by_operator=True) == RaiseFormatReply(2)
-    assert directories(cores) == {2}
+    assert directories(cores) == recorded(cores) == {7}
+    assert request(cores, by_operator=True) == RaiseFormatReply(8)
+    assert directories(cores) == {8}
 
 
-def test_a_setting_of_the_cluster_does_not_raise_a_format_that_a_node_holds() -> None:
-    cores = upgraded(holding=(2,))
-    report_workers(cores, 1, 2, 3, known=3)
-    cores.run(500)
-    change = ChangeSettingsRequest({"gc.lifetime_ms": 60_000})
-    assert cores.refusal(Kind.CHANGE_SETTINGS, change) == FormatTooLow(3, holding=(StoreId(2),))
-
-
-def test_a_node_that_holds_its_format_looks_outdated_to_an_older_leader() -> None:
+def test_a_node_that_holds_its_format_reports_both_formats() -> None:
     cores = upgraded(holding=(2,))
     formats = cores.core(2).node_status(cores.now_ms).formats
-    assert (formats.known, formats.highest) == (1, 2)
+    assert (formats.known, formats.highest) == (7, 8)
 
 
 def test_a_node_that_holds_its_format_does_not_follow_a_raise_that_has_begun() -> None:
     cores = upgraded()
     away = cores.leader() % 3 + 1
-    assert isinstance(cores.refusal(Kind.RAISE_FORMAT, RaiseFormatRequest(2)), ServerIsBusy)
+    assert isinstance(cores.refusal(Kind.RAISE_FORMAT, RaiseFormatRequest(8)), ServerIsBusy)
     restart_holding(cores, away)
     cores.run(1000)
-    assert recorded(cores) == {cores.nodes[away].data_format} == {1}
+    assert recorded(cores) == {cores.nodes[away].data_format} == {7}
 
 
 def test_the_refused_request_of_an_operator_does_not_end_the_hold() -> None:
     cores = upgraded(old=(3,), holding=(2,))
-    assert request(cores, by_operator=True) == FormatTooLow(2, outdated=(StoreId(3),))
+    assert request(cores, by_operator=True) == FormatTooLow(8, outdated=(StoreId(3),))
     report_workers(cores, 3)
     cores.run(500)
-    assert request(cores) == FormatTooLow(2, holding=(StoreId(2),))
+    assert request(cores) == FormatTooLow(8, holding=(StoreId(2),))
 
 
 def test_a_format_of_a_later_version_is_refused() -> None:
@@ -152,9 +192,9 @@ def test_a_node_that_is_down_prevents_the_raise() -> None:
     away = cores.leader() % 3 + 1
     cores.crash(away)
     cores.run(ABSENT_MS)
-    assert request(cores) == FormatTooLow(2, silent=(StoreId(away),))
+    assert request(cores) == FormatTooLow(8, silent=(StoreId(away),))
     cores.run(500)
-    assert directories(cores) == recorded(cores) == {1}
+    assert directories(cores) == recorded(cores) == {7}
 
 
 def test_no_directory_is_raised_while_the_workers_of_a_node_are_unknown() -> None:
@@ -163,21 +203,21 @@ def test_no_directory_is_raised_while_the_workers_of_a_node_are_unknown() -> Non
     report_workers(cores, 1, 2)
     cores.leader()
     cores.run(500)
-    assert "store 3" in cores.refusal(Kind.RAISE_FORMAT, RaiseFormatRequest(2)).reason
+    assert "store 3" in cores.refusal(Kind.RAISE_FORMAT, RaiseFormatRequest(8)).reason
     cores.run(500)
-    assert directories(cores) == {1}
+    assert directories(cores) == {7}
 
 
 def test_a_node_that_goes_back_during_the_raise_prevents_it() -> None:
     cores = upgraded()
     away = cores.leader() % 3 + 1
-    assert isinstance(cores.refusal(Kind.RAISE_FORMAT, RaiseFormatRequest(2)), ServerIsBusy)
+    assert isinstance(cores.refusal(Kind.RAISE_FORMAT, RaiseFormatRequest(8)), ServerIsBusy)
     cores.crash(away)
     cores.start(away)
-    report_workers(cores, away, known=1)
-    assert request(cores) == FormatTooLow(2, outdated=(StoreId(away),))
+    report_workers(cores, away, known=7)
+    assert request(cores) == FormatTooLow(8, outdated=(StoreId(away),))
     cores.run(1000)
-    assert recorded(cores) == {cores.nodes[away].data_format} == {1}
+    assert recorded(cores) == {cores.nodes[away].data_format} == {7}
 
 
 @pytest.mark.slow
@@ -186,41 +226,41 @@ def test_a_node_that_goes_back_during_the_raise_prevents_it() -> None:
 def test_the_raise_continues_after_a_crash_at_any_step(after_ms: int, leads: bool) -> None:
     cores = upgraded()
     victim = cores.leader() if leads else cores.leader() % 3 + 1
-    cores.send(cores.leader(), Kind.RAISE_FORMAT, RaiseFormatRequest(2))
+    cores.send(cores.leader(), Kind.RAISE_FORMAT, RaiseFormatRequest(8))
     cores.run(after_ms + 1)
-    assert recorded(cores) == {1} or directories(cores) == {2}
+    assert recorded(cores) == {7} or directories(cores) == {8}
     cores.crash(victim)
     cores.start(victim)
     report_workers(cores, victim)
-    assert request(cores) == RaiseFormatReply(2)
-    cores.until(lambda: directories(cores) == recorded(cores) == {2})
+    assert request(cores) == RaiseFormatReply(8)
+    cores.until(lambda: directories(cores) == recorded(cores) == {8})
 
 
 def test_a_recorded_format_needs_no_leader_and_survives_a_restart() -> None:
     cores = founded(1, 2, 3)
-    cores.until(lambda: recorded(cores) == {2})
+    cores.until(lambda: recorded(cores) == {8})
     for at in (1, 2, 3):
         cores.stop(at)
     cores.start(1)
     cores.run(1)
-    assert cores.ask_store(1, Kind.RAISE_FORMAT, RaiseFormatRequest(2)) == (Kind.OK, encode_body(RaiseFormatReply(2)))
+    assert cores.ask_store(1, Kind.RAISE_FORMAT, RaiseFormatRequest(8)) == (Kind.OK, encode_body(RaiseFormatReply(8)))
 
 
 def test_running_and_starting_workers_learn_the_format() -> None:
     cores = founded(1, 2, 3)
-    cores.until(lambda: recorded(cores) == {2})
+    cores.until(lambda: recorded(cores) == {8})
     cores.run(TICK_MS)
     effects, processes = Effects({}), cores.core(1).processes
     processes.register(Register(WorkerId(0), Incarnation(1), 100), effects)
     processes.tick(effects, cores.now_ms + 1000)
     bodies = {frame.kind: frame.body for _to, message in effects.local for frame in split(message)}
-    assert msgspec.msgpack.decode(bodies[Kind.ASSIGN], type=Assign).data_format == 2
-    assert msgspec.msgpack.decode(bodies[Kind.STORES], type=Stores).data_format == 2
+    assert msgspec.msgpack.decode(bodies[Kind.ASSIGN], type=Assign).data_format == 8
+    assert msgspec.msgpack.decode(bodies[Kind.STORES], type=Stores).data_format == 8
 
 
 def test_an_older_node_can_neither_join_nor_return_with_an_older_disk() -> None:
     cores = founded(1, 2, 3)
-    cores.until(lambda: recorded(cores) == {2})
+    cores.until(lambda: recorded(cores) == {8})
     returning = ReadmitRequest(StoreId(3), cores.core(3).processes.nonce)
     cores.until(lambda: len(cores.core(cores.leader()).machine.state.nonces()) == 3)
     for refused in (cores.refusal(Kind.JOIN, OLD_NODE), cores.refusal(Kind.READMIT_STORE, returning)):
@@ -230,38 +270,37 @@ def test_an_older_node_can_neither_join_nor_return_with_an_older_disk() -> None:
 
 def test_a_node_that_has_begun_to_join_cannot_continue_with_an_older_version() -> None:
     cores = founded(1, 2, 3)
-    cores.until(lambda: recorded(cores) == {2})
-    assert cores.ask(Kind.JOIN, msgspec.structs.replace(OLD_NODE, known_format=2), JoinReply).data_format == 2
+    cores.until(lambda: recorded(cores) == {8})
+    assert cores.ask(Kind.JOIN, msgspec.structs.replace(OLD_NODE, known_format=8), JoinReply).data_format == 8
     assert isinstance(cores.refusal(Kind.JOIN, OLD_NODE), StoreRefused)
 
 
 def test_a_store_that_joins_gets_the_format_with_its_snapshot() -> None:
     cores = founded(1, 2, 3)
-    cores.until(lambda: recorded(cores) == {2})
+    cores.until(lambda: recorded(cores) == {8})
     cores.checkpoint(cores.leader())
     new = cores.join()
     report_workers(cores, new)
-    cores.until(lambda: directories(cores) == recorded(cores) == {2})
+    cores.until(lambda: directories(cores) == recorded(cores) == {8})
 
 
 def test_the_format_is_not_proposed_behind_an_undecided_join() -> None:
     """An older node ends when it meets the command, even if the command has no effect."""
-    cores = founded(1, 2)
+    cores = with_absent_store(8)
     leader = cores.leader()
-    cores.run(1000)
     cores.blocked = {(leader, at) for at in cores.nodes}
     cores.send(leader, Kind.JOIN, OLD_NODE)
     cores.start(3)
     cores.run(3 * TICK_MS)
     assert cores.core(leader).heartbeats.store(StoreId(3)) is not None
     log = cores.core(leader).host.replicas[GROUP].log
-    command = encode_body(RaiseFormat(2, (StoreId(1), StoreId(2), StoreId(3))))
+    command = encode_body(RaiseFormat(8, (StoreId(1), StoreId(2), StoreId(3))))
     assert not any(command in entry.data for entry in log.entries(log.first_index(), log.last_index() + 1, 1 << 20))
 
 
 def test_the_format_is_not_recorded_if_a_store_was_not_checked() -> None:
     state = Cores().core(1).machine.state
-    assert isinstance(state.apply(RaiseFormat(2, (StoreId(1), StoreId(2)))), InvalidArgument)
+    assert isinstance(state.apply(RaiseFormat(8, (StoreId(1), StoreId(2)))), InvalidArgument)
     assert state.data_format == 1
 
 
@@ -272,6 +311,7 @@ def format_events(cores: Cores, at: int) -> list[str]:
 def test_a_raise_is_logged_once_and_neither_a_refusal_nor_a_restart_is() -> None:
     cores = upgraded(holding=(2,))
     leader = cores.leader()
+    assert format_events(cores, leader)[-1] == "data_format_raised"
     assert isinstance(request(cores), FormatTooLow)
     assert not format_events(cores, leader)
 

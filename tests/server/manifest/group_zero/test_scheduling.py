@@ -471,15 +471,13 @@ def test_a_pass_ends_with_its_leadership() -> None:
     assert manifest.tick() + manifest.finish_pass() != []
 
 
-@pytest.mark.parametrize(("data_format", "moves"), [(6, True), (7, False)])
-def test_tiny_disks_get_an_equal_share_until_no_older_scheduler_can_run(data_format, moves) -> None:
+def test_tiny_disks_get_no_equal_share_of_the_replicas() -> None:
     manifest = SchedulingManifest(9, stores=(1,), replicas=1, max_leaders=0, balance_replicas=True)
-    manifest.listed.data_format = data_format
     for store_id, free_gib in ((1, 1000), (2, 2), (3, 2)):
         stats = WorkerStats(state="up", free_bytes=free_gib << 30, file_bytes=1)
         manifest.workers[store_id] = (WorkerStatus(WorkerId(0), 1, "up", 0, 0, stats),)
 
-    assert any(manifest.tick() for _ in range(100)) == moves
+    assert not any(manifest.tick() for _ in range(100))
 
 
 def test_an_operation_logs_its_plan_each_new_failure_and_its_end() -> None:

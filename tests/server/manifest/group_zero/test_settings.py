@@ -3,22 +3,17 @@
 import msgspec
 
 from nokv.proto.control import Assign, Register, Routing
-from nokv.proto.errors import FormatTooLow, InvalidArgument, ServerIsBusy, decode_error
+from nokv.proto.errors import InvalidArgument, ServerIsBusy, decode_error
 from nokv.proto.frame import Kind, split
 from nokv.proto.ids import Incarnation, WorkerId
 from nokv.proto.placement.scheduling import SchedulersReply, SchedulersRequest
-from nokv.proto.replication.cluster_records import RECORDS_FORMAT
 from nokv.proto.settings import ChangeSettingsRequest, SettingsReply, SettingsRequest
 from nokv.workers.base.effects import Effects
 from tests.server.manifest.cores import Cores
 
 
-def cluster_of_format(data_format: int) -> Cores:
+def started_cluster() -> Cores:
     cores = Cores(heartbeat_ms=300)
-    for at, node in cores.nodes.items():
-        cores.crash(at)
-        node.data_format = data_format
-        cores.start(at)
     cores.leader()
     cores.run(1000)
     return cores
@@ -39,7 +34,7 @@ def used(cores: Cores, at: int, path: str) -> tuple[object, str]:
 
 
 def test_a_scheduler_stays_off_with_another_leader_and_after_a_restart_of_all_nodes() -> None:
-    cores = cluster_of_format(RECORDS_FORMAT)
+    cores = started_cluster()
     assert change(cores, {"schedule.repair": "false"}) is None
     for stopped in ([cores.leader()], [1, 2, 3]):
         for at in stopped:
@@ -54,7 +49,7 @@ def test_a_scheduler_stays_off_with_another_leader_and_after_a_restart_of_all_no
 
 
 def test_a_node_that_was_down_and_a_node_that_joins_get_the_settings() -> None:
-    cores = cluster_of_format(RECORDS_FORMAT)
+    cores = started_cluster()
     away = cores.leader() % 3 + 1
     cores.crash(away)
     assert change(cores, {"gc.lifetime_ms": "1h"}) is None
@@ -68,7 +63,7 @@ def test_a_node_that_was_down_and_a_node_that_joins_get_the_settings() -> None:
 
 
 def test_a_restarted_node_has_the_limits_in_its_first_messages_to_workers_and_routers() -> None:
-    cores = cluster_of_format(RECORDS_FORMAT)
+    cores = started_cluster()
     assert change(cores, {"limits.txn_keys_max": 5}) is None
     at = cores.leader()
     cores.checkpoint(at)
@@ -83,29 +78,15 @@ def test_a_restarted_node_has_the_limits_in_its_first_messages_to_workers_and_ro
     assert msgspec.msgpack.decode(bodies[Kind.ROUTING], type=Routing).limits["txn_keys_max"] == 5
 
 
-def test_an_invalid_change_neither_writes_its_valid_part_nor_raises_the_data_format() -> None:
-    cores = cluster_of_format(1)
+def test_an_invalid_change_does_not_write_its_valid_part() -> None:
+    cores = started_cluster()
     assert isinstance(change(cores, {"gc.turn_ms": 5, "gc.lifetime_ms": -1}), InvalidArgument)
     cores.run(1000)
     assert used(cores, 1, "gc.turn_ms") == (100, "default")
-    assert {node.data_format for node in cores.nodes.values()} == {1}
-
-
-def test_removing_a_setting_that_cannot_exist_does_not_raise_the_data_format() -> None:
-    cores = cluster_of_format(1)
-    assert change(cores, {"gc.turn_ms": None}) is None
-    cores.run(1000)
-    assert {node.data_format for node in cores.nodes.values()} == {1}
-
-
-def test_no_setting_is_stored_while_a_node_may_not_know_cluster_records() -> None:
-    cores = cluster_of_format(1)
-    cores.crash(cores.leader() % 3 + 1)
-    assert isinstance(change(cores, {"gc.turn_ms": 5}), FormatTooLow)
 
 
 def test_the_receiving_node_logs_the_author_of_each_change_that_takes_effect() -> None:
-    cores = cluster_of_format(RECORDS_FORMAT)
+    cores = started_cluster()
     leader = cores.leader()
 
     cores.send(leader, Kind.CHANGE_SETTINGS, ChangeSettingsRequest({"gc.lifetime_ms": "1h"}))

@@ -10,6 +10,7 @@ from nokv.manifest.identity import RetiredError
 from nokv.manifest.status_reporter import JOINING_MS
 from nokv.proto.control import AllocIdsReply, AllocIdsRequest, StoreHeartbeat, Stores, WorkerHeartbeat
 from nokv.proto.errors import ClusterMismatch, InvalidArgument, NotLeader, StoreRefused, decode_error
+from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import Kind, encode, encode_body, split
 from nokv.proto.ids import ClusterId, Incarnation, StoreId, WorkerId
 from nokv.proto.stats import WorkerStats
@@ -329,7 +330,7 @@ def test_an_empty_store_leaves_ends_and_cannot_come_back() -> None:
     node = cores.nodes[3]
     with pytest.raises(RetiredError):
         start(node.engine, node.founding, store_id=StoreId(3), workers=1, random_cluster_id=CLUSTER, nonce=b"n")
-    refused = cores.refusal(Kind.JOIN, JoinRequest(store(3, port=9000), b"x"))
+    refused = cores.refusal(Kind.JOIN, JoinRequest(store(3, port=9000), b"x", known_format=NEWEST_FORMAT))
     assert isinstance(refused, StoreRefused) and refused.code == StoreRefusalReason.ID_TAKEN
     assert cores.join(nonce=b"again" * 3, port=7000 - 60) > new  # its address is free again
 

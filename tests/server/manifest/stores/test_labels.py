@@ -45,11 +45,3 @@ def test_nodes_that_start_while_a_store_is_down_know_its_labels() -> None:
         view.info.id: view.labels for view in cores.ask(Kind.STORE_LIST, StoresRequest(), StoresReply).stores
     } == labels
     assert cores.routes(2).labels == labels
-
-
-def test_labels_write_no_record_in_a_cluster_with_an_older_data_format() -> None:
-    cores = Cores(3, labels=labelled("a b c"))
-    cores.until(lambda: cores.routes(cores.leader()).labels == labelled("a b c"))
-    cores.run(1500)
-    state = cores.core(cores.leader()).machine.state
-    assert (state.data_format, state.records.values) == (1, {})

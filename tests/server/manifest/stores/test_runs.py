@@ -6,6 +6,7 @@ from nokv.manifest.identity import OutdatedDataError
 from nokv.manifest.stores.runs import GONE_MS, Runs, RunStatus
 from nokv.proto.control import AllocIdsReply, AllocIdsRequest
 from nokv.proto.errors import StoreRefused
+from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import Kind
 from nokv.proto.ids import StoreId
 from nokv.proto.stores import LogExtent, ReadmitReply, ReadmitRequest, StoreRefusalReason, StoreStart
@@ -184,7 +185,7 @@ def test_a_store_that_was_set_back_returns_when_its_replicas_are_removed() -> No
     cores.until(lambda: cores.nodes[3].core is None)
 
     def readmit() -> ReadmitReply:
-        return cores.ask(Kind.READMIT_STORE, ReadmitRequest(S3, nonce), ReadmitReply)
+        return cores.ask(Kind.READMIT_STORE, ReadmitRequest(S3, nonce, known_format=NEWEST_FORMAT), ReadmitReply)
 
     assert isinstance(cores.refusal(Kind.READMIT_STORE, ReadmitRequest(S3, b"another")), StoreRefused)
     cores.run(6000)
@@ -205,14 +206,14 @@ def test_a_paused_store_keeps_its_replicas_although_a_copy_asks_to_return() -> N
     cores.leader()
     cores.run(3000)
     nonce = cores.core(3).processes.nonce
-    reply = cores.ask(Kind.READMIT_STORE, ReadmitRequest(S3, nonce), ReadmitReply)
+    reply = cores.ask(Kind.READMIT_STORE, ReadmitRequest(S3, nonce, known_format=NEWEST_FORMAT), ReadmitReply)
     assert reply.waiting_for == "another node may run with the same data"
     cores.run(SILENT_MS + 1500)
-    refused = cores.refusal(Kind.READMIT_STORE, ReadmitRequest(S3, nonce))
+    refused = cores.refusal(Kind.READMIT_STORE, ReadmitRequest(S3, nonce, known_format=NEWEST_FORMAT))
     assert isinstance(refused, StoreRefused) and refused.code == StoreRefusalReason.COPIED
     cores.blocked = {(3, 1), (3, 2)}
     cores.run(6000)
-    cores.ask(Kind.READMIT_STORE, ReadmitRequest(S3, nonce), ReadmitReply)
+    cores.ask(Kind.READMIT_STORE, ReadmitRequest(S3, nonce, known_format=NEWEST_FORMAT), ReadmitReply)
     cores.blocked = set()
     cores.until(lambda: cores.roles().get(3) == "voter")
     cores.run(2000)

@@ -9,9 +9,8 @@ from nokv.mvcc.evaluate import evaluate
 from nokv.mvcc.limits import LIMITS
 from nokv.mvcc.reader import get
 from nokv.mvcc.sequence import free_names
-from nokv.mvcc.validate import format_of, validate
+from nokv.mvcc.validate import validate
 from nokv.proto import errors, kv
-from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts, end_of_step
 from nokv.proto.region import FIRST_EPOCH
 from tests.server.mvcc.backends.ask import LONG, Store, delete, lock, ms, one_phase, prewrite, put
@@ -172,7 +171,6 @@ def test_a_listed_claim_needs_only_the_region_of_its_marks_and_a_new_format() ->
     request = replace(request, claim=replace(request.claim, unless_prefixed=()))
     assert kv.are_within(request.spans, b"claim:a", b"claim:c")
     assert not kv.are_within(request.spans, b"claim:a", b"claim:b")
-    assert format_of(Kind.KV_SEQUENCE, request) == 6
 
 
 def test_a_listed_claim_has_the_fields_that_nodes_of_format_6_know() -> None:
@@ -184,7 +182,6 @@ JOINING = replace(CLAIM, line=kv.Line(b"idle:", joins=b"me", ttl_ms=500))
 
 def test_a_claim_joins_its_line_without_an_item_and_leaves_it_with_one(store: Store) -> None:
     request = proposed(store, 20, JOINING)
-    assert format_of(Kind.KV_SEQUENCE, request) == 7
     ticket = apply(store, request, 20).ticket
     leaving = replace(CLAIM, line=kv.Line(b"idle:", leaves=ticket.removeprefix(b"idle:")))
     assert claimed(store, 21, leaving) == []

@@ -1,1 +1,0 @@
-profiles/codec_costs.py

@@ -1,1 +1,0 @@
-comparison/compare_etcd.py

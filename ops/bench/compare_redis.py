@@ -1,1 +1,0 @@
-gateway/compare_redis.py

@@ -1,1 +1,0 @@
-gateway/copy_redis.py

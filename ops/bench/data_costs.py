@@ -1,1 +1,0 @@
-storage/data_costs.py

@@ -1,1 +1,0 @@
-storage/deleted_keys.py

@@ -1,1 +1,0 @@
-gateway/gateway_neighbours.py

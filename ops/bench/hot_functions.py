@@ -1,1 +1,0 @@
-profiles/hot_functions.py

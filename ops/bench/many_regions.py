@@ -1,1 +1,0 @@
-scaling/many_regions.py

@@ -1,1 +1,0 @@
-storage/overwrites.py

@@ -1,1 +1,0 @@
-profiles/path_length.py

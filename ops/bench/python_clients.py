@@ -1,1 +1,0 @@
-systems/python_clients.py

@@ -1,1 +1,0 @@
-gateway/redis_sizes.py

@@ -1,1 +1,0 @@
-scaling/workers.py

@@ -1,1 +1,0 @@
-systems/version_process.py

@@ -1,1 +1,0 @@
-scaling/watch_scaling.py

@@ -4,8 +4,8 @@ the space could never be freed.
 
 A client sets the bit DRAINS in a frame to declare that a write serves to remove data, and may then use a *reserve* of
 space beyond the limit. No node can verify the declaration, so the reserve is bounded. Removals are recognised without
-the bit, because clients up to version 0.4 do not send it. This is the only code of quotas and admission that knows the
-keys of tables and collections.
+the bit, so that they work even when the reserve is used up. This is the only code of quotas and admission that knows
+the keys of tables and collections.
 """
 
 from collections.abc import Callable

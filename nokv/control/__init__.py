@@ -104,7 +104,7 @@ have issued. The next leader begins at `unused_from` if `until` is still the `ts
   the release is applied, no timestamp at or above `unused_from` has been issued.
 - Every later window ends above `until`. A leader must commit such a window before it issues a timestamp, and that
   window raises `tso_ahead`. So no further leader can begin at the same `unused_from`.
-- If the release is lost, or the next leader runs an older version that ignores releases, that leader begins at
+- If the release is lost, the next leader begins at
   `tso_ahead`.
 
 Clocks
@@ -161,7 +161,7 @@ log entry looks like that of any other one-phase commit.
 - Expiry counts from the commit timestamp. The write takes no lock, so no lifetime is computed from S.
 - If S is below the safe point, or not below T, the write is refused. Unless an earlier attempt may have been applied,
   the client starts again with a new timestamp.
-- If the leader runs an older version or gets no T, the client asks the oracle itself. If an earlier attempt may have
+- If the leader gets no T, the client asks the oracle itself. If an earlier attempt may have
   been applied, the client keeps S, and first reads the key at the new timestamp. That read forces all later commits of
   the key above the new timestamp, which therefore takes the place of T.
 

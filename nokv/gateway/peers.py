@@ -1,8 +1,7 @@
 """Lets Sentinel clients find a gateway, and leave it when its machine falls silent. Each gateway is a sentinel that
 names itself as the master, and learns from notes which other gateways are alive.
 
-- Only a gateway whose notes have been seen can be announced as silent. Gateways of version 0.5 write no notes, and so
-  are never announced.
+- Only a gateway whose notes have been seen can be announced as silent.
 - A gateway measures the silence of another gateway by counting its own reads of the notes, and reads only while it
   reaches a quorum. So its own outage or pause causes no announcement.
 - Events go only to the subscribers of this gateway, because every other gateway sends its own.

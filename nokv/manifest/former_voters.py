@@ -1,7 +1,7 @@
 """Records the votes that this store has given up in a repair, until their regions have enough voters again. The records
 are durable, so that a restarted node still asks for its replicas, and still holds a rolling restart back.
 
-The records belong to this store and are not replicated. Older versions ignore them.
+The records belong to this store and are not replicated.
 """
 
 from collections.abc import Iterable

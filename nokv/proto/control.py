@@ -80,8 +80,7 @@ class PeerHello(Struct, array_like=True, frozen=True):
     start: StoreStart = StoreStart()
     """The number and token of the sender's last start."""
     reconnects: bool = False
-    """Whether the sender wants a reply if it has reached the wrong node, so that it can connect again. Older nodes do
-    not set the field, because they never read replies on these connections."""
+    """Whether the sender wants a reply if it has reached the wrong node, so that it can connect again."""
 
 
 class RoutesRequest(Struct, array_like=True, frozen=True):
@@ -99,7 +98,7 @@ class RoutesReply(Struct, array_like=True, frozen=True):
     regions: tuple[RegionRoute, ...]
     more: bool = False
     labels: dict[StoreId, Labels] = {}
-    """The labels of the stores. Empty if no store has one, or if the node runs an older version."""
+    """The labels of the stores. Empty if no store has one."""
 
 
 class TsoRequest(Struct, array_like=True, frozen=True, omit_defaults=True):
@@ -119,7 +118,7 @@ class TsoReply(Struct, array_like=True, frozen=True):
     `origin` is a lower bound for all timestamps in this cluster's history. A cluster that is founded again has another
     origin, even with the same id. The origin also changes when a restore moves the oracle (`TsoRequest.above`) beyond
     the timestamps that it has reserved, because the skipped timestamps belong to the cluster that made the backup. The
-    origin is 0 if it is unknown, because an older version has founded the cluster or runs on this node.
+    origin is 0 if it is unknown, because an older version has founded the cluster.
     """
 
     first: Ts
@@ -191,7 +190,7 @@ class StatusReply(Struct, array_like=True, frozen=True):
     loads: tuple[RegionLoad, ...] = ()
     """The loads and sizes of the regions that the node leads. They are present together with `regions`."""
     layout: Layout | None = None
-    """The labels of all stores and the members of group 0, or None if the node runs an older version."""
+    """The labels of all stores and the members of group 0."""
     rtt_us: tuple[tuple[StoreId, int], ...] = ()
     """The round trip to each other store that has answered."""
 
@@ -264,7 +263,7 @@ class ReplicaHashReply(Struct, array_like=True, frozen=True):
     pairs: tuple[tuple[bytes, bytes], ...] = ()
     """The pairs that were hashed, if the request has `with_pairs`.
 
-    The key of a raw record has the form of a cursor. Nodes before version 0.7 send no pairs.
+    The key of a raw record has the form of a cursor.
     """
 
 

@@ -37,23 +37,14 @@ FRAME_BYTES_MAX: Final = 64 << 20
 because a single log entry may exceed the limit of an append, and cannot be divided among frames.
 """
 LOW_PRIORITY: Final = 1 << 31
-"""This bit of `deadline_ms` gives a read or write a lower priority than other requests.
-
-Nodes of version 0.3 read the bit as part of a long deadline, which they shorten to their own limit. So the bit does no
-harm there.
-"""
+"""This bit of `deadline_ms` gives a read or write a lower priority than other requests."""
 DRAINS: Final = 1 << 30
 """This bit of `deadline_ms` marks a write that helps to remove data. Such a write may use the reserved space when a
 quota or disk is full (nokv.access.draining).
-
-Nodes up to version 0.4 read the bit as part of a long deadline.
 """
 PASSES: Final = 1 << 29
 """This bit of `deadline_ms` marks a request of a job that passes through each region once, such as a drop. Its work is
 not the load of a region (nokv.workers.metrics.load_watch). Followers find the bit in the header of the logged frame.
-
-Nodes up to version 0.9 would read the bit as part of a long deadline, so clients check `HelloReply.reads_passes`. Such
-a follower ignores the bit.
 """
 TRACE_MASK: Final = 0xFFFFFFFF
 """Trace ids have 32 bits. If two calls have the same id, the times of their log lines tell them apart."""

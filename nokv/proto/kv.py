@@ -46,8 +46,7 @@ class GetRequest(Struct, array_like=True, frozen=True, gc=False):
     an effect only at LATEST.
 
     `max_staleness_ms` applies to the mode FOLLOWER at LATEST. If it is above 0, the reply may lack writes that were
-    acknowledged at most this long before the request was sent. Nodes of older versions ignore the field, so their reply
-    includes all acknowledged writes.
+    acknowledged at most this long before the request was sent.
     """
 
     epoch: RegionEpoch
@@ -101,7 +100,7 @@ class ScanRequest(Struct, array_like=True, frozen=True, gc=False):
     `expiring_only` leaves out values that never expire.
 
     `count_only` allows a CountReply. If `records` is the prefix of a table's records, the count leaves out the entries
-    of local indexes. Versions before 0.9 ignore both, so set `keys_only` too.
+    of local indexes.
     """
 
     epoch: RegionEpoch
@@ -189,11 +188,10 @@ class LookupRequest(Struct, array_like=True, frozen=True):
     If `ts` is 0, the leader gets a new timestamp from the oracle, which is used only for this request. LATEST has the
     same effect, but also allows the leader to answer without a timestamp. A reply without a timestamp must contain
     everything that was requested. If `may_continue` is set, such a reply may lack keys, but must still have all pairs
-    of the range. From data format 5 on, `keys` may lie in any region.
+    of the range. `keys` may lie in any region.
 
     `stable` is a key of another region that seldom changes. The reply has its value if the leader has a lease on the
     key. `pages` has the ranges of concurrent calls that share this request, and these ranges cannot be read at LATEST.
-    Older nodes ignore both fields.
     """
 
     epoch: RegionEpoch
@@ -359,7 +357,7 @@ class Until(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc
     """An expiry (see GetReply) in place of a time to live.
 
     If `expire_ms` has already passed at the commit, the value expires 1 ms after its commit, because watchers must see
-    a put before its expiry. This type needs data format 5.
+    a put before its expiry.
     """
 
     expire_ms: int
@@ -410,7 +408,7 @@ class ExtendedOnePhaseRequest(OnePhaseRequest, frozen=True):
 class WithExpiry(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
     """The expected value of a condition that also checks the expiry.
 
-    `expire_ms` is 0 for a value that never expires. This type needs data format 5.
+    `expire_ms` is 0 for a value that never expires.
     """
 
     value: bytes
@@ -446,7 +444,6 @@ Secondaries = tuple[tuple[StoreId, RegionId, tuple[bytes, ...]], ...]
 """The locks of a transaction in other regions: the store that leads a region, the region, and its locked keys.
 
 If the request commits the transaction, the leader that handles the request tells these regions to commit the locks.
-This needs data format 5.
 """
 SECONDARIES_MAX: Final = 64
 """Maximum number of keys in `Secondaries`.
@@ -648,7 +645,7 @@ class TxnHeartbeatRequest(
 ):
     """Raise the primary lock's TTL to at least `advise_ttl_ms`.
 
-    `locked_keys` and `closes` need data format 6. `locked_keys` shows the progress of the commit
+    `locked_keys` shows the progress of the commit
     (nokv.workers.transactions.user_locks). After a heartbeat with `closes`, readers can no longer raise the lock's
     min_commit_ts. So they cannot invalidate the commit timestamp that the client is about to take.
     """
@@ -790,13 +787,13 @@ class Claim(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     prefix in `unless_prefixed`, no key that begins with `prefix + name` has a value. To pop items instead of reserving
     them, use a mark that deletes the item's own key.
 
-    If `listed_ts` is above 0, the items may lie in another region. Such a claim needs data format 6. The client has
+    If `listed_ts` is above 0, the items may lie in another region. The client has
     listed the items at `listed_ts`, and offers them in the request's `names`. An item is then free only if the keys of
     its marks have not been written since `listed_ts`. The region cannot see whether an item still exists. So a client
     that removes an item must also write one of the item's marks, which prevents a claim from an outdated list. The
     reply has no values.
 
-    A claim with a `line` needs data format 7, and the whole sequence must lie in one region.
+    For a claim with a `line`, the whole sequence must lie in one region.
     """
 
     limit: Annotated[int, Meta(ge=1, le=CLAIMED_ITEMS_MAX)]

@@ -272,7 +272,7 @@ class GcStats(Struct, array_like=True, frozen=True, gc=False):
     No read uses a timestamp below `safe_point`. Old versions below `collect_ts` may be removed. `holders` counts the
     clients that hold the safe point; `held_ts` is the lowest of their timestamps. `behind` counts the regions that
     still have locks below the safe point, as far as group 0's leader knows. `lifetime_ms` is the node's
-    `gc.lifetime_ms`; 0 if the node does not advance the safe point, or has an older version.
+    `gc.lifetime_ms`; 0 if the node does not advance the safe point.
     """
 
     safe_point: Ts = Ts(0)
@@ -353,7 +353,7 @@ class NodeStatus(Struct, array_like=True, frozen=True):
     """Problems of this node or of other nodes that this node has found. A node reports at most
     PROBLEMS_MAX problems."""
     router_pids: tuple[int, ...] = ()
-    """Process id of each router, 0 if it is down. Empty if the node runs an older version, which has one router."""
+    """Process id of each router, 0 if it is down."""
     formats: NodeFormats = NodeFormats()
     is_repairing: bool = False
     """Whether a repair has taken voters from this node, or is about to take them."""

@@ -53,7 +53,7 @@ class Append(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, g
 
 
 class Assign(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False, tag=4):
-    """Set the value. Unlike a put, this keeps the expiry. It needs data format 5."""
+    """Set the value. Unlike a put, this keeps the expiry."""
 
     value: bytes
 

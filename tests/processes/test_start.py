@@ -354,7 +354,7 @@ def test_a_cluster_that_is_bootstrapped_without_a_node_has_all_features() -> Non
         for node in cluster.nodes[:2]:
             node.add_arguments("--found-without", "3")
             node.start()
-        with nokv.Client(cluster.url, timeout=120) as db:
+        with nokv.Client(cluster.url, timeout=120, connect_timeout=120) as db:
             db.put(b"key", b"value")
             assert db.cluster.raise_data_format() == NEWEST_FORMAT
 

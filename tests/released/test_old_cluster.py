@@ -58,7 +58,7 @@ def start_without_node_3(cluster: LocalCluster) -> None:
 
 
 def expect_all_data_and_writes(cluster: LocalCluster) -> None:
-    with nokv.Client(cluster.url, timeout=probes.TIMEOUT_S) as db:
+    with nokv.Client(cluster.url, timeout=probes.TIMEOUT_S, connect_timeout=probes.TIMEOUT_S) as db:
         db.put(b"written", b"now")
         assert dict(db.scan()) == STORED | {b"written": b"now"}
         assert db.cluster.raise_data_format() == SERVING_FORMAT
@@ -77,7 +77,7 @@ def test_without_a_node_reads_and_backups_work_and_writes_resume_when_it_returns
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     start_without_node_3(cluster)
-    with nokv.Client(cluster.url, timeout=probes.TIMEOUT_S) as db:
+    with nokv.Client(cluster.url, timeout=probes.TIMEOUT_S, connect_timeout=probes.TIMEOUT_S) as db:
         assert dict(db.scan()) == STORED
         probes.run_command("backup", str(tmp_path / "backup"), "--url", cluster.url)
         with nokv.deadline(5), pytest.raises(nokv.NokvError, match="store 3 is absent") as caught:

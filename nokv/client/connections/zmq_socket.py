@@ -7,8 +7,7 @@ has got an error. So each socket connects only once (RECONNECT_IVL -1) and drops
   garbage collector if a client was dropped without being closed.
 - If data or TCP keepalive probes stay unacknowledged for STALL_MS, the kernel ends the half-open connection, even while
   the program is busy. ZMTP heartbeats are not used, because they can abort either side (nokv.router.sockets).
-- The receive queue has no limit of its own, because each message in it answers a request of this client. Older nodes
-  send heartbeats, which could abort the program while the queue is full.
+- The receive queue has no limit of its own, because each message in it answers a request of this client.
 """
 
 import errno

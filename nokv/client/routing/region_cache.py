@@ -193,7 +193,7 @@ class RegionCache(Forkable):
                 self._control = RegionRoute(Region(GROUP_ZERO, b"", b"", EPOCH_ZERO, peers), leader)
 
     def learn_labels(self, labels: Mapping[StoreId, Labels]) -> None:
-        """Take the labels of all stores. An older node lists none, so an empty list changes nothing."""
+        """Take the labels of all stores. An empty list changes nothing."""
         self._labels = labels or self._labels
 
     def learn_routes(self, reply: RoutesReply) -> None:

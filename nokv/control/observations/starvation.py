@@ -11,8 +11,6 @@ Such a worker looks idle to the schedulers that compare CPU time, so they would 
 - A worker is *starved* if a peer has proved to be faster. It sheds all leaders.
 - Both limits last for a *pause*, and beyond it while the worker is delayed. Each pause is twice as long as the last.
 - A new leader of group 0 inherits the pauses, because a worker without leaders would look idle again.
-
-Workers of versions before 0.9 report no waits. They get no limit, and are no reason for a limit.
 """
 
 from collections.abc import Callable, Iterable, Mapping

@@ -1,7 +1,7 @@
 """Records how the time of the cluster relates to the clock of this node. If the oracle is lost, a recovery uses this
 record (the *mark*) to estimate how far the oracle had advanced, even if the surviving node's clock is behind.
 
-The record belongs to this store and is not replicated. Older versions ignore it.
+The record belongs to this store and is not replicated.
 
 Grammar (integers big-endian)::
 

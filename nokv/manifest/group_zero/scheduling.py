@@ -223,8 +223,7 @@ class SchedulerDriver:
         self._reader.end()
 
     def _judge_own_repair(self, now_ms: int) -> None:
-        """Set `stalled` on a node that does not lead. The leader knows more obstacles, but a leader of version 0.7
-        reports none."""
+        """Set `stalled` on a node that does not lead. The leader knows more obstacles."""
         seen = self._heartbeats.store(self._store_id)
         wanted = () if seen is None else seen.heartbeat.repairs.wanted
         if not wanted:

@@ -10,7 +10,7 @@ from nokv.proto.ids import Incarnation, PeerId, RegionId, WorkerId
 
 
 class RepairNeeds(Struct, array_like=True, frozen=True):
-    """The part of a store heartbeat for the scheduler `repair`. Older nodes ignore it."""
+    """The part of a store heartbeat for the scheduler `repair`."""
 
     damaged_workers: tuple[WorkerId, ...] = ()
     damaged: dict[RegionId, PeerId] = {}

@@ -61,7 +61,7 @@ class GroupMessage(Struct, array_like=True, frozen=True, gc=False):
     context: bytes = b""
     index: IndexField = NO_INDEX
     """From a leader: its own commit index, even beyond the receiver's log. From a follower: the next index that it will
-    apply. Versions before 0.9 send 0. A heartbeat in a frame of its own has this value in `Message.index`."""
+    apply. A heartbeat in a frame of its own has this value in `Message.index`."""
 
 
 Clock = Annotated[int, Meta(ge=0, le=NUMBER_MAX)]

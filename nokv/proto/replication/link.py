@@ -20,7 +20,7 @@ replies, which are matched by number, so they may overtake other messages. The f
 between the processes of the node. So these messages keep their order, even across different senders.
 
 A router ends each message to a worker with one further part, its *stamp*: the time of sending in milliseconds of the
-monotonic clock, as STAMP_BYTES big-endian bytes. Versions before 0.9 send no stamp, and ignore it.
+monotonic clock, as STAMP_BYTES big-endian bytes.
 """
 
 from collections.abc import Sequence
@@ -95,7 +95,7 @@ def caller_tag(key: str, *, is_node: bool) -> bytes:
 def parse_caller_tag(tag: bytes) -> tuple[str, bool]:
     """Decode the result of `caller_tag` into (key, is_node).
 
-    Bytes in any other form give an empty key, because a router of an older version sends only the client's identity.
+    Bytes in any other form give an empty key.
     """
     if len(tag) != CALLER_TAG_BYTES or tag[:1] not in (b"N", b"K"):
         return "", False

@@ -24,9 +24,9 @@ class StatusInquiry(Struct, frozen=True, kw_only=True):
     primary: bytes
     start_ts: Ts
     current_ts: Ts
-    """With 0, the inquiry never rolls the transaction back, and needs data format 5."""
+    """With 0, the inquiry never rolls the transaction back."""
     read_ts: Ts
-    """A live transaction should commit above this timestamp, if that is possible. Older nodes ignore the field."""
+    """A live transaction should commit above this timestamp, if that is possible."""
 
 
 class TxnStatus(Struct, frozen=True):
@@ -63,7 +63,7 @@ class LeaseRequest(Struct, frozen=True, kw_only=True):
 class LeaseReply(Struct, frozen=True):
     """The answer to a LeaseRequest.
 
-    A reply without a lease has the bytes of a TxnStatus, which older nodes also answer. So it is decoded as a TxnStatus
+    A reply without a lease has the bytes of a TxnStatus. So it is decoded as a TxnStatus
     whose start_ts is the number of the request, and only the sender of the request can recognise it.
     """
 

@@ -1,7 +1,7 @@
 """Requests that wait at a region's leader until keys are free: for a reservation, or for the end of a lock.
 
-Both requests only avoid conflicts and polling. They write nothing, and no guarantee depends on their replies. Nodes of
-older versions answer UnknownKind, and the client then retries after a delay.
+Both requests only avoid conflicts and polling. They write nothing, and no guarantee depends on their replies. The store
+in memory answers UnknownKind, and the client then retries after a delay.
 """
 
 from typing import Annotated, Final
@@ -37,9 +37,8 @@ class ReserveRequest(Struct, array_like=True, frozen=True):
     """Wait until the keys have no lock and no reservation with a lower `priority`, for at most `wait_ms`.
 
     `priority` is the first timestamp of the client's call. `priority` and `part` together identify the reservation, so
-    a request replaces an earlier request with the same two values. A request without keys releases all parts. From data
-    format 6 on, a request with `outlasts_writes` and without keys renews all parts instead, and is `granted` if a part
-    exists.
+    a request replaces an earlier request with the same two values. A request without keys releases all parts. A request
+    with `outlasts_writes` and without keys renews all parts instead, and is `granted` if a part exists.
 
     The reservation lasts until a write with the trace id of this request is answered, and for at most `hold_ms` after
     the reply. With `hold_ms` 0, the caller only waits for the older reservations. With `outlasts_writes`, no write ends
@@ -49,7 +48,7 @@ class ReserveRequest(Struct, array_like=True, frozen=True):
     `strict` after an attempt has failed although its reservation was granted.
 
     `ranges` has the (start, end) of keys that the call only reads. While the reservation is granted, younger calls do
-    not write these keys, but may read them too. Nodes of older versions ignore the field.
+    not write these keys, but may read them too.
     """
 
     epoch: RegionEpoch

@@ -28,7 +28,7 @@ _FIELDS: Final = (("weekday", 7), ("month", 12), ("day", 31), ("hour", 24), ("mi
 
 
 def without_alias(cron: str) -> str:
-    """The expression that is stored. Workers up to 0.7 know no aliases."""
+    """The expression that is stored. cronsim knows no aliases."""
     return ALIASES.get(cron.strip().lower(), cron)
 
 

@@ -779,7 +779,7 @@ class Replica:
         return True
 
     def _note_progress(self, heartbeat: Message) -> None:
-        """Follow what another replica reports in a heartbeat or its response. An older version reports 0."""
+        """Follow what another replica reports in a heartbeat or its response."""
         if heartbeat.type is MessageType.HEARTBEAT:
             self.note_leader_commit(max(heartbeat.index, heartbeat.commit))
             return

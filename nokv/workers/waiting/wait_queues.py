@@ -10,7 +10,7 @@ timestamp of the call, so all regions serve the calls in the same order, and no 
 - A write that began after the oldest reservation of one of its keys is refused, so that its caller queues too. The
   start_ts of a stamped write does not say when the write began, so the priority with which its call has queued is
   used instead.
-- Clients of older versions and transactions with a single attempt do not queue, but repeat the refused write. The
+- Transactions with a single attempt do not queue, but repeat the refused write. The
   repeated write is admitted, and so are further writes of a connection that never queues. Otherwise a queue that never
   empties would exclude these clients. Their writes cannot starve the queue either: after a granted attempt has failed,
   its reservation becomes `strict`, and a strict reservation refuses these writes too.

@@ -530,9 +530,9 @@ def test_get_many_asks_all_regions_at_the_same_time() -> None:
     async def scenario() -> None:
         async with sim.client() as db:
             await db.get_many([b"a", b"k", b"z"])
-            ts = await db.now()
-            began = sim.now()
-            found = await db.get_many([b"z", b"nothing", b"a", b"k", b"a"], at=ts)
+            async with db.snapshot() as snapshot:
+                began = sim.now()
+                found = await snapshot.get_many([b"z", b"nothing", b"a", b"k", b"a"])
             assert list(found.items()) == [(b"z", b"3"), (b"a", b"1"), (b"k", b"2")]
             assert sim.now() - began == pytest.approx(2 * LATENCY_S)
 

@@ -41,7 +41,7 @@ class GroupState(Struct, array_like=True):
     passed: int = UNKNOWN
     """The stream's `added` minus the entries after `last`. It is outdated once an entry after `last` is removed.
 
-    Older gateways drop this field when they write the group.
+    Groups of 0.9 and older lack this field.
     """
 
 

@@ -269,7 +269,11 @@ def run(options: Options, *, log: Log) -> Report:
             old.install_on(node)
             node.environ[HOLD_VARIABLE] = "true"
             DataDir.open(cluster.data_root / f"node-{node.store_id}", new_format=options.data_format).close()
-        with cluster:
+        with ExitStack() as running:
+            running.callback(cluster.stop)
+            cluster.start()
+            cluster_is_ready = ["-m", "nokv.cli.node", "wait-ready", "--url", cluster.url, "--timeout", str(WAIT_S)]
+            old.output_of(*cluster_is_ready)  # this version would wait for SERVING_FORMAT
             with ExitStack() as load:
                 clients = [load.enter_context(writing(old, cluster.url, directory))]
                 if options.data_format < SERVING_FORMAT:

@@ -534,7 +534,7 @@ def test_get_many_asks_all_regions_at_the_same_time() -> None:
                 began = sim.now()
                 found = await snapshot.get_many([b"z", b"nothing", b"a", b"k", b"a"])
             assert list(found.items()) == [(b"z", b"3"), (b"a", b"1"), (b"k", b"2")]
-            assert sim.now() - began == pytest.approx(2 * LATENCY_S)
+            assert sim.now() - began == pytest.approx(4 * LATENCY_S), "one for all regions, one to check the history"
 
     sim.run(scenario())
 

@@ -33,7 +33,7 @@ from nokv.proto.ids import StoreId
 from nokv.proto.labels import NO_LABELS, Layout
 from nokv.proto.placement.scheduling import CopyProgress
 from nokv.proto.region import Region
-from nokv.proto.stats import AWAITS_FOUNDERS, NodeStatus, Problem, has_control_leader, repairing_stores
+from nokv.proto.stats import AWAITS_FOUNDERS, FORMAT_TOO_LOW, NodeStatus, Problem, has_control_leader, repairing_stores
 from nokv.status.answers import KEY_REFUSED, NOT_ASKED, Answers, Unasked, heard_stores, reply_of
 from nokv.status.data_format import FormatState, format_state
 from nokv.status.holds import blocking_holds, described
@@ -421,7 +421,7 @@ def _serves_all_requests(facts: _Facts) -> bool:
 def _some_writes_fail(facts: _Facts, *, has_majorities: bool) -> bool:
     """`has_majorities` says that the nodes that acknowledge writes are a majority of every group."""
     # `without_leader` includes the regions without a quorum.
-    if facts.lacks_control_leader or facts.unhealthy.without_leader:
+    if facts.lacks_control_leader or facts.unhealthy.without_leader or facts.is_reported(FORMAT_TOO_LOW):
         return True
 
     if facts.degraded_stores:

@@ -252,11 +252,14 @@ def _reported(facts: ClusterFacts) -> list[Finding]:
 
 
 def _data_format(facts: ClusterFacts) -> list[Finding]:
-    state = format_state([answer.node for answer in facts.answers.values() if isinstance(answer, StatusReply)])
+    nodes = [answer.node for answer in facts.answers.values() if isinstance(answer, StatusReply)]
+    state = format_state(nodes)
     if state is None:
         return []
     if state.current < SERVING_FORMAT:
-        return [fail("data-format", f"{state.sentence}; writes need format {SERVING_FORMAT}", RAISE_COMMAND)]
+        remedies = (one.remedy for node in nodes for one in node.problems if one.kind == FORMAT_TOO_LOW)
+        fault = f"data format {state.current}; writes need format {SERVING_FORMAT}"
+        return [fail("data-format", fault, next(remedies, RAISE_COMMAND))]
     return [ok("data-format", state.sentence)]
 
 

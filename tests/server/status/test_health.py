@@ -62,6 +62,12 @@ def test_a_cluster_is_ready_when_it_uses_the_format_of_all_directories(
     assert assess_health(STORES, answers, ROUTES).ready == ready
 
 
+def test_writes_fail_while_an_absent_store_keeps_the_data_format_too_low() -> None:
+    problem = Problem("data-format", "store 3 is absent", "start it")
+    health = health_of(status(1, problems=(problem,)), status(2, problems=(problem,)), "no answer")
+    assert "writes OK" not in health.sentence and "fail" in health.sentence
+
+
 def test_with_a_reported_problem_the_cluster_is_degraded() -> None:
     found = health({2: (problem("disk-set-back", 3, "store 3 has forgotten what it voted"),)})
     assert (found.state, found.ready) == (HealthState.DEGRADED, True)

@@ -14,6 +14,7 @@ from nokv.proto.region import PeerRole, Region, printable
 from nokv.proto.settings import SettingsReply
 from nokv.proto.stats import (
     COLD_WAIT_PERCENT,
+    FORMAT_TOO_LOW,
     LONG_SEARCH_MS,
     ORACLE_CLOCK,
     RECLAIMABLE_BYTES_NOTED,

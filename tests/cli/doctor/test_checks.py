@@ -26,7 +26,7 @@ from nokv.proto.control import RegionRoute, RoutesReply, StatusReply
 from nokv.proto.formats import NodeFormats
 from nokv.proto.ids import ClusterId, LogIndex, StoreId
 from nokv.proto.labels import Labels, Layout
-from nokv.proto.stats import GcStats, HotKey, NodeSummary, OracleStats
+from nokv.proto.stats import GcStats, HotKey, NodeSummary, OracleStats, Problem
 from nokv.status.answers import Unasked
 from nokv.storage.lmdb_engine.reader import ReaderSlot, parse_reader_table
 from tests.cli.top.sample_maker import REGIONS, STORES, node, replica, worker
@@ -435,3 +435,9 @@ def test_a_leader_zone_is_advised_for_distant_zones(
     findings = check_cluster(cluster(first, node(2), node(3)))
     assert ("schedule.leader_zone" in script(findings)) == is_advised
     assert worst(findings) is Level.OK
+
+
+def test_the_remedy_for_a_format_that_an_absent_store_keeps_low_is_that_of_the_nodes() -> None:
+    problem = Problem("data-format", "store 3 is absent", "start that node")
+    findings = check_cluster(cluster(node(1, formats=NodeFormats(7, 7, 1), problems=(problem,))))
+    assert all("--raise" not in " ".join(one.fix) for one in findings if one.level is Level.FAIL)

@@ -12,7 +12,7 @@ from nokv.workers.replica import timestamp_floor
 from tests.sim.mutants.kinds import Patches, mutant
 
 
-@mutant(impaired="link-cut", workload="registers", seed=22)
+@mutant(impaired="link-cut", workload="registers", seed=3)
 def timestamps_only_by_the_direct_way() -> Patches:
     """A new leader sends its requests only to its own manifest, even if this manifest has no link to
     group 0's leader."""
@@ -29,7 +29,7 @@ def leaderships_stay_with_a_full_disk() -> Patches:
     return [patch.object(LeaderEviction, "_transfer_to_better_stores", lambda _self: None)]
 
 
-@mutant(impaired="disk-slow", workload="registers", seed=1)
+@mutant(impaired="disk-slow", workload="registers", seed=2)
 def slow_disks_are_not_compared() -> Patches:
     """A store loses its leaderships only if its disk is blocked, and not if it is slow."""
     return [patch.object(LeaderEviction, "_compare", lambda _self, _now_ms: None)]
@@ -42,7 +42,7 @@ def leaders_need_no_answers() -> Patches:
     return [patch.object(replication, "check_quorum", lambda _raft: None)]
 
 
-@mutant(impaired="node-lossy", workload="registers", seed=3)
+@mutant(impaired="node-lossy", workload="registers", seed=26)
 def leaderships_stay_with_a_lossy_network() -> Patches:
     """A store that loses half of its packets continues to lead."""
     return [patch.object(LeaderEviction, "_leave_lossy_network", lambda _self, _ticks: None)]

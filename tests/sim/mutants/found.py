@@ -48,7 +48,7 @@ def old_answer_of_the_oracle() -> Patches:
     return [patch.object(FutureTimestampCheck, "is_refuted", patched)]
 
 
-@mutant(faults="change-members,net", workload="bank", seed=62, seconds=9)
+@mutant(faults="change-members,net", workload="bank", seed=56, seconds=9)
 def delivery_of_a_snapshot_not_reported() -> Patches:
     """A leader never sends anything to a follower again if the follower's next entry is removed from the log while the
     follower receives a snapshot. A run writes too little to exceed the log that is kept for such a follower, so none is

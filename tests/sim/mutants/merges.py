@@ -47,7 +47,7 @@ def merge_without_freezing() -> Patches:
     ]
 
 
-@mutant(faults="merge,merge-cut,kill-child,kill-node", workload="bank", seed=3)
+@mutant(faults="merge,merge-cut,kill-child,kill-node", workload="bank", seed=7)
 def merging_forgotten_at_restart() -> Patches:
     """A replica that was frozen serves again after a restart."""
 
@@ -60,7 +60,7 @@ def merging_forgotten_at_restart() -> Patches:
     return [patch.object(region_host, "stored_region", patched)]
 
 
-@mutant(faults=CHANGES + ",net,process", workload="bank", seed=3, seconds=8)
+@mutant(faults=CHANGES + ",net,process", workload="bank", seed=8, seconds=8)
 def target_does_not_wait_for_the_source() -> Patches:
     """A store commits a merge although its replica of the source region lacks entries."""
 

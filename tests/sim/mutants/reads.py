@@ -78,7 +78,7 @@ def lease_not_looked_at_again() -> Patches:
     return [patch.object(ReadQueue, "lease_held", lambda *_given: True), _reads_are_queued()]
 
 
-@mutant(faults="heir-stalled", workload="hot", seed=1, seconds=8)
+@mutant(faults="heir-stalled", workload="hot", seed=3, seconds=8)
 def reads_before_the_first_own_entry() -> Patches:
     """A new leader answers reads although it has not applied all entries that earlier leaders have acknowledged."""
     return [
@@ -87,7 +87,7 @@ def reads_before_the_first_own_entry() -> Patches:
     ]
 
 
-@mutant(faults="split,transfer-leader", workload="table", seed=1, seconds=8, anomaly="wrong selection")
+@mutant(faults="split,transfer-leader", workload="table", seed=7, seconds=8, anomaly="wrong selection")
 def lookup_accepts_newer_values() -> Patches:
     """A lookup without a timestamp combines its index entries with records that have changed since."""
     ask = Lookups._ask_workers

@@ -33,7 +33,7 @@ def intact_workers_are_repaired_too() -> Patches:
     return [patch.object(Repairs, "_regions_of", patched)]
 
 
-@damage_mutant(faults="power-off-all", seed=8, anomaly=r"(?s).*Broken: no repair")
+@damage_mutant(faults="power-off-all", seed=0, anomaly=r"(?s).*Broken: no repair")
 def new_log_looks_rolled_back() -> Patches:
     """The new log of a worker begins at the first position, so the other stores refuse the whole node."""
     return [patch("nokv.storage.worker_files.RECORDS_PER_LOG", 0)]

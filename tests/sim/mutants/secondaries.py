@@ -59,7 +59,7 @@ def reads_skip_decided_locks() -> Patches:
     return [patch.object(RegionStateMachine, "_after", patched)]
 
 
-@short_mutant(workload="table", seed=1)
+@short_mutant(workload="table", seed=0)
 def prewrite_ignores_insert() -> Patches:
     """A prewrite locks the key of an insert although the key has a value."""
     return [patch.object(prewrite, "NEEDS_ABSENCE", frozenset())]

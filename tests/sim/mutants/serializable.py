@@ -59,7 +59,7 @@ def refresh_before_the_commit_timestamp() -> Patches:
     return [patch.object(LockingCommit, "_decide", hasty), patch.object(RefreshProgress, "requests", patched)]
 
 
-@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=2, seconds=3)
+@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=1, seconds=3)
 def expiry_is_no_change() -> Patches:
     """A refresh accepts a value that has expired since the transaction has read it."""
     change = refresh._Check._change
@@ -112,7 +112,7 @@ def absent_key_is_not_remembered() -> Patches:
     return [patch.object(TxnView, "read", patched)]
 
 
-@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=2, seconds=3)
+@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=4, seconds=3)
 def stopped_scan_forgets_its_last_key() -> Patches:
     """The range of a scan that has stopped early ends before the last key that it has returned."""
     read = ScannedRange.read
@@ -127,7 +127,7 @@ def stopped_scan_forgets_its_last_key() -> Patches:
     return [patch.object(ScannedRange, "read", patched)]
 
 
-@mutant(faults="transfer-cut,leader-cut,kill-child", workload="serial-lists", anomaly=REPEATED, seed=4, seconds=6)
+@mutant(faults="transfer-cut,leader-cut,kill-child", workload="serial-lists", anomaly=REPEATED, seed=2, seconds=6)
 def update_is_applied_twice() -> Patches:
     """A repeated one-phase commit of updates does not find the outcome of its first attempt."""
 

@@ -102,6 +102,7 @@ ALLOWED: dict[str, frozenset[str]] = {
     "status": frozenset({"events", "proto", "config", "region.route_table", "region.spread", "runtime.ports"}),
     "client": frozenset(
         {
+            "access.rights",
             "proto",
             "region.route_table",
             "region.structures",

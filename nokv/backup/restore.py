@@ -229,7 +229,7 @@ async def _write_batch(db: nokv.AsyncClient, batch: Sequence[Pair], shift_ms: in
         written = len(batch) - len(pairs)
         for key, value, expire_ms in pairs:
             if not expire_ms:
-                await tx.put(key, value)
+                await tx.put(key, value, ttl=None)
             elif expire_ms > now_ms:
                 await tx.put_until(key, value, expire_ms + shift_ms)
             else:
@@ -239,7 +239,7 @@ async def _write_batch(db: nokv.AsyncClient, batch: Sequence[Pair], shift_ms: in
         await tx.delete_many(fences)
         return written
 
-    return await db.attempts(timeout=db.config.timeout).run(put_all)
+    return await db.attempts(timeout=db.config.timeout, isolation="snapshot").run(put_all)
 
 
 async def _advance_oracle(db: nokv.AsyncClient, above: Ts) -> None:

@@ -67,7 +67,7 @@ class ClientConfig(Struct, frozen=True, kw_only=True):
     """Path of the client's CURVE key file. "" generates a key for this client."""
     curve: bool = False
     """Whether connections are encrypted."""
-    isolation: Isolation = "snapshot"
+    isolation: Isolation = "serializable"
     """Isolation level of transactions that do not specify a level."""
     zone: str = ""
     """The zone in which the program runs. Follower reads go to a replica in this zone."""
@@ -147,15 +147,19 @@ def config_of(
     arguments = {name: _argument(name, value) for name, value in given.items() if value is not None}
     if "server_key" in arguments:
         arguments["seed_keys"] = ()
-    if isinstance(url, ClientConfig):
-        return structs.replace(url, **_with_kept_window(arguments))
     if url is None:
         url = environ.get("NOKV_URL") or ("" if "topology" in arguments else URL_DEFAULT)
-    if not isinstance(url, str):
+    if isinstance(url, ClientConfig):
+        config = structs.replace(url, **_with_kept_window(arguments))
+    elif isinstance(url, str):
+        fields = _with_kept_window((parse_url(url) if url else {}) | arguments)
+        config = ClientConfig(**fields)  # type: ignore[arg-type]  # names and types are those of the two sources
+    else:
         raise TypeError(f"the URL must be a str or a ClientConfig, not {type(url).__name__}")
-    fields: dict[str, object] = parse_url(url) if url else {}
-    fields = _with_kept_window(fields | arguments)
-    return ClientConfig(**fields)  # type: ignore[arg-type]  # names and types are those of the two sources
+    for name in _CURVE.values():
+        is_ignored = bool(arguments.get(name)) and not config.curve and "curve" not in arguments
+        _require(not is_ignored, f"{name} has no effect with nokv://: use nokv+curve://")
+    return config
 
 
 def _with_kept_window(fields: dict[str, object]) -> dict[str, object]:

@@ -25,7 +25,10 @@ from nokv.proto.waiting.reservations import reserved_key
 Outcome = Literal["not_applied", "unknown"]
 """Whether the call may have changed anything."""
 
-RESERVE_HINT: Final = "to limit the wait for a long transaction, give its client reserve_timeout=3"
+READ_HINT: Final = 'if the commit need not depend on what it has read, use isolation="snapshot"'
+RESERVE_HINT: Final = (
+    'to limit the wait for a long transaction, run it with isolation="snapshot", or give its client reserve_timeout=3'
+)
 
 KEY_DESCRIPTIONS: Final[dict[bytes, Callable[[bytes], str | None]]] = {}
 """Maps a key prefix to a function that describes the keys with this prefix in error messages. Higher layers that encode
@@ -623,7 +626,7 @@ def error_of(detail: wire.ErrorDetail) -> NokvError:
             return ConflictError(text, key=detail.key, other_ts=detail.conflict_commit_ts)
         case wire.ReadConflict():
             change = "has changed" if detail.conflict_commit_ts else "has expired"
-            text = f"{_key_text(detail.key)} {change} since transaction {detail.start_ts} has read it"
+            text = f"{_key_text(detail.key)} {change} since transaction {detail.start_ts} has read it ({READ_HINT})"
             return ConflictError(text, key=detail.key, other_ts=detail.conflict_commit_ts)
         case wire.OutOfBounds():
             side = "below the minimum" if detail.value + detail.n < detail.bound else "above the maximum"

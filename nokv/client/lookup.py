@@ -3,13 +3,23 @@
 from collections.abc import Container, Iterable, Sequence
 from typing import Final, NamedTuple
 
+from nokv.client.errors import WrongTypeError
 from nokv.client.key_range import KeyRange
 from nokv.client.results import KV
+from nokv.proto.gateway_keys import MARK, PLACEHOLDER
 from nokv.proto.ids import LATEST, Ts
 from nokv.proto.kv import Follow, LookupReply, Page, are_within
-from nokv.proto.region import Region
+from nokv.proto.region import Region, printable
 
 NO_RANGE: Final = KeyRange(b"\0", b"\0")
+PLACEHOLDER_BYTES: Final = len(PLACEHOLDER)
+
+
+def refuse_placeholder(key: bytes) -> None:
+    """Raise WrongTypeError for a key whose value begins with PLACEHOLDER, unless it is an element of a collection."""
+    if MARK not in key:
+        text = f"{printable(key)} is a large string of the Redis gateway, which stores it in parts: read it with Redis"
+        raise WrongTypeError(text, key=key)
 
 
 class Query(NamedTuple):
@@ -59,6 +69,14 @@ class Found(NamedTuple):
         """The values of `keys`, in their order. Keys without a value are left out."""
         values = self.values
         return {key: value for key in keys if (value := values[key]) is not None}
+
+    def whole_values(self, keys: Iterable[bytes]) -> dict[bytes, bytes]:
+        """Like `present`, for a program. Raises as `refuse_placeholder`."""
+        values = self.present(keys)
+        for key in values:
+            if values[key][:PLACEHOLDER_BYTES] == PLACEHOLDER:
+                refuse_placeholder(key)
+        return values
 
     def part(self, query: Query, pairs: list[KV]) -> Found | None:
         """Extract the result of one query from a shared result. `pairs` is the query's page. Returns None if one of its

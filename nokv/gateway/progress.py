@@ -40,7 +40,7 @@ class ClusterProgress:
         keys = list(self._keys)
         self._keys.clear()
         try:
-            async with self._db.begin() as tx:
+            async with self._db.begin(isolation="snapshot") as tx:
                 await tx.get_many(keys)
         except nokv.NokvError as error:
             return not error.retryable  # a permanent error also shows that the cluster answers

@@ -8,6 +8,8 @@ MARK: Final = b"\0\xffnokv"
 
 No UTF-8 text contains these bytes, and two occurrences cannot overlap.
 """
+PLACEHOLDER: Final = MARK + b" Redis string "
+"""The beginning of the value under the name of a string that is stored in chunks."""
 NAME_BYTES_MAX: Final = 256
 """The longest collection name that is stored in full in the collection's keys.
 

@@ -1,7 +1,7 @@
 """Keeps loops and updates correct although their own writes change and move the records that they visit."""
 
 import inspect
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from typing import Any, ClassVar, Final
 from weakref import WeakKeyDictionary
@@ -13,8 +13,8 @@ from nokv.client.key_range import KeyRange
 from nokv.client.transactions.txn_content import AnyTxn
 from nokv.client.transactions.write_buffer import value_of
 from nokv.tables.bounds import Selected
-from nokv.tables.definition import FORMATS, Annex
-from nokv.tables.errors import log, subject
+from nokv.tables.definition import Annex
+from nokv.tables.errors import subject
 from nokv.tables.indexers import Indexers
 from nokv.tables.indexes import SearchedOrder
 from nokv.tables.records.codec import NewRecord, Record
@@ -27,23 +27,15 @@ type Update[R] = Callable[[R], R | Unchanged | None]
 
 
 class NestedCalls:
-    """What the function of a table's `update` has done with the record of that update, through further table calls."""
+    """What the function of a table's `update` has written as the record of that update, through further table calls."""
 
-    __slots__ = ("key", "last_put", "tx", "was_read_again")
+    __slots__ = ("key", "last_put")
 
-    def __init__(self, tx: AnyTxn, key: bytes) -> None:
-        self.tx: Final[AnyTxn] = tx
+    def __init__(self, key: bytes) -> None:
         self.key: Final = key
         """The stored key of the record."""
         self.last_put: object = UNSET
         """The last object that the function has written as this record."""
-        self.was_read_again = False
-        """Whether the function has fetched a second copy of the record before its first put."""
-
-    def note_read(self, source: object, found: Container[bytes]) -> None:
-        """Record that the function has found these stored keys in a transaction, snapshot or client."""
-        if source is self.tx and self.key in found and self.last_put is UNSET:
-            self.was_read_again = True
 
     def note_puts(self, prefix: bytes, puts: Mapping[bytes, NewRecord[Any]]) -> None:
         """Record that the function writes records. `prefix` turns their primary keys into stored keys."""
@@ -171,7 +163,7 @@ def changed_in[R](
     transaction.
     """
     key = schema.layout.records + primary
-    nested = NestedCalls(tx, key)
+    nested = NestedCalls(key)
     token = running_updates.set((*running_updates.get(), nested))
     try:
         record = schema.records.decoded(primary, raw).typed
@@ -182,43 +174,9 @@ def changed_in[R](
     if own is not None and value_of(own) != raw and new is not UNCHANGED:
         continues_write = value_of(own) is not None and nested.last_put is new.given
         if not continues_write:
-            _check_own_write(schema, raw, value_of(own), new, nested)
+            raise UsageError(
+                f"the function of update has itself written the record {shown(primary)!r:.80} of "
+                f"{subject(schema.layout.name)}, and its result would undo that: write it before or after the update, "
+                "or return nokv.UNCHANGED"
+            )
     return new
-
-
-def _check_own_write[R](
-    schema: Schema[Any, R], read: bytes, written: bytes | None, new: NewRecord[R], nested: NestedCalls
-) -> None:
-    """Judge an `update` whose function has itself replaced the stored record `read` by `written`.
-
-    If the function has fetched and changed a second copy of the record, two changes begin from the same state, and
-    storing the result `new` loses the other change. A put or delete without such a read is only the earlier of two
-    writes, which the program may mean to be temporary. It gets a warning.
-
-    Raises:
-        UsageError: `new` would undo the change of a second copy.
-    """
-    form = FORMATS.get(schema.codec_name)
-
-    def document(raw: bytes) -> object:
-        return raw if form is None else schema.records.known_fields(raw)
-
-    record = f"{shown(new.primary)!r:.80} of {subject(schema.layout.name)}"
-    fault = f"the function of update has itself written the record {record}"
-    result = new.body if form is None else form.decode(new.body)
-    if written is not None and nested.was_read_again and _undoes(document(read), document(written), result):
-        raise UsageError(f"{fault}, and its result would undo that: write it before or after the update")
-    log.warning("%s, and its result replaces that: if both are meant to count, write before or after the update", fault)
-
-
-def _undoes(before: object, written: object, result: object) -> bool:
-    """Whether a document `result` loses a change that leads from `before` to `written`.
-
-    A value that differs from both `before` and `written` is no loss, because the function may have computed it from
-    `written`.
-    """
-    if isinstance(before, dict) and isinstance(written, dict) and isinstance(result, dict):
-        return any(
-            _undoes(before.get(key, UNSET), written.get(key, UNSET), result.get(key, UNSET)) for key in before | written
-        )
-    return written != before and result == before

@@ -44,13 +44,21 @@ def test_urls_are_parsed(url: str, fields: dict[str, object]) -> None:
         ("max_inflight", "10", 10),
         ("cluster_id", "7", 7),
         ("topology", Path("/t.toml"), "/t.toml"),
-        ("key_file", Path("/k"), "/k"),
     ],
 )
 def test_arguments_may_have_the_form_of_the_url(argument: str, value: object, field: object) -> None:
     """Settings often come from environment variables."""
     assert getattr(config_of("nokv://h", {argument: value}), argument) == field
     assert getattr(config_of(ClientConfig(seeds=("h:1",)), {argument: value}), argument) == field
+
+
+@pytest.mark.parametrize("url", ["nokv://h", ClientConfig(seeds=("h:1",))])
+@pytest.mark.parametrize("keys", [{"server_key": "k" * 40}, {"key_file": Path("/k")}])
+def test_keys_are_refused_without_encryption(url, keys) -> None:
+    with pytest.raises(nokv.UsageError, match="has no effect with nokv://"):
+        config_of(url, keys)
+    both = {"server_key": "k" * 40, "key_file": Path("/k")}
+    assert config_of(url, both | {"curve": True}).key_file == config_of("nokv+curve://h", both).key_file == "/k"
 
 
 @pytest.mark.parametrize(

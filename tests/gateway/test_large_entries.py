@@ -5,6 +5,7 @@ from random import Random
 import msgspec
 import pytest
 
+import nokv
 from nokv.gateway.data.chunks import CHUNK_BYTES
 from nokv.gateway.data.keyspace import Keyspace
 from nokv.gateway.data.layout import MARK, Metadata
@@ -85,6 +86,18 @@ async def test_a_boxed_string_stays_deleted_after_the_python_client_has_replaced
 
     assert await gateway(f"GET {name}", f"EXISTS {name}", "KEYS *", f"APPEND {name} v") == [None, 0, [], 1]
     assert await stored(gateway) == {name.encode(): b"v"}
+
+
+async def test_the_python_client_never_gets_the_placeholder_of_a_boxed_string(gateway):
+    await gateway("SETRANGE k 2000000 x")
+
+    async with gateway.db.snapshot() as snapshot, gateway.db.begin() as tx:
+        for source in gateway.db, snapshot, tx:
+            for read in source.get(b"k"), source.get_many([b"j", b"k"]):
+                with pytest.raises(nokv.WrongTypeError, match="large string of the Redis gateway"):
+                    await read
+            assert [key async for key, _value in source.scan(b"k", b"k\0")] == [b"k"]
+        assert await gateway.db.exists(b"k") and await tx.exists(b"k")
 
 
 @pytest.mark.parametrize(("line", "life_s"), [("EXPIRE k 10", 10), (f"EXPIRE k {DISTANT_S}", DISTANT_S)])

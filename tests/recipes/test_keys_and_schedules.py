@@ -55,11 +55,11 @@ def test_a_change_of_a_waiting_job_conflicts_with_its_claim(db, queue, change):
 def test_only_one_of_two_transactions_adds_a_job_but_both_may_keep_it(db, queue):
     with db.begin() as tx:
         queue.put(1, key="k", tx=tx)
-        added = queue.put(2, key="k")
+        added = queue.on(db).put(2, key="k")
         with pytest.raises(nokv.ConflictError):
             tx.commit()
     with db.begin() as tx:
-        assert queue.put(3, key="k", tx=tx) == queue.put(4, key="k") == added
+        assert queue.put(3, key="k", tx=tx) == queue.on(db).put(4, key="k") == added
     assert re.fullmatch("[0-9a-f]{24}", added)
     assert drain(queue) == [2]
 

@@ -145,6 +145,7 @@ async def hold(world: World, db: nokv.AsyncClient, key: bytes, second_attempt: C
             async with attempt as tx:
                 await tx.put(key, b"mine")
                 await (other.put(key, b"other") if tx.attempt == 1 else second_attempt())
+                await tx.commit()
 
 
 @pytest.mark.parametrize(("end", "within_s"), [("cancelled", 0.02), ("killed", 0.5)])

@@ -312,3 +312,42 @@ def test_a_single_write_that_times_out_at_any_moment_names_reserve_timeout() -> 
         holder.cancel()
 
     run(scenario, keys)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("isolation", "attempts_max"), [(None, 4), ("snapshot", 1)])
+def test_a_report_of_12_s_commits_beside_writers_and_expiring_keys(isolation: Any, attempts_max: int) -> None:
+    keys, added, attempts = keys_of(200), list[bytes](), list[int]()
+
+    async def scenario(_world: World, db: nokv.AsyncClient, other: nokv.AsyncClient) -> None:
+        async def report(tx: nokv.AsyncTxn) -> None:
+            attempts.append(tx.attempt)
+            total = sum([int(value) async for _key, value in tx.scan(prefix=b"k")])
+            await asyncio.sleep(12)
+            await tx.put(b"report", b"%d" % total)
+
+        await db.put_many({b"k-session-%d" % number: b"0" for number in range(5)}, ttl=5)
+        writer = asyncio.create_task(keep_adding(other, keys, added, "transaction"))
+        await db.attempts(timeout=90, isolation=isolation).run(report)
+        writer.cancel()
+        assert int(await db.get(b"report", b"")) <= len(added)
+
+    run(scenario, keys)
+    assert len(attempts) <= attempts_max
+
+
+@pytest.mark.slow
+def test_a_report_whose_keys_keep_expiring_names_the_remedy() -> None:
+    async def scenario(_world: World, db: nokv.AsyncClient, _other: nokv.AsyncClient) -> None:
+        async def report(tx: nokv.AsyncTxn) -> None:
+            sessions = [pair async for pair in tx.scan(prefix=b"k")]
+            await asyncio.sleep(12)
+            await tx.put(b"report", b"%d" % len(sessions))
+
+        for number in range(1, 20):
+            await db.put(b"k-session-%d" % number, b"0", ttl=5 * number)
+        with pytest.raises(nokv.ConflictError, match=r'has expired .*isolation="snapshot"'):
+            await db.attempts(max_attempts=3, timeout=90).run(report)
+        assert await db.get(b"report") is None
+
+    run(scenario, keys_of(10))

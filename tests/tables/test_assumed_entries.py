@@ -110,7 +110,7 @@ def test_a_record_that_expires_before_the_commit_is_a_conflict(
 ) -> None:
     users.put(ADA, ttl=1)
     with pytest.raises(nokv.ConflictError, match="has expired"), db.begin() as tx:
-        users.on(tx).put(replace(users.on(tx).get(1), age=31))
+        users.on(tx).put(replace(users.on(tx).get(1), age=31), ttl=None)
         clock.advance(2)
     assert_correct(users)
 
@@ -119,7 +119,7 @@ def test_a_concurrent_write_of_the_record_is_a_conflict(db: MemoryClient, users:
     users.put(ADA)
     with pytest.raises(nokv.ConflictError), db.begin() as tx:
         users.on(tx).put(replace(ADA, age=31))
-        users.put(replace(ADA, email="eve", age=32))
+        users.on(db).put(replace(ADA, email="eve", age=32))
     assert_correct(users)
 
 

@@ -76,8 +76,8 @@ def test_a_delete_removes_the_selected_records_and_their_entries(
 
 
 def test_a_batch_keeps_other_writes_and_skips_records_that_have_left(db: MemoryClient, users: Users) -> None:
-    pending = [lambda: users.update(1, lambda user: replace(user, email="new")), lambda: users.delete(2)]
-    pending += [lambda: users.put(User(3, city="Rome")), lambda: users.put(User(20, age=0))]
+    pending = [lambda: users.on(db).update(1, lambda user: replace(user, email="new")), lambda: users.on(db).delete(2)]
+    pending += [lambda: users.on(db).put(User(3, city="Rome")), lambda: users.on(db).put(User(20, age=0))]
 
     def older_beside_a_writer(user: User) -> User:
         while pending:
@@ -223,6 +223,8 @@ def test_a_job_that_is_forgotten_while_it_runs_changes_no_record_twice(users):
         lambda table: table.update(1, older),
         lambda table: table.put(replace(table.get(1), age=0)) or True,
         lambda table: table.update(2, lambda _: table.update(1, older) and None),
+        lambda table: table.put(User(1, city="Bern")) or True,
+        lambda table: table.delete(1),
     ],
 )
 def test_the_update_of_one_record_does_not_undo_a_write_of_its_function(db, users, write):
@@ -230,54 +232,12 @@ def test_the_update_of_one_record_does_not_undo_a_write_of_its_function(db, user
         users.on(tx).update(1, lambda user: write(users.on(tx)) and replace(user, city="Rome"))
 
 
-@pytest.mark.parametrize(
-    "write",
-    [
-        lambda table, user: table.put(replace(user, age=0)),
-        lambda table, user: table.delete(user.id),
-        lambda table, user: (table.delete(1), table.get(1), table.insert(replace(user, age=0))),
-    ],
-)
-def test_the_function_of_an_update_may_put_or_delete_its_record_temporarily(db, users, caplog, write):
-    def travel(user):
-        assert users.get(1) == user
-        write(users.on(tx), user)
-        assert users.on(tx).get(1) != user
-        return replace(user, city="Rome")
-
-    before = users.get(1)
-    with db.begin() as tx:
-        users.on(tx).update(1, travel)
-
-    assert users.get(1) == replace(before, city="Rome")
-    assert "has itself written" in caplog.text
-    assert_correct(users)
-
-
-def test_the_result_of_an_update_may_replace_a_value_that_its_function_has_put(db, users, caplog):
-    def travel(user):
-        users.on(tx).put(replace(user, city="Bern"))
-        return replace(user, city="Rome")
+def test_the_function_of_an_update_may_return_its_own_write(db, users):
+    def travel(_user):
+        return users.on(tx).update(1, lambda user: replace(older(user), city="Rome"))
 
     with db.begin() as tx:
         users.on(tx).update(1, travel)
-
-    assert users.get(1).city == "Rome"
-    assert "has itself written" in caplog.text
-
-
-def test_an_update_may_change_the_value_of_its_nested_update_again_and_gets_a_warning(db, users, caplog):
-    before = users.get(1).age
-    with db.begin() as tx:
-        users.on(tx).update(1, lambda user: replace(user, age=users.on(tx).update(1, older).age + 7))
-
-    assert users.get(1).age == older(User(1, age=before)).age + 7
-    assert "has itself written" in caplog.text
-
-
-def test_the_function_of_an_update_may_build_on_its_own_write(db, users):
-    with db.begin() as tx:
-        users.on(tx).update(1, lambda _: replace(users.on(tx).update(1, older), city="Rome"))
     assert users.get(1) == User(1, "u1", "Rome", 129)
 
 
@@ -304,7 +264,7 @@ def test_an_interrupted_update_tells_how_many_records_it_has_changed(users: User
 
 
 def test_of_two_selections_that_begin_a_job_at_once_only_one_gets_it(users: Users) -> None:
-    pending = [lambda: users.find("place", "Rome").update(older, job="older")]
+    pending = [lambda: users.on(users.target).find("place", "Rome").update(older, job="older")]
 
     def older_beside_another_call(user: User) -> User:
         while pending:
@@ -571,7 +531,7 @@ def test_the_function_of_an_update_may_change_the_object_that_it_has_written(db)
 def test_a_job_that_is_finished_and_forgotten_during_a_first_batch_does_not_begin_again(users):
     with pytest.raises(ZeroDivisionError):
         users.scan().update(older, job="a", on_progress=crash_after(4))
-    pending = [lambda: users.forget_job("a"), lambda: users.scan().update(older, job="a")]
+    pending = [lambda: users.forget_job("a"), lambda: users.on(users.target).scan().update(older, job="a")]
 
     def older_beside_another_call(user):
         while pending:

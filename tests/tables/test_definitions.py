@@ -260,7 +260,7 @@ def test_a_writer_conflicts_with_a_builder_that_took_over_the_value_of_a_duplica
     new = begin_build(users_with(db, email=EMAIL))
     with pytest.raises(nokv.ConflictError), db.begin() as tx:
         old.on(tx).put(User(5, "other"))
-        old.delete(0)
+        old.on(db).delete(0)
         begin_build(new)
     new.create()
     assert_correct(new)

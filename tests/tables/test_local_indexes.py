@@ -175,7 +175,7 @@ def test_of_two_shops_that_take_one_global_value_the_loser_leaves_no_key(db: Mem
 
     with pytest.raises(nokv.ConflictError), db.begin() as tx:
         orders.on(tx).insert(Order("b", 1, payment="p"))
-        orders.insert(Order("a", 1, payment="p"))
+        orders.on(db).insert(Order("a", 1, payment="p"))
     with pytest.raises(nokv.UniqueError):
         orders.insert(Order("b", 1, payment="p"))
 
@@ -259,7 +259,7 @@ def test_a_serializable_lookup_over_all_shops_conflicts_with_a_new_entry(db: Mem
     with pytest.raises(nokv.ConflictError), db.begin(isolation="serializable") as tx:
         assert orders.on(tx).find("late").first() is None
         tx.put(b"none is late", b"")
-        orders.put(Order(shop, 99, "late"))
+        orders.on(db).put(Order(shop, 99, "late"))
 
 
 def test_a_changed_type_is_noticed_in_an_index_with_few_entries(db: MemoryClient) -> None:

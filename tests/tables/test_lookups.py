@@ -80,7 +80,7 @@ def test_a_serializable_lookup_protects_what_it_has_not_found(users: Users, db: 
         assert users.on(tx).find("place", "Bern").first() is None
         users.on(tx).put(User(10, city="Bern"))
         assert ids(users.on(tx).find("place", "Bern")) == [10]
-        users.put(User(11, city="Bern"))
+        users.on(db).put(User(11, city="Bern"))
 
 
 def test_a_value_that_the_record_type_excludes_is_refused(users: Users) -> None:

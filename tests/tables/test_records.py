@@ -85,7 +85,7 @@ def test_of_two_concurrent_inserts_of_a_value_one_commits(users: Users, db: Memo
     def insert_first(tx: nokv.Txn) -> None:
         users.on(tx).insert(User(1, "a"))
         if tx.attempt == 1:
-            users.insert(User(2, "a"))
+            users.on(db).insert(User(2, "a"))
 
     with pytest.raises(nokv.UniqueError):
         db.run(insert_first)
@@ -95,7 +95,7 @@ def test_of_two_concurrent_inserts_of_a_value_one_commits(users: Users, db: Memo
 def test_writers_of_different_records_and_counts_do_not_conflict(users: Users, db: MemoryClient) -> None:
     with db.begin(isolation="serializable") as tx:
         users.on(tx).insert(User(1, "a"))
-        users.insert(User(2, "b"))
+        users.on(db).insert(User(2, "b"))
         assert users.count() == 1
     assert users.count() == 2
 
@@ -135,7 +135,7 @@ def test_a_serializable_transaction_depends_on_a_violation_that_it_has_caught(us
         with pytest.raises(nokv.UniqueError):
             users.on(tx).put(User(2, "a"))
         tx.put(b"refusals", b"1")
-        users.delete(1)
+        users.on(db).delete(1)
 
 
 def test_a_long_value_is_refused_with_its_index_and_is_not_found(users: Users) -> None:
@@ -194,7 +194,7 @@ def test_a_conflict_names_the_record_or_the_index_value(users: Users, db: Memory
     for number, text in ((1, 'the record 1 of table "users"'), (3, "the value 'b' in index \"email\" of table")):
         with pytest.raises(nokv.ConflictError, match=text), db.begin() as tx:
             users.on(tx).put(User(number, "a" if number == 1 else "b"))
-            users.put(User(1, city="Rome") if number == 1 else User(2, "b"))
+            users.on(db).put(User(1, city="Rome") if number == 1 else User(2, "b"))
 
 
 def test_a_key_or_indexed_field_that_the_codec_does_not_keep_is_refused(db: MemoryClient) -> None:
@@ -377,7 +377,7 @@ def test_update_changes_a_record_and_runs_again_after_a_conflict(users: Users, c
 
     def older(user: User) -> User:
         if user.email == "a":
-            users.put(User(1, "b"), keep_ttl=True)
+            users.on(users.target).put(User(1, "b"), keep_ttl=True)
         return User(1, user.email, age=user.age + 1)
 
     assert users.update(1, older) == users.get(1) == User(1, "b", age=31)

@@ -220,7 +220,7 @@ def test_a_record_that_stops_matching_during_a_delete_stays(users: Users) -> Non
 
     def has_no_email(user: User) -> bool:
         if user == User(1):
-            users.put(User(1, "new"))
+            users.on(users.target).put(User(1, "new"))
         return user.email is None
 
     assert users.scan().filter(has_no_email).delete() == 1
@@ -243,7 +243,7 @@ def test_a_serializable_transaction_depends_on_the_records_that_it_passes(
 
     with pytest.raises(nokv.ConflictError), db.begin(isolation="serializable") as tx:
         call(users.on(tx).find("place", BOTH))
-        users.put(User(1, "new"))
+        users.on(db).put(User(1, "new"))
         tx.put(b"result", b"none")
 
 

@@ -175,11 +175,14 @@ class Programs(RuleBasedStateMachine):
         writes=st.lists(st.tuples(keys, st.none() | values), min_size=1, max_size=5),
         disturbed=st.none() | keys,
         given_up=st.booleans(),
+        isolation=st.sampled_from([None, "snapshot"]),
     )
-    def transaction(self, writes: list[tuple[bytes, bytes | None]], disturbed: bytes | None, given_up: bool) -> None:
+    def transaction(
+        self, writes: list[tuple[bytes, bytes | None]], disturbed: bytes | None, given_up: bool, isolation
+    ) -> None:
         """A transaction sees its own writes, fails exactly if there is a conflict, and is atomic."""
         view = self.seen()
-        tx = self.db.begin()
+        tx = self.db.begin(isolation=isolation)
         conflict = False
         try:
             with tx:
@@ -189,7 +192,7 @@ class Programs(RuleBasedStateMachine):
                         tx.delete(key)
                         view.pop(key, None)
                     else:
-                        tx.put(key, value)
+                        tx.put(key, value, ttl=None)
                         view[key] = value
                 assert dict(tx.scan(page=2)) == view
                 assert list(tx.scan(reverse=True)) == sorted(view.items(), reverse=True)
@@ -202,7 +205,7 @@ class Programs(RuleBasedStateMachine):
             conflict = True
         except KeyboardInterrupt:
             return
-        assert conflict == (disturbed in dict(writes))
+        assert conflict == (disturbed in dict(writes) if isolation else bool(writes) and disturbed is not None)
         if not conflict:
             for key, value in writes:
                 self.write(key, value)

@@ -65,17 +65,19 @@ from nokv.client.limits import (
     checked_value,
     frozen,
 )
-from nokv.client.lookup import Found, Query
+from nokv.client.lookup import PLACEHOLDER_BYTES, Found, Query, refuse_placeholder
 from nokv.client.priority import priority_bits
 from nokv.client.results import CasResult, Change
 from nokv.client.routing.retry import RegionRequest
 from nokv.client.routing.scan_range import scan_range, watch_range
 from nokv.client.spaces.codecs import Codec
 from nokv.client.transactions.commit_attempt import CommitAttempt
+from nokv.client.transactions.open_blocks import OpenBlocks
 from nokv.client.transactions.retry_state import OnRetry
 from nokv.client.transactions.txn_function import take_isolation
 from nokv.client.transactions.write import ConditionError, Declined, PendingWrite, Write, check_size
 from nokv.proto.frame import Kind
+from nokv.proto.gateway_keys import PLACEHOLDER
 from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.proto.kv import AtomicOp, Claim, Condition, Mutation, MutationOp, ReadMode, SequenceReply, are_within, name_at
 from nokv.proto.region import KEY_BYTES_MAX, prefix_end
@@ -102,7 +104,7 @@ class AsyncClient:
         call_window: with asyncio, how many calls begin at once. Further calls wait while the running calls are slow.
             With 0, no call waits.
         read: "leader", the only value. For a single read, see `get(read_mode=)`.
-        isolation: "snapshot" (the default) or "serializable", for transactions that name no level.
+        isolation: "serializable" (the default) or "snapshot", for transactions that name no level.
         zone: the zone in which the program runs. Follower reads go to a replica in this zone.
         client_name: name in the nodes' lists of clients.
         cluster_id: refuse nodes of other clusters.
@@ -116,6 +118,8 @@ class AsyncClient:
     Raises:
         UsageError: an argument is invalid.
     """
+
+    _open_blocks = OpenBlocks()  # each client has its own; this one lets a mock with `spec` have the attribute
 
     def __init__(
         self,
@@ -182,11 +186,24 @@ class AsyncClient:
 
         # Programs use the following parts directly. So these parts get `_begin` or `_begin_until` to begin calls.
         self._admission = admission = admission_of(sender.net, self.config)
-        self._txn_parts = TxnParts(
-            self._begin_until, sender, oracle, reads, commits, reservations, protected, hooks, lookups, admission
-        )
         self.cluster = AsyncCluster(self._begin, sender)
         self.access = AsyncAccess(self._begin, sender)
+        self._open_blocks = OpenBlocks()
+        self._txn_parts = TxnParts(
+            self._begin_until,
+            sender,
+            oracle,
+            reads,
+            commits,
+            reservations,
+            protected,
+            hooks,
+            lookups,
+            admission,
+            self.access,
+            self._open_blocks,
+            {},
+        )
         self._loader_parts = LoaderParts(self._begin, sender, oracle, commits, self.cluster)
         self.locks = AsyncLocks(self._begin, sender, oracle, resolver)
         self._watches = AsyncWatches(self._begin, sender, oracle, reads, resolver, protected)
@@ -287,6 +304,8 @@ class AsyncClient:
             staleness_ms = checked_staleness(max_staleness, read_mode)
         async with self._begin("get") as ctx:
             value = await self._reads.get_newest(ctx, key, mode, staleness_ms)
+        if value and value[:PLACEHOLDER_BYTES] == PLACEHOLDER:
+            refuse_placeholder(key)
         return default if value is None else value
 
     async def exists(self, key: BytesLike) -> bool:
@@ -308,7 +327,7 @@ class AsyncClient:
             NokvError: the request has failed.
         """
         wanted = list(dict.fromkeys(map(checked_key, keys)))
-        return (await self._lookups.read(partial(self._begin, "get_many"), Query(wanted), LATEST)).present(wanted)
+        return (await self._lookups.read(partial(self._begin, "get_many"), Query(wanted), LATEST)).whole_values(wanted)
 
     async def lookup(self, query: Query) -> Found:
         """Read keys, a page of a range, and the keys that the values of this page name, from one snapshot.
@@ -615,7 +634,7 @@ class AsyncClient:
 
         Args:
             timeout: seconds until it must have ended (None: the client's txn_timeout).
-            isolation: "snapshot" or "serializable" (None: the client's level).
+            isolation: "serializable" or "snapshot" (None: the client's level).
 
         Raises:
             UsageError: the client is closed. At the end of the block: see `AsyncTxn.commit`.
@@ -657,29 +676,26 @@ class AsyncClient:
     ) -> AsyncAttempts:
         """Transactions to try until one has committed. Iterate over them, and use each in a `with` block.
 
-        The commit is at the end of the block, and only the loop can start the next attempt. So let the block and the
-        loop finish, and return after the loop, like this::
+        A block that writes must end with `tx.commit()`. After a conflict, the rest of the block is skipped::
 
             async for attempt in db.attempts():
                 async with attempt as tx:
                     left = await withdraw(tx, b"ada", 5)
-            return left
-
-        Do not use `return` or `break` inside the loop: a transaction that conflicts is then not retried, and its writes
-        are lost (RuntimeWarning).
+                    await tx.commit()
+                    return left
 
         Args:
             timeout: seconds for all attempts together (None: the client's txn_timeout).
             max_attempts: the highest number of attempts (None: no limit but the time).
             on_retry: called before each retry with the error and the number of the attempt that failed.
-            isolation: "snapshot" or "serializable" (None: the client's level).
+            isolation: "serializable" or "snapshot" (None: the client's level).
             lazy: take the snapshot with the first read or write, which saves a round trip. A change before the snapshot
                 causes no conflict. So do not base the writes on data that the block has fetched by other means before
                 the snapshot.
 
         Raises:
-            UsageError: `max_attempts` is below 1, or the client is closed. The block of the last attempt raises the
-                same errors as `run`.
+            UsageError: `max_attempts` is below 1, or the client is closed. A block raises it if it ends with
+                writes that are not committed. The block of the last attempt raises the same errors as `run`.
         """
         return AsyncAttempts(
             self._txn_parts,
@@ -712,6 +728,10 @@ class AsyncClient:
     def expiry_clock(self) -> ExpiryClock:
         """A local clock for estimating when a value expires. It knows the cluster's settings after the first call."""
         return local_clock(self._session.limits.tso_window_ms)
+
+    def renewals(self) -> dict[object, Callable[[], Iterable[Mutation]]]:
+        """Where a lease of a recipe declares the writes of its renewals, so that widened reads leave out their keys."""
+        return self._txn_parts.renewals
 
     async def ttl(self, key: BytesLike) -> float | None:
         """Seconds until a key's value expires, by the oracle's clock. Returns None if the value never expires, and 0.0

@@ -22,7 +22,7 @@ from nokv.client.calls.call_context import CallContext
 from nokv.client.connections.async_net import current_owner
 from nokv.client.errors import WrongThreadError
 from nokv.client.key_range import Cursor, KeyRange
-from nokv.client.results import KV, pairs_of
+from nokv.client.results import KV, ExpiringKV, pairs_of
 from nokv.client.transactions.read_set import ReadSet, ScannedRange
 from nokv.client.transactions.write_buffer import WriteBuffer
 from nokv.proto.ids import Ts
@@ -225,6 +225,9 @@ class AsyncTxnScan(AsyncIterator[KV]):
         pairs = self._stored._take_fetched(self._left)
         if pairs:
             self._scanned.advance(pairs[-1].key)
+        for pair in pairs:
+            if type(pair) is ExpiringKV:
+                self._view.note_expiring(pair.key)
         if self._left is not None:
             self._left -= len(pairs)
         return pairs
@@ -245,6 +248,8 @@ class AsyncTxnScan(AsyncIterator[KV]):
             assert stored is not None
             self._peeked = None
             self._scanned.advance(stored.key)
+            if type(stored) is ExpiringKV:
+                self._view.note_expiring(stored.key)
             return stored
         value = await self._own_value(own)
         if stored is not None and stored.key == own.key:

@@ -18,9 +18,10 @@ from nokv.client.calls.call_context import CallContext
 from nokv.client.errors import UsageError
 from nokv.client.hooks import Hooks
 from nokv.client.limits import BytesLike, checked_key, checked_page
-from nokv.client.lookup import Found, Query
+from nokv.client.lookup import PLACEHOLDER_BYTES, Found, Query, refuse_placeholder
 from nokv.client.routing.scan_range import scan_range
 from nokv.client.timestamps import checked_moment, snapshot_ts
+from nokv.proto.gateway_keys import PLACEHOLDER
 from nokv.proto.ids import LATEST, Ts
 
 
@@ -104,6 +105,8 @@ class AsyncSnapshot:
         with self._begin("get") as ctx:
             await self._refuse_future(ctx)
             value = await self._reads.get(ctx, key, ts)
+        if value and value[:PLACEHOLDER_BYTES] == PLACEHOLDER:
+            refuse_placeholder(key)
         return default if value is None else value
 
     async def get_many(self, keys: Iterable[BytesLike]) -> dict[bytes, bytes]:
@@ -113,7 +116,7 @@ class AsyncSnapshot:
             NokvError: the request has failed.
         """
         wanted = list(dict.fromkeys(map(checked_key, keys)))
-        return (await self._lookup("get_many", Query(wanted))).present(wanted)
+        return (await self._lookup("get_many", Query(wanted))).whole_values(wanted)
 
     async def lookup(self, query: Query) -> Found:
         """See the client's `lookup`."""

@@ -4,22 +4,26 @@ A space declares a prefix and the types of its keys and values in one place. It 
 Arguments are checked before anything is sent.
 """
 
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from copy import copy
 from datetime import datetime
 from typing import Any, Final, Literal, Protocol, Self, cast, overload
 
+from msgspec import UNSET, UnsetType
+
 from nokv.client._async.loader import AsyncLoader
 from nokv.client._async.scan import COUNT_PAGE, count_pairs
 from nokv.client._async.snapshot import AsyncSnapshot
+from nokv.client._async.transactions.attempts import AsyncAttempts
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client._async.twins.watch import AsyncWatch
+from nokv.client.connections.async_net import current_owner
 from nokv.client.errors import CodecError, UsageError
 from nokv.client.key_range import KeyRange
 from nokv.client.limits import BytesLike, Isolation, ReadModeName, checked_integer
 from nokv.client.results import KV, CasResult, Change, SpaceCas
 from nokv.client.spaces.bounds import Bounds
-from nokv.client.spaces.codecs import Codec, OnCodecError, check_reads_sums, codec_error_handler
+from nokv.client.spaces.codecs import Codec, OnCodecError, check_reads_sums, codec_error_handler, keeps_order
 from nokv.client.spaces.encoding import SpaceEncoding
 from nokv.client.spaces.round_trip import difference
 from nokv.proto.region import printable
@@ -61,6 +65,7 @@ class AsyncStore(AsyncWritable, Protocol):
     async def get(
         self, key: bytes, *, read_mode: ReadModeName | None = None, max_staleness: float | None = None
     ) -> bytes | None: ...
+    def attempts(self, *, isolation: Isolation | None = None, lazy: bool = False) -> AsyncAttempts: ...
     async def delete_range(self, start: bytes, end: bytes | None) -> int: ...
     async def cas(
         self, key: bytes, expect: bytes | None, new: bytes | None, *, ttl: float | None = None
@@ -149,14 +154,26 @@ class AsyncKeyScan[K](_DecodedScan[K]):
 class AsyncView:
     """The base of spaces and tables, which `on` and the decorators for transactions bind to a transaction."""
 
+    _is_separate = False
+    """Whether the program has asked with `on(db)` for writes outside its transaction."""
+
     def __init__(self, target: AsyncReadable) -> None:
         self._target = target
 
     def on(self, target: AsyncReadable) -> Self:
-        """The same space or table on a transaction, a snapshot or another client."""
+        """The same space or table on a transaction, a snapshot or another client.
+
+        With its own client, the result may also write while a transaction is open. Such a write is committed at once.
+        """
         twin = copy(self)  # the constructor of a subclass may take other arguments, so it is not called
         twin._target = target
+        twin._is_separate = target is self._target or type(target) is not type(self._target)
         return twin
+
+    def _check_write(self, kind: str) -> None:
+        """Raise UsageError if a write would bypass the caller's transaction by mistake. See open_blocks.py."""
+        if not self._is_separate and (blocks := getattr(self._target, "_open_blocks", None)):
+            blocks.refuse_write(current_owner(), kind)
 
     @property
     def target(self) -> AsyncReadable:
@@ -284,6 +301,7 @@ class AsyncSpaceCalls[K, V](AsyncView, SpaceEncoding[K, V]):
         page: int = 1000,
         errors: OnCodecError = "strict",
         isolation: Isolation | None = None,
+        any_order: bool = False,
     ) -> AsyncSpaceScan[K, V]:
         """Pairs of `start <= key < end` in the order of the encoded keys.
 
@@ -293,10 +311,14 @@ class AsyncSpaceCalls[K, V](AsyncView, SpaceEncoding[K, V]):
             errors: what to do with a pair that cannot be decoded. "strict": raise CodecError, which names the key.
                 "ignore": leave it out. A function: call it with the error, and leave the pair out.
             isolation: as for `get`.
+            any_order: allow `after` and `reverse` although the codec does not keep the order of the keys, as `Json`.
+                They then follow the order of the bytes, which suffices to read all keys page by page.
 
         Raises:
             UsageError: an argument is invalid. While iterating: CodecError, NokvError.
         """
+        if (reverse or after is not None) and not any_order:
+            self._require_order()
         pairs = self._stored_pairs(
             start, end, prefix, after, errors, limit, reverse=reverse, page=page, isolation=isolation
         )
@@ -314,8 +336,11 @@ class AsyncSpaceCalls[K, V](AsyncView, SpaceEncoding[K, V]):
         page: int = 1000,
         errors: OnCodecError = "strict",
         isolation: Isolation | None = None,
+        any_order: bool = False,
     ) -> AsyncKeyScan[K]:
         """The keys of `scan`. The values are not fetched."""
+        if (reverse or after is not None) and not any_order:
+            self._require_order()
         pairs = self._stored_pairs(
             start, end, prefix, after, errors, limit, reverse=reverse, page=page, isolation=isolation, keys_only=True
         )
@@ -394,19 +419,29 @@ class AsyncSpaceCalls[K, V](AsyncView, SpaceEncoding[K, V]):
 
     # ---- writes -----------------------------------------------------------------------------------------------------
 
-    async def put(self, key: K, value: V, *, ttl: float | None = None) -> None:
-        """Set a key; see the client's `put`.
+    async def put(self, key: K, value: V, *, ttl: float | UnsetType | None = UNSET, keep_ttl: bool = False) -> None:
+        """Set a key; see the client's `put`, and a transaction's `put` for `ttl` and `keep_ttl`.
 
         Raises:
-            UsageError: this is a space on a snapshot.
+            UsageError: this is a space on a snapshot. Or a transaction is open, and the space was not bound with `on`.
             TypeError: an argument has a type that the codec does not support.
             CodecError: an argument has a value that the codec does not support.
             NokvError: the request has failed.
         """
         raw = self.raw_key(key)
-        await self._writable().put(raw, self.encoded_value(raw, value), ttl=ttl)
+        if keep_ttl or isinstance(self._target, AsyncTxn):
+            encoded = self.encoded_value(raw, value)
+            await self._transact(lambda tx: tx.put(raw, encoded, ttl=ttl, keep_ttl=keep_ttl))
+        else:
+            await self._writable().put(raw, self.encoded_value(raw, value), ttl=None if ttl is UNSET else ttl)
 
-    async def put_many(self, pairs: Mapping[K, V] | Iterable[tuple[K, V]], *, ttl: float | None = None) -> None:
+    async def put_many(
+        self,
+        pairs: Mapping[K, V] | Iterable[tuple[K, V]],
+        *,
+        ttl: float | UnsetType | None = UNSET,
+        keep_ttl: bool = False,
+    ) -> None:
         """Set keys together; see the client's `put_many`.
 
         Raises:
@@ -414,7 +449,10 @@ class AsyncSpaceCalls[K, V](AsyncView, SpaceEncoding[K, V]):
         """
         given = cast("Iterable[tuple[K, V]]", pairs.items() if isinstance(pairs, Mapping) else pairs)
         raw = {(stored := self.raw_key(key)): self.encoded_value(stored, value) for key, value in given}
-        await self._writable().put_many(raw, ttl=ttl)
+        if keep_ttl or isinstance(self._target, AsyncTxn):
+            await self._transact(lambda tx: tx.put_many(raw, ttl=ttl, keep_ttl=keep_ttl))
+        else:
+            await self._writable().put_many(raw, ttl=None if ttl is UNSET else ttl)
 
     def loader(self, pairs: Mapping[K, V] | Iterable[tuple[K, V]], *, ttl: float | None = None) -> AsyncLoader:
         """A bulk load of any number of pairs; see the client's `loader`.
@@ -449,6 +487,7 @@ class AsyncSpaceCalls[K, V](AsyncView, SpaceEncoding[K, V]):
             UsageError: this is a space on a transaction or a snapshot.
             NokvError: the request has failed.
         """
+        self._check_write("space")
         store = self._store()
         removed = 0
         if self._bounds(start, end) is None:
@@ -469,6 +508,7 @@ class AsyncSpaceCalls[K, V](AsyncView, SpaceEncoding[K, V]):
             UsageError: this is a space on a transaction or a snapshot.
             NokvError: the request has failed.
         """
+        self._check_write("space")
         raw = self.raw_key(key)
         expected = None if expect is None else self.encoded_value(raw, expect)
         value = None if new is None else self.encoded_value(raw, new)
@@ -504,6 +544,7 @@ class AsyncSpaceCalls[K, V](AsyncView, SpaceEncoding[K, V]):
         low, high = (None if bound is None else checked_integer(bound) for bound in (min, max))
         check_reads_sums(self._value, checked_integer(n), low, high)
         if min is None and max is None and not isinstance(self._target, AsyncTxn):
+            self._check_write("space")
             return await self._store().add(self.raw_key(key), n)
         await self._txn("an add with bounds").add(self.raw_key(key), n, min=min, max=max)
         return None
@@ -525,6 +566,7 @@ class AsyncSpaceCalls[K, V](AsyncView, SpaceEncoding[K, V]):
             UsageError: this is a space on a transaction or a snapshot.
             NokvError: the request has failed.
         """
+        self._check_write("space")
         return await self._store().touch(self.raw_key(key), ttl)
 
     # ---- internals --------------------------------------------------------------------------------------------------
@@ -561,10 +603,24 @@ class AsyncSpaceCalls[K, V](AsyncView, SpaceEncoding[K, V]):
         ranges = bounds.ranges(*self._range(None, None, prefix, after, reverse=reverse))
         return _BoundedScan(target, bounds, ranges, options)
 
+    def _require_order(self) -> None:
+        if not keeps_order(self._key):
+            raise UsageError(
+                f"the codec {type(self._key).__name__} does not store the keys of this space in their order, which "
+                "after and reverse need: use Raw, Utf8, Int or a Tuple of these, or pass any_order=True to read pages"
+            )
+
     def _writable(self) -> AsyncWritable:
         if not hasattr(self._target, "put"):
             raise UsageError("a snapshot is read-only: write through a client or a transaction")
+        self._check_write("space")
         return cast("AsyncWritable", self._target)
+
+    async def _transact[R](self, function: Callable[[AsyncTxn], Awaitable[R]]) -> R:
+        """Call a function with the transaction of this space, or else with a new one."""
+        if isinstance(self._target, AsyncTxn):
+            return await function(self._target)
+        return await cast("AsyncStore", self._writable()).attempts(isolation="snapshot", lazy=True).run(function)
 
     def _txn(self, wanted: str) -> AsyncTxn:
         if not isinstance(self._target, AsyncTxn):

@@ -12,7 +12,7 @@ from nokv.client._sync.transactions.reservations import TICK_S
 from nokv.client.background.blocking_lanes import BlockingLanes
 from nokv.client.calls.call_context import CLOCK_S
 from nokv.client.calls.contention import tenant
-from nokv.client.connections.blocking_net import across_loops, let_others_run
+from nokv.client.connections.blocking_net import across_loops, current_owner, let_others_run
 from nokv.client.deadline import block_deadline
 from nokv.client.key_range import KeyRange
 from nokv.client.watching.delivery import Decode
@@ -29,6 +29,7 @@ __all__ = [
     "let_others_run",
     "may_use_lanes",
     "parts_of",
+    "refuse_in_transaction",
     "run_shared",
     "take_fetched",
     "tenant",
@@ -56,6 +57,11 @@ def parts_of(db: Client, keys: KeyRange, timeout_s: float) -> list[KeyRange]:
     """
     sender = db._reads.sender
     return sender.parts_of(sender.context("regions", min(timeout_s, block_deadline() - db._net.check())), keys)
+
+
+def refuse_in_transaction(db: Client, kind: str) -> None:
+    """Raise UsageError if the caller is inside the block of a transaction of `db`. See open_blocks.py."""
+    db._open_blocks.refuse_write(current_owner(), kind)
 
 
 def lanes_of(db: Client, count: int) -> BlockingLanes:

@@ -7,22 +7,26 @@ A space declares a prefix and the types of its keys and values in one place. It 
 Arguments are checked before anything is sent.
 """
 
-from collections.abc import Iterator, Callable, Iterable, Mapping
+from collections.abc import Iterator, Awaitable, Callable, Iterable, Mapping
 from copy import copy
 from datetime import datetime
 from typing import Any, Final, Literal, Protocol, Self, cast, overload
 
+from msgspec import UNSET, UnsetType
+
 from nokv.client._sync.loader import Loader
 from nokv.client._sync.scan import COUNT_PAGE, count_pairs
 from nokv.client._sync.snapshot import Snapshot
+from nokv.client._sync.transactions.attempts import Attempts
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client._sync.twins.watch import Watch
+from nokv.client.connections.blocking_net import current_owner
 from nokv.client.errors import CodecError, UsageError
 from nokv.client.key_range import KeyRange
 from nokv.client.limits import BytesLike, Isolation, ReadModeName, checked_integer
 from nokv.client.results import KV, CasResult, Change, SpaceCas
 from nokv.client.spaces.bounds import Bounds
-from nokv.client.spaces.codecs import Codec, OnCodecError, check_reads_sums, codec_error_handler
+from nokv.client.spaces.codecs import Codec, OnCodecError, check_reads_sums, codec_error_handler, keeps_order
 from nokv.client.spaces.encoding import SpaceEncoding
 from nokv.client.spaces.round_trip import difference
 from nokv.proto.region import printable
@@ -64,6 +68,7 @@ class Store(Writable, Protocol):
     def get(
         self, key: bytes, *, read_mode: ReadModeName | None = None, max_staleness: float | None = None
     ) -> bytes | None: ...
+    def attempts(self, *, isolation: Isolation | None = None, lazy: bool = False) -> Attempts: ...
     def delete_range(self, start: bytes, end: bytes | None) -> int: ...
     def cas(
         self, key: bytes, expect: bytes | None, new: bytes | None, *, ttl: float | None = None
@@ -152,14 +157,26 @@ class KeyScan[K](_DecodedScan[K]):
 class View:
     """The base of spaces and tables, which `on` and the decorators for transactions bind to a transaction."""
 
+    _is_separate = False
+    """Whether the program has asked with `on(db)` for writes outside its transaction."""
+
     def __init__(self, target: Readable) -> None:
         self._target = target
 
     def on(self, target: Readable) -> Self:
-        """The same space or table on a transaction, a snapshot or another client."""
+        """The same space or table on a transaction, a snapshot or another client.
+
+        With its own client, the result may also write while a transaction is open. Such a write is committed at once.
+        """
         twin = copy(self)  # the constructor of a subclass may take other arguments, so it is not called
         twin._target = target
+        twin._is_separate = target is self._target or type(target) is not type(self._target)
         return twin
+
+    def _check_write(self, kind: str) -> None:
+        """Raise UsageError if a write would bypass the caller's transaction by mistake. See open_blocks.py."""
+        if not self._is_separate and (blocks := getattr(self._target, "_open_blocks", None)):
+            blocks.refuse_write(current_owner(), kind)
 
     @property
     def target(self) -> Readable:
@@ -287,6 +304,7 @@ class SpaceCalls[K, V](View, SpaceEncoding[K, V]):
         page: int = 1000,
         errors: OnCodecError = "strict",
         isolation: Isolation | None = None,
+        any_order: bool = False,
     ) -> SpaceScan[K, V]:
         """Pairs of `start <= key < end` in the order of the encoded keys.
 
@@ -296,10 +314,14 @@ class SpaceCalls[K, V](View, SpaceEncoding[K, V]):
             errors: what to do with a pair that cannot be decoded. "strict": raise CodecError, which names the key.
                 "ignore": leave it out. A function: call it with the error, and leave the pair out.
             isolation: as for `get`.
+            any_order: allow `after` and `reverse` although the codec does not keep the order of the keys, as `Json`.
+                They then follow the order of the bytes, which suffices to read all keys page by page.
 
         Raises:
             UsageError: an argument is invalid. While iterating: CodecError, NokvError.
         """
+        if (reverse or after is not None) and not any_order:
+            self._require_order()
         pairs = self._stored_pairs(
             start, end, prefix, after, errors, limit, reverse=reverse, page=page, isolation=isolation
         )
@@ -317,8 +339,11 @@ class SpaceCalls[K, V](View, SpaceEncoding[K, V]):
         page: int = 1000,
         errors: OnCodecError = "strict",
         isolation: Isolation | None = None,
+        any_order: bool = False,
     ) -> KeyScan[K]:
         """The keys of `scan`. The values are not fetched."""
+        if (reverse or after is not None) and not any_order:
+            self._require_order()
         pairs = self._stored_pairs(
             start, end, prefix, after, errors, limit, reverse=reverse, page=page, isolation=isolation, keys_only=True
         )
@@ -397,19 +422,29 @@ class SpaceCalls[K, V](View, SpaceEncoding[K, V]):
 
     # ---- writes -----------------------------------------------------------------------------------------------------
 
-    def put(self, key: K, value: V, *, ttl: float | None = None) -> None:
-        """Set a key; see the client's `put`.
+    def put(self, key: K, value: V, *, ttl: float | UnsetType | None = UNSET, keep_ttl: bool = False) -> None:
+        """Set a key; see the client's `put`, and a transaction's `put` for `ttl` and `keep_ttl`.
 
         Raises:
-            UsageError: this is a space on a snapshot.
+            UsageError: this is a space on a snapshot. Or a transaction is open, and the space was not bound with `on`.
             TypeError: an argument has a type that the codec does not support.
             CodecError: an argument has a value that the codec does not support.
             NokvError: the request has failed.
         """
         raw = self.raw_key(key)
-        self._writable().put(raw, self.encoded_value(raw, value), ttl=ttl)
+        if keep_ttl or isinstance(self._target, Txn):
+            encoded = self.encoded_value(raw, value)
+            self._transact(lambda tx: tx.put(raw, encoded, ttl=ttl, keep_ttl=keep_ttl))
+        else:
+            self._writable().put(raw, self.encoded_value(raw, value), ttl=None if ttl is UNSET else ttl)
 
-    def put_many(self, pairs: Mapping[K, V] | Iterable[tuple[K, V]], *, ttl: float | None = None) -> None:
+    def put_many(
+        self,
+        pairs: Mapping[K, V] | Iterable[tuple[K, V]],
+        *,
+        ttl: float | UnsetType | None = UNSET,
+        keep_ttl: bool = False,
+    ) -> None:
         """Set keys together; see the client's `put_many`.
 
         Raises:
@@ -417,7 +452,10 @@ class SpaceCalls[K, V](View, SpaceEncoding[K, V]):
         """
         given = cast("Iterable[tuple[K, V]]", pairs.items() if isinstance(pairs, Mapping) else pairs)
         raw = {(stored := self.raw_key(key)): self.encoded_value(stored, value) for key, value in given}
-        self._writable().put_many(raw, ttl=ttl)
+        if keep_ttl or isinstance(self._target, Txn):
+            self._transact(lambda tx: tx.put_many(raw, ttl=ttl, keep_ttl=keep_ttl))
+        else:
+            self._writable().put_many(raw, ttl=None if ttl is UNSET else ttl)
 
     def loader(self, pairs: Mapping[K, V] | Iterable[tuple[K, V]], *, ttl: float | None = None) -> Loader:
         """A bulk load of any number of pairs; see the client's `loader`.
@@ -452,6 +490,7 @@ class SpaceCalls[K, V](View, SpaceEncoding[K, V]):
             UsageError: this is a space on a transaction or a snapshot.
             NokvError: the request has failed.
         """
+        self._check_write("space")
         store = self._store()
         removed = 0
         if self._bounds(start, end) is None:
@@ -472,6 +511,7 @@ class SpaceCalls[K, V](View, SpaceEncoding[K, V]):
             UsageError: this is a space on a transaction or a snapshot.
             NokvError: the request has failed.
         """
+        self._check_write("space")
         raw = self.raw_key(key)
         expected = None if expect is None else self.encoded_value(raw, expect)
         value = None if new is None else self.encoded_value(raw, new)
@@ -507,6 +547,7 @@ class SpaceCalls[K, V](View, SpaceEncoding[K, V]):
         low, high = (None if bound is None else checked_integer(bound) for bound in (min, max))
         check_reads_sums(self._value, checked_integer(n), low, high)
         if min is None and max is None and not isinstance(self._target, Txn):
+            self._check_write("space")
             return self._store().add(self.raw_key(key), n)
         self._txn("an add with bounds").add(self.raw_key(key), n, min=min, max=max)
         return None
@@ -528,6 +569,7 @@ class SpaceCalls[K, V](View, SpaceEncoding[K, V]):
             UsageError: this is a space on a transaction or a snapshot.
             NokvError: the request has failed.
         """
+        self._check_write("space")
         return self._store().touch(self.raw_key(key), ttl)
 
     # ---- internals --------------------------------------------------------------------------------------------------
@@ -564,10 +606,24 @@ class SpaceCalls[K, V](View, SpaceEncoding[K, V]):
         ranges = bounds.ranges(*self._range(None, None, prefix, after, reverse=reverse))
         return _BoundedScan(target, bounds, ranges, options)
 
+    def _require_order(self) -> None:
+        if not keeps_order(self._key):
+            raise UsageError(
+                f"the codec {type(self._key).__name__} does not store the keys of this space in their order, which "
+                "after and reverse need: use Raw, Utf8, Int or a Tuple of these, or pass any_order=True to read pages"
+            )
+
     def _writable(self) -> Writable:
         if not hasattr(self._target, "put"):
             raise UsageError("a snapshot is read-only: write through a client or a transaction")
+        self._check_write("space")
         return cast("Writable", self._target)
+
+    def _transact[R](self, function: Callable[[Txn], R]) -> R:
+        """Call a function with the transaction of this space, or else with a new one."""
+        if isinstance(self._target, Txn):
+            return function(self._target)
+        return cast("Store", self._writable()).attempts(isolation="snapshot", lazy=True).run(function)
 
     def _txn(self, wanted: str) -> Txn:
         if not isinstance(self._target, Txn):

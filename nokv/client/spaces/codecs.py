@@ -20,10 +20,10 @@ For values there are also `Counter` (decimal text, as used by `add`, `min` and `
 - Decoding never executes code from the data.
 """
 
+import collections
 import json
 import math
 import struct
-import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import date
@@ -251,6 +251,7 @@ def unescaped(data: bytes, start: int) -> tuple[bytes, int]:
 
 _FAILURES: Final = (ValueError, OverflowError, RecursionError, msgspec.MsgspecError)
 """The errors of msgspec and pydantic for a value that they cannot encode, and for bytes that they cannot decode."""
+_BYTES: Final = (bytes, bytearray, memoryview)
 _PLAIN: Final = (*DICTS, list, tuple, str, int, float, bool, bytes, NoneType, Any)
 
 
@@ -376,10 +377,6 @@ class _Typed[T]:
         return ()
 
 
-_NOT_FINITE: Final = "stores NaN or infinity as null, which is read as None"
-_MERGED_KEYS: Final = 'stores a dict with keys such as 1 and "1", of which only the last one is read'
-
-
 def _plain_text(refusal: TypeError, value: Any) -> str:
     """Convert a subclass of str, such as a rendered template of Django. msgspec has refused a value with `refusal`."""
     if not issubclass(type(value), str):
@@ -394,36 +391,49 @@ def _has_duplicate_keys(data: bytes) -> bool:
     return any(len(dict(pairs)) < len(pairs) for pairs in objects)
 
 
+def _fingerprint(value: object) -> bytes:
+    """Equal for a value and its usual JSON form, but not for bytes and text, or for NaN and None."""
+    return msgspec.msgpack.encode(msgspec.to_builtins(value, builtin_types=_BYTES, str_keys=True))
+
+
 class Json[T](_Typed[T]):
     """JSON of values of the type `kind`, e.g. `Json(dict[str, int])`, a msgspec Struct, a dataclass or a pydantic
-    model. Other programs can read it. JSON has no NaN and no infinity: they are refused for a declared float, and else
-    become null with a warning.
+    model. Other programs can read it.
 
-    A write that would lose declared data raises CodecError. With `strict`, the error is raised for every value that
+    A write that would lose data raises CodecError: declared data, NaN, infinity, bytes in a part without a declared
+    type, or one of two keys such as 1 and "1". With `strict`, the error is raised for every value that
     would be read back differently, such as a tuple in a plain dict.
     """
 
     def __init__(self, kind: type[T] | UnionType | TypeAliasType, *, strict: bool = False) -> None:
         super().__init__(cast("type[T]", kind), msgspec.json, strict=strict)
-        self._unreported = {_NOT_FINITE, _MERGED_KEYS}
         if not strict and self._rules is not None and self._rules.has_untyped_parts:
-            self._round_trip = partial(self._with_warnings, self._round_trip)
+            self._round_trip = partial(self._with_untyped_parts, self._round_trip)
 
-    def _with_warnings(self, round_trip: Callable[[T], tuple[bytes, T]], value: T) -> tuple[bytes, T]:
-        """Run the round trip, and warn if a part without a declared type loses data. Each kind of loss is reported
-        once."""
+    def _with_untyped_parts(self, round_trip: Callable[[T], tuple[bytes, T]], value: T) -> tuple[bytes, T]:
+        """Run the round trip, and refuse the values that JSON loses in parts without a declared type."""
         data, read = result = round_trip(value)
-        losses = set()
-        with suppress(*_FAILURES, ArithmeticError, TypeError):
-            if self._unreported and read != value:
-                if len(self._encode_untyped(msgspec.json.decode(data))) < len(data) and _has_duplicate_keys(data):
-                    losses.add(_MERGED_KEYS)
-                parts = leaves(value) if b"null" in data else ()
-                if any(isinstance(part, float) and not math.isfinite(part) for _path, part in parts):
-                    losses.add(_NOT_FINITE)
-        for loss in sorted(losses & self._unreported):
-            self._unreported.discard(loss)
-            warnings.warn(f"Json {loss}. Use Msgpack, or strict=True to refuse it", RuntimeWarning, stacklevel=3)
+        with suppress(ArithmeticError, TypeError, ValueError):  # the comparison of a decimal or an array may fail
+            if read == value:
+                return result
+        if len(self._encode_untyped(msgspec.json.decode(data))) < len(data) and _has_duplicate_keys(data):
+            raise CodecError(
+                'a dict has two keys that are the same in JSON, such as 1 and "1": declare the type of the keys, '
+                "as in Json(dict[int, int]), or use Msgpack"
+            )
+        with suppress(*_FAILURES, TypeError):
+            if _fingerprint(value) == _fingerprint(read):
+                return result
+        kept = collections.Counter(bytes(part) for _path, part in leaves(read) if isinstance(part, _BYTES))
+        for path, part in leaves(value):
+            if isinstance(part, float) and not math.isfinite(part):
+                raise CodecError(f"{place(path)} is {part}, which JSON does not have: use None or Msgpack")
+            if isinstance(part, _BYTES):
+                kept[bytes(part)] -= 1
+                if kept[bytes(part)] < 0:
+                    raise CodecError(
+                        f"{place(path)} is bytes, which would be read as text: declare its type, or use Msgpack"
+                    )
         return result
 
 

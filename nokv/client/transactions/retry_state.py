@@ -147,7 +147,7 @@ class RetryState:
         return before < error.actual <= now
 
     def __del__(self) -> None:
-        """Warn if the loop was left while a retry was pending, because the program may not have seen any error.
+        """Warn if a `return` or `break` behind the block has left the loop while a retry was pending.
 
         A finalizer cannot see an exception that leaves the loop, so a program may get both the exception and the
         warning.
@@ -155,7 +155,8 @@ class RetryState:
         if self._suppressed:
             text = (
                 f"a transaction was NOT committed: attempt {self._count} failed ({self._suppressed}), and the loop "
-                "over attempts() was left before the next one; return or break after the loop, not inside it"
+                "over attempts() was left before the next one; "
+                "return or break directly after tx.commit(), or after the loop"
             )
             txn_log.error("%s", text)
             warnings.warn(text, RuntimeWarning, stacklevel=2)

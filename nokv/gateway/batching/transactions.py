@@ -268,7 +268,7 @@ class _Transaction:
 
     async def _commit(self) -> None:
         """Make attempts until one commits."""
-        attempts = self._db.attempts(timeout=LARGE_REQUEST_S, lazy=True)
+        attempts = self._db.attempts(timeout=LARGE_REQUEST_S, isolation="snapshot", lazy=True)
         attempts.reserves = _may_reserve(self._jobs, self._keys)
         self._keep_alive = _KeepAlive(self._jobs, attempts, are_unrelated=self._are_unrelated)
         try:

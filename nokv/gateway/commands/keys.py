@@ -298,10 +298,11 @@ async def _delete_page(call: Call, page: list[Listed]) -> None:
     if collections := [one.name for one in page if one.key != one.name]:
         await call.services.execute(call.session, [b"DEL", *collections])
     if strings := [one.name for one in page if one.key == one.name]:
-        async for attempt in call.services.db.attempts():
+        async for attempt in call.services.db.attempts(isolation="snapshot"):
             async with attempt as tx:
                 tx.fence = call.session.presence.fence
                 await tx.delete_many(strings)
+                await tx.commit()
 
 
 async def _finish_abandoned_flush(call: Call, databases: Iterable[Database], began_ts: int) -> None:
@@ -318,7 +319,7 @@ async def _finish_abandoned_flush(call: Call, databases: Iterable[Database], beg
 async def _delete_unchanged(call: Call, page: list[Listed], since_ts: int) -> None:
     """Delete the listed names that nobody has written after `since_ts`. A changed collection stays as a whole."""
     db = call.services.db
-    async for attempt in db.attempts():
+    async for attempt in db.attempts(isolation="snapshot"):
         async with attempt as tx:
             unchanged = []
             for found in page:
@@ -335,6 +336,7 @@ async def _delete_unchanged(call: Call, page: list[Listed], since_ts: int) -> No
                 if found.key == visible_key:
                     store.delete(found.name)
             await store.write(locks_reads=True)
+            await tx.commit()
 
 
 async def _keys_of(

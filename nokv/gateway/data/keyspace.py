@@ -537,7 +537,7 @@ class Keyspace:
             if slot.had_string:
                 await self.tx.delete(name)
         elif not slot.expire_ms:
-            await self.tx.put(name, value)
+            await self.tx.put(name, value, ttl=None)
         elif slot.change is _Expiry.TTL:
             # Subtract half a millisecond, because `put` rounds the TTL up.
             await self.tx.put(name, value, ttl=(slot.expire_ms - self.now_ms - 0.5) / 1000)
@@ -570,10 +570,12 @@ class Keyspace:
             rest=stored.rest,
             has_chunks=has_chunks,
         )
-        await self.tx.put(sweep.name + MARK, metadata.record())
+        await self.tx.put(sweep.name + MARK, metadata.record(), ttl=None)
         if (placeholder := metadata.placeholder) is not None:
             is_near = expire_ms and expire_ms - self.now_ms <= VALUE_TTL_MS_MAX
-            await (self.tx.put_until(name, placeholder, expire_ms) if is_near else self.tx.put(name, placeholder))
+            await (
+                self.tx.put_until(name, placeholder, expire_ms) if is_near else self.tx.put(name, placeholder, ttl=None)
+            )
         await self._write_elements(collection, metadata)
 
     async def _write_elements(self, collection: Collection, metadata: Metadata) -> None:

@@ -33,8 +33,8 @@ from msgspec import Struct
 from nokv.proto.gateway_keys import GENERATION_BYTES as GENERATION_BYTES
 from nokv.proto.gateway_keys import MARK as MARK
 from nokv.proto.gateway_keys import NAME_BYTES_MAX as NAME_BYTES_MAX
+from nokv.proto.gateway_keys import PLACEHOLDER, STEM, STEM_DIGEST_BYTES
 from nokv.proto.gateway_keys import RECORDS as RECORDS
-from nokv.proto.gateway_keys import STEM, STEM_DIGEST_BYTES
 from nokv.proto.gateway_keys import SWEEPS as SWEEPS
 from nokv.proto.region import KEY_BYTES_MAX as KEY_BYTES_MAX
 
@@ -102,7 +102,7 @@ class Metadata(Struct, array_like=True, frozen=True):
     @property
     def placeholder(self) -> bytes | None:
         """The value that must be stored under the name for this box to exist, or None if there is no such condition."""
-        return MARK + b" Redis string " + self.generation if self.generation.startswith(PLACEHOLDER_TAG) else None
+        return PLACEHOLDER + self.generation if self.generation.startswith(PLACEHOLDER_TAG) else None
 
     def record(self) -> bytes:
         """The stored form.

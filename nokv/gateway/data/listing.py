@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 import nokv
 from nokv import AsyncClient, AsyncSnapshot, AsyncTxn
+from nokv.client.lookup import Query
 from nokv.gateway.data.keyspace import Keyspace
 from nokv.gateway.data.layout import END, MARK, Kind, Sweep, decode_metadata, encode, stored_keys
 
@@ -79,7 +80,7 @@ async def _names_in_page(
 
     last = max(page, default=start)
     outside = [name for name in names.values() if not start <= name <= last and name in stored_keys(name)]
-    strings = {*page, *(await source.get_many(outside) if outside else ())}
+    strings = {*page, *((await source.lookup(Query(outside))).present(outside) if outside else ())}
 
     listed = []
     for key, expire_ms in page.items():

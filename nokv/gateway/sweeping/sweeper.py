@@ -34,7 +34,7 @@ from nokv.gateway.data.layout import (
     encode,
     sweeps_at,
 )
-from nokv.gateway.sweeping.usage import ReadOnlyStore, used_ranges
+from nokv.gateway.sweeping.usage import ReadOnlyStore, has_placeholder, used_ranges
 from nokv.proto.gateway_keys import FENCE
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.region import KEY_BYTES_MAX
@@ -147,11 +147,11 @@ async def _spared(tx: AsyncTxn, planned: Sweep, now_ms: int) -> list[tuple[bytes
         return [(start, end) for start, end in used if start < planned.end and planned.start < end]
     if metadata.has_expired(now_ms):
         await tx.delete(name + MARK)
-        if metadata.placeholder and await tx.get(metadata.name(name)) == metadata.placeholder:
+        if await has_placeholder(tx, metadata.name(name), metadata):
             await tx.delete(metadata.name(name))
         return []
-    await tx.put(name + MARK, replace(metadata, sweep_ms=metadata.expire_ms).record())
+    await tx.put(name + MARK, replace(metadata, sweep_ms=metadata.expire_ms).record(), ttl=None)
     if metadata.expire_ms:
         whole = Sweep(name, planned.generation)
-        await tx.put(whole.key(metadata.expire_ms), encode(whole))
+        await tx.put(whole.key(metadata.expire_ms), encode(whole), ttl=None)
     return None

@@ -5,16 +5,23 @@ from collections.abc import AsyncIterator, Sequence
 from typing import NamedTuple
 
 from nokv import AsyncSnapshot, AsyncTxn
+from nokv.client.lookup import Query
 from nokv.client.results import KV
 from nokv.gateway.data.chunks import Chunks, before_chunks, chunks_of
 from nokv.gateway.data.collection import Collection
-from nokv.gateway.data.layout import END, MARK, Kind, decode_metadata
+from nokv.gateway.data.layout import END, MARK, Kind, Metadata, decode_metadata
 from nokv.gateway.data.listing import stored_names
 from nokv.gateway.types import lists
 from nokv.gateway.types.sorted_sets.sorted_set import MEMBERS, SortedSet
 from nokv.gateway.types.streams.group import Group
 from nokv.gateway.types.streams.stream import Stream
 from nokv.proto.ids import Ts, physical_ms
+
+
+async def has_placeholder(source: AsyncSnapshot | AsyncTxn, name: bytes, metadata: Metadata) -> bool:
+    """Whether the metadata belongs to a large string whose placeholder is stored under the name."""
+    placeholder = metadata.placeholder
+    return placeholder is not None and (await source.lookup(Query((name,)))).values[name] == placeholder
 
 
 class ReadOnlyStore(NamedTuple):
@@ -47,7 +54,7 @@ async def checked_collections(snapshot: AsyncSnapshot) -> AsyncIterator[tuple[by
     async for key, name, kind, _expire_ms in stored_names(snapshot, b"", None, physical_ms(Ts(snapshot.ts))):
         if key.endswith(MARK) and (record := await snapshot.get(key)):
             stored = decode_metadata(record)
-            if kind or (stored.placeholder and stored.placeholder == await snapshot.get(name)):
+            if kind or await has_placeholder(snapshot, name, stored):
                 yield name, await _is_complete(snapshot, Collection(ReadOnlyStore(snapshot), name, stored))
 
 

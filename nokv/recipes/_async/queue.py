@@ -5,12 +5,13 @@ claim: a lease (`claiming`). `job_keys` and `schedules` add jobs that have a nam
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from copy import copy
 from datetime import datetime, timedelta, tzinfo
 from functools import partial
 from typing import Final, Self, get_args
 
 from nokv.client._async.client import AsyncClient
-from nokv.client._async.interface import COUNT_PAGE, count_pairs
+from nokv.client._async.interface import COUNT_PAGE, count_pairs, refuse_in_transaction
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.compound import CompoundCall
 from nokv.client.errors import CodecError, LimitError, PermissionDeniedError, UnreachableError, UsageError, no_job_error
@@ -131,6 +132,34 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
         self._hints = Hints()
         self._sweeper = Sweeper(db, self._keys)
         self._histories = Histories(db, self._keys)
+        self._target: AsyncClient | AsyncTxn | None = None
+        """The argument of `on`."""
+
+    def on(self, target: AsyncClient | AsyncTxn) -> Self:
+        """The same queue for writes that are made while a transaction is open.
+
+        With a transaction, the calls that take `tx` use it. With the queue's client, each write is committed at once.
+
+        Raises:
+            UsageError: the target is neither a transaction nor the queue's client.
+        """
+        if target is not self._db and not isinstance(target, AsyncTxn):
+            raise UsageError(f"on takes a transaction or the client of the queue, not {target!r:.80}")
+        twin = copy(self)
+        twin._target = target
+        return twin
+
+    def _transaction(self, tx: AsyncTxn | None) -> AsyncTxn | None:
+        """The transaction to which a write belongs. Raises UsageError if it would bypass an open one by mistake."""
+        if tx is not None:
+            return checked_kind("tx", tx, AsyncTxn)
+        if self._target is None and self._db._open_blocks:
+            refuse_in_transaction(self._db, "queue")
+        return None if self._target is None or not isinstance(self._target, AsyncTxn) else self._target
+
+    def _check_separate(self, method: str) -> None:
+        if self._transaction(None) is not None:
+            raise UsageError(f"{method} cannot be a part of a transaction: use queue.on(db)")
 
     async def put(
         self,
@@ -182,7 +211,7 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
         Raises:
             LimitError: the jobs exceed the limits of one request (10,000 keys; a delayed job has two).
         """
-        if isinstance(values, str | bytes | Mapping):
+        if type(values) is not tuple and isinstance(values, str | bytes | Mapping):
             raise TypeError(f"pass a list of jobs, not {values!r:.80}; put() adds one job")
         db = self._db
         due = checked_due(delay, at)
@@ -195,8 +224,8 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
             for suffix, encoded in jobs:
                 await add_job(tx, self._keys, suffix, encoded, due)
 
-        if tx is not None:
-            await add(checked_kind("tx", tx, AsyncTxn))
+        if (tx := self._transaction(tx)) is not None:
+            await add(tx)
         elif (written := len(jobs) * (2 if is_delayed else 1)) > db.limits.txn_keys_max:
             raise LimitError("txn_keys_max", db.limits.txn_keys_max, written)
         elif jobs:
@@ -285,6 +314,7 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
         """
         if not isinstance(job, QueuedJob | str | None):
             raise TypeError(f"the job must be a result of jobs() or its id, not {type(job).__name__}")
+        self._check_separate("retry")
         wanted = job.id if isinstance(job, QueuedJob) else job
         async with self._db.snapshot() as snapshot:
             entries = await find_entries(snapshot, self._keys, "retrying", None)
@@ -365,15 +395,15 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
 
     async def _add_labelled[R](self, tx: AsyncTxn | None, add: Callable[[AsyncTxn], Awaitable[R]]) -> R:
         self._sweeper.note_label()
-        if tx is None:
+        if (tx := self._transaction(tx)) is None:
             return await self._db.attempts(isolation=ISOLATION, lazy=True).run(add)
-        return await add(checked_kind("tx", tx, AsyncTxn))
+        return await add(tx)
 
     async def _remove_labelled[R](self, tx: AsyncTxn | None, remove: Callable[[AsyncTxn], Awaitable[R]]) -> R:
         """Run a removal. Unlike an addition, a removal may use the reserve of a full quota or disk."""
-        if tx is None:
+        if (tx := self._transaction(tx)) is None:
             return await transact(self._db, remove)
-        return await remove(checked_kind("tx", tx, AsyncTxn))
+        return await remove(tx)
 
     # ---- taking jobs ------------------------------------------------------------------------------------------------
 
@@ -531,6 +561,7 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
                 await revive_job(tx, self._histories, removed)
             return removed is not None
 
+        self._check_separate("requeue")
         return await self._histories.transact(move)
 
     async def discard(self, job: DeadJob[V] | QueuedJob[V] | str) -> bool:
@@ -539,6 +570,7 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
         Raises:
             NokvError: the request has failed.
         """
+        self._check_separate("discard")
         return await self._histories.transact(partial(self._remove_dead, job=job)) is not None
 
     async def _remove_dead(self, tx: AsyncTxn, job: DeadJob[V] | QueuedJob[V] | str) -> Stored | None:

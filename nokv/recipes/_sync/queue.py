@@ -8,12 +8,13 @@ claim: a lease (`claiming`). `job_keys` and `schedules` add jobs that have a nam
 """
 
 from collections.abc import Iterator, Awaitable, Callable, Iterable, Mapping
+from copy import copy
 from datetime import datetime, timedelta, tzinfo
 from functools import partial
 from typing import Final, Self, get_args
 
 from nokv.client._sync.client import Client
-from nokv.client._sync.interface import COUNT_PAGE, count_pairs
+from nokv.client._sync.interface import COUNT_PAGE, count_pairs, refuse_in_transaction
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.compound import CompoundCall
 from nokv.client.errors import CodecError, LimitError, PermissionDeniedError, UnreachableError, UsageError, no_job_error
@@ -134,6 +135,34 @@ class Queue[V](Iterator[Job[V]]):
         self._hints = Hints()
         self._sweeper = Sweeper(db, self._keys)
         self._histories = Histories(db, self._keys)
+        self._target: Client | Txn | None = None
+        """The argument of `on`."""
+
+    def on(self, target: Client | Txn) -> Self:
+        """The same queue for writes that are made while a transaction is open.
+
+        With a transaction, the calls that take `tx` use it. With the queue's client, each write is committed at once.
+
+        Raises:
+            UsageError: the target is neither a transaction nor the queue's client.
+        """
+        if target is not self._db and not isinstance(target, Txn):
+            raise UsageError(f"on takes a transaction or the client of the queue, not {target!r:.80}")
+        twin = copy(self)
+        twin._target = target
+        return twin
+
+    def _transaction(self, tx: Txn | None) -> Txn | None:
+        """The transaction to which a write belongs. Raises UsageError if it would bypass an open one by mistake."""
+        if tx is not None:
+            return checked_kind("tx", tx, Txn)
+        if self._target is None and self._db._open_blocks:
+            refuse_in_transaction(self._db, "queue")
+        return None if self._target is None or not isinstance(self._target, Txn) else self._target
+
+    def _check_separate(self, method: str) -> None:
+        if self._transaction(None) is not None:
+            raise UsageError(f"{method} cannot be a part of a transaction: use queue.on(db)")
 
     def put(
         self,
@@ -185,7 +214,7 @@ class Queue[V](Iterator[Job[V]]):
         Raises:
             LimitError: the jobs exceed the limits of one request (10,000 keys; a delayed job has two).
         """
-        if isinstance(values, str | bytes | Mapping):
+        if type(values) is not tuple and isinstance(values, str | bytes | Mapping):
             raise TypeError(f"pass a list of jobs, not {values!r:.80}; put() adds one job")
         db = self._db
         due = checked_due(delay, at)
@@ -198,8 +227,8 @@ class Queue[V](Iterator[Job[V]]):
             for suffix, encoded in jobs:
                 add_job(tx, self._keys, suffix, encoded, due)
 
-        if tx is not None:
-            add(checked_kind("tx", tx, Txn))
+        if (tx := self._transaction(tx)) is not None:
+            add(tx)
         elif (written := len(jobs) * (2 if is_delayed else 1)) > db.limits.txn_keys_max:
             raise LimitError("txn_keys_max", db.limits.txn_keys_max, written)
         elif jobs:
@@ -288,6 +317,7 @@ class Queue[V](Iterator[Job[V]]):
         """
         if not isinstance(job, QueuedJob | str | None):
             raise TypeError(f"the job must be a result of jobs() or its id, not {type(job).__name__}")
+        self._check_separate("retry")
         wanted = job.id if isinstance(job, QueuedJob) else job
         with self._db.snapshot() as snapshot:
             entries = find_entries(snapshot, self._keys, "retrying", None)
@@ -368,15 +398,15 @@ class Queue[V](Iterator[Job[V]]):
 
     def _add_labelled[R](self, tx: Txn | None, add: Callable[[Txn], R]) -> R:
         self._sweeper.note_label()
-        if tx is None:
+        if (tx := self._transaction(tx)) is None:
             return self._db.attempts(isolation=ISOLATION, lazy=True).run(add)
-        return add(checked_kind("tx", tx, Txn))
+        return add(tx)
 
     def _remove_labelled[R](self, tx: Txn | None, remove: Callable[[Txn], R]) -> R:
         """Run a removal. Unlike an addition, a removal may use the reserve of a full quota or disk."""
-        if tx is None:
+        if (tx := self._transaction(tx)) is None:
             return transact(self._db, remove)
-        return remove(checked_kind("tx", tx, Txn))
+        return remove(tx)
 
     # ---- taking jobs ------------------------------------------------------------------------------------------------
 
@@ -534,6 +564,7 @@ class Queue[V](Iterator[Job[V]]):
                 revive_job(tx, self._histories, removed)
             return removed is not None
 
+        self._check_separate("requeue")
         return self._histories.transact(move)
 
     def discard(self, job: DeadJob[V] | QueuedJob[V] | str) -> bool:
@@ -542,6 +573,7 @@ class Queue[V](Iterator[Job[V]]):
         Raises:
             NokvError: the request has failed.
         """
+        self._check_separate("discard")
         return self._histories.transact(partial(self._remove_dead, job=job)) is not None
 
     def _remove_dead(self, tx: Txn, job: DeadJob[V] | QueuedJob[V] | str) -> Stored | None:

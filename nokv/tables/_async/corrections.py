@@ -73,7 +73,7 @@ async def put_printed(table: AsyncTable[Any, Any], db: AsyncClient, edited: Edit
         await _write(table, tx, record, given, raw, old)
         return correction
 
-    correction = await db.run(put)
+    correction = await db.run(put, isolation="snapshot")
     is_written = correction.result in ("created", "updated")
     if (
         is_written

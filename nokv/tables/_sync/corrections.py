@@ -76,7 +76,7 @@ def put_printed(table: Table[Any, Any], db: Client, edited: Edited, if_unchanged
         _write(table, tx, record, given, raw, old)
         return correction
 
-    correction = db.run(put)
+    correction = db.run(put, isolation="snapshot")
     is_written = correction.result in ("created", "updated")
     if (
         is_written

@@ -67,6 +67,7 @@ class Selection[R]:
         *,
         reverse: bool,
         errors: OnCodecError = "strict",
+        check_write: Callable[[str], None],
     ) -> None:
         """If `index` is None, the selection uses the primary key.
 
@@ -76,6 +77,7 @@ class Selection[R]:
         self._schema = schema
         self._index = index
         self._reverse = reverse
+        self._check_write = check_write
         self._entries = reader_of(schema, index, bounds, codec_error_handler(errors))
         self._filter: Filter[R] | None = None
 
@@ -234,6 +236,7 @@ class Selection[R]:
                 overwrite; this is a snapshot, or a transaction with a `job`; or the job was begun by the other
                 method, or with another selection.
         """
+        self._check_write("table")
         uses_asyncio = inspect.iscoroutinefunction(change_selection)
         check_function(function, may_be_async=uses_asyncio)
         change = Change(self._entries, self._filter, function, with_tx=with_tx)
@@ -253,6 +256,7 @@ class Selection[R]:
         """
         if once and job is None:
             raise UsageError("once=True was given without a job: pass job=NAME, under which the table stores the state")
+        self._check_write("table")
         change = Change(self._entries, self._filter, None)
         # Mark the requests as freeing space; otherwise a full disk would refuse to store the job's position.
         with draining():

@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable, Mapping, MutableSequence, Mutabl
 from datetime import datetime
 from typing import Final, Literal, Self, cast, overload
 
+from msgspec import UNSET, UnsetType
+
 from nokv.client._sync.client import Client
 from nokv.client._sync.interface import Decode, let_others_run
 from nokv.client._sync.snapshot import Snapshot
@@ -47,7 +49,7 @@ from nokv.tables.records.versions import Migrations
 from nokv.tables.releases.declaration import check_enforced
 from nokv.tables.results import UNCHANGED, BuildProgress, CheckReport, TableJob, TablePlan, Unchanged
 from nokv.tables.schema import Schema, UnknownFields
-from nokv.tables.visits import changed_in, check_function, running_updates
+from nokv.tables.visits import changed_in, check_function
 
 CONTAINERS: Final[tuple[type, ...]] = (list, tuple, frozenset, MutableSequence, MutableSet, ValuesView)
 """Iterables that already hold all their records, in contrast to generators."""
@@ -116,11 +118,15 @@ class Table[K, R](View):
         return f'<{type(self).__name__} "{self.name}" of {self._target!r}>'
 
     def on(self, target: Readable) -> Self:
-        """The same table on a transaction, a snapshot or another client. Raises TypeError for other objects."""
+        """The same table on a transaction, a snapshot or another client. Raises TypeError for other objects.
+
+        With its own client, the result may also write while a transaction is open. Such a write is committed at once.
+        """
         if type(self) is not Table:  # a subclass may have slots, or its own way to be copied
             return super().on(_checked_target(target))
         twin = object.__new__(type(self))
-        twin.__dict__ = {**self.__dict__, "_target": _checked_target(target)}
+        is_separate = target is self._target or type(target) is not type(self._target)
+        twin.__dict__ = {**self.__dict__, "_target": _checked_target(target), "_is_separate": is_separate}
         return twin
 
     # ---- definition -------------------------------------------------------------------------------------------------
@@ -211,7 +217,9 @@ class Table[K, R](View):
 
         `plan` then ignores these releases, and a write may erase the fields that only they have. Raises TableError.
         """
-        self._client("retire_other_releases").run(retire, self._schema, of_all=True)
+        (
+            self._client("retire_other_releases").attempts(isolation="snapshot").run(retire, self._schema, of_all=True)
+        )
 
     def index_states(self) -> dict[str, IndexState]:
         """The stored indexes, each "building", "ready" or "dropping". Raises TableError if there is no table."""
@@ -343,7 +351,9 @@ class Table[K, R](View):
         """
         name = index or checked_name("an index", index)
         bounds = Bounds(equal, prefix, start, end)
-        return Selection(self._target, self._schema, name, bounds, reverse=reverse, errors=errors)
+        return Selection(
+            self._target, self._schema, name, bounds, reverse=reverse, errors=errors, check_write=self._check_write
+        )
 
     def scan(
         self,
@@ -356,7 +366,9 @@ class Table[K, R](View):
     ) -> Selection[R]:
         """The records in the order of their primary keys. The arguments are those of `find`, for the primary key."""
         bounds = Bounds(equal, prefix, start, end)
-        return Selection(self._target, self._schema, None, bounds, reverse=reverse, errors=errors)
+        return Selection(
+            self._target, self._schema, None, bounds, reverse=reverse, errors=errors, check_write=self._check_write
+        )
 
     def count(self) -> int:
         """The number of records. The workers visit all their keys."""
@@ -411,7 +423,7 @@ class Table[K, R](View):
 
     # ---- writes -----------------------------------------------------------------------------------------------------
 
-    def put(self, record: R, *, ttl: float | None = None, keep_ttl: bool = False) -> None:
+    def put(self, record: R, *, ttl: float | UnsetType | None = UNSET, keep_ttl: bool = False) -> None:
         """Insert a record, or replace the record with its primary key. It expires `ttl` seconds after the commit.
 
         Stored fields that the record type does not have are kept. A write that raises an error leaves an open
@@ -422,6 +434,8 @@ class Table[K, R](View):
 
         Raises:
             UniqueError: another record has the same value in a unique index.
+            UsageError: a transaction is open, and the table was not bound with `on`. Or the transaction has read that
+                the record expires, and the call has neither `ttl` nor `keep_ttl`; `ttl=None` removes the expiry.
             TableError: the table does not exist, or this program cannot maintain one of its indexes.
             TypeError, CodecError: the codec or an index does not support the record.
             LimitError: the record, an index value or the transaction is too large.
@@ -433,7 +447,14 @@ class Table[K, R](View):
         """Like `put`, but raises UniqueError if a record has the same primary key."""
         self._write([record], (), ttl, "insert")
 
-    def put_many(self, records: Iterable[R], *, ttl: float | None = None, pauses: bool = False) -> None:
+    def put_many(
+        self,
+        records: Iterable[R],
+        *,
+        ttl: float | UnsetType | None = UNSET,
+        keep_ttl: bool = False,
+        pauses: bool = False,
+    ) -> None:
         """Put all records or none; see `put`. The records may swap the values of a unique index among themselves.
 
         Records and entries together must not exceed the limits of a transaction (`limits.commit_keys_max`).
@@ -442,7 +463,7 @@ class Table[K, R](View):
             pauses: whether other tasks of the event loop also run while the call reads a generator or a wrapper. These
                 tasks must not change the data that `records` reads meanwhile.
         """
-        self._write(records, (), ttl, pauses=pauses)
+        self._write(records, (), ttl, "keep_ttl" if keep_ttl else "put", pauses=pauses)
 
     def update(self, key: K, function: Callable[[R], R | Unchanged | None]) -> R | None:
         """Change a record, and return the new record. If there is no record, this returns None and writes nothing.
@@ -452,8 +473,8 @@ class Table[K, R](View):
         the call writes nothing and returns the stored record.
 
         Raises:
-            UsageError: the function is async, or has changed the primary key. Or it has read this record again and
-                stored a change of it in the same transaction, and its result would undo that change.
+            UsageError: the function is async, or has changed the primary key. Or it has itself written this record,
+                and returns neither the written object nor `nokv.UNCHANGED`.
             NokvError: as for `get` and `put`. Any error of the function.
         """
         check_function(function)
@@ -517,18 +538,20 @@ class Table[K, R](View):
         self,
         records: Iterable[R],
         keys: Sequence[K],
-        ttl: float | None,
+        given_ttl: float | UnsetType | None,
         mode: Mode = "put",
         *,
         pauses: bool = False,
     ) -> int:
-        checked_ttl(ttl)
+        checked_ttl(ttl := None if given_ttl is UNSET else given_ttl)
         schema = self._schema
         puts = self._encoded(records, pauses=pauses)
         deletes = list(map(schema.key.encode, keys))
         if keys:
             self._check_keys(keys)
         if isinstance(self._target, Txn):
+            if given_ttl is UNSET and mode == "put":
+                self._target.refuse_lost_expiry([schema.layout.records + primary for primary in puts])
             return write(self._target, schema, puts, deletes, ttl, mode, guess="assume")
         attempts = self._attempts()
         if puts:
@@ -564,6 +587,8 @@ class Table[K, R](View):
     def _attempts(self) -> Attempts:
         if not isinstance(self._target, Client):
             raise UsageError("a snapshot is read-only: write through a client or a transaction")
+        if self._target._open_blocks:  # spare most writes the call
+            self._check_write("table")
         return self._target.attempts(isolation="snapshot", lazy=True)
 
     def _read(
@@ -577,8 +602,6 @@ class Table[K, R](View):
             if for_update:
                 target.lock(*keys)
         found = definitions.read_records(target, self._schema, keys, isolation)
-        for nested in running_updates.get():
-            nested.note_read(target, found)
         if len(found) < len(keys):
             self._check_keys(key for stored, key in keys.items() if stored not in found)
         return found

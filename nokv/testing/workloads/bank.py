@@ -58,7 +58,7 @@ class Bank:
                 ts = snapshot.ts
                 values = await snapshot.get_many(keys)
         else:
-            async with site.db.begin() as tx:
+            async with site.db.begin(isolation="snapshot") as tx:
                 ts = tx.start_ts
                 values = await tx.get_many(keys)
         return Audit(tuple((keys[key], int(value)) for key, value in values.items()), ts)
@@ -67,7 +67,7 @@ class Bank:
 async def _transfer(site: Site, transfer: Transfer) -> Transfer:
     source = key_of(transfer.source)
     target = key_of(transfer.target)
-    async with site.db.begin() as tx:
+    async with site.db.begin(isolation="snapshot") as tx:
         balance = of_value(await tx.get(source)) or 0
         if balance < transfer.amount:
             raise Declined("insufficient")

@@ -55,7 +55,7 @@ async def add_one(site: Site, asked: Add, by: By) -> Add:
     """Add one with the given method."""
     if by == "add":
         return await add(site, asked)
-    return Add(asked.key, asked.by, await site.db.run(increment, key_of(asked.key)))
+    return Add(asked.key, asked.by, await site.db.run(increment, key_of(asked.key), isolation="snapshot"))
 
 
 async def increment(tx: nokv.AsyncTxn, key: bytes) -> int:

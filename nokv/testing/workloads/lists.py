@@ -81,7 +81,7 @@ class Lists:
 async def transact(db: nokv.AsyncClient, planned: ListTransaction) -> ListTransaction:
     """Try the transaction once. Returns the transaction with the results of its reads."""
     steps: list[Step] = []
-    async with db.begin() as tx:
+    async with db.begin(isolation="snapshot") as tx:
         start_ts = tx.start_ts
         for step in planned.steps:
             elements = decode_list(await tx.get(key_of(step.key)))

@@ -55,7 +55,7 @@ class Ring:
 
 async def _rotate(site: Site, rotate: Rotate) -> Rotate:
     """Turn a -> b -> c -> d into a -> c -> b -> d."""
-    async with site.db.begin() as tx:
+    async with site.db.begin(isolation="snapshot") as tx:
         way = [rotate.start]
         for _ in range(3):
             value = await tx.get(_key(way[-1]))

@@ -88,7 +88,7 @@ async def _include(site: Site, asked: Include) -> Include:
 
 
 async def _include_and_lock(site: Site, locked: Sequence[bytes], asked: Include) -> Include:
-    async with site.db.begin() as tx:
+    async with site.db.begin(isolation="snapshot") as tx:
         await tx.put(bytes.fromhex(asked.key), MARK)
         await tx.lock(*locked)
     return asked

@@ -88,7 +88,7 @@ class Watching:
 
 async def write_together(site: Site, asked: WriteTogether) -> WriteTogether:
     """Commit the transaction."""
-    async with site.db.begin() as tx:
+    async with site.db.begin(isolation="snapshot") as tx:
         for name in asked.puts:
             if asked.ttl_ms:
                 await tx.put(key_of(name), to_value(asked.number), ttl=asked.ttl_ms / 1000)

@@ -107,9 +107,9 @@ OBTAINED: Final = {
 """Classes that programs do not construct -> how a program gets an object."""
 
 INTERNAL: Final = {
-    "Client": "lookup commit write_if settle enqueue claim await_turn needs_listing",
+    "Client": "lookup commit write_if settle enqueue claim await_turn needs_listing renewals",
     "Txn": """assumptions before_cleanup was_entered has_failed mutations writes reading_with expect
-        may_assume confirm lookup""",
+        may_assume confirm lookup refuse_lost_expiry""",
     "Snapshot": "lookup",
     "Attempts": """begun_s reserves reservation is_last add_conflict may_go_on repeat_without_guesses starts_late
         observers run run_expecting try_blindly reserve keep_reserved committed repeat_with_start_ts""",

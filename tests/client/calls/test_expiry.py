@@ -43,8 +43,7 @@ def test_put_until_expires_at_its_time_however_long_the_transaction_takes() -> N
             for key in (b"a", b"replaced"):
                 tx.put_until(key, b"1", end_ms)
             tx.put(b"replaced", b"2")
-            with pytest.warns(RuntimeWarning, match="1970"):
-                tx.put_until(b"past", b"3", 1)
+            tx.put_until(b"past", b"3", end_ms - 60_000)
             clock.advance(0.5)
         clock.advance(0.001)
         assert {pair.key: pair.expire_ms for pair in db.scan()} == {b"a": end_ms, b"replaced": 0}

@@ -206,6 +206,8 @@ def test_the_span_of_a_block_has_the_error_of_its_commit(block) -> None:
     with MemoryClient(hooks=(spans := Spans()).hooks) as db, pytest.raises(nokv.ConflictError), block(db) as tx:
         tx.put(b"a", b"1")
         db.put(b"a", b"2")
+        if block is not nokv.Client.begin:
+            tx.commit()
 
     assert spans.paths()[:2] == ["transaction", "transaction > commit"]
     assert spans.get_finished_spans()[-1].attributes["error.type"] == "ConflictError"

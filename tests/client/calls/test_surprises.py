@@ -18,8 +18,8 @@ from nokv.testing import AsyncMemoryClient, MemoryClient
 
 
 @pytest.mark.parametrize("expire_ms", [0, int(time.time()) + 3600], ids=["never", "seconds"])
-def test_put_until_warns_about_a_time_in_1970(expire_ms: int) -> None:
-    with MemoryClient() as db, db.begin() as tx, pytest.warns(RuntimeWarning, match="a time in 1970"):
+def test_put_until_refuses_a_time_in_1970(expire_ms: int) -> None:
+    with MemoryClient() as db, db.begin() as tx, pytest.raises(nokv.UsageError, match="a time in 1970"):
         tx.put_until(b"a", b"v", expire_ms)
 
 
@@ -51,23 +51,38 @@ def test_a_generator_may_leave_a_deadline_in_another_context() -> None:
 
 
 @pytest.mark.parametrize("kind", [dict, dict[str, Any], make_dataclass("Event", [("data", dict)])])
-@pytest.mark.parametrize(("data", "text"), [({"a": [math.inf]}, "infinity as null"), ({1: 1, "1": 2}, "keys such as")])
-def test_json_warns_once_about_a_loss_in_a_part_without_a_type(kind, data, text) -> None:
-    codec, value = nokv.Json(kind), kind(data) if is_dataclass(kind) else data
-    with pytest.warns(RuntimeWarning, match=text) as caught:
-        assert codec.encode(value) == codec.encode(value)
-    assert len(caught) == 1
+@pytest.mark.parametrize(
+    ("data", "text"),
+    [
+        ({"a": [math.inf]}, "is inf"),
+        ({"a": (math.nan, None)}, "is nan"),
+        ({"a": {1: 1, "1": 2}}, "two keys"),
+        ({"a": {"b": b"x"}}, "is bytes"),
+        ({"a": {bytes(1)}}, "is bytes"),
+    ],
+)
+def test_json_refuses_a_loss_in_a_part_without_a_type(kind, data, text) -> None:
+    value = kind(data) if is_dataclass(kind) else data
+    with pytest.raises(nokv.CodecError, match=text):
+        nokv.Json(kind).encode(value)
+    assert nokv.Msgpack(kind).encode(value)
+
+
+def test_json_accepts_declared_bytes_beside_a_part_without_a_type() -> None:
+    kind = make_dataclass("Upload", [("digest", bytes), ("data", dict)])
+    codec = nokv.Json(kind)
+    assert codec.decode(codec.encode(kind(b"x", {"size": (1, 2)}))) == kind(b"x", {"size": [1, 2]})
+    with pytest.raises(nokv.CodecError, match="is bytes"):
+        codec.encode(kind(b"x", {"copy": b"x"}))
 
 
 @pytest.mark.parametrize("text", [b'{ "a": 1 }', b"1.500", rb'"\u0041"'])
-def test_json_does_not_warn_about_raw_text_that_has_a_shorter_form(text, recwarn) -> None:
+def test_json_accepts_raw_text_that_has_a_shorter_form(text) -> None:
     assert nokv.Json(dict).encode({"a": msgspec.Raw(text)}) == b'{"a":%s}' % text
-    assert not recwarn
 
 
-def test_json_does_not_warn_about_none_or_converted_keys(recwarn) -> None:
+def test_json_accepts_none_or_converted_keys() -> None:
     assert nokv.Json(dict).encode({1: None, 2: (1.5, "null")}) == b'{"1":null,"2":[1.5,"null"]}'
-    assert not recwarn
 
 
 def test_the_clock_keeps_its_fixed_beginning(nokv_clock) -> None:
@@ -125,6 +140,7 @@ def test_every_object_of_a_blocking_client_may_change_its_thread_between_calls(n
                     for record in table.on(tx).find("n", 1):
                         table.on(tx).put(record | {"n": 2})
                         yield "moved"
+                    tx.commit()
             yield from (next(changes).kind for _ in range(2))
         with queue.get_many(5) as jobs:
             for job in jobs:

@@ -93,10 +93,10 @@ def test_write_skew_is_prevented_by_locks_alone(db: Backend, locked: bool) -> No
     reads = [lambda tx: tx.get(b"q", for_update=locked), other, lambda tx: tx.put(b"b", b"at home")]
     if locked:
         with pytest.raises(nokv.ConflictError):
-            db.within(db.client.begin, *reads)
+            db.within(lambda: db.client.begin(isolation="snapshot"), *reads)
         assert db.get(b"b") == b"on call"
     else:
-        db.within(db.client.begin, *reads)
+        db.within(lambda: db.client.begin(isolation="snapshot"), *reads)
         assert db.get(b"b") == b"at home"
 
 

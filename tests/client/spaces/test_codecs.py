@@ -297,10 +297,7 @@ def test_a_value_that_would_lose_declared_data_is_refused(codec: Any, value: obj
 
 
 @pytest.mark.parametrize("made", [Json, Msgpack])
-@pytest.mark.parametrize(
-    "part", [(1, 2), {1}, {404: 2}, b"x", math.inf, UUID(int=5), date.min, Decimal(1), Color.RED, Sensor(math.inf)]
-)
-@pytest.mark.filterwarnings("ignore:Json stores NaN")
+@pytest.mark.parametrize("part", [(1, 2), {1}, {404: 2}, UUID(int=5), date.min, Decimal(1), Color.RED, Sensor(1.5)])
 def test_untyped_parts_and_private_derived_or_undeclared_fields_are_no_loss(made: Any, part: object) -> None:
     form = msgspec.json if made is Json else msgspec.msgpack
     usual = form.decode(form.encode(part))

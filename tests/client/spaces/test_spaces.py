@@ -201,7 +201,7 @@ def test_bounds_are_refused_if_a_strict_codec_does_not_keep_the_order_of_keys(
     for call in (space.scan, space.scan_keys, space.count, space.delete_range, space.watch):
         with pytest.raises(nokv.UsageError, match="does not store the keys of this space in their order"):
             call(None, key)
-    assert (list(space), list(space.scan(after=key))) == ([key], [])
+    assert (list(space), list(space.scan(after=key, any_order=True))) == ([key], [])
 
 
 def test_tuple_keys_can_be_scanned_by_prefix(db: MemoryClient) -> None:

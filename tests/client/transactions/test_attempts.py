@@ -1,4 +1,4 @@
-"""Ways to leave a loop over `attempts()`. If a due attempt does not start, a write is lost, so the client warns."""
+"""Ways to leave a loop over `attempts()`. None of them may lose a write unnoticed."""
 
 import asyncio
 import warnings
@@ -21,17 +21,20 @@ def reported() -> Iterator[Told]:
         yield caught
 
 
-def meet_conflict(db: nokv.Client, tx: nokv.Txn) -> None:
-    """Cause a write conflict in the first attempt."""
+def meet_conflict(db: nokv.Client, tx: nokv.Txn, *, commits: bool = True) -> None:
+    """Commit, with a write conflict in the first attempt."""
     tx.put(b"k", b"mine")
     if tx.attempt == 1:
         db.put(b"k", b"theirs")
+    if commits:
+        tx.commit()
 
 
 async def meet_conflict_async(db: nokv.AsyncClient, tx: nokv.AsyncTxn) -> None:
     await tx.put(b"k", b"mine")
     if tx.attempt == 1:
         await db.put(b"k", b"theirs")
+    await tx.commit()
 
 
 def check_loss_is_told(reported: Told, log: pytest.LogCaptureFixture) -> None:
@@ -50,9 +53,9 @@ def test_leaving_the_loop_before_a_due_attempt_warns(
         for attempt in db.attempts():
             with attempt as tx:
                 meet_conflict(db, tx)
-                if way == "return":
-                    return "return"
-                break
+            if way == "return":
+                return "return"
+            break
         check_loss_is_told(reported, caplog)  # at once, although `attempt` still exists
         return "break"
 
@@ -70,9 +73,9 @@ async def test_leaving_the_async_loop_before_a_due_attempt_warns(
         async for attempt in db.attempts():
             async with attempt as tx:
                 await meet_conflict_async(db, tx)
-                if way == "return":
-                    return "return"
-                break
+            if way == "return":
+                return "return"
+            break
         check_loss_is_told(reported, caplog)
         return "break"
 
@@ -80,6 +83,43 @@ async def test_leaving_the_async_loop_before_a_due_attempt_warns(
         assert await lose(db) == way
         check_loss_is_told(reported, caplog)
         assert await db.get(b"k") == b"theirs"
+
+
+def test_a_return_behind_the_commit_is_reached_only_by_the_attempt_that_commits(reported: Told) -> None:
+    def pay(db: nokv.Client) -> int | None:
+        for attempt in db.attempts():
+            with attempt as tx:
+                meet_conflict(db, tx)
+                return tx.attempt
+        return None
+
+    with MemoryClient() as db:
+        assert (pay(db), db.get(b"k"), reported) == (2, b"mine", [])
+
+
+def test_a_block_that_has_written_must_commit_or_roll_back() -> None:
+    with MemoryClient() as db:
+        with pytest.raises(nokv.UsageError, match=r"without tx\.commit"), next(db.attempts()) as tx:
+            tx.put(b"k", b"mine")
+        with next(db.attempts()) as tx:
+            tx.put(b"k", b"mine")
+            tx.rollback()
+        with next(db.attempts()) as tx:
+            assert tx.get(b"k") is None
+
+
+def test_an_error_behind_the_commit_does_not_repeat_it() -> None:
+    def count(db: nokv.Client) -> None:
+        for attempt in db.attempts():
+            with attempt as tx:
+                tx.add(b"k")
+                tx.commit()
+                raise nokv.ConflictError("of another call", key=b"other")
+
+    with MemoryClient() as db:
+        with pytest.raises(nokv.ConflictError):
+            count(db)
+        assert db.get(b"k") == b"1"
 
 
 def test_an_attempt_without_a_successor_raises_its_error() -> None:
@@ -94,7 +134,6 @@ def test_other_ways_to_leave_the_loop_do_not_warn(reported: Told) -> None:
                 meet_conflict(db, tx)
 
     with MemoryClient() as db:
-        db.run(lambda tx: meet_conflict(db, tx))
         attempt_all(db, None, lambda: None)
         assert db.get(b"k") == b"mine"
         with pytest.raises(nokv.ConflictError):
@@ -117,7 +156,7 @@ def test_an_interrupted_run_does_not_warn(reported: Told, monkeypatch: pytest.Mo
 
     monkeypatch.setattr(nokv.Attempts, "__next__", ask)
     with MemoryClient() as db, pytest.raises(KeyboardInterrupt):
-        db.run(lambda tx: meet_conflict(db, tx))
+        db.run(lambda tx: meet_conflict(db, tx, commits=False))
     assert reported == []
 
 

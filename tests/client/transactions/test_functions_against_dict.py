@@ -84,12 +84,14 @@ def loop(db, function) -> None:
     for attempt in db.attempts():
         with attempt as tx:
             function(tx)
+            tx.commit()
 
 
 async def async_loop(db, function) -> None:
     async for attempt in db.attempts():
         async with attempt as tx:
             await function(tx)
+            await tx.commit()
 
 
 WAYS = {

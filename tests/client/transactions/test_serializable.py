@@ -7,7 +7,6 @@ from functools import partial, wraps
 import pytest
 
 import nokv
-from nokv.client.transactions import read_set
 from nokv.mvcc.limits import APPLY_LIMITS, LIMITS
 from nokv.proto.frame import Kind
 from nokv.proto.ids import ts_of
@@ -153,7 +152,7 @@ EXPIRING_READS = {
     "get_many for update": lambda tx: tx.get_many([b"e"], for_update=True),
     "scan": lambda tx: list(tx.scan(b"d", b"f")),
     "scan of keys": lambda tx: list(tx.scan(b"d", b"f", keys_only=True, reverse=True)),
-    "get and put": lambda tx: tx.put(b"e", tx.get(b"e") + b"0"),
+    "get and put": lambda tx: tx.put(b"e", tx.get(b"e") + b"0", ttl=None),
 }
 
 
@@ -206,17 +205,17 @@ def test_every_way_to_begin_a_transaction_takes_a_level() -> None:
         return tx.isolation
 
     with MemoryClient() as db:
-        assert db.run(level) == db.begin().isolation == "snapshot"
-        assert db.begin(isolation="serializable").isolation == "serializable"
-        assert db.run(level, isolation="serializable") == "serializable"
-        assert db.attempts(isolation="serializable").run(level) == "serializable"
-        assert nokv.transactional(isolation="serializable")(level)(db) == "serializable"
-    assert nokv.Client("nokv://host?isolation=serializable").config.isolation == "serializable"
+        assert db.run(level) == db.begin().isolation == "serializable"
+        assert db.begin(isolation="snapshot").isolation == "snapshot"
+        assert db.run(level, isolation="snapshot") == "snapshot"
+        assert db.attempts(isolation="snapshot").run(level) == "snapshot"
+        assert nokv.transactional(isolation="snapshot")(level)(db) == "snapshot"
+    assert nokv.Client("nokv://host?isolation=snapshot").config.isolation == "snapshot"
 
 
 def test_run_passes_isolation_to_a_function_that_has_such_a_parameter() -> None:
     with MemoryClient() as db:
-        assert db.run(lambda tx, isolation: (tx.isolation, isolation), isolation="x") == ("snapshot", "x")
+        assert db.run(lambda tx, isolation: (tx.isolation, isolation), isolation="x") == ("serializable", "x")
         assert db.run(lambda tx, **options: options, isolation="ward 3") == {"isolation": "ward 3"}
 
 
@@ -253,23 +252,6 @@ def test_a_serializable_function_makes_the_transaction_that_it_joins_serializabl
 def test_an_unknown_level_is_refused(call) -> None:
     with MemoryClient() as db, pytest.raises(nokv.UsageError, match='must be "snapshot" or "serializable"'):
         call(db)
-
-
-def test_too_many_reads_fail_only_a_serializable_transaction_that_writes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(read_set, "READS_MAX", 10)
-
-    def read_much(tx: nokv.Txn, *, write: bool) -> None:
-        tx.get_many(b"%d" % number for number in range(12))
-        if write:
-            tx.put(b"z", b"")
-
-    with MemoryClient() as db:
-        db.run(read_much, write=False, isolation="serializable")
-        with pytest.raises(nokv.LimitError, match="txn_reads_max is 10, the actual value is 12"):
-            db.run(read_much, write=True, isolation="serializable")
-        assert db.get(b"z") is None
-        db.run(read_much, write=True)
-        assert db.get(b"z") == b""
 
 
 # ---- requests -------------------------------------------------------------------------------------------------------

@@ -698,7 +698,7 @@ def test_locks_prevent_write_skew(protect: str, pair: tuple[bytes, bytes]) -> No
     async def scenario() -> None:
         async with sim.client() as db:
             await db.put_many(dict.fromkeys(pair, b"on"))
-            left = await asyncio.gather(*(db.run(leave, who) for who in pair))
+            left = await asyncio.gather(*(db.run(leave, who, isolation="snapshot") for who in pair))
             assert sum(left) == (2 if protect == "nothing" else 1)
             assert list((await db.get_many(pair)).values()).count(b"off") == sum(left)
 
@@ -768,11 +768,13 @@ def test_attempts_are_counted_and_reported() -> None:
                 async for tx in db.attempts(max_attempts=2, on_retry=lambda error, n: reported.append((error.code, n))):
                     async with tx:
                         await conflicting(db, 9)(tx)
+                        await tx.commit()
             assert caught.value.outcome == "not_applied"
             with pytest.raises(nokv.ConflictError):
                 async for tx in db.attempts(timeout=0.3):
                     async with tx:
                         await conflicting(db, 10**9)(tx)
+                        await tx.commit()
             assert tx.attempt > 3
             with pytest.raises(nokv.UsageError, match="max_attempts"):
                 db.attempts(max_attempts=0)

@@ -171,7 +171,7 @@ def test_a_snapshot_read_does_not_make_an_operation_conflict(db: MemoryClient) -
 def test_a_space_adds_and_locks_in_a_transaction(db: MemoryClient) -> None:
     stock = db.space(b"stock:", key=nokv.Utf8(), value=nokv.Counter())
     stock["pen"] = 3
-    commit(db, lambda tx: stock.on(tx).add("pen", -2, min=0), lambda tx: stock.add("pen", 10))
+    commit(db, lambda tx: stock.on(tx).add("pen", -2, min=0), lambda tx: stock.on(db).add("pen", 10))
     assert stock["pen"] == 11
     for protect in (
         lambda tx: stock.on(tx).lock("pen"),
@@ -179,7 +179,7 @@ def test_a_space_adds_and_locks_in_a_transaction(db: MemoryClient) -> None:
         lambda tx: stock.on(tx).get_many(["pen"], for_update=True),
     ):
         with pytest.raises(nokv.ConflictError):
-            commit(db, protect, lambda tx: stock.add("pen"))
+            commit(db, protect, lambda tx: stock.on(db).add("pen"))
     for refused in (
         lambda: stock.lock("pen"),
         lambda: stock.get("pen", for_update=True),

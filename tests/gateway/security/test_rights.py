@@ -241,10 +241,10 @@ async def test_a_key_that_may_only_be_read_is_protected_without_a_lock_or_reserv
     async def lock(_tx: nokv.AsyncTxn, *keys: bytes) -> None:
         locked.extend(keys)
 
-    async def put_after_a_write(tx: nokv.AsyncTxn, key: bytes, value: bytes) -> None:
+    async def put_after_a_write(tx: nokv.AsyncTxn, key: bytes, value: bytes, **options) -> None:
         if await gateway.db.get(b"shared/k") != b"changed":
             await gateway.db.put(b"shared/k", b"changed")
-        await put(tx, key, value)
+        await put(tx, key, value, **options)
 
     monkeypatch.setattr(nokv.AsyncTxn, "lock", lock)
     monkeypatch.setattr(nokv.AsyncAttempts, "reserve", AsyncMock(side_effect=AssertionError("keys are reserved")))

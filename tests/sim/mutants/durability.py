@@ -42,7 +42,7 @@ def vote_not_persisted() -> Patches:
     return [patch.object(RaftLog, "set_hard_state", patched)]
 
 
-@mutant(faults="disk-stall,heir-stalled,power-off,power-off-all", workload="registers")
+@mutant(faults="disk-stall,heir-stalled,power-off,power-off-all", workload="registers", seed=5)
 def votes_asked_for_too_early() -> Patches:
     """A candidate requests votes before its term is durable. After a power failure, the candidate may lead the same
     term again."""

@@ -38,9 +38,8 @@ from nokv.proto.kv import Condition
 class AsyncAttempts(RetryState, AsyncIterator["AsyncAttempt"]):
     """The result of `attempts`: an iterator that yields transactions until one has committed.
 
-    Use each of them in a `with` block. The block suppresses an error that the next attempt may avoid, so the loop must
-    run to its end. After a `return` or `break` in the loop there is no next attempt. The block cannot see these
-    statements, so the iterator issues a warning if it is dropped while a retry is pending.
+    Use each of them in a `with` block, and end a block that writes with `tx.commit()`. The block suppresses an error
+    that the next attempt may avoid.
     """
 
     def __init__(
@@ -52,7 +51,7 @@ class AsyncAttempts(RetryState, AsyncIterator["AsyncAttempt"]):
         deadline: float,
         max_attempts: int | None = None,
         on_retry: OnRetry | None = None,
-        isolation: Isolation = "snapshot",
+        isolation: Isolation = "serializable",
         lazy: bool = False,
     ) -> None:
         super().__init__(parts.sender.session, parts.hooks, net.now, random, deadline, max_attempts, on_retry)
@@ -201,7 +200,9 @@ class AsyncAttempt(AsyncTxn):
     def __init__(
         self, parts: TxnParts, attempts: AsyncAttempts, *, deadline: float, isolation: Isolation, attempt: int
     ) -> None:
-        super().__init__(parts, deadline=deadline, isolation=isolation, attempt=attempt, managed=True)
+        super().__init__(
+            parts, deadline=deadline, isolation=isolation, attempt=attempt, managed=attempts._function is not LOOPS
+        )
         self._attempts = weakref.ref(attempts)  # this object must not keep a dropped iterator alive
         self._observers = attempts.observers
         self._reservation = attempts.reservation
@@ -209,6 +210,7 @@ class AsyncAttempt(AsyncTxn):
         self._first_begun_s = attempts.begun_s
         self._starts_late = attempts.starts_late and self._reservation is None
         self._next: AsyncAttempt | None = None
+        self._has_called_commit = False
 
     @property
     def has_failed(self) -> bool:
@@ -247,9 +249,9 @@ class AsyncAttempt(AsyncTxn):
             if self._view.is_large:
                 failure.__traceback__ = None  # its frames form a cycle, which would keep the writes in memory
         else:
-            if error is not None:
-                is_followed = self._is_followed(error, at_commit=False)
-            elif (attempts := self._attempts()) is not None:
+            if error is not None and self._outcome == "rolled_back":
+                is_followed = self._is_followed(error, at_commit=self._has_called_commit)
+            elif self._outcome == "committed" and (attempts := self._attempts()) is not None:
                 attempts.committed(written, self._net.now() - self._view.begun_s)
         finally:
             if reservation is not None and is_followed:
@@ -257,6 +259,26 @@ class AsyncAttempt(AsyncTxn):
             elif reservation is not None:
                 self._parts.reservations.release(reservation, written if self._outcome == "committed" else ())
         return is_followed
+
+    async def commit(self) -> None:
+        """Commit in the block of a loop. After a conflict, the block ends here, and the next attempt follows.
+
+        Raises:
+            NokvError: as for other transactions.
+        """
+        if not self._managed:
+            self._has_called_commit = True
+            if self._reservation is not None:
+                self._reservation.is_in_use = False
+        await super().commit()
+
+    async def _end_block(self) -> None:
+        # A block cannot tell its end from a `return` or `break`, after which no attempt would follow a conflict.
+        if not self._managed and (len(self._buffer) or self._before_commit):
+            self._outcome = "rolled_back"
+            self._has_failed = True
+            raise UsageError("the block of attempts() has ended without tx.commit(), so nothing was written: add it")
+        await self._commit()
 
     async def _begin(self) -> None:
         if self._starts_late:

@@ -5,8 +5,8 @@
 - Every read sees the snapshot at start_ts and the transaction's own writes. Nothing is sent for a write before the
   commit.
 - Of two concurrent transactions that write or `lock` the same key, only one commits.
-- With snapshot isolation, keys that were only read are not protected. The commit of a serializable transaction fails if
-  one of its reads has changed.
+- The commit of a serializable transaction fails if one of its reads has changed. With snapshot isolation, keys that
+  were only read are not protected.
 - Atomic operations are evaluated by the store and do not conflict. If the transaction has read the key, before or after
   the operation, the client evaluates the operation and puts the result.
 - The snapshot is taken when the block is entered. A *lazy* attempt takes it with its first read or write.
@@ -15,13 +15,14 @@
 import builtins
 import os
 import sys
-import warnings
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from itertools import islice
 from types import TracebackType
 from typing import Final, overload
 lazy from asyncio import CancelledError
+
+from msgspec import UNSET, UnsetType
 
 from nokv.client._async.scan import AsyncTxnScan
 from nokv.client._async.transactions.txn_view import TxnParts, TxnView, admit
@@ -48,8 +49,9 @@ from nokv.client.limits import (
     checked_page,
     checked_ttl,
     checked_value,
+    frozen,
 )
-from nokv.client.lookup import Found, Query
+from nokv.client.lookup import PLACEHOLDER_BYTES, Found, Query, refuse_placeholder
 from nokv.client.outcome import Progress
 from nokv.client.routing.scan_range import scan_range
 from nokv.client.transactions.commit_machine import LARGE_TXN_BYTES, lock_ttl_ms
@@ -57,9 +59,12 @@ from nokv.client.transactions.read_set import WRITTEN_READS_MAX, ReadSet, ReadSp
 from nokv.client.transactions.txn_content import Assumption, TxnState
 from nokv.client.transactions.write import WINDOW_KEYS_MAX, ConditionError, Fence, Write
 from nokv.client.transactions.write_buffer import WriteBuffer, mutations_of, updated, value_of
+from nokv.proto.gateway_keys import PLACEHOLDER
 from nokv.proto.ids import physical_ms, repeated_start_ts
 from nokv.proto.kv import Condition, GetReply, Mutation, MutationOp, Until, WithExpiry
+from nokv.proto.region import printable
 from nokv.proto.updates import Add, Append, Max, Min, Step, decode_steps, has_bounds
+lazy from nokv.access.rights import own_rights
 
 ASSUMED_KEYS_MAX: Final = 256
 """The most keys whose values a transaction assumes at a time. Their conditions must fit into the commit's log entry."""
@@ -90,7 +95,7 @@ class AsyncTxn:
         parts: TxnParts,
         *,
         deadline: float,
-        isolation: Isolation = "snapshot",
+        isolation: Isolation = "serializable",
         attempt: int = 1,
         managed: bool = False,
     ) -> None:
@@ -130,6 +135,7 @@ class AsyncTxn:
         self._has_failed = False
         self._owner: object = None
         """The task or thread that has used the transaction last."""
+        self._entered_by: object = None
         self._pid = 0
         self._is_committing = False
         self._write_calls = 0
@@ -212,7 +218,7 @@ class AsyncTxn:
         if self._owner is not None:
             raise UsageError("the transaction was already entered: begin a new transaction")
         self._pid = os.getpid()
-        self._owner = current_owner()
+        self._owner = self._entered_by = current_owner()
         if (admission := self._parts.admission) is not None:
             if self.attempt == 1:
                 await admit(admission, self._net.check(), self._deadline)
@@ -223,6 +229,7 @@ class AsyncTxn:
                 self._observation = observation.pop_all()
         else:
             await self._begin()
+        self._parts.open_blocks.enter(self._entered_by, self)
         return self
 
     async def __aexit__(
@@ -231,7 +238,7 @@ class AsyncTxn:
         try:
             if self._outcome == "open":
                 if error is None:
-                    await self._commit()
+                    await self._end_block()
                 else:
                     self._outcome = "rolled_back"  # nothing was sent, so there is nothing to undo
                     self._has_failed = _is_failure(error)
@@ -243,6 +250,7 @@ class AsyncTxn:
             trace = None
             raise
         finally:
+            self._parts.open_blocks.leave(self._entered_by, self)
             self._parts.protected.release(self._view)
             if self._observation is not None:
                 self._observation.__exit__(kind, error, trace)
@@ -258,23 +266,23 @@ class AsyncTxn:
             BoundsError, WrongTypeError: an atomic operation has failed; nothing was written.
             LockedError: a younger transaction is committing a key; nothing was written.
             CommitUnknownError: the transaction may be committed; see `outcome`.
-            UsageError: the transaction is managed by `run`, `attempts` or a decorator, which commit it.
+            UsageError: the transaction is managed by `run` or a decorator, which commit it.
             NokvError: nothing was written.
         """
         self._check_usable()
         if self._managed:
-            raise UsageError("commit() was called in a managed transaction: return or leave the block to commit")
+            raise UsageError("commit() was called in a transaction function: return to commit")
         await self._commit()
 
     async def rollback(self) -> None:
         """Discard the writes and end the transaction.
 
         Raises:
-            UsageError: it has ended, or it is managed by `run`, `attempts` or a decorator.
+            UsageError: it has ended, or it is managed by `run` or a decorator.
         """
         self._check_usable()
         if self._managed:
-            raise UsageError("rollback() was called in a managed transaction: raise an exception to roll back")
+            raise UsageError("rollback() was called in a transaction function: raise an exception to roll back")
         self._outcome = "rolled_back"
 
     async def start(self) -> None:
@@ -321,6 +329,8 @@ class AsyncTxn:
             value = (await self._view.read("get", Query((key,)), reads)).values[key]
         else:
             value = await self._own_value(own, reads)
+        if value and value[:PLACEHOLDER_BYTES] == PLACEHOLDER:
+            refuse_placeholder(key)
         return default if value is None else value
 
     async def exists(self, key: BytesLike, *, isolation: Isolation | None = None) -> bool:
@@ -329,7 +339,9 @@ class AsyncTxn:
         Raises:
             NokvError: the request has failed.
         """
-        return await self.get(key, isolation=isolation) is not None
+        self._check_usable()
+        key = checked_key(key)
+        return (await self._lookup("get", Query((key,)), self._read_set(isolation))).values[key] is not None
 
     async def written_at(self, key: BytesLike) -> int | None:
         """The commit timestamp of a key's value in the snapshot, or None. The transaction's own writes do not count.
@@ -354,7 +366,7 @@ class AsyncTxn:
         reads = self._read_set(isolation)
         if for_update:
             await self.lock(*distinct)
-        return (await self._lookup("get_many", Query(distinct), reads)).present(distinct)
+        return (await self._lookup("get_many", Query(distinct), reads)).whole_values(distinct)
 
     async def lookup(
         self, query: Query, *, expected: Mapping[bytes, bytes | None] | None = None, isolation: Isolation | None = None
@@ -438,39 +450,51 @@ class AsyncTxn:
 
     # ---- writes -----------------------------------------------------------------------------------------------------
 
-    async def put(self, key: BytesLike, value: BytesLike, *, ttl: float | None = None) -> None:
-        """Set a key when the transaction commits. The value expires `ttl` seconds after the commit.
+    async def put(
+        self, key: BytesLike, value: BytesLike, *, ttl: float | UnsetType | None = UNSET, keep_ttl: bool = False
+    ) -> None:
+        """Set a key when the transaction commits.
+
+        Args:
+            ttl: seconds from the commit until the value expires. With None or without `ttl`, it never expires.
+            keep_ttl: a key that has a value keeps its expiry, or stays without one. `ttl` applies only to a new key.
 
         Raises:
             LimitError: the key, the value or the transaction is too large.
-            UsageError: the transaction has ended.
+            UsageError: the transaction has ended. Or it has read that the key expires, and the call has neither `ttl`
+                nor `keep_ttl`.
         """
         self._check_usable()
         limits = self._session.limits
         key = checked_key(key, limits.key_bytes_max)
         value = checked_value(value, limits)
+        ttl_ms: int | Until = checked_ttl(None if ttl is UNSET else ttl)
+        if keep_ttl:
+            ttl_ms = (await self._expiries([key])).get(key, ttl_ms)
+        elif ttl is UNSET and self._view.expiring is not None:
+            await self.refuse_lost_expiry([key])
         await self._prepare_writes((key,))
-        self._buffer.write(Mutation(MutationOp.PUT, key, value, checked_ttl(ttl)), limits)
+        self._buffer.write(Mutation(MutationOp.PUT, key, value, ttl_ms), limits)
 
     async def put_until(self, key: BytesLike, value: BytesLike, expire_ms: int, *, kept: bool = False) -> None:
         """Like `put`, but the value expires at a time, in milliseconds since 1970 by the oracle's clock.
 
-        If the time has passed, the value expires after 1 ms. A time in 1970, such as 0 or a time in seconds, also
-        causes a RuntimeWarning.
+        If the time has passed, the value expires after 1 ms.
 
         Args:
             kept: has no effect.
 
         Raises:
+            UsageError: the time lies in 1970, such as 0 or a time in seconds.
             LimitError, UsageError: as for `put`.
         """
         if not hasattr(expire_ms, "__int__"):
             raise TypeError(f"expire_ms must be a number of milliseconds since 1970, not {type(expire_ms).__name__}")
         await self.start()
         if expire_ms < physical_ms(self._view.ts) // 100:
-            text = "put_until got a time in 1970, so the value expires at once. Pass milliseconds, not seconds"
-            warnings.warn(
-                f"{text}; for the expire_ms 0 of a pair without expiry, use put", RuntimeWarning, stacklevel=2
+            raise UsageError(
+                f"put_until got {expire_ms}, a time in 1970: pass milliseconds, not seconds; "
+                "for the expire_ms 0 of a pair without expiry, use put"
             )
         limits = self._session.limits
         key = checked_key(key, limits.key_bytes_max)
@@ -480,16 +504,47 @@ class AsyncTxn:
         self._buffer.write(Mutation(MutationOp.PUT, key, value, Until(max(1, int(expire_ms)))), limits)
 
     async def put_many(
-        self, pairs: Mapping[bytes, BytesLike] | Iterable[tuple[BytesLike, BytesLike]], *, ttl: float | None = None
+        self,
+        pairs: Mapping[bytes, BytesLike] | Iterable[tuple[BytesLike, BytesLike]],
+        *,
+        ttl: float | UnsetType | None = UNSET,
+        keep_ttl: bool = False,
     ) -> None:
-        """Set keys when the transaction commits.
+        """Set keys when the transaction commits. The options are those of `put`.
 
         Raises:
             LimitError, UsageError: as for `put`.
         """
         items = list(pairs.items()) if isinstance(pairs, Mapping) else pairs
+        kept: Mapping[bytes, int | Until] = {}
+        if keep_ttl or (ttl is UNSET and self._view.expiring is not None):
+            self._check_usable()
+            items = checked = [(checked_key(key), frozen(value)) for key, value in items]
+            if keep_ttl:
+                kept = await self._expiries([key for key, _value in checked])
+            else:
+                await self.refuse_lost_expiry([key for key, _value in checked])
         for key, value in items:
-            await self.put(key, value, ttl=ttl)
+            await self.put(key, value, ttl=None if keep_ttl and ttl is UNSET else ttl)
+            if kept and (own := self._buffer.written(checked_key(key))) is not None and own.key in kept:
+                self._buffer.write(Mutation(own.op, own.key, own.value, kept[own.key]), self._session.limits)
+
+    async def refuse_lost_expiry(self, keys: Sequence[bytes]) -> None:
+        """Raise UsageError if a put of these keys would remove an expiry that the transaction has read."""
+        if (read := self._view.expiring) is None:
+            return
+        seen = [key for key in keys if key in read.keys or (read.further is not None and read.further.has(key))]
+        for key in seen:
+            own = self._buffer.written(key)
+            if own is not None and own.op is not MutationOp.UPDATE:
+                expires = bool(own.ttl_ms)
+            else:
+                expires = key in read.keys or key in (await self._view.read("get", Query((key,)), None)).expiries
+            if expires:
+                raise UsageError(
+                    f"the transaction has read {printable(key)}, which expires, and this put would make it permanent: "
+                    "pass keep_ttl=True, a new ttl, or ttl=None to remove the expiry"
+                )
 
     async def delete(self, key: BytesLike) -> None:
         """Remove a key's value when the transaction commits.
@@ -656,6 +711,10 @@ class AsyncTxn:
         """Take the snapshot."""
         await self._view.start()
 
+    async def _end_block(self) -> None:
+        """Called if the block ends without an error while the transaction is open."""
+        await self._commit()
+
     def _prepare_commit(self, ctx: CallContext) -> None:
         """A hook that runs before the commit. `AsyncAttempt` overrides it to add its reservation to `ctx`."""
 
@@ -698,7 +757,20 @@ class AsyncTxn:
             found = await self._parts.reads.get_version(ctx, key, self._view.ts)
         if reads is not None:
             reads.add_key(key, found.expire_ms)
+        if found.expire_ms:
+            self._view.note_expiring(key)
         return found
+
+    async def _expiries(self, keys: Sequence[bytes]) -> dict[bytes, int | Until]:
+        """For the keys that have a value, the `ttl_ms` with which a put keeps the expiry."""
+        own = {key: one for key in keys if (one := self._buffer.written(key)) and one.op is not MutationOp.UPDATE}
+        stored = Query([key for key in dict.fromkeys(keys) if key not in own])
+        found = await self._view.read("get_many", stored, self._serializable_reads)
+        expiries = {key: one.ttl_ms for key, one in own.items() if one.op is MutationOp.PUT}
+        for key, value in found.values.items():
+            if value is not None:
+                expiries[key] = Until(found.expiries[key]) if key in found.expiries else 0
+        return expiries
 
     async def _own_value(self, own: Mutation, reads: ReadSet | None) -> bytes | None:
         """The value of a key that the transaction has written.
@@ -807,7 +879,14 @@ class AsyncTxn:
                 with view.begin_call("get_many") as ctx:
                     view.adopt(await self._parts.commits.general.check(ctx, self._conditions, view.ts))
             return None
-        depends = self._dependencies(view.stable_reads)
+        conditions, reads, stable = self._dependencies(view.stable_reads)
+        if reads.wide:
+            # The store refuses a refresh of keys that the user may not read. A renewal by this client would cause a
+            # conflict in every attempt.
+            readable = own_rights(await self._parts.access.read()).read
+            renewed = {put.key for puts in list(self._parts.renewals.values()) for put in puts()}
+            reads = reads.with_wide(readable.parts_of, renewed)
+        depends = conditions, reads, stable
         ordered = buffer.mutations()
         mutations = list(islice(ordered, WINDOW_KEYS_MAX))
         while part := list(islice(ordered, WINDOW_KEYS_MAX)):

@@ -4,10 +4,11 @@
 - A key is read only once, as long as the values fit into KNOWN_BYTES_MAX.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Final, NamedTuple
 
+from nokv.client._async.admin.access import AsyncAccess
 from nokv.client._async.lookups import Lookups
 from nokv.client._async.protected_timestamps import ProtectedTimestamps
 from nokv.client._async.reads import Reads
@@ -19,9 +20,13 @@ from nokv.client.calls.call_context import TRANSACTION_WEIGHT, Admission, CallCo
 from nokv.client.deadline import block_deadline
 from nokv.client.hooks import Hooks
 from nokv.client.lookup import Found, Query
+from nokv.client.results import ExpiringKV
+from nokv.client.transactions.expiring_reads import ExpiringReads
+from nokv.client.transactions.open_blocks import OpenBlocks
 from nokv.client.transactions.read_set import ReadSet, ScannedRange
 from nokv.client.transactions.write import WINDOW_KEYS_MAX
 from nokv.proto.ids import Ts
+from nokv.proto.kv import Mutation
 
 KNOWN_BYTES_MAX: Final = 1 << 20
 """Memory for the values that a transaction has read."""
@@ -41,6 +46,10 @@ class TxnParts(NamedTuple):
     hooks: tuple[Hooks, ...]
     lookups: Lookups
     admission: Admission | None
+    access: AsyncAccess
+    open_blocks: OpenBlocks
+    renewals: dict[object, Callable[[], Iterable[Mutation]]]
+    """For each lock, claim or registration of the client, a function that returns the writes of its renewal."""
 
 
 async def admit(admission: Admission, now: float, deadline: float) -> None:
@@ -68,6 +77,7 @@ class TxnView:
         timeout would waste much work."""
         self.stable_reads: dict[tuple[bytes, ReadSet], bytes | None] = {}
         """The values of the stable keys that were read, by key and by the `ReadSet` to which the read belongs."""
+        self.expiring: ExpiringReads | None = None
         self._known: dict[bytes, tuple[bytes | None, int]] = {}
         """The value and the expiry time of each key that was read, so that a second read needs no request."""
         self._known_bytes = 0
@@ -122,6 +132,12 @@ class TxnView:
         self._record(query, found, known, reads)
         return found
 
+    def note_expiring(self, key: bytes) -> None:
+        """Record the read of a value that expires."""
+        if self.expiring is None:
+            self.expiring = ExpiringReads()
+        self.expiring.add(key)
+
     def _record(
         self, query: Query, found: Found, known: Mapping[bytes, tuple[bytes | None, int]], reads: ReadSet | None
     ) -> None:
@@ -140,6 +156,11 @@ class TxnView:
             found.values[key] = value
             if expire_ms != 0:
                 found.expiries[key] = expire_ms
+        for key in found.expiries:
+            self.note_expiring(key)
+        for pair in found.pairs:
+            if type(pair) is ExpiringKV:
+                self.note_expiring(pair.key)
         if reads is not None:
             for key, value in found.values.items():
                 if key == query.stable and key not in found.expiries:

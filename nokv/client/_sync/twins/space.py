@@ -1,14 +1,17 @@
 """The space of a blocking client: a MutableMapping with ranges. The twin for asynchronous clients is `AsyncSpace`.
 
 Every operation is a call to the store. `len` and `in` cost as much as `count` and `exists`. An iteration sees one
-snapshot. `pop`, `setdefault` and `del` take two calls, so they are atomic only in a transaction (`users.on(tx)`).
+snapshot. `pop`, `popitem`, `setdefault` and `del` are atomic, as those of a dict.
 """
 
 from collections.abc import ItemsView, Iterator, KeysView, MappingView, MutableMapping, ValuesView
 from itertools import chain
 from typing import TYPE_CHECKING, Any, cast
 
+from msgspec import UNSET
+
 from nokv.client._sync.space_calls import SpaceCalls
+from nokv.client._sync.transactions.txn import Txn
 from nokv.client.compound import CompoundCall
 from nokv.client.errors import CodecError
 from nokv.client.spaces.codecs import OnCodecError
@@ -32,9 +35,15 @@ class Space[K, V](SpaceCalls[K, V], MutableMapping[K, V]):
 
     def __delitem__(self, key: K) -> None:
         """Raises KeyError if the key has no value, like every mapping. `delete` does not check that."""
-        if not self.exists(key):
+        raw = self.raw_key(key)
+
+        def remove(tx: Txn) -> bool:
+            if had_value := tx.exists(raw):
+                tx.delete(raw)
+            return had_value
+
+        if not self._transact(remove):
             raise KeyError(key)
-        self.delete(key)
 
     def __contains__(self, key: object) -> bool:
         try:
@@ -57,6 +66,33 @@ class Space[K, V](SpaceCalls[K, V], MutableMapping[K, V]):
 
     if not TYPE_CHECKING:  # type checkers keep the overloads of MutableMapping
 
+        def pop(self, key: K, default: Any = UNSET) -> Any:
+            """Remove a key and return its value. Of concurrent calls, only one gets the value."""
+
+            def take(tx: Txn) -> Any:
+                if (found := tx.get(raw)) is None:
+                    return default
+                value = self.decoded_value(raw, found)
+                tx.delete(raw)
+                return value
+
+            raw = self.raw_key(key)
+            if (taken := self._transact(take)) is UNSET:
+                raise KeyError(key)
+            return taken
+
+        def setdefault(self, key: K, default: Any = None) -> Any:
+            """Return the value of a key. If it has none, put `default` first. Concurrent calls get the same value."""
+
+            def fill(tx: Txn) -> Any:
+                if (found := tx.get(raw)) is not None:
+                    return self.decoded_value(raw, found)
+                tx.put(raw, self.encoded_value(raw, default))
+                return default
+
+            raw = self.raw_key(key)
+            return self._transact(fill)
+
         def update(self, other: Any = (), /, **kwds: V) -> None:
             """Put the pairs one after another, so an error may leave some of them written. `put_many` is atomic."""
             pairs = ((key, other[key]) for key in other.keys()) if hasattr(other, "keys") else other  # noqa: SIM118
@@ -64,6 +100,18 @@ class Space[K, V](SpaceCalls[K, V], MutableMapping[K, V]):
                 for key, value in chain(pairs, kwds.items()):
                     self[key] = value
                     call.note_applied()
+
+    def popitem(self) -> tuple[K, V]:
+        """Remove the first pair and return it. Raises KeyError if the space is empty."""
+
+        def take(tx: Txn) -> tuple[K, V] | None:
+            if (pair := next(self.on(tx).scan(limit=1), None)) is not None:
+                tx.delete(self.raw_key(pair[0]))
+            return pair
+
+        if (taken := self._transact(take)) is None:
+            raise KeyError("the space is empty")
+        return taken
 
     def clear(self) -> None:
         """Remove everything in the space."""

@@ -126,8 +126,11 @@ class AsyncLease:
         """Whether a renewal has failed because of other transactions. A successful renewal clears this flag."""
 
         keeper.leases[terms.key] = weakref.ref(self)
+        self._renewals = db.renewals()
+        self._renewals[keeper, terms.key] = terms.puts
 
     def __del__(self) -> None:
+        del self._renewals[self._keeper, self.terms.key]
         # Unregister a lease that is no longer needed, so that the keeper does not warn that it was dropped. This
         # bypasses `Keeper.remove`, because a finalizer must not take a lock.
         if self._is_unnecessary():

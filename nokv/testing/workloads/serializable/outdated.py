@@ -73,7 +73,7 @@ async def _run(site: Site, near: bytes, read_key: bytes, counter: bytes, planned
     if planned.expires:
         await _approach_expiry(db, read_key)
     try:
-        async with db.begin(isolation="serializable") as tx:
+        async with db.begin() as tx:
             if not await _read(tx, planned.call, read_key):
                 raise Declined("the value has expired already")
             await pad_perhaps(site, tx, near, PADDING_IF_OUTDATED)
@@ -85,7 +85,7 @@ async def _run(site: Site, near: bytes, read_key: bytes, counter: bytes, planned
             # timestamp afterwards. That would hide a bug that makes the first commit timestamp too old.
             await tx.get(counter, isolation="snapshot")
             if random.random() < 0.3:
-                await tx.put(read_key, b"1")
+                await tx.put(read_key, b"1", ttl=None)
             await (tx.add(counter, 0, min=1, max=1) if random.random() < 0.5 else tx.put(counter + b"/copy", b"1"))
     except nokv.ConflictError, nokv.LockedError:
         return replace(planned, end="conflict")
@@ -118,7 +118,7 @@ async def _await_expiry(db: nokv.AsyncClient, tx: nokv.AsyncTxn, key: bytes) -> 
     """
     pair = await anext(tx.scan(key, key + b"\0", isolation="snapshot"))
     for _ in range(POLLS_MAX):
-        async with db.begin() as clock:
+        async with db.begin(isolation="snapshot") as clock:
             left_ms = pair.expire_ms - physical_ms(Ts(clock.start_ts))
         if left_ms <= 0:
             return

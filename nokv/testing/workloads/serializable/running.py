@@ -43,7 +43,7 @@ async def use_once(site: Site) -> None:
     runs test what happens if the first such commit comes during faults."""
 
     async def use() -> None:
-        async with site.db.begin(isolation="serializable") as tx:
+        async with site.db.begin() as tx:
             await tx.max(key_of("first use"), 1)
 
     if site.random.random() < FIRST_USE:
@@ -120,9 +120,10 @@ async def transact[Done](site: Site, isolation: Isolation, steps: Callable[[nokv
             site.note(Phase.COMMIT)
         return done
 
+    level = None if isolation == "serializable" else isolation  # the checker also tests the client's default
     if site.random.random() < 0.6:
-        return await site.db.run(attempt, isolation=isolation)
-    async with site.db.begin(isolation=isolation) as tx:
+        return await site.db.attempts(isolation=level).run(attempt)
+    async with site.db.begin(isolation=level) as tx:
         site.note(Phase.SNAPSHOT)
         return await attempt(tx)
 
@@ -130,7 +131,7 @@ async def transact[Done](site: Site, isolation: Isolation, steps: Callable[[nokv
 async def audit[Done](site: Site, read: Callable[[nokv.AsyncTxn], Awaitable[Done]]) -> Done:
     """Take a snapshot during a burst of operations, and read it after a delay. An immediate read would force later
     commits above the snapshot's timestamp, and so would hide a bug that makes commit timestamps too low."""
-    async with site.db.begin() as tx:
+    async with site.db.begin(isolation="snapshot") as tx:
         await _wait_with_snapshot(site)
         return await read(tx)
 

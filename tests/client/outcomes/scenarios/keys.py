@@ -78,6 +78,7 @@ async def transfer_in_attempts(s):
     async for attempt in s.db.attempts(lazy=True):
         async with attempt as tx:
             await transfer(tx)
+            await tx.commit()
 
 
 async def transfer_after_conflict(s):

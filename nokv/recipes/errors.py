@@ -55,7 +55,9 @@ def as_timeout(error: CommitUnknownError) -> TimeoutError:
 
 
 def error_text(error: BaseException) -> str:
-    """The class and the message of an error."""
+    """The class and the message of an error. For a group, those of the distinct errors that it contains."""
+    if isinstance(error, BaseExceptionGroup):
+        return f"{type(error).__name__}: {'; '.join(dict.fromkeys(map(error_text, error.exceptions)))}"
     with suppress(Exception):  # `__str__` is code of the program
         return f"{type(error).__name__}: {error}".removesuffix(": ")
     return type(error).__name__

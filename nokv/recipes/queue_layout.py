@@ -239,6 +239,8 @@ class History(Struct, frozen=True, omit_defaults=True):
     """The error of the last attempt that has failed. For a dead job, `dead-reason:` has the error instead."""
     attempts: int | None = None
     """The job's count of attempts when it has moved. A higher count shows that a later attempt has left no result."""
+    has_expired: bool = False
+    """Whether the claim of the last attempt has expired, so that the job may have killed its worker."""
 
     @property
     def due(self) -> datetime | None:

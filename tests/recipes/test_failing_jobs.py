@@ -227,12 +227,27 @@ def test_an_alias_is_stored_as_a_plain_expression(queue, alias, due):
     assert (len(schedule.cron.split()), schedule.due.isoformat()) == (5, f"2027-{due}:00:00+00:00")
 
 
-def test_a_replaced_schedule_and_an_oversized_step_are_logged(queue, caplog):
-    for cron in ("*/60 * * * *", "*/60 * * * *", "*/90 * * * *"):
+def test_a_replaced_schedule_is_logged(queue, caplog):
+    for cron in ("*/60 * * * *", "*/60 * * * *", "*/30 * * * *"):
         queue.schedule("s", 1, cron=cron)
-    step, replaced = (record.message for record in caplog.records if record.levelno == logging.WARNING)
-    assert "the step 90 exceeds the 60 values of the field minute" in step
-    assert "'*/60 * * * *' in UTC becomes '*/90 * * * *' in UTC" in replaced
+    (replaced,) = (record.message for record in caplog.records if record.levelno == logging.WARNING)
+    assert "'*/60 * * * *' in UTC becomes '*/30 * * * *' in UTC" in replaced
+
+
+@pytest.mark.parametrize("cron", ["*/90 * * * *", "0 */36 * * *", "0 0 */45 * *", "*/61 * * * * *"])
+def test_a_step_that_exceeds_its_field_is_refused(queue, cron):
+    with pytest.raises(nokv.UsageError, match="has the step"):
+        queue.schedule("s", 1, cron=cron)
+    assert queue.schedules() == []
+
+
+def test_the_error_of_a_group_names_its_distinct_exceptions(queue):
+    queue.put(1)
+    inner = ExceptionGroup("inner", [KeyError("ada")])
+
+    queue.get().fail(ExceptionGroup("outer", [OSError("down"), OSError("down"), inner]))
+
+    assert queue.dead()[0].error == "ExceptionGroup: OSError: down; ExceptionGroup: KeyError: 'ada'"
 
 
 @pytest.mark.parametrize("codec", [nokv.Json, nokv.Msgpack])

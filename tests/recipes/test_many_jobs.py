@@ -66,7 +66,7 @@ def test_a_job_that_cannot_be_decoded_does_not_hide_the_others(queue: Queue) -> 
     other.put("not a number, and long")
     queue.put(2)
     assert finish(queue.get_many(5)) == [1, 2]
-    assert [dead.raw for dead in queue.dead()] == [b"not a number, and long"]
+    assert [job.raw for job in queue.jobs("retrying")] == [b"not a number, and long"]
 
 
 @pytest.mark.parametrize("error", [None, OSError, KeyboardInterrupt])

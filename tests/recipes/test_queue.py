@@ -240,12 +240,17 @@ def test_a_job_that_kills_its_workers_lets_others_pass_and_ends_dead(db: MemoryC
     assert queue.dead() == []
 
 
-def test_the_loop_moves_an_undecodable_job_to_the_dead_jobs(db: MemoryClient) -> None:
-    Queue(db, b"queue:", nokv.Raw()).put(b"\xff")
+def test_the_loop_leaves_an_undecodable_job_to_a_newer_worker(db: MemoryClient, clock: ManualClock) -> None:
+    newer = Queue(db, b"queue:", nokv.Raw())
+    newer.put(b"\xff")
     queue = queue_in(db)
     queue.put("wash")
-    assert next(queue).value == "wash"
-    assert [(dead.value, dead.raw) for dead in queue.dead()] == [(None, b"\xff")]
+
+    with next(queue) as job:
+        assert job.value == "wash"
+
+    clock.advance(60)
+    assert newer.get(timeout=0).value == b"\xff"
 
 
 def test_the_loop_continues_after_a_claim_was_lost(db: MemoryClient, clock: ManualClock) -> None:

@@ -24,13 +24,21 @@ def test_the_registry_lists_the_programs_that_are_registered(db: MemoryClient) -
 
 def test_the_entry_of_a_dead_program_disappears(db: MemoryClient, clock: ManualClock) -> None:
     workers = workers_in(db)
-    Registration(workers, "dead", 80, ttl=30).start()  # dropped, so it is not renewed
+    with MemoryClient(db.store) as dying:
+        Registration(workers_in(dying), "dead", 80, ttl=30).start()
     clock.advance(29)
     assert dict(workers) == {"dead": 80}
     with workers.watch() as changes, nokv.deadline(10):
         clock.advance(1)
         assert next(changes)[:2] == ("expire", "dead")
     assert dict(workers) == {}
+
+
+def test_a_registration_without_a_reference_is_renewed(db: MemoryClient) -> None:
+    workers = workers_in(db)
+    with workers.watch() as changes, nokv.deadline(10):
+        Registration(workers, "one", 80, ttl=0.3).start()
+        assert [next(changes).kind for _ in range(3)] == ["put"] * 3
 
 
 def test_an_entry_that_has_expired_during_a_pause_is_written_again(db: MemoryClient, clock: ManualClock) -> None:

@@ -159,14 +159,13 @@ async def test_a_waiter_gets_the_short_lock_of_a_dead_holder_after_its_ttl() -> 
 
 
 @virtual
-async def test_the_leases_of_dropped_objects_expire() -> None:
+async def test_the_leases_of_dropped_locks_and_jobs_expire() -> None:
     async with ClusterLikeClient(Store()) as db:
         queue, kept = AsyncQueue(db, b"queue:", nokv.Int()), AsyncLock(db, b"kept")
         await queue.put(1)
         await queue.get()
         await kept.acquire()
         await AsyncLock(db, KEY).acquire()
-        await AsyncRegistration(db.space(b"worker:", key=nokv.Int(), value=nokv.Int()), 1, 1).start()
         await asyncio.sleep(16)
         assert [pair.key async for pair in db.scan() if pair.expire_ms] == [b"kept"]
 
@@ -329,13 +328,13 @@ async def test_a_registration_takes_the_entry_back_when_its_successor_ends(dies:
     async with ClusterLikeClient(Store()) as db:
         workers = db.space(b"worker:", key=nokv.Int(), value=nokv.Int())
         async with AsyncRegistration(workers, 1, 80) as old:
-            new = AsyncRegistration(workers, 1, 80)
-            await new.start()
-            await asyncio.sleep(7)
-            if not dies:
-                await new.close()
-                await asyncio.sleep(5)
-            del new
+            async with ClusterLikeClient(db.store) as other:
+                new = AsyncRegistration(workers.on(other), 1, 80)
+                await new.start()
+                await asyncio.sleep(7)
+                if not dies:
+                    await new.close()
+                    await asyncio.sleep(5)
             for _ in range(30):
                 assert old.is_held
                 assert await workers.get(1) == 80

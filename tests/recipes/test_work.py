@@ -474,3 +474,69 @@ async def test_random_jobs_run_once_and_use_all_slots_but_no_more(seed):
                 claims = [key for key in await keys_of(db, b"q") if key.endswith(b":attempt")]
                 assert len(claims) == len(running) == min(unfinished, 2 * concurrency)
             assert len(set(begun)) == len(begun)
+
+
+# ---- jobs whose claims have expired ---------------------------------------------------------------------------------
+
+
+async def expire_claims(db, queue, count):
+    """Leave the first jobs as a worker does that dies."""
+    await queue.get_many(count)
+    claims = await keys_of(db, b"q0:claim:")
+    await db.delete_many([key for key in claims if not key.endswith(b":attempt")])
+
+
+@virtual
+async def test_a_job_whose_claim_has_expired_runs_alone():
+    async with AsyncMemoryClient() as db:
+        (queue,) = queues_of(db, 1)
+        await queue.put_many(range(12))
+        await expire_claims(db, queue, 4)
+        running = set()
+        neighbours = {}
+
+        async def handle(job):
+            running.add(job.value)
+            before = len(running)
+            await asyncio.sleep(1)
+            neighbours[job.value] = (job.attempt, max(before, len(running)) - 1)
+            running.remove(job.value)
+
+        await async_work(queue, handle, concurrency=4, until_idle=True)
+
+        assert [neighbours[value] for value in range(4)] == [(2, 0)] * 4
+        assert max(neighbours.values(), key=lambda pair: pair[1]) == (1, 3)
+        assert await queue.size() == 0
+
+
+@virtual
+async def test_a_job_that_waits_to_run_alone_has_used_no_further_attempt():
+    async with AsyncMemoryClient() as db:
+        other, first = queues_of(db, 2)[::-1]
+        await other.put(100)
+        await first.put(1)
+        await expire_claims(db, first, 1)
+        sleeper = Sleeper()
+
+        async with working([other, first], sleeper, concurrency=2, order="turns"):
+            assert sleeper.begun == [100]
+            assert [(job.state, job.attempts) for job in await first.jobs()] == [("running", 1)]
+
+        assert [(job.state, job.attempts) for job in await first.jobs()] == [("ready", 1)]
+
+
+@virtual
+async def test_jobs_that_have_raised_an_error_run_together_again():
+    async with AsyncMemoryClient() as db:
+        (queue,) = queues_of(db, 1, backoff=0)
+        await queue.put_many(range(3))
+        barrier = asyncio.Barrier(3)
+
+        async def handle(job):
+            if job.attempt == 1:
+                raise OSError
+            await barrier.wait()
+
+        await async_work(queue, handle, concurrency=3, timeout=60, until_idle=True)
+
+        assert now() < 60

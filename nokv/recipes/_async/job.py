@@ -8,10 +8,13 @@ from functools import cached_property, partial
 from types import TracebackType
 from typing import Final, NamedTuple, Self
 
+from msgspec.structs import replace
+
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import NokvError, UsageError
 from nokv.client.hooks import observed
+from nokv.client.priority import draining
 from nokv.client.transactions.write import Write
 from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import printable
@@ -229,7 +232,21 @@ class AsyncJob[V]:
             self._lease.ends_with = tx
 
     def _stored(self, value: bytes, *, uses_attempt: bool) -> Stored:
-        return Stored(self._id, value, int(self._attempts) - (not uses_attempt), self._history)
+        history = replace(self._history, has_expired=False)
+        return Stored(self._id, value, int(self._attempts) - (not uses_attempt), history)
+
+    async def _count_attempt(self, *, is_counted: bool) -> None:
+        """Store whether this attempt counts if the claim expires. Only a counted attempt may begin.
+
+        Raises:
+            LeaseLostError: the claim has expired.
+            NokvError: the request has failed.
+        """
+        count = Mutation(MutationOp.PUT, self._keys.attempts(self._id), b"%d" % (self.attempt - (not is_counted)))
+        with draining():
+            is_held = await commit_if(self._db, Write([count], [Condition(self._claim_key, self._lease.terms.value)]))
+        if not is_held:
+            raise self._lease.lost()
 
     async def __aenter__(self) -> Self:
         self._entered_pid = os.getpid()

@@ -26,7 +26,7 @@ class AsyncRegistration[K, V]:
     - The entry is renewed in the background. After an outage or a pause it is written again.
     - If another program registers the same key with another value, the other value wins, and this registration ends.
     - If it registers the same value, it takes over the entry, which then stays when this registration is closed.
-    - Keep a reference to the object. The entry of a dropped object expires.
+    - The entry lasts until the registration or its client is closed, even if the program drops the object.
     """
 
     def __init__(self, space: AsyncSpace[K, V], key: K, value: V, *, ttl: float = TTL_S) -> None:

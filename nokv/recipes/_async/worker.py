@@ -73,7 +73,7 @@ async def async_work[V](
 
     A job is finished when its handler returns. If the handler raises an exception, the error is logged, and the job is
     tried again later or becomes a dead job. The worker continues, also after an outage. If it loses its access rights,
-    it waits for them.
+    it waits for them. A job whose claim has expired may have killed its last worker, so it runs without other jobs.
 
     Args:
         queues: a queue, a list of queues, or a mapping from each queue to its handler.
@@ -191,6 +191,8 @@ class Worker[V]:
         with self._slots.lock:
             self._has_stopped = True
             tickets = [(runner.source.index, runner.ticket) for runner in self._runners if runner.ticket]
+        for runner in self._slots.alone.copy():
+            self._runners[runner].notify()
         log.info("the worker takes no further job, and running jobs have %g s to finish", grace_s)
         # A thread that waits at the leader cannot be interrupted. It will claim no job, but its ticket would delay
         # other workers, so delete the ticket here.
@@ -235,19 +237,44 @@ class Worker[V]:
         jobs = await self._take(runner, queue)
         if jobs is None:
             return
-        runner.begin_job()
-        if self._is_stopping():
+        (job,) = jobs
+        runs_alone = job._read_history is not None and job._read_history.has_expired
+        runner.begin_job(runs_alone=runs_alone)
+        try:
+            may_begin = not runs_alone or await self._wait_until_alone(runner, job)
+        except BaseException:
+            async with jobs:  # frees the job after a cancellation
+                raise
+        if not may_begin or self._is_stopping():
             with suppress(NokvError):  # if the job cannot be given back, its claim expires
                 async with jobs:  # frees the job, and its attempt does not count
                     pass
             return
-        (job,) = jobs
         name = f"attempt {job.attempt} of job {job.id} in {printable(queue._prefix)}"
         try:
             async with job:
                 await self._call(handler, job, name)
         except Exception:  # noqa: BLE001 - the handler is code of the program
             log.exception("%s has failed", name)
+
+    async def _wait_until_alone(self, runner: Runner, job: AsyncJob[V]) -> bool:
+        """Wait until no other job runs. Returns False if the worker stops, or cannot keep the job.
+
+        Another job may kill the process meanwhile, so the attempt counts only when the wait is over.
+        """
+        if self._slots.used == 1:
+            return True
+        try:
+            await job._count_attempt(is_counted=False)
+            runner.hold()
+            await self._runners[runner].wait_for(lambda: runner.state is State.RUNNING or self._has_stopped, math.inf)
+            if self._has_stopped:
+                return False
+            await job._count_attempt(is_counted=True)
+        except NokvError as error:
+            log.info("the job %s is left to the next worker: %s", job.id, error)
+            return False
+        return True
 
     async def _take(self, runner: Runner, queue: AsyncQueue[V]) -> AsyncJobs[V] | None:
         try:

@@ -11,10 +11,13 @@ from functools import cached_property, partial
 from types import TracebackType
 from typing import Final, NamedTuple, Self
 
+from msgspec.structs import replace
+
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import NokvError, UsageError
 from nokv.client.hooks import observed
+from nokv.client.priority import draining
 from nokv.client.transactions.write import Write
 from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import printable
@@ -232,7 +235,21 @@ class Job[V]:
             self._lease.ends_with = tx
 
     def _stored(self, value: bytes, *, uses_attempt: bool) -> Stored:
-        return Stored(self._id, value, int(self._attempts) - (not uses_attempt), self._history)
+        history = replace(self._history, has_expired=False)
+        return Stored(self._id, value, int(self._attempts) - (not uses_attempt), history)
+
+    def _count_attempt(self, *, is_counted: bool) -> None:
+        """Store whether this attempt counts if the claim expires. Only a counted attempt may begin.
+
+        Raises:
+            LeaseLostError: the claim has expired.
+            NokvError: the request has failed.
+        """
+        count = Mutation(MutationOp.PUT, self._keys.attempts(self._id), b"%d" % (self.attempt - (not is_counted)))
+        with draining():
+            is_held = commit_if(self._db, Write([count], [Condition(self._claim_key, self._lease.terms.value)]))
+        if not is_held:
+            raise self._lease.lost()
 
     def __enter__(self) -> Self:
         self._entered_pid = os.getpid()

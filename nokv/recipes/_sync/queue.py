@@ -44,7 +44,7 @@ from nokv.recipes._sync.retries import ISOLATION, Gate, Retries, log, transact
 from nokv.recipes.arguments import checked_delay, checked_due, checked_kind, checked_limit, checked_text
 from nokv.recipes.errors import DeclinedError, decoded_or_none
 from nokv.recipes.jobs.claims import Hints, LastCall, Undecodable
-from nokv.recipes.jobs.cron import oversized_step, without_alias
+from nokv.recipes.jobs.cron import check_steps, without_alias
 from nokv.recipes.jobs.states import JobState, QueuedJob, QueueStats
 from nokv.recipes.leases.lease_terms import TTL_S, checked_lease_ttl
 from nokv.recipes.queue_layout import (
@@ -373,8 +373,7 @@ class Queue[V](Iterator[Job[V]]):
             zone=checked_text("zone", str(zone) if isinstance(zone, tzinfo) else zone),
             value=frozen(self._codec.encode(value)),
         )
-        if (doubt := oversized_step(wanted.cron)) is not None:
-            log.warning("the schedule %r has cron=%r: %s", wanted.name, wanted.cron, doubt)
+        check_steps(wanted.cron)
         replaced = self._add_labelled(tx, partial(set_schedule, keys=self._keys, wanted=wanted))
         if replaced is not None:  # warn, because an old process that restarts stores its old schedule again
             log.warning("%s", describe_change(self._keys, replaced, wanted))
@@ -426,7 +425,7 @@ class Queue[V](Iterator[Job[V]]):
         Raises:
             TimeoutError: no job was available within `timeout` seconds. Without a timeout, the call waits as long as
                 necessary.
-            CodecError: the codec cannot read the job. The attempt has failed; without `max_attempts` the job is dead.
+            CodecError: the codec cannot read the job. The attempt has failed.
             NokvError: the cluster has not answered within the timeout, or a retry cannot help.
         """
         return (self._get(1, timeout, raises_if_lost=True))[0]
@@ -536,8 +535,7 @@ class Queue[V](Iterator[Job[V]]):
     # ---- dead jobs --------------------------------------------------------------------------------------------------
 
     def dead(self, limit: int | None = None) -> list[DeadJob[V]]:
-        """The first `limit` jobs that have reached `max_attempts`, have called `fail`, or could not be decoded, oldest
-        first.
+        """The first `limit` jobs that have reached `max_attempts` or have called `fail`, oldest first.
 
         Raises:
             NokvError: the request has failed.

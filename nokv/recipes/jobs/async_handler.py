@@ -61,7 +61,8 @@ async def _run_returned(result: object) -> None:
         _warn_once(f"the handler has returned {result.__qualname__}() without `await`, so the worker awaits it")
         result = await result
     if inspect.isgenerator(result) or inspect.isasyncgen(result):
-        _warn_once(f"the handler has returned the generator {result.__qualname__}, which the worker does not run")
+        text = f"the handler has returned the generator {result.__qualname__} instead of doing the job"
+        raise WrongHandler(f"{text}: iterate over it in the handler")
 
 
 @lru_cache

@@ -5,8 +5,10 @@ This module only computes times. The rule that several missed times give only on
 recipes/_async/jobs/schedules.py, which asks for the first time after the previous job was taken.
 """
 
+import math
 import re
-from datetime import UTC, datetime, tzinfo
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Final
 lazy import zoneinfo
 
@@ -32,13 +34,15 @@ def without_alias(cron: str) -> str:
     return ALIASES.get(cron.strip().lower(), cron)
 
 
-def oversized_step(cron: str) -> str | None:
-    """Describe a step that exceeds its field, such as */90 for minutes. Cron then matches only the first value."""
+def check_steps(cron: str) -> None:
+    """Raises UsageError if a step exceeds its field, such as */90 for minutes, which matches only the minute 0."""
     for text, (field, size) in zip(reversed(cron.split()), _FIELDS, strict=False):
-        for step in map(int, re.findall(r"/([0-9]{1,9})", text)):
+        for step in map(int, re.findall(r"/([0-9]+)", text)):
             if step > size:
-                return f"the step {step} exceeds the {size} values of the field {field}, so it matches only the first"
-    return None
+                raise UsageError(
+                    f"cron={cron!r:.80} has the step {step}, but the field {field} has only {size} values: "
+                    "put the step into a larger field, or use several schedules"
+                )
 
 
 def next_time_ms(cron: str, zone: str, after_ms: int) -> int:
@@ -55,13 +59,31 @@ def next_time_ms(cron: str, zone: str, after_ms: int) -> int:
         raise UsageError(f"cron={cron!r:.80} is invalid ({str(error).lower()}): {hint}") from None
     # cronsim applies its rules for daylight saving time only to expressions without seconds. So let it compute the
     # minutes from the last five fields, and add the seconds here.
-    for minute in CronSim(" ".join(cron.split()[-5:]), start):
-        minute_s = int(minute.timestamp())
-        for second in seconds:
-            time_ms = (minute_s + second) * 1000
-            if time_ms > after_ms:
-                return time_ms
+    first_ms = math.inf
+    for occurrences in _matching_minutes(cron.split()[-5:], start):
+        times_ms = [(minute_s + second) * 1000 for minute_s in occurrences for second in seconds]
+        first_ms = min([first_ms, *(time_ms for time_ms in times_ms if time_ms > after_ms)])
+        # The second occurrence of a minute comes after the first occurrences of the following minutes.
+        if first_ms < (occurrences[0] + 60) * 1000:
+            return int(first_ms)
     raise UsageError(f"cron={cron!r:.80} matches no future date")
+
+
+def _matching_minutes(fields: list[str], start: datetime) -> Iterator[tuple[int, ...]]:
+    """For each matching minute of the local clock from `start` on, when it fires, in seconds since 1970."""
+    expression = " ".join(fields)
+    if not any(field.startswith("*") for field in fields[:2]):
+        for minute in CronSim(expression, start):
+            yield (int(minute.timestamp()),)
+        return
+
+    # In a zone, cronsim advances by whole hours, and misses matches after a shift by a part of an hour. So let it match
+    # local times without a zone. If the clock will be set back, the minutes before `start` occur again.
+    second_pass = start.replace(fold=1).timestamp() - start.timestamp()
+    for local in CronSim(expression, start.replace(tzinfo=None) - timedelta(seconds=second_pass)):
+        first, second = (int(local.replace(tzinfo=start.tzinfo, fold=fold).timestamp()) for fold in (0, 1))
+        if first <= second:  # otherwise the clock skips this minute
+            yield first, second
 
 
 def _zone(name: str) -> tzinfo:

@@ -1,13 +1,15 @@
 """Decides which thread or task of `work` asks which queue for a job. It sends no requests.
 
 There are `concurrency` slots. A *runner* needs a slot to claim a job, and keeps the slot until the job has ended. So no
-claimed job waits for its start.
+claimed job waits for its start, unless it must run alone.
 
 - A runner that finds its queue empty or unreachable releases its slot, and waits for that queue. No other runner asks
   the queue meanwhile, so empty queues do not slow down the others.
 - When a job is free, the waiting runner needs a slot again. If no slot is free, the runner leaves the job to other
   processes.
 - At most one runner waits for each queue. So with `concurrency + queues - 1` runners, a free slot always has a runner.
+- A job whose claim has expired may have killed its last worker, so it runs *alone*. Its runner holds the job until the
+  other jobs have ended, and no slot is free until the job has ended too.
 """
 
 import threading
@@ -28,6 +30,7 @@ class State(Enum):
     ASKING = auto()
     WAITING = auto()
     WOKEN = auto()
+    HOLDING = auto()
     RUNNING = auto()
 
 
@@ -65,13 +68,15 @@ class Slots:
         # Volatile
         self.sources = [Source(index) for index in range(queues)]
         self.idle: list[Runner] = []
+        self.alone: list[Runner] = []
+        """The runners whose jobs must run alone, in the order of their turns."""
         self.used = 0
         self.ended_jobs = 0
 
     @property
     def has_free_slot(self) -> bool:
         """Whether a further job may be claimed."""
-        return self.used < self._concurrency and not self.is_stopping()
+        return self.used < self._concurrency and not self.alone and not self.is_stopping()
 
     @property
     def is_drained(self) -> bool:
@@ -80,9 +85,11 @@ class Slots:
 
     def assign(self) -> None:
         """Give the free slots to idle runners. The runner that became idle last comes first, because it is usually
-        still awake.
+        still awake. If all used slots hold jobs that must run alone, start the first of these jobs.
         """
         with self.lock:
+            if self.alone and self.used == sum(runner.state is State.HOLDING for runner in self.alone):
+                self.alone[0].begin_turn()
             while self.idle and self.has_free_slot and (source := self._next_source()):
                 self.idle.pop().ask(source)
 
@@ -103,7 +110,7 @@ class Runner:
     """The state of one thread or task. It is the `Gate` of its calls for jobs."""
 
     def __init__(self, slots: Slots, wake: Callable[[], None]) -> None:
-        """`wake` is called when the runner must ask its `source` for a job."""
+        """`wake` is called when the runner must ask its `source` for a job, or may run the job that it holds."""
         # Constant
         self._slots = slots
         self._wake = wake
@@ -158,7 +165,7 @@ class Runner:
                 raise DeclinedError
             self._become(State.WOKEN)
 
-    def begin_job(self) -> None:
+    def begin_job(self, *, runs_alone: bool) -> None:
         """Record that the queue has returned a job."""
         with self._slots.lock:
             assert self.may_take
@@ -167,8 +174,21 @@ class Runner:
             self.source.has_started = True
             self.source.is_denied = False
             self.ticket = b""
+            if runs_alone:
+                self._slots.alone.append(self)
             self._become(State.RUNNING)
             self._slots.assign()
+
+    def hold(self) -> None:
+        """Wait for the turn of a job that must run alone. The state is RUNNING again when the turn has come."""
+        with self._slots.lock:
+            self._become(State.HOLDING)
+            self._slots.assign()
+
+    def begin_turn(self) -> None:
+        """Let the runner run the job that it holds. REQUIRES: the caller has the lock."""
+        self._become(State.RUNNING)
+        self._wake()
 
     def note_empty(self) -> None:
         """Record that a call that does not wait has found no job."""
@@ -179,8 +199,10 @@ class Runner:
     def rest(self) -> None:
         """Make the runner idle, after its job has ended or its call has returned no job."""
         with self._slots.lock:
-            if self.state is State.RUNNING:
+            if self.state in (State.HOLDING, State.RUNNING):
                 self._slots.ended_jobs += 1
+            if self in self._slots.alone:
+                self._slots.alone.remove(self)
             self.ticket = b""
             self._become(State.IDLE)
             self._slots.idle.append(self)

@@ -367,8 +367,10 @@ class NextJobs[V]:
         # A job that was taken before may have killed its worker. Move it to the end of the queue, so that it cannot
         # block the other jobs.
         if attempts:
-            if history.attempts is not None and history.attempts < attempts:
-                history = history.after_failure(NO_RESULT)
+            if history.attempts is None:  # no history shows that the last attempt has ended
+                history = replace(history, has_expired=True)
+            elif history.attempts < attempts:
+                history = replace(history.after_failure(NO_RESULT), has_expired=True)
             tx.delete(keys.claims + job_id)
             job_id = move_job(tx, self.histories, stored._replace(history=history))
         claim = self._terms(taken, job_id)
@@ -379,9 +381,6 @@ class NextJobs[V]:
     def _set_aside(self, tx: Txn, job: Stored, error: ValueError) -> Undecodable:
         """Fail a job that the codec cannot decode."""
         reason = f"cannot be decoded: {error}"
-        if self.policy.max_attempts is None:  # without a limit, an undecodable job would be retried for ever
-            self._make_dead(tx, job, reason)
-            return Undecodable(job.job_id, error, is_dead=True)
         # Retry the job, because a worker of a newer release may be able to decode it.
         fail_job(tx, self.histories, self.policy, job._replace(attempts=job.attempts + 1), reason)
         return Undecodable(job.job_id, error, self.policy.is_exhausted(job.attempts + 1))

@@ -15,7 +15,7 @@ the lease valid for SAFE_PART of the TTL, counted from the start of the last ren
   the key of a lease for longer than the TTL. So a renewal goes ahead of reservations if the lease guards transactions,
   or if a conflict has made the previous renewal fail. Other renewals wait, because their write would abort a
   serializable transaction that has read the key.
-- Renewal stops when the program drops the lease object. The value then expires.
+- Renewal of a lock or claim stops when the program drops the lease object. The value then expires.
 - A lease is valid only in the process that took it.
 """
 
@@ -104,6 +104,7 @@ class Lease:
         Args:
             keeper: renews it in the background once it is started.
             restores: write the value again if it has expired. Other owners may use the same value, see `Renewer`.
+                The keeper refers to such a lease, so it lasts until it is ended or its client is closed.
         """
         # Constant
         self.terms = terms
@@ -128,7 +129,7 @@ class Lease:
         self._was_blocked = False
         """Whether a renewal has failed because of other transactions. A successful renewal clears this flag."""
 
-        keeper.leases[terms.key] = weakref.ref(self)
+        keeper.leases[terms.key] = (lambda: self) if restores else weakref.ref(self)
         self._renewals = db.renewals()
         self._renewals[keeper, terms.key] = terms.puts
 
@@ -338,11 +339,11 @@ class Lease:
 
 
 class Keeper:
-    """Renews leases that were taken together with the same TTL, as long as the program refers to them."""
+    """Renews leases that were taken together with the same TTL, until they are stopped or dropped."""
 
     def __init__(self) -> None:
         self.helper = BlockingHelper("nokv-lease")
-        self.leases: dict[bytes, weakref.ref[Lease]] = {}
+        self.leases: dict[bytes, Callable[[], Lease | None]] = {}
 
     def start(self, db: Client, ttl: float, written: Written) -> None:
         """Begin the renewals. REQUIRES: all leases exist."""

@@ -198,9 +198,10 @@ class WrongTypeError(UsageError):
 
 class CodecError(NokvError, ValueError):
     """A codec cannot encode a value, or cannot decode stored bytes. `key` is the key of these bytes, or b"" if
-    there is none."""
+    there is none. For a batch of a watch, `changes` has the changes of the batch that could be decoded."""
 
     default_code = "codec"
+    changes: tuple[Any, ...] = ()
 
     def __init__(self, message: str, *, key: bytes = b"") -> None:
         super().__init__(f"{_key_text(key)}: {message}" if key else message)

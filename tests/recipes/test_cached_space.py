@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import logging
 import os
 import threading
 from collections.abc import Callable
@@ -17,6 +16,7 @@ from nokv.proto.ids import Ts
 from nokv.recipes import AsyncCachedSpace, CachedSpace
 from nokv.testing import AsyncMemoryClient, ManualClock, MemoryClient, MemoryStore
 from tests.client.fakes.memory_stores import CollectingStore, RebuiltStore
+from tests.recipes.support import until
 
 
 def ages_in(db: nokv.Client) -> nokv.Space[str, int]:
@@ -131,19 +131,52 @@ def test_a_copy_cannot_be_changed_by_the_program(db: MemoryClient) -> None:
                 change()
 
 
-def test_a_value_that_cannot_be_decoded_is_left_out_with_a_warning(
-    db: MemoryClient, caplog: pytest.LogCaptureFixture
-) -> None:
+@pytest.mark.parametrize(
+    "read",
+    [
+        *(dict, json.dumps, CachedSpace.copy, CachedSpace.items, CachedSpace.values),
+        *(lambda cache: cache["eve"], lambda cache: cache.get("eve"), lambda cache: cache == {}),
+        *(lambda cache: {} | cache, lambda cache: cache | {}, lambda cache: {**cache}),
+    ],
+)
+def test_a_read_of_an_undecodable_value_raises_an_error_until_the_value_is_replaced(db: MemoryClient, read) -> None:
     ages = ages_in(db)
     ages["ada"] = 1
     db.put(b"age:old", b"{")
-    with caplog.at_level(logging.WARNING, "nokv.recipes"), CachedSpace(ages) as cache:
+    with CachedSpace(ages) as cache:
+        db.put(b"age:eve", b"?")
+        cache.refresh()
+        assert ("eve" in cache, len(cache), cache["ada"], cache.get("bob")) == (True, 3, 1, None)
+        assert set(cache) == cache.keys() == {"ada", "old", "eve"}
+        with pytest.raises(nokv.CodecError, match=r"age:(eve|old)"):
+            read(cache)
+
+        ages["eve"] = 2
+        ages.delete("old")
+        cache.refresh()
+        read(cache)
+        assert (type(cache), cache) == (CachedSpace, {"ada": 1, "eve": 2})
+
+
+def test_a_read_of_all_keys_raises_an_error_while_a_key_is_undecodable(db: MemoryClient) -> None:
+    db.put_many({b"age:ada": b"1", b"age:\xff": b"2"})
+    with CachedSpace(ages_in(db)) as cache:
+        assert (cache["ada"], len(cache)) == (1, 2)
+        for read in (list, dict, CachedSpace.keys, CachedSpace.items):
+            with pytest.raises(nokv.CodecError):
+                read(cache)
+
+        db.delete(b"age:\xff")
+        cache.refresh()
         assert cache == {"ada": 1}
+
+
+def test_undecodable_pairs_can_be_left_out(db: MemoryClient) -> None:
+    db.put_many({b"age:ada": b"1", b"age:bob": b"2", b"age:\xff": b"3"})
+    with CachedSpace(ages_in(db), errors="ignore") as cache:
         db.put(b"age:ada", b"?")
-        ages["bob"] = 2
         cache.refresh()
         assert cache == {"bob": 2}
-    assert [name in caplog.text for name in ("age:old", "age:ada", "age:bob")] == [True, True, False]
 
 
 @dataclass
@@ -154,15 +187,16 @@ class Weight:
         self.grams = {"kg": 1000}[self.unit]
 
 
-def test_the_copy_continues_after_any_error_of_a_validator(db: MemoryClient, caplog: pytest.LogCaptureFixture) -> None:
+def test_the_copy_continues_after_any_error_of_a_validator(db: MemoryClient) -> None:
     weights = db.space(b"weight:", key=nokv.Utf8(), value=nokv.Json(Weight))
     weights["tea"] = Weight("kg")
     with CachedSpace(weights) as cache:
         db.put(b"weight:tea", b'{"unit": "lb"}')
         weights["rice"] = Weight("kg")
         cache.refresh()
-        assert cache == {"rice": Weight("kg")}
-    assert "weight:tea" in caplog.text and "KeyError: 'lb'" in caplog.text
+        assert cache["rice"] == Weight("kg")
+        with pytest.raises(nokv.CodecError, match="KeyError: 'lb'"):
+            cache["tea"]
 
 
 def test_a_closed_copy_keeps_its_content(db: MemoryClient) -> None:
@@ -280,26 +314,42 @@ async def test_the_copy_of_an_asynchronous_client_follows_the_store() -> None:
         await cache.close()
 
 
-def test_a_copy_warns_when_its_event_loop_ends_and_continues_after_a_refresh(
-    db: MemoryClient, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_copy_refuses_reads_after_its_event_loop_until_a_refresh(db: MemoryClient) -> None:
     cache = AsyncCachedSpace(AsyncMemoryClient(db.store).space(b"age:", key=nokv.Utf8(), value=nokv.Json(int)))
     asyncio.run(cache.start())
-    assert "stops with its event loop" in caplog.text
+
+    async def refreshed() -> dict[str, int]:
+        await cache.refresh(max_age=60)
+        return cache.copy()
 
     for age in (1, 2):
         ages_in(db)["ada"] = age
-        asyncio.run(cache.refresh())
-        assert cache == {"ada": age}
+        with pytest.raises(nokv.UsageError, match="event loop has ended"):
+            cache.get("ada")
+        assert asyncio.run(refreshed()) == {"ada": age}
     asyncio.run(cache.close())
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning", "ignore:coroutine .* never awaited")
-def test_a_copy_can_be_closed_after_a_loop_that_has_not_cancelled_its_tasks() -> None:
+def test_a_copy_refuses_reads_after_a_loop_that_has_not_cancelled_its_tasks() -> None:
     cache = AsyncCachedSpace(AsyncMemoryClient().space(b"age:", key=nokv.Utf8(), value=nokv.Json(int)))
     with closing(asyncio.new_event_loop()) as loop:
         loop.run_until_complete(cache.start())
         loop.run_until_complete(cache.refresh())
 
+    with pytest.raises(nokv.UsageError, match="event loop has ended"):
+        cache.get("ada")
     asyncio.run(cache.close())
-    assert cache == {}
+
+
+async def test_a_copy_refuses_reads_after_a_permanent_error_of_its_watch() -> None:
+    async with AsyncMemoryClient() as db:
+        cache = AsyncCachedSpace(db.space(b"age:", key=nokv.Utf8(), value=nokv.Json(int)))
+        await cache.start()
+
+    async def is_stopped() -> bool:
+        return "stopped" in repr(cache)
+
+    await until(is_stopped)
+    with pytest.raises(nokv.UsageError, match=r"not updated any more.*ClientClosedError"):
+        cache.get("ada")

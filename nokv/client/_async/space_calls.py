@@ -390,7 +390,7 @@ class AsyncSpaceCalls[K, V](AsyncView, SpaceEncoding[K, V]):
 
         Args:
             prefix, errors: as for `scan`. After a CodecError, the next call continues with the next change.
-            batches: "whole" is like True, but after a CodecError the next call continues with the next batch.
+            batches: a CodecError replaces the whole batch, and its `changes` has the other changes of the batch.
 
         Raises:
             UsageError: this is a space on a transaction or a snapshot, or an argument is invalid. While iterating:

@@ -6,8 +6,9 @@ The task does not inherit the deadline of the block that starts it.
 import asyncio
 import builtins
 import threading
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+import weakref
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from contextvars import Context
 from typing import Final
 
@@ -17,6 +18,8 @@ END_S: Final = 2.0
 """How long `join` waits. The wait is limited because `main` may be stuck in a request that gets no answer."""
 CANCEL_S: Final = END_S
 """How long to wait after `cancel`, so that the task can clean up."""
+NEVER_S: Final = 1e9
+"""The delay of a timer that is not meant to fire."""
 
 
 _running: Final[set[asyncio.Task[None]]] = set()
@@ -64,6 +67,19 @@ class AsyncHelper:
     def start_later(self, delay_s: float, main: Callable[[], Awaitable[None]]) -> None:
         """Begin the work after a delay, unless `end` is called first."""
         self._timer = self._loop.call_later(max(0.0, delay_s), self.start, main, context=background_context())
+
+    @contextmanager
+    def on_loop_close(self, callback: Callable[[], None]) -> Iterator[None]:
+        """Call `callback` if the loop is closed during the block, as happens to a task that nobody cancels."""
+        # A loop has no hook for this event, but it drops its timers when it closes.
+        loop = self._loop
+        notice = weakref.finalize(loop.call_later(NEVER_S, bool), lambda: callback() if loop.is_closed() else None)
+        notice.atexit = False
+        try:
+            yield
+        finally:
+            if (pending := notice.detach()) is not None:
+                pending[0].cancel()
 
     def notify(self) -> None:
         """Make every `wait_for` check its condition again."""

@@ -4,7 +4,7 @@ import os
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from contextvars import Context
 from typing import Final
 
@@ -32,6 +32,7 @@ class BlockingHelper:
     now = staticmethod(time.monotonic)
     """A clock that only moves forward, in seconds."""
     is_loop_closed = staticmethod(lambda: False)
+    on_loop_close = staticmethod(nullcontext)
 
     @staticmethod
     def caller() -> object:

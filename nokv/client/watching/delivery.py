@@ -13,7 +13,7 @@ from nokv.client.errors import CodecError
 from nokv.client.results import Change
 
 Batches = bool | Literal["whole"]
-"""The argument `batches` of a watch."""
+"""The argument `batches` of a watch. "whole" means the same as True."""
 
 
 class Commit(Struct, frozen=True, gc=False):
@@ -42,8 +42,7 @@ class Delivery[T]:
         self._decode: Final = decode
         self._commits: deque[Commit] = deque()
         self._returned = 0
-        """How many changes of the first commit were returned. With `batches`, how many were passed to the decoder."""
-        self._decoded: list[Change[Any, Any] | None] = []
+        """How many changes of the first commit were returned."""
 
     def decoded(self, decode: Decode) -> Delivery[Any]:
         """A new `Delivery` that decodes its changes for a space."""
@@ -67,8 +66,7 @@ class Delivery[T]:
         """The next result, or None if more must be read first.
 
         Raises:
-            CodecError: a change cannot be decoded. The next call continues with the next change. With
-                `batches="whole"`, it continues with the next batch.
+            CodecError: a change cannot be decoded. The next call continues with the next change or batch.
         """
         commits = self._commits
         decode = self._decode
@@ -93,19 +91,21 @@ class Delivery[T]:
     def _take_batch(self) -> tuple[Change[Any, Any], ...]:
         if self._decode is None:
             return self._commits.popleft().changes
-        changes = self._commits[0].changes
-        if self._batches == "whole":
-            self._commits.popleft()
-            return tuple(filter(None, map(self._decode, changes)))
-        try:
-            while self._returned < len(changes):
-                self._returned += 1
-                self._decoded.append(self._decode(changes[self._returned - 1]))
-        except CodecError as error:
-            error.args = (f'{error} (the rest of its batch follows; batches="whole" leaves it out)',)
-            raise
-        found = tuple(filter(None, self._decoded))
+        decoded = []
+        errors = []
+        for change in self._commits[0].changes:
+            try:
+                decoded.append(self._decode(change))
+            except Exception as error:  # noqa: BLE001 - it is raised below, and the watch must not stay at this batch
+                errors.append(error)
         self._commits.popleft()
-        self._returned = 0
-        self._decoded = []
-        return found
+        batch = tuple(filter(None, decoded))
+        if not errors:
+            return batch
+
+        first = errors[0]
+        if len(errors) > 1:
+            first.add_note(f"{len(errors)} changes of this transaction cannot be decoded.")
+        if isinstance(first, CodecError):
+            first.changes = batch
+        raise first

@@ -11,8 +11,8 @@ passed this timestamp, the copy has everything that was committed before the req
 """
 
 import math
-from asyncio import CancelledError
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 from types import TracebackType
 from typing import Final, Self
 
@@ -25,6 +25,7 @@ from nokv.client.deadline import block_deadline
 from nokv.client.errors import (
     ACCESS_ERRORS,
     ClientClosedError,
+    CodecError,
     NokvError,
     SnapshotTooOldError,
     TimeoutError,
@@ -33,10 +34,10 @@ from nokv.client.errors import (
     WatchCompactedError,
 )
 from nokv.client.results import Change
-from nokv.proto.region import printable
+from nokv.client.spaces.codecs import OnCodecError, codec_error_handler
 from nokv.recipes._async.retries import log
-from nokv.recipes.errors import call_program
-from nokv.recipes.local_copy import LocalCopy
+from nokv.recipes.errors import call_program, error_text
+from nokv.recipes.local_copy import LocalCopy, Undecodable, Update
 
 RETRY_S: Final = 0.5
 """Pause after a transient failure. The failed request has already waited for the cluster."""
@@ -44,6 +45,7 @@ DENIED_RETRY_S: Final = 2.0
 """Pause after a refusal for lack of rights. A `refresh` ends the pause."""
 MEASURE_S: Final = 0.25
 """Shortest time between two measurements of the age."""
+LOOP_HAS_ENDED: Final = "its event loop has ended: start it in the loop that reads it, or call refresh() in that loop"
 
 
 class AsyncCachedSpace[K, V](LocalCopy[K, V]):
@@ -56,16 +58,22 @@ class AsyncCachedSpace[K, V](LocalCopy[K, V]):
     - `age` says how old the copy can be. `refresh` waits until the copy has caught up.
     - A loop over `items()`, `keys()` or `values()` sees one moment of the store, with complete transactions.
     - Reads raise UsageError before `start`. In the child of a fork, call `start` again.
-    - The copy stops with its event loop. A `refresh` in the next loop lets it continue.
+    - Reads raise UsageError if the updates have ended without `close`: after a permanent error, or with the client or
+      the event loop. A `refresh` in the next loop loads the copy again.
     - The copy is read-only. Write to the space instead.
-    - A value that the codec cannot read is left out, with a warning of the logger `nokv.recipes`.
+    - A read raises CodecError if its result would include a key or value that the codec cannot decode.
     """
 
-    def __init__(self, space: AsyncSpace[K, V], *, prefix: bytes = b"") -> None:
-        """With `prefix`, copy only keys whose encoding begins with these bytes (see `Tuple.prefix`).
+    def __init__(self, space: AsyncSpace[K, V], *, prefix: bytes = b"", errors: OnCodecError = "strict") -> None:
+        """The constructor sends no request.
+
+        Args:
+            prefix: copy only keys whose encoding begins with these bytes (see `Tuple.prefix`).
+            errors: "ignore" leaves out the pairs that cannot be decoded. So does a function that gets each CodecError
+                in the background, unless it raises an exception.
 
         Raises:
-            UsageError: this is a space on a transaction or a snapshot.
+            UsageError: this is a space on a transaction or a snapshot, or `errors` is invalid.
         """
         super().__init__()
         if not isinstance(space.target, AsyncClient):
@@ -74,6 +82,7 @@ class AsyncCachedSpace[K, V](LocalCopy[K, V]):
         self._db = space.target
         self._space = space
         self._prefix = space.prefix + prefix
+        self._on_error = codec_error_handler(errors)
 
         self._reset()
         self._forks = ForkNotice(self._forked)
@@ -83,6 +92,8 @@ class AsyncCachedSpace[K, V](LocalCopy[K, V]):
         self._helper: AsyncHelper | None = None
 
         # Volatile
+        self._has_stopped = False
+        """Whether the helper has ended without `close`."""
         self._position = 0
         """All changes up to this timestamp are in the copy. 0 means that the copy must be loaded anew."""
         self._complete_at = -math.inf
@@ -106,10 +117,11 @@ class AsyncCachedSpace[K, V](LocalCopy[K, V]):
         if self._helper is not None and not self._helper.is_ending:
             leave_to_parent(self._helper, self._changes)
             self._reset()
+            self._renew_lock()
             self._forbid_reads("this cached space was started before a fork: call start() in this process")
 
     def __repr__(self) -> str:
-        state = "unstarted copy" if self._unreadable else f"{len(self)} keys"
+        state = "stopped copy" if self._has_stopped else "unstarted copy" if self._unreadable else f"{len(self)} keys"
         return f"<{type(self).__name__} {state} of {self._space!r}>"
 
     async def start(self) -> None:
@@ -175,6 +187,9 @@ class AsyncCachedSpace[K, V](LocalCopy[K, V]):
         if helper is None or helper.is_ending:
             raise UsageError("the cached space is not open: use a with block, or call start()")
         if helper.is_loop_closed():
+            self._stop(helper, LOOP_HAS_ENDED)
+        if self._has_stopped and self._failure is None:
+            self._has_stopped = False
             self._helper = (helper := AsyncHelper("nokv-cached-space"))
             self._changes = None
             helper.start(self._follow)
@@ -211,16 +226,35 @@ class AsyncCachedSpace[K, V](LocalCopy[K, V]):
     async def _follow(self) -> None:
         helper = self._helper
         assert helper is not None
+        reason = LOOP_HAS_ENDED
+        try:
+            with helper.on_loop_close(partial(self._stop, helper, reason)):
+                await self._keep_up(helper)
+        except Exception as error:  # noqa: BLE001 - reads and `refresh` report it
+            if not isinstance(error, ClientClosedError):
+                log.exception("%r is not updated any more", self)
+            reason = error_text(error)
+            self._failure = error if isinstance(error, NokvError) else NokvError(reason)
+        finally:
+            self._stop(helper, reason)
+        helper.notify()
+
+    def _stop(self, helper: AsyncHelper, reason: str) -> None:
+        """Forbid reads because `helper` has ended, unless the copy is closed or has another helper."""
+        if helper is self._helper and not helper.is_ending and not self._has_stopped:
+            self._forbid_reads(f"this cached space is not updated any more: {reason}")
+            self._has_stopped = True
+            self._position = 0
+            self._complete_at = -math.inf
+
+    async def _keep_up(self, helper: AsyncHelper) -> None:
+        """Apply changes until `close`. Raises NokvError if a retry cannot help."""
         denied_at: int | None = None
         while not helper.is_ending:
             try:
                 await self._read_changes(helper)
             except WatchCompactedError, SnapshotTooOldError:
                 self._position = 0
-            except CancelledError:
-                if not helper.is_ending:
-                    log.warning("%r stops with its event loop: close it, or call refresh() in the next loop", self)
-                raise
             except ACCESS_ERRORS as error:
                 if denied_at != self._position:
                     log.error("%r is not updated until its user may read it again: %s", self, error)
@@ -231,22 +265,18 @@ class AsyncCachedSpace[K, V](LocalCopy[K, V]):
                 await helper.wait_for(lambda: self._is_awaited, DENIED_RETRY_S)
             except NokvError as error:
                 if not error.retryable:
-                    if not isinstance(error, ClientClosedError):
-                        log.error("%r is not updated any more: %s", self, error)
-                    self._failure = error
-                    break
+                    raise
                 await helper.wait_for(lambda: False, RETRY_S)
             finally:
                 await self._snapshot.aclose()
-        helper.notify()
 
     async def _load(self, helper: AsyncHelper) -> None:
         """Replace the content by that of a new snapshot."""
         began = helper.now()
-        found = dict[K, V]()
+        found = Update[K, V]()
         snapshot = await self._snapshot.enter_async_context(self._db.snapshot())
         async for key, value in snapshot.scan(prefix=self._prefix):
-            self._decode(key, value, found, set())
+            self._decode(key, value, found)
         self._replace(found)
         self._position = snapshot.ts
         self._complete_at = began
@@ -263,12 +293,11 @@ class AsyncCachedSpace[K, V](LocalCopy[K, V]):
             changes.request_progress()  # for a `refresh` that waits already
             async for batch in changes:
                 await self._snapshot.aclose()
-                written = dict[K, V]()
-                changed = set[K]()
+                update = Update[K, V]()
                 for change in batch:
                     if change.kind != "progress":
-                        self._decode(change.key, change.value, written, changed)
-                self._change(written, changed.difference(written))
+                        self._decode(change.key, change.value, update)
+                self._change(update)
                 self._position = batch[0].commit_ts
                 await self._measure(helper)
                 helper.notify()
@@ -284,11 +313,29 @@ class AsyncCachedSpace[K, V](LocalCopy[K, V]):
                 self._measured_ts = await self._db.now()
                 self._measured_at = began
 
-    def _decode(self, raw_key: bytes, raw: bytes | None, written: dict[K, V], changed: set[K]) -> None:
-        """Add a key to `changed`, and its value to `written` unless it is deleted or cannot be decoded."""
+    def _decode(self, raw_key: bytes, raw: bytes | None, update: Update[K, V]) -> None:
+        """Add a stored pair to an update. `raw` is None if the key was removed."""
         try:
-            changed.add(key := call_program(self._space.decoded_key, raw_key))
-            if raw is not None:
-                written[key] = call_program(self._space.decoded_value, raw_key, raw)
+            key = call_program(self._space.decoded_key, raw_key)
         except ValueError as error:
-            log.warning("%r skips the key %s, which cannot be decoded: %s", self, printable(raw_key), error)
+            update.undecodable_keys[raw_key] = None if raw is None else self._error_for_reads(raw_key, error)
+            return
+        if raw is None:
+            update.removed.add(key)
+            return
+        try:
+            update.written[key] = call_program(self._space.decoded_value, raw_key, raw)
+        except ValueError as error:
+            if (kept := self._error_for_reads(raw_key, error)) is None:
+                update.removed.add(key)
+            else:
+                update.undecodable_values[key] = Undecodable(kept)
+
+    def _error_for_reads(self, raw_key: bytes, cause: ValueError) -> CodecError | None:
+        """The error that reads of an undecodable pair raise, or None if `errors` leaves the pair out."""
+        error = cause if isinstance(cause, CodecError) else CodecError(str(cause), key=raw_key)
+        try:
+            self._on_error(error)
+        except Exception:  # noqa: BLE001 - the handler is code of the program
+            return error.copy()
+        return None

@@ -14,8 +14,8 @@ passed this timestamp, the copy has everything that was committed before the req
 """
 
 import math
-from asyncio import CancelledError
 from contextlib import ExitStack, suppress
+from functools import partial
 from types import TracebackType
 from typing import Final, Self
 
@@ -28,6 +28,7 @@ from nokv.client.deadline import block_deadline
 from nokv.client.errors import (
     ACCESS_ERRORS,
     ClientClosedError,
+    CodecError,
     NokvError,
     SnapshotTooOldError,
     TimeoutError,
@@ -36,10 +37,10 @@ from nokv.client.errors import (
     WatchCompactedError,
 )
 from nokv.client.results import Change
-from nokv.proto.region import printable
+from nokv.client.spaces.codecs import OnCodecError, codec_error_handler
 from nokv.recipes._sync.retries import log
-from nokv.recipes.errors import call_program
-from nokv.recipes.local_copy import LocalCopy
+from nokv.recipes.errors import call_program, error_text
+from nokv.recipes.local_copy import LocalCopy, Undecodable, Update
 
 RETRY_S: Final = 0.5
 """Pause after a transient failure. The failed request has already waited for the cluster."""
@@ -47,6 +48,7 @@ DENIED_RETRY_S: Final = 2.0
 """Pause after a refusal for lack of rights. A `refresh` ends the pause."""
 MEASURE_S: Final = 0.25
 """Shortest time between two measurements of the age."""
+LOOP_HAS_ENDED: Final = "its event loop has ended: start it in the loop that reads it, or call refresh() in that loop"
 
 
 class CachedSpace[K, V](LocalCopy[K, V]):
@@ -59,16 +61,22 @@ class CachedSpace[K, V](LocalCopy[K, V]):
     - `age` says how old the copy can be. `refresh` waits until the copy has caught up.
     - A loop over `items()`, `keys()` or `values()` sees one moment of the store, with complete transactions.
     - Reads raise UsageError before `start`. In the child of a fork, call `start` again.
-    - The copy stops with its event loop. A `refresh` in the next loop lets it continue.
+    - Reads raise UsageError if the updates have ended without `close`: after a permanent error, or with the client or
+      the event loop. A `refresh` in the next loop loads the copy again.
     - The copy is read-only. Write to the space instead.
-    - A value that the codec cannot read is left out, with a warning of the logger `nokv.recipes`.
+    - A read raises CodecError if its result would include a key or value that the codec cannot decode.
     """
 
-    def __init__(self, space: Space[K, V], *, prefix: bytes = b"") -> None:
-        """With `prefix`, copy only keys whose encoding begins with these bytes (see `Tuple.prefix`).
+    def __init__(self, space: Space[K, V], *, prefix: bytes = b"", errors: OnCodecError = "strict") -> None:
+        """The constructor sends no request.
+
+        Args:
+            prefix: copy only keys whose encoding begins with these bytes (see `Tuple.prefix`).
+            errors: "ignore" leaves out the pairs that cannot be decoded. So does a function that gets each CodecError
+                in the background, unless it raises an exception.
 
         Raises:
-            UsageError: this is a space on a transaction or a snapshot.
+            UsageError: this is a space on a transaction or a snapshot, or `errors` is invalid.
         """
         super().__init__()
         if not isinstance(space.target, Client):
@@ -77,6 +85,7 @@ class CachedSpace[K, V](LocalCopy[K, V]):
         self._db = space.target
         self._space = space
         self._prefix = space.prefix + prefix
+        self._on_error = codec_error_handler(errors)
 
         self._reset()
         self._forks = ForkNotice(self._forked)
@@ -86,6 +95,8 @@ class CachedSpace[K, V](LocalCopy[K, V]):
         self._helper: BlockingHelper | None = None
 
         # Volatile
+        self._has_stopped = False
+        """Whether the helper has ended without `close`."""
         self._position = 0
         """All changes up to this timestamp are in the copy. 0 means that the copy must be loaded anew."""
         self._complete_at = -math.inf
@@ -109,10 +120,11 @@ class CachedSpace[K, V](LocalCopy[K, V]):
         if self._helper is not None and not self._helper.is_ending:
             leave_to_parent(self._helper, self._changes)
             self._reset()
+            self._renew_lock()
             self._forbid_reads("this cached space was started before a fork: call start() in this process")
 
     def __repr__(self) -> str:
-        state = "unstarted copy" if self._unreadable else f"{len(self)} keys"
+        state = "stopped copy" if self._has_stopped else "unstarted copy" if self._unreadable else f"{len(self)} keys"
         return f"<{type(self).__name__} {state} of {self._space!r}>"
 
     def start(self) -> None:
@@ -178,6 +190,9 @@ class CachedSpace[K, V](LocalCopy[K, V]):
         if helper is None or helper.is_ending:
             raise UsageError("the cached space is not open: use a with block, or call start()")
         if helper.is_loop_closed():
+            self._stop(helper, LOOP_HAS_ENDED)
+        if self._has_stopped and self._failure is None:
+            self._has_stopped = False
             self._helper = (helper := BlockingHelper("nokv-cached-space"))
             self._changes = None
             helper.start(self._follow)
@@ -214,16 +229,35 @@ class CachedSpace[K, V](LocalCopy[K, V]):
     def _follow(self) -> None:
         helper = self._helper
         assert helper is not None
+        reason = LOOP_HAS_ENDED
+        try:
+            with helper.on_loop_close(partial(self._stop, helper, reason)):
+                self._keep_up(helper)
+        except Exception as error:  # noqa: BLE001 - reads and `refresh` report it
+            if not isinstance(error, ClientClosedError):
+                log.exception("%r is not updated any more", self)
+            reason = error_text(error)
+            self._failure = error if isinstance(error, NokvError) else NokvError(reason)
+        finally:
+            self._stop(helper, reason)
+        helper.notify()
+
+    def _stop(self, helper: BlockingHelper, reason: str) -> None:
+        """Forbid reads because `helper` has ended, unless the copy is closed or has another helper."""
+        if helper is self._helper and not helper.is_ending and not self._has_stopped:
+            self._forbid_reads(f"this cached space is not updated any more: {reason}")
+            self._has_stopped = True
+            self._position = 0
+            self._complete_at = -math.inf
+
+    def _keep_up(self, helper: BlockingHelper) -> None:
+        """Apply changes until `close`. Raises NokvError if a retry cannot help."""
         denied_at: int | None = None
         while not helper.is_ending:
             try:
                 self._read_changes(helper)
             except WatchCompactedError, SnapshotTooOldError:
                 self._position = 0
-            except CancelledError:
-                if not helper.is_ending:
-                    log.warning("%r stops with its event loop: close it, or call refresh() in the next loop", self)
-                raise
             except ACCESS_ERRORS as error:
                 if denied_at != self._position:
                     log.error("%r is not updated until its user may read it again: %s", self, error)
@@ -234,22 +268,18 @@ class CachedSpace[K, V](LocalCopy[K, V]):
                 helper.wait_for(lambda: self._is_awaited, DENIED_RETRY_S)
             except NokvError as error:
                 if not error.retryable:
-                    if not isinstance(error, ClientClosedError):
-                        log.error("%r is not updated any more: %s", self, error)
-                    self._failure = error
-                    break
+                    raise
                 helper.wait_for(lambda: False, RETRY_S)
             finally:
                 self._snapshot.close()
-        helper.notify()
 
     def _load(self, helper: BlockingHelper) -> None:
         """Replace the content by that of a new snapshot."""
         began = helper.now()
-        found = dict[K, V]()
+        found = Update[K, V]()
         snapshot = self._snapshot.enter_context(self._db.snapshot())
         for key, value in snapshot.scan(prefix=self._prefix):
-            self._decode(key, value, found, set())
+            self._decode(key, value, found)
         self._replace(found)
         self._position = snapshot.ts
         self._complete_at = began
@@ -266,12 +296,11 @@ class CachedSpace[K, V](LocalCopy[K, V]):
             changes.request_progress()  # for a `refresh` that waits already
             for batch in changes:
                 self._snapshot.close()
-                written = dict[K, V]()
-                changed = set[K]()
+                update = Update[K, V]()
                 for change in batch:
                     if change.kind != "progress":
-                        self._decode(change.key, change.value, written, changed)
-                self._change(written, changed.difference(written))
+                        self._decode(change.key, change.value, update)
+                self._change(update)
                 self._position = batch[0].commit_ts
                 self._measure(helper)
                 helper.notify()
@@ -287,11 +316,29 @@ class CachedSpace[K, V](LocalCopy[K, V]):
                 self._measured_ts = self._db.now()
                 self._measured_at = began
 
-    def _decode(self, raw_key: bytes, raw: bytes | None, written: dict[K, V], changed: set[K]) -> None:
-        """Add a key to `changed`, and its value to `written` unless it is deleted or cannot be decoded."""
+    def _decode(self, raw_key: bytes, raw: bytes | None, update: Update[K, V]) -> None:
+        """Add a stored pair to an update. `raw` is None if the key was removed."""
         try:
-            changed.add(key := call_program(self._space.decoded_key, raw_key))
-            if raw is not None:
-                written[key] = call_program(self._space.decoded_value, raw_key, raw)
+            key = call_program(self._space.decoded_key, raw_key)
         except ValueError as error:
-            log.warning("%r skips the key %s, which cannot be decoded: %s", self, printable(raw_key), error)
+            update.undecodable_keys[raw_key] = None if raw is None else self._error_for_reads(raw_key, error)
+            return
+        if raw is None:
+            update.removed.add(key)
+            return
+        try:
+            update.written[key] = call_program(self._space.decoded_value, raw_key, raw)
+        except ValueError as error:
+            if (kept := self._error_for_reads(raw_key, error)) is None:
+                update.removed.add(key)
+            else:
+                update.undecodable_values[key] = Undecodable(kept)
+
+    def _error_for_reads(self, raw_key: bytes, cause: ValueError) -> CodecError | None:
+        """The error that reads of an undecodable pair raise, or None if `errors` leaves the pair out."""
+        error = cause if isinstance(cause, CodecError) else CodecError(str(cause), key=raw_key)
+        try:
+            self._on_error(error)
+        except Exception:  # noqa: BLE001 - the handler is code of the program
+            return error.copy()
+        return None

@@ -104,7 +104,7 @@ def test_the_position_is_below_a_commit_of_which_a_change_is_left() -> None:
     assert positions == [6, 8, 12]
 
 
-def test_a_batch_keeps_its_readable_changes_after_errors() -> None:
+def test_the_error_of_a_batch_has_its_readable_changes() -> None:
     def decode(given: Change[bytes, bytes]) -> Change[bytes, bytes]:
         if given.key == b"bad":
             raise CodecError("no")
@@ -112,11 +112,10 @@ def test_a_batch_keeps_its_readable_changes_after_errors() -> None:
 
     delivery: Delivery[tuple[Change[bytes, bytes], ...]] = Delivery(batches=True, decode=decode)
     delivery.add([Commit(5, tuple(Change("put", key, b"", 5) for key in (b"a", b"bad", b"b", b"bad")))])
-    for _ in range(2):
-        with pytest.raises(CodecError):
-            delivery.take()
-        assert delivery.position(9) == 4
-    assert [change.key for change in delivery.take()] == [b"a", b"b"]
+    with pytest.raises(CodecError) as raised:
+        delivery.take()
+    assert [change.key for change in raised.value.changes] == [b"a", b"b"]
+    assert delivery.position(9) == 9
     assert delivery.take() is None
 
 
@@ -135,8 +134,8 @@ def test_after_a_change_that_cannot_be_decoded_comes_the_next_one() -> None:
     assert found.key == b"good"
 
 
-@pytest.mark.parametrize(("batches", "following"), [(True, [b"a", b"c"]), ("whole", [b"d"])])
-def test_whole_batches_leave_out_a_transaction_with_an_unreadable_change(batches, following: list[bytes]) -> None:
+@pytest.mark.parametrize("batches", [True, "whole"])
+def test_a_watch_returns_no_part_of_a_transaction_with_an_unreadable_change(batches) -> None:
     with MemoryClient() as db, db.space(b"s", key=nokv.Raw(), value=nokv.Json(int)).watch(batches=batches) as watch:
         db.put_many({b"sa": b"1", b"sb": b"?", b"sc": b"3"})
         db.put(b"sd", b"4")
@@ -144,5 +143,5 @@ def test_whole_batches_leave_out_a_transaction_with_an_unreadable_change(batches
         with pytest.raises(CodecError) as raised:
             next(watch)
 
-        assert ('batches="whole"' in str(raised.value)) == (batches is True)
-        assert [change.key for change in next(watch)] == following
+        assert [change.key for change in raised.value.changes] == [b"a", b"c"]
+        assert [change.key for change in next(watch)] == [b"d"]

@@ -23,7 +23,7 @@ from nokv.mvcc.records import NO_TS, LockRecord, WriteKind, decode_lock
 from nokv.proto import errors
 from nokv.proto.frame import Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, RegionId, StoreId, Ts, physical_ms
-from nokv.proto.kv import CheckTxnStatusReply, CheckTxnStatusRequest, ResolveLockRequest, WriteRequest
+from nokv.proto.kv import SECONDARIES_MAX, CheckTxnStatusReply, CheckTxnStatusRequest, ResolveLockRequest, WriteRequest
 from nokv.proto.region import Region, RegionEpoch
 from nokv.proto.replication.link import TO_OWN_STORE
 from nokv.proto.replication.txn_messages import (
@@ -104,6 +104,8 @@ class _TxnQuery:
 
     expires_ms: int
     locks: dict[bytes, LockRecord | errors.KeyIsLocked]
+    blocked_at: bytes = b""
+    """The last key at which a large transaction has blocked a read."""
 
 
 @dataclass(slots=True)
@@ -276,6 +278,8 @@ class LockCleanup:
                 scans.drop_expired_queries(now_ms)
                 if len(scans.queries) < QUERIES_MAX:
                     self._inquire(replica, scans, lock.key, lock, effects, now_ms, is_live=True, read_ts=ts)
+                    if lock.txn_size > SECONDARIES_MAX:
+                        scans.queries[lock.start_ts, lock.primary].blocked_at = lock.key
         self._undecided.blocked.clear()
 
     def _inquire(
@@ -322,6 +326,11 @@ class LockCleanup:
         if query is None or status.is_alive:
             return
         scans.has_backlog |= len(query.locks) > QUERIES_MAX
+        # Continue the scan where a reader waits. A user with limited permissions resolves only the locks that it meets,
+        # one in each round trip, until the scan arrives.
+        if query.blocked_at and replica.region.covers(query.blocked_at):
+            scans.expired_cursor = query.blocked_at
+            scans.has_backlog = True
         # Clients must commit at or above the min_commit_ts of each of their locks. If a client has committed lower, the
         # lock is committed at its min_commit_ts. Otherwise the lock could never be resolved, and would stop garbage
         # collection in the whole cluster.

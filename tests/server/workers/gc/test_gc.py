@@ -445,6 +445,26 @@ def test_the_locks_of_a_large_transaction_are_resolved_in_few_turns() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.slow
+def test_the_locks_of_a_large_transaction_are_resolved_first_where_a_reader_waits() -> None:
+    cluster = Cluster(region(1, b"", b""), config=CONFIG)
+    start = cluster.timestamp()
+    puts = tuple(kv.Mutation(kv.MutationOp.PUT, b"a%04d" % number, b"v") for number in range(6000))
+    request = kv.PrewriteRequest(FIRST_EPOCH, puts, puts[0].key, start, 30_000, txn_size=len(puts))
+    assert ask(cluster, Kind.KV_PREWRITE, request, b"a") == kv.PrewriteReply()
+    commit(cluster, puts[0].key, start)
+    cluster.run(1000)
+    cleanup = cluster.core(cluster.leader(1)).gc.lock_cleanup
+
+    for key in (b"a5000", b"a5001"):
+        get(cluster, key, cluster.timestamp())
+        cluster.run(20)
+        cleanup.hurry(RegionId(1))  # the router asks for this if the user cannot resolve all locks
+        cluster.run(200)
+
+    assert get(cluster, b"a5999") == b"v"
+
+
 def test_a_region_without_locks_requests_no_timestamps() -> None:
     cluster = make_cluster()
     put(cluster, b"a", b"1")

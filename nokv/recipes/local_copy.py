@@ -146,15 +146,13 @@ class _CheckingCopy(LocalCopy[Any, Any]):
             return iter(list(dict.keys(self)))
 
     def __reversed__(self) -> Iterator[object]:
-        return reversed(list(self))
+        return iter(list(self)[::-1])
 
     def __eq__(self, other: object) -> bool:
         return self.copy() == other
 
     def __ne__(self, other: object) -> bool:
         return self.copy() != other
-
-    __hash__ = None
 
 
 def _checked(value: object) -> object:

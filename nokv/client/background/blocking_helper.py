@@ -32,7 +32,11 @@ class BlockingHelper:
     now = staticmethod(time.monotonic)
     """A clock that only moves forward, in seconds."""
     is_loop_closed = staticmethod(lambda: False)
-    on_loop_close = staticmethod(nullcontext)
+
+    @staticmethod
+    def on_loop_close(_callback: Callable[[], None]) -> nullcontext[None]:
+        """A thread has no event loop, so the callback is never called."""
+        return nullcontext()
 
     @staticmethod
     def caller() -> object:

@@ -9,8 +9,7 @@ check uses the declared type of the field if there is one (records/field_types.p
 keys, and refuses the argument if all of them have other types. Once a stored key has the argument's type, the program
 remembers the type and skips this read.
 
-In a union, a type that only the selected kinds exclude gets a warning. An error would be wrong if another release gives
-the field to a further kind.
+In a union, the declared types are those of the kinds that the lookup selects.
 """
 
 from collections.abc import Iterable, Iterator
@@ -195,12 +194,12 @@ class TypeProbe:
 def type_probes(order: Order, rows: Iterable[Row]) -> Iterator[TypeProbe]:
     """Yield a probe for each argument whose type must be checked against stored keys, not only against annotations.
 
-    Raises TypeError if the record type excludes the type of a column.
+    Raises TypeError if the record type excludes the type of a column, or if there are too many columns.
     """
     asked = set()
     for row in rows:
         if len(row.columns) > len(order.index.fields) and not row.is_bound:
-            order.warn_of_width(row.columns)
+            order.check_width(row.columns)
         for position, column in enumerate(row.columns):
             if (position, type(column)) in order.declared:
                 continue
@@ -209,7 +208,7 @@ def type_probes(order: Order, rows: Iterable[Row]) -> Iterator[TypeProbe]:
                 continue
             types = order.checked_types(position, column)
             if any(given not in names for names in types.by_kind.values()):
-                order.warn_of_type(row.columns, position)
+                order.check_kinds(row.columns, position)
             use = (position, given)
             if use in order.types_found or use in asked:
                 continue

@@ -142,7 +142,7 @@ class Indexers[R]:
                 raw = versions.stored(versions.upgraded(raw), version)
             return versions.format.decode(versions.of(raw)[1])
 
-        return Indexer(Order(schema.layout, name, index, (), schema.mistakes), _document_rows(index, fields), document)
+        return Indexer(Order(schema.layout, name, index, ()), _document_rows(index, fields), document)
 
     def _document_fields(self, name: str, index: IndexDefinition) -> dict[str, StoredField]:
         """The fields to read from the stored document.

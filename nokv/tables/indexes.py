@@ -19,7 +19,7 @@ from nokv.tables.definition import (
     Layout,
     StoredField,
 )
-from nokv.tables.errors import Mistakes, RecordError, TableError, UniqueError, call_program, subject
+from nokv.tables.errors import RecordError, TableError, UniqueError, call_program, subject
 from nokv.tables.records.codec import NewRecord, Record, RecordCodec, not_kept
 from nokv.tables.records.field_types import UNKNOWN, FieldTypes
 from nokv.tables.records.fields import Fields, MissingFieldError, Rows, elements_of
@@ -150,9 +150,7 @@ class Order:
     If `name` is None, it describes the keys of the records.
     """
 
-    def __init__(
-        self, layout: Layout, name: str | None, index: IndexDefinition, types: Sequence[FieldTypes], mistakes: Mistakes
-    ) -> None:
+    def __init__(self, layout: Layout, name: str | None, index: IndexDefinition, types: Sequence[FieldTypes]) -> None:
         self.layout: Final = layout
         self.name: Final = name
         self.index: Final = index
@@ -173,7 +171,6 @@ class Order:
         self.is_compared = False
         """Whether the stored keys were compared with the declared types."""
         self._types = types
-        self._mistakes = mistakes
 
     def types_of(self, position: int) -> FieldTypes:
         """The types of a column."""
@@ -187,23 +184,23 @@ class Order:
             raise self.wrong_type(position, column, types.names)
         return types
 
-    def warn_of_type(self, columns: Sequence[object], position: int) -> None:
-        """Log a warning if no kind that a lookup selects has the type of the column at `position`."""
+    def check_kinds(self, columns: Sequence[object], position: int) -> None:
+        """Raises TypeError if no kind that a lookup selects has the type of the column at `position`."""
         column = columns[position]
         given = values.type_name(column)
         conditions = {**self.index.constants, **dict(zip(self.index.fields, columns, strict=False))}
         expected = self.types_of(position).expected(conditions)
         if given not in expected:
-            self._mistakes.warn((self.name, position, given), str(self.wrong_type(position, column, expected)))
+            raise self.wrong_type(position, column, expected)
 
-    def warn_of_width(self, columns: Sequence[object]) -> None:
-        """Log a warning for an exact lookup with more columns than fields, unless the keys can have more columns."""
+    def check_width(self, columns: Sequence[object]) -> None:
+        """Raises TypeError for an exact lookup with more columns than fields, unless the keys can have more columns."""
         index = self.index
         if index.has_function or (self.is_flat and "tuple" in self.types_of(0).expected({})):
             return
         text = f"is ordered by ({', '.join(index.fields)}), but {columns!r:.80} stands for {len(columns)} fields"
         remedy = "for several values of one field, write AnyOf(*values)"
-        self._mistakes.warn((self.name, "width"), f"{subject(self.layout.name, self.name)} {text}: {remedy}")
+        raise TypeError(f"{subject(self.layout.name, self.name)} {text}: {remedy}")
 
     def wrong_type(self, position: int, column: object, expected: Iterable[str]) -> TypeError:
         """The error for a lookup whose `column` has none of the `expected` types."""
@@ -383,7 +380,7 @@ class SearchedOrder(Order):
     """
 
     def __init__(self, order: Order, indexer: Indexer[Any], key_fields: tuple[str, ...]) -> None:
-        super().__init__(order.layout, order.name, order.index, order._types, order._mistakes)
+        super().__init__(order.layout, order.name, order.index, order._types)
         self.indexer: Final = indexer
         self.key_fields: Final = key_fields
         """The fields of the primary key. A lookup with a value for the first field searches only one partition."""

@@ -9,9 +9,10 @@ one job may have different ranges, because programs often compute a range from t
   not select as *skipped*, and a later call that selects them changes them. The job is complete when no skipped record
   is left.
 - A `delete` with a wider range than the job begins again at the first key. A wider `update` cannot begin again: the
-  job's own change may have moved a record into the added range, and the record would be changed twice. So the `update`
-  continues at the position, with a warning.
-- A job that has reached the last key begins again only for a wider `delete` without `once=True`.
+  job's own change may have moved a record into the added range, and the record would be changed twice. So it is
+  refused, unless `once=True` says that it continues at the position.
+- A `delete` that has reached the last key cannot know whether further records are new work, or must stay. So it needs
+  `once` if its range has grown, or if it selects records again.
 """
 
 from hashlib import blake2b
@@ -36,7 +37,7 @@ KEY_OVERHEAD_BYTES: Final = 56
 
 
 class JobCall:
-    """The arguments of one call of a job. `label` names the job in messages. `Selection.delete` explains `once`."""
+    """The arguments of one call of a job. `label` names the job in messages. `Selection` explains `once`."""
 
     def __init__(
         self, label: str, index: str | None, bounds: Bounds, *, deletes: bool, has_filter: bool, once: bool | None
@@ -49,31 +50,49 @@ class JobCall:
         self.selection: Final = JobSelection(call, _encoded(bounds.start), _encoded(bounds.end))
         self._bounds = bounds
         self._deletes = deletes
-        self._once = once
+        self.once: Final = once
+        self.has_progressed = False
+        """Whether this call has committed a batch, so that a job at its end may be the work of this call."""
 
     def position(self, raw: bytes | None) -> BuildPosition:
         """The position at which this call continues, given the job's stored position `raw`.
 
-        Raises UsageError if the stored job has another method or selection.
+        Raises UsageError if the stored job has another method or selection, or if the call needs `once`.
         """
         own = self.selection
         if raw is None:
             return BuildPosition(selection=own)
         stored = BuildPosition.decode(raw)
         job = stored.selection
-        if job == own:
+        if job == own and stored.last != END:
             return stored
-        if not job or job.call != own.call or KeyRange(own.start, own.end).within(job.start, job.end).is_empty:
+        is_apart = job and job != own and KeyRange(own.start, own.end).within(job.start, job.end).is_empty
+        if not job or job.call != own.call or is_apart:
             text = "was begun with another method or selection: use a new name, or call forget_job()"
             raise UsageError(f"{self.label} {text}")
-        if stored.last == END and (self._once or not self._deletes):
-            return stored
 
         end = max(job.end, own.end) if job.end and own.end else b""
         widened = structs.replace(stored, selection=JobSelection(own.call, min(job.start, own.start), end))
-        if self._deletes and widened != stored:
-            return structs.replace(widened, last=b"")
-        return widened
+        if stored.last == END and (self.once or self.has_progressed):
+            return stored
+        if not self._deletes:
+            if widened != stored and not self.once:
+                raise UsageError(
+                    f"{self.label} was begun with a narrower range, and would skip records of the added range: use a "
+                    "new name for new work, repeat the first range, or pass once=True to continue anyway"
+                )
+            return widened
+        if stored.last == END and self.once is None and widened != stored:
+            raise self.undecided("its range has grown")
+        begins_again = widened != stored or (stored.last == END and self.once is False)
+        return structs.replace(widened, last=b"") if begins_again else stored
+
+    def undecided(self, change: str) -> UsageError:
+        """The error for a complete `delete` without `once`, after a `change`."""
+        return UsageError(
+            f"{self.label} is complete, but {change}: pass once=True to keep the selected records, "
+            "or once=False to delete them"
+        )
 
     def covers(self, position: BuildPosition) -> bool:
         """Whether this call selects the whole range of the job."""
@@ -87,26 +106,6 @@ class JobCall:
         start = values.decode(position.selection.start)
         end = values.decode(position.selection.end)
         return structs.replace(self._bounds, start=start or None, end=end or None)
-
-    def warning(self, raw: bytes, *, has_skipped: bool) -> str | None:
-        """The warning to log for a call that finds this stored position, or None."""
-        position = self.position(raw)
-        stored = BuildPosition.decode(raw)
-        job = stored.selection
-        assert job
-        own = KeyRange(self.selection.start, self.selection.end)
-        if stored.last == END and position.last != END and self._once is None:
-            return (
-                "was complete, and begins again because its range has grown: "
-                "pass once=True to keep it complete, or once=False to repeat it without this warning"
-            )
-        if position.last == END and not has_skipped:
-            return None if self._once else "was already complete: for new work, use a new name or call forget_job()"
-        if position.last == END and not self.covers(position):
-            return "was already complete for an earlier call, and has records left in a wider range"
-        if position.last and own.within(job.start, job.end) != own:
-            return "may skip records outside the range with which it has begun"
-        return None
 
 
 class Window:

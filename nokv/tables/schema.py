@@ -223,7 +223,7 @@ class Schema[K, R]:
         if checked_name("an index", name) in self.indexes:
             return self.order(name, self.indexes[name].definition)
         if accepted is None or name not in accepted.definition.indexes:
-            return Order(self.layout, name, UNSEEN, (), self.mistakes)
+            return Order(self.layout, name, UNSEEN, ())
         stored = accepted.definition.indexes[name].in_state("ready")
         return self.order(name, self.in_own_names(stored, accepted.definition))
 
@@ -273,7 +273,7 @@ class Schema[K, R]:
         order = self._orders.get(name)
         if order is None or order.index != index:
             types = [field_types(self.record_type, self.codec_name, field, index.each) for field in index.fields]
-            order = self._orders[name] = Order(self.layout, name, index, types, self.mistakes)
+            order = self._orders[name] = Order(self.layout, name, index, types)
         return order
 
     @cached_property

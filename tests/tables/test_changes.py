@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any
 from unittest.mock import MagicMock, Mock
 
@@ -111,7 +111,7 @@ def test_a_complete_job_warns_also_if_it_has_found_no_record(users: Users, caplo
     users.scan(start=COUNT).update(older, job="older")
     assert not caplog.text
 
-    assert users.scan().update(older, job="older") == 0
+    assert users.scan(start=COUNT).update(older, job="older") == 0
     assert "already complete" in caplog.text
 
 
@@ -137,25 +137,28 @@ def test_a_job_continues_only_in_a_range_that_overlaps_its_first_range(users: Us
         with pytest.raises(nokv.UsageError, match="begun with another"):
             other.update(older, job="older")
 
-    assert users.scan(start=11, end=21).update(older, job="older") == 11
+    assert users.scan(start=11, end=21).update(older, job="older", once=True) == 11
     assert changes(users) == [0] * 10 + [1] * 11 + [0] * 9
     assert users.scan(start=5, end=5).update(older, job="empty") == 0
 
 
-@pytest.mark.parametrize(
-    ("start", "end", "warnings"), [(10, 20, 0), (11, 19, 0), (9, 20, 1), (10, 21, 1), (None, None, 1)]
-)
-def test_a_job_warns_once_if_it_continues_in_a_wider_range(users: Users, caplog, start, end, warnings) -> None:
-    with pytest.raises(ZeroDivisionError):
-        users.scan(start=10, end=20).update(older, job="older", on_progress=crash_after(4))
+@pytest.mark.parametrize(("start", "end"), [(9, 20), (10, 21), (None, None)])
+@pytest.mark.parametrize("is_complete", [False, True])
+def test_an_update_continues_in_a_wider_range_only_with_once(users: Users, start, end, is_complete: bool) -> None:
+    with suppress(ZeroDivisionError):
+        users.scan(start=10, end=20).update(older, job="older", on_progress=None if is_complete else crash_after(4))
+    before = changes(users)
 
-    users.scan(start=start, end=end).update(older, job="older")
+    with pytest.raises(nokv.UsageError, match="once=True"):
+        users.scan(start=start, end=end).update(older, job="older")
+    assert changes(users) == before
 
-    assert caplog.text.count("may skip records") == warnings
+    users.scan(start=start, end=end).update(older, job="older", once=True)
+    assert changes(users) == before if is_complete else changes(users)[:20] == [0] * 10 + [1] * 10
 
 
 def test_a_delete_with_a_wider_range_deletes_what_it_selects(users):
-    totals = [users.find("place", "Oslo", end=age).delete(job="cleanup") for age in (6, 11, 11, 21)]
+    totals = [users.find("place", "Oslo", end=age).delete(job="cleanup", once=False) for age in (6, 11, 11, 21)]
     assert totals == [5, 10, 10, 20] and ids(users.scan()) == list(range(10))
 
 

@@ -1,5 +1,6 @@
 """Tagged unions of Structs as the record type."""
 
+import re
 from typing import Any
 from uuid import UUID
 
@@ -149,19 +150,18 @@ ADA = UUID(int=1)
         (nokv.Index("kind", "number"), ["invoice", "1"], ["ticket", "7"], "'7'"),
     ],
 )
-def test_a_lookup_with_a_type_that_no_selected_kind_has_warns_once(
-    db: MemoryClient, caplog: pytest.LogCaptureFixture, index: Any, right: Any, wrong: Any, named: str
+def test_a_lookup_with_a_type_that_no_selected_kind_has_is_refused(
+    db: MemoryClient, index: Any, right: Any, wrong: Any, named: str
 ) -> None:
     desk = created(db, Ticket | Invoice, one=index, other=index, tags=nokv.Index("tags"))
     desk.put_many([Ticket("a", 1, number=7, tags=("x", "y")), Invoice("a", 2, ADA)])
     assert desk.find("one", *right).count() == desk.find("tags", ("x", "y")).count() == 1
-    assert not caplog.messages
 
     for _ in range(2):
-        assert desk.find("one", *wrong).all() == []
-        assert desk.find("other", *wrong).count() == 0
-
-    assert [named in text for text in caplog.messages] == [True, True]
+        with pytest.raises(TypeError, match=re.escape(named)):
+            desk.find("one", *wrong).all()
+        with pytest.raises(TypeError, match=re.escape(named)):
+            desk.find("other", *wrong).count()
 
 
 @pytest.mark.slow

@@ -189,7 +189,7 @@ def test_filters_add_up_and_leave_their_selection_alone(users: Users) -> None:
 def test_a_page_ends_with_a_token_after_many_rejected_records(users: Users) -> None:
     users.put_many(map(User, range(2200)))
 
-    assert list(map(ids, pages(users.scan().filter(lambda user: user.id in (5, 2100)), 10))) == [[5], [], [2100]]
+    assert list(map(ids, pages(users.scan().filter(lambda user: user.id in (5, 2100)), 10))) == [[5], [2100]]
     assert users.scan().filter(lambda user: user.id > 2100).first() == User(2101)
 
 
@@ -211,8 +211,31 @@ def test_only_one_filtered_page_reports_an_unreadable_record(db: MemoryClient, u
     db.put(users.partition_key(2), b"damaged")
     errors: list[Any] = []
 
-    assert list(map(ids, pages(users.scan(errors=errors.append).filter(is_even), 1))) == [[0], [], [4]]
+    assert list(map(ids, pages(users.scan(errors=errors.append).filter(is_even), 1))) == [[0], [4]]
     assert [error.primary_key for error in errors] == [2]
+
+
+@pytest.mark.parametrize("has_filter", [False, True])
+@pytest.mark.parametrize("size", [1, 2, 3])
+def test_a_token_names_the_last_returned_record(
+    db: MemoryClient, users: Users, monkeypatch: pytest.MonkeyPatch, has_filter: bool, size: int
+) -> None:
+    monkeypatch.setattr("nokv.tables._sync.selection.REJECTED_MIN", 1)
+    monkeypatch.setattr("nokv.tables._sync.selection.REJECTED_PER_RECORD", 1)
+    users.put_many(map(User, range(20)))
+    tokens = [users.scan().page(count).next_token for count in range(1, 20)]
+    db.put_many({users.partition_key(number): b"damaged" for number in (0, 2, 3, 12)})
+    selection = users.scan(errors="ignore")
+    if has_filter:
+        selection = selection.filter(lambda user: user.id % 6 == 0)
+
+    found, token = selection.page(size)
+    while token is not None:
+        assert token == tokens[found[-1].id]
+        records, token = selection.page(size, after=token)
+        found += records
+
+    assert found == selection.all()
 
 
 def test_a_record_that_stops_matching_during_a_delete_stays(users: Users) -> None:
@@ -360,19 +383,29 @@ async def test_asyncio_awaits_the_function() -> None:
 # ---- delete ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("once", "left", "warnings"), [(None, [], 1), (False, [], 0), (True, [0, 2], 0)])
+@pytest.mark.parametrize("first_end", [2, 3])
+@pytest.mark.parametrize(("once", "left"), [(False, []), (True, [0, 2])])
 def test_once_decides_whether_a_complete_delete_begins_again(
-    users: Users, caplog: pytest.LogCaptureFixture, once: bool | None, left: list[int], warnings: int
+    users: Users, first_end: int, once: bool, left: list[int]
 ) -> None:
     users.put(User(1))
-    users.scan(end=2).delete(job="j")
+    users.scan(end=first_end).delete(job="j")
     users.put_many([User(0), User(2)])
+    with pytest.raises(nokv.UsageError, match="once=True"):
+        users.scan(end=3).delete(job="j")
+    assert ids(users.scan()) == [0, 2]
 
     assert users.scan(end=3).delete(job="j", once=once) == 3 - len(left)
 
     assert ids(users.scan()) == left
-    assert ["once=True" in text for text in caplog.messages] == [True] * warnings
     assert users.jobs()["j"].is_complete
+
+
+def test_a_complete_delete_that_selects_nothing_can_be_repeated(users: Users) -> None:
+    users.put_many(map(User, range(4)))
+    even = users.scan().filter(lambda user: user.id % 2 == 0)
+
+    assert [even.delete(job="j"), even.delete(job="j")] == [2, 2]
 
 
 @pytest.mark.slow

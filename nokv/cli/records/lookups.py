@@ -29,7 +29,7 @@ from nokv.tables._sync.samples import check_types
 from nokv.tables._sync.walks import Walk
 from nokv.tables.bounds import Bounds, selected
 from nokv.tables.definition import DECODE_ERRORS, IndexDefinition, Layout, checked_name, primary_in
-from nokv.tables.errors import Mistakes, subject
+from nokv.tables.errors import subject
 from nokv.tables.indexes import Order
 from nokv.tables.records.field_types import UNKNOWN
 
@@ -63,7 +63,7 @@ class Lookup:
         self.layout: Final = Layout(name)
         self.definition: Final = stored_definition(snapshot, self.layout)
         index = self._ready_index(wanted.index)
-        self.order: Final = Order(self.layout, wanted.index, index, [UNKNOWN] * len(index.fields), Mistakes())
+        self.order: Final = Order(self.layout, wanted.index, index, [UNKNOWN] * len(index.fields))
         self._snapshot = snapshot
         self._wanted = wanted
 

@@ -35,9 +35,10 @@ The first read is small, because many loops end early.
 """
 REJECTED_MIN: Final = 1000
 REJECTED_PER_RECORD: Final = 10
-"""A page ends early when its filter has rejected `max(REJECTED_MIN, REJECTED_PER_RECORD * size)` records.
+"""After its first record, a page ends early at `max(REJECTED_MIN, REJECTED_PER_RECORD * size)` rejected records.
 
-Without this limit, one page with a rarely matching filter could scan the whole table.
+Without this limit, one page with a rarely matching filter could scan the whole table. A page without a record must
+continue, because its token would reveal the key of a rejected record.
 """
 
 
@@ -76,6 +77,7 @@ class AsyncSelection[R]:
         self._reverse = reverse
         self._check_write = check_write
         self._entries = reader_of(schema, index, bounds, codec_error_handler(errors))
+        self._is_strict = errors == "strict"
         self._filter: Filter[R] | None = None
 
     def __repr__(self) -> str:
@@ -160,8 +162,9 @@ class AsyncSelection[R]:
     async def page(self, size: int, *, after: str | None = None) -> Page[R]:
         """The first `size` records, or those after the page whose `next_token` is `after`.
 
-        A page ends early if its filter has rejected 1,000 records, or ten times `size` if that is more. So a short or
-        empty page is the last only if it has no `next_token`.
+        The token names only the last record of the page. After its first record, the filter may reject 1,000
+        records, or ten times `size` if that is more. Then the page ends early, so only a page without a `next_token` is
+        the last.
 
         Raises:
             UsageError: `size` is below 1.
@@ -177,16 +180,12 @@ class AsyncSelection[R]:
             if entries.selected.order.index is UNSEEN:
                 await entries.follow(target, await definitions.read(target, self._schema))
             key = key_in_token(entries.selected, after, reverse=self._reverse)
-        if self._filter is None:
-            hits = await entries.read(target, key, size + 1, reverse=self._reverse)
-            last = entries.key_of(hits[size - 1]) if len(hits) > size else None
-        else:
-            hits, last = await self._filtered_page(self._filter, key, size)
+        hits, last = await (self._plain_page if self._filter is None else self._searched_page)(key, size)
         series = None
         if isinstance(target, AsyncTxn):
             series = PageSeries.of_page(target, entries.selected, key, last, reverse=self._reverse)
         token = None if last is None else page_token(entries.selected, last, reverse=self._reverse)
-        return Page(list(self._records(hits[:size], None, series)), token)
+        return Page(list(self._records(hits, None, series)), token)
 
     @overload
     async def update(
@@ -195,6 +194,7 @@ class AsyncSelection[R]:
         *,
         with_tx: Literal[False] = False,
         job: str | None = None,
+        once: bool = False,
         on_progress: OnProgress = None,
     ) -> int: ...
     @overload
@@ -204,6 +204,7 @@ class AsyncSelection[R]:
         *,
         with_tx: Literal[True],
         job: str | None = None,
+        once: bool = False,
         on_progress: OnProgress = None,
     ) -> int: ...
     async def update(
@@ -212,6 +213,7 @@ class AsyncSelection[R]:
         *,
         with_tx: bool = False,
         job: str | None = None,
+        once: bool = False,
         on_progress: OnProgress = None,
     ) -> int:
         """Change each record once, in the order of the primary key, and return their number. See the table's `update`.
@@ -226,18 +228,20 @@ class AsyncSelection[R]:
             with_tx: call `function(record, tx)`. Its writes in this transaction commit together with the record.
             job: a name under which the call stores its progress. A later call with the same name resumes the work, and
                 returns the number of all records that the job has changed.
+            once: continue the `job` even if the range has grown, as with `end=datetime.now()`. The job then leaves out
+                the added records whose primary keys it has passed, and a complete job stays complete.
             on_progress: called after each batch. A transaction is one batch.
 
         Raises:
             UsageError: the function has changed the primary key, or has itself written a record that the call would
                 overwrite; this is a snapshot, or a transaction with a `job`; or the job was begun by the other
-                method, or with another selection.
+                method, with another selection, or with a narrower range; or `once` has no `job`.
         """
         self._check_write("table")
         uses_asyncio = inspect.iscoroutinefunction(change_selection)
         check_function(function, may_be_async=uses_asyncio)
         change = Change(self._entries, self._filter, function, with_tx=with_tx)
-        return await change_selection(self._target, change, job, on_progress)
+        return await change_selection(self._target, change, job, on_progress, once=once or None)
 
     async def delete(self, *, job: str | None = None, once: bool | None = None, on_progress: OnProgress = None) -> int:
         """Remove the records, and return their number.
@@ -245,14 +249,12 @@ class AsyncSelection[R]:
         See `update`. A `job` starts over from the first record if it is called with a wider range than before.
 
         Args:
-            once: whether a complete `job` stays complete if the range has grown, as with `end=datetime.now()`. By
-                default, the job begins again and logs a warning. With False, it begins again without the warning.
+            once: whether a complete `job` stays complete. With False, it begins again.
 
         Raises:
-            UsageError: `once` is true without a `job`, or as in `update`.
+            UsageError: `once` is missing for a complete `job` whose range has grown, or that selects records again; or
+                as in `update`.
         """
-        if once and job is None:
-            raise UsageError("once=True was given without a job: pass job=NAME, under which the table stores the state")
         self._check_write("table")
         change = Change(self._entries, self._filter, None)
         # Mark the requests as freeing space; otherwise a full disk would refuse to store the job's position.
@@ -275,12 +277,26 @@ class AsyncSelection[R]:
                     return None
                 size = min(2 * size, CHUNK_MAX)
 
-    async def _filtered_page(
-        self, matches: Filter[R], after: bytes | None, size: int
-    ) -> tuple[list[Hit], bytes | None]:
-        """The entries of a page, and the key after which the next page begins. The key is None for the last page."""
+    async def _plain_page(self, after: bytes | None, size: int) -> tuple[list[Hit], bytes | None]:
+        """Like `_searched_page`, but with a single read. REQUIRES: there is no filter."""
+        hits = await self._entries.read(self._target, after, size + 1, reverse=self._reverse)
+        if len(hits) <= size:
+            return hits, None
+        last = hits[size - 1]
+        if last[2] is not None and (self._is_strict or self._verdict(last) == "returned"):
+            return hits[:size], self._entries.key_of(last)
+        return await self._searched_page(after, size)
+
+    async def _searched_page(self, after: bytes | None, size: int) -> tuple[list[Hit], bytes | None]:
+        """The entries of a page, and the key after which the next page begins. The key is None for the last page.
+
+        The key always belongs to a returned record. Unreadable records behind it are left to the next page, so that
+        exactly one page reports each error.
+        """
         entries = self._entries
         kept: list[Hit] = []
+        returned = 0
+        end = 0  # the number of kept entries up to the last returned record
         rejections_left = max(REJECTED_MIN, REJECTED_PER_RECORD * size)
         chunk = max(FIRST_CHUNK, min(2 * size, CHUNK_MAX))
         async with one_snapshot(self._target) as view:
@@ -288,26 +304,29 @@ class AsyncSelection[R]:
             while True:
                 hits = await cursor.take(chunk)
                 for hit in hits:
-                    if self._is_rejected(hit, matches):
-                        rejections_left -= 1
-                    else:
+                    verdict = self._verdict(hit)
+                    if (returned == size and verdict != "rejected") or not rejections_left:
+                        return kept[:end], entries.key_of(kept[end - 1])
+                    if verdict != "rejected":
                         kept.append(hit)
-                    if len(kept) > size or not rejections_left:
-                        last = kept[size - 1] if len(kept) >= size else hit
-                        return kept[:size], entries.key_of(last)
+                    if verdict == "returned":
+                        returned += 1
+                        end = len(kept)
+                    elif returned:
+                        rejections_left -= 1
                 if len(hits) < chunk:
                     return kept, None
                 chunk = min(2 * chunk, CHUNK_MAX)
 
-    def _is_rejected(self, hit: Hit, matches: Filter[R]) -> bool:
+    def _verdict(self, hit: Hit) -> Literal["returned", "rejected", "unreadable"]:
         _entry, primary, raw = hit
         if raw is None:
-            return True
+            return "rejected"
         try:
             record = self._schema.records.typed(primary, raw)
         except RecordError:
-            return False  # An unreadable record counts as a match, so that exactly one page reports its error.
-        return not matches(record)
+            return "unreadable"
+        return "returned" if self._filter is None or self._filter(record) else "rejected"
 
     def _records(
         self, hits: list[Hit], matches: Filter[R] | None = None, loop: Iteration | PageSeries | None = None

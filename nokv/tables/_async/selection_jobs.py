@@ -37,6 +37,8 @@ PREFETCHED_RECORDS: Final = 4
 
 This bounds the waste if the function leaves most records unchanged.
 """
+CHECKED_RECORDS: Final = 128
+"""How many records `selects_any` reads with one request."""
 USE_A_JOB: Final = "check the records, and pass job=NAME to make an update or delete safe to repeat"
 
 
@@ -44,6 +46,8 @@ async def change_selection[R](
     target: Target, change: Change[R], name: str | None, on_progress: OnProgress, *, once: bool | None = None
 ) -> int:
     """Apply a change to the selected records, and return their number. `name` is the name of the job."""
+    if once and name is None:
+        raise UsageError("once=True was given without a job: pass job=NAME, under which the table stores the state")
     report = _checked_callback(on_progress)
     if isinstance(target, AsyncTxn) and name is None:
         count = await change.apply_to_all(target)
@@ -151,6 +155,18 @@ class Change[R]:
         if size * self._record_s > FUNCTION_S_MAX:
             size = int(FUNCTION_S_MAX / self._record_s)
         return max(1, min(size, BATCH_BYTES // self._record_bytes))
+
+    async def selects_any(self, db: AsyncClient) -> bool:
+        """Whether the selection has a record now."""
+        records = self.entries.schema.layout.records
+        async with db.snapshot() as snapshot:
+            cursor = self.entries.cursor(snapshot, None, reverse=False)
+            while hits := await cursor.take(CHECKED_RECORDS):
+                stored = {records + primary: raw for _entry, primary, raw in hits if raw is not None}
+                found = self._selected(stored, ignores_errors=False).values()
+                if any(self.matches is None or self.matches(record) for record in found):
+                    return True
+        return False
 
     async def apply_to_all(self, tx: AsyncTxn) -> int:
         """Change all selected records or none, and return their number."""
@@ -329,10 +345,8 @@ class _SelectionJob[R](BatchJob[_Cursor]):
         window = Window(position)
         if position.last != END:
             await self._fill(db, window, position)
-        if self._total is None and raw is not None:
-            warning = self._call.warning(raw, has_skipped=await self._has_skipped(db))
-            if warning is not None:
-                log.warning("%s %s", self._call.label, warning)
+        elif self._total is None and self._call.once is None and not await self._has_skipped(db):
+            await self._check_complete(db)
         self._total = max(self._total or 0, window.total)
         return cursor._replace(window=window)
 
@@ -369,9 +383,17 @@ class _SelectionJob[R](BatchJob[_Cursor]):
 
     def committed(self, cursor: _Cursor, *, is_last: bool) -> None:
         self.done = cursor.records
-        self._was_stored |= cursor.progress is not None
         if cursor.progress is not None:
+            self._was_stored = True
+            self._call.has_progressed = True
             self._report(cursor.progress)
+
+    async def _check_complete(self, db: AsyncClient) -> None:
+        """Tell a program without `once` that its job was already complete. Raises UsageError."""
+        if self._change.function is not None:  # a changed record may still be selected, so it shows no new work
+            log.warning("%s was already complete: for new work, use a new name or call forget_job()", self._call.label)
+        elif await self._change.selects_any(db):
+            raise self._call.undecided("it selects records again")
 
     async def _fill(self, db: AsyncClient, window: Window, position: BuildPosition) -> None:
         entries = self._entries

@@ -93,19 +93,17 @@ class Delivery[T]:
             return self._commits.popleft().changes
         decoded = []
         errors = []
-        for change in self._commits[0].changes:
+        for change in self._commits.popleft().changes:
             try:
                 decoded.append(self._decode(change))
-            except Exception as error:  # noqa: BLE001 - it is raised below, and the watch must not stay at this batch
+            except CodecError as error:
                 errors.append(error)
-        self._commits.popleft()
         batch = tuple(filter(None, decoded))
         if not errors:
             return batch
 
         first = errors[0]
+        first.changes = batch
         if len(errors) > 1:
             first.add_note(f"{len(errors)} changes of this transaction cannot be decoded.")
-        if isinstance(first, CodecError):
-            first.changes = batch
         raise first

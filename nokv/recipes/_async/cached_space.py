@@ -230,11 +230,11 @@ class AsyncCachedSpace[K, V](LocalCopy[K, V]):
         try:
             with helper.on_loop_close(partial(self._stop, helper, reason)):
                 await self._keep_up(helper)
-        except Exception as error:  # noqa: BLE001 - reads and `refresh` report it
+        except NokvError as error:
             if not isinstance(error, ClientClosedError):
-                log.exception("%r is not updated any more", self)
+                log.error("%r is not updated any more: %s", self, error)
             reason = error_text(error)
-            self._failure = error if isinstance(error, NokvError) else NokvError(reason)
+            self._failure = error
         finally:
             self._stop(helper, reason)
         helper.notify()
@@ -335,7 +335,7 @@ class AsyncCachedSpace[K, V](LocalCopy[K, V]):
         """The error that reads of an undecodable pair raise, or None if `errors` leaves the pair out."""
         error = cause if isinstance(cause, CodecError) else CodecError(str(cause), key=raw_key)
         try:
-            self._on_error(error)
-        except Exception:  # noqa: BLE001 - the handler is code of the program
+            call_program(self._on_error, error)
+        except ValueError:
             return error.copy()
         return None

@@ -267,7 +267,7 @@ def test_a_job_stays_if_its_nested_block_fails_during_an_outage_and_the_handler_
 
 
 @pytest.mark.parametrize("returned", ["coroutine", "task", "coroutine of a task"])
-def test_a_job_runs_once_if_its_async_handler_returns_the_work(returned, caplog):
+def test_a_job_runs_once_if_its_async_handler_returns_the_work(returned):
     done = []
 
     async def send(job):
@@ -288,4 +288,34 @@ def test_a_job_runs_once_if_its_async_handler_returns_the_work(returned, caplog)
             return await queue.size()
 
     assert (in_virtual_time(main()), sorted(done)) == (0, [1, 2])
-    assert caplog.text.count("without `await`") == (returned == "coroutine")
+
+
+@pytest.mark.parametrize("start", [asyncio.ensure_future, asyncio.gather, lambda coroutine: coroutine])
+async def test_a_job_fails_with_the_work_that_its_async_handler_returns(start):
+    async def send():
+        raise OSError("down")
+
+    async def dispatch(job):
+        return start(send())
+
+    async with AsyncMemoryClient() as db:
+        queue = AsyncQueue(db, b"q:", nokv.Int(), max_attempts=1)
+        await queue.put(1)
+        await async_work(queue, dispatch, until_idle=True)
+        assert [dead.error for dead in await queue.dead()] == ["OSError: down"]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_a_job_stays_if_its_async_handler_returns_a_generator(is_async):
+    async def steps():
+        yield
+
+    async def dispatch(job):
+        return steps() if is_async else (step for step in ())
+
+    async with AsyncMemoryClient() as db:
+        queue = AsyncQueue(db, b"q:", nokv.Int())
+        await queue.put(1)
+        with pytest.raises(TypeError, match="returned the generator"):
+            await async_work(queue, dispatch, until_idle=True)
+        assert [(job.state, job.attempts) for job in await queue.jobs()] == [("ready", 0)]

@@ -540,3 +540,24 @@ async def test_jobs_that_have_raised_an_error_run_together_again():
         await async_work(queue, handle, concurrency=3, timeout=60, until_idle=True)
 
         assert now() < 60
+
+
+def test_a_thread_runs_a_job_whose_claim_has_expired_alone(db, clock):
+    queue = Queue(db, b"q:", nokv.Int())
+    queue.put_many(range(8))
+    queue.get_many(4)
+    clock.advance(60)
+    events = []
+
+    def handle(job):
+        events.append(job.value)
+        queue.size()
+        events.append(job.value)
+
+    work(queue, handle, concurrency=4, until_idle=True)
+
+    assert sorted(events) == sorted([*range(8)] * 2)
+    for value in range(4):
+        begin = events.index(value)
+        assert events[begin + 1] == value
+        assert set(Counter(events[:begin]).values()) <= {2}

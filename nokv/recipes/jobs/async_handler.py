@@ -3,15 +3,10 @@
 import asyncio
 import builtins
 import inspect
-import logging
 from collections.abc import Awaitable, Callable
-from functools import lru_cache
-from typing import Final
 
 from nokv.recipes.arguments import WORK_HINT
 from nokv.recipes.errors import WrongHandler, overdue
-
-log: Final = logging.getLogger("nokv.recipes")
 
 
 def check_handler(handler: object) -> None:
@@ -53,18 +48,17 @@ async def call_handler[T](handler: Callable[[T], Awaitable[object]], job: T, tim
 
 
 async def _run_returned(result: object) -> None:
-    """Run a coroutine that the handler has returned without `await`. Otherwise the job would be finished undone."""
-    while inspect.iscoroutine(result):
-        await asyncio.sleep(0)  # if the handler has given the coroutine to a task, that task starts it now
-        if inspect.getcoroutinestate(result) != inspect.CORO_CREATED:
-            return
-        _warn_once(f"the handler has returned {result.__qualname__}() without `await`, so the worker awaits it")
+    """Await the work that the handler has returned without `await`. Otherwise the job would be finished undone.
+
+    Raises:
+        WrongHandler: the result is a generator.
+    """
+    while inspect.isawaitable(result):
+        if inspect.iscoroutine(result):
+            await asyncio.sleep(0)  # if the handler has given the coroutine to a task, that task starts it now
+            if inspect.getcoroutinestate(result) != inspect.CORO_CREATED:
+                return
         result = await result
     if inspect.isgenerator(result) or inspect.isasyncgen(result):
         text = f"the handler has returned the generator {result.__qualname__} instead of doing the job"
         raise WrongHandler(f"{text}: iterate over it in the handler")
-
-
-@lru_cache
-def _warn_once(text: str) -> None:
-    log.warning("%s", text)

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from nokv.tables.definition import Definition
-from nokv.tables.history import History, Suspect
+from nokv.tables.history import History
 from nokv.tables.indexes import Indexer, Order
 from nokv.tables.records.codec import NO_HISTORY, Pinned
 
@@ -20,7 +20,6 @@ class Prepared[R](NamedTuple):
     indexers: list[Indexer[R]]
     doubtful: list[Indexer[R]]
     """The indexers that may compute other entries than are stored. `definitions.prepare` checks them on a sample."""
-    suspects: list[Suspect]
     shared: list[tuple[Indexer[R], Indexer[R]]]
     """Pairs of indexers for one index: this program's indexer, and the indexer of the table's older version.
 
@@ -49,8 +48,6 @@ class Accepted[R]:
     definition: Definition
     orders: dict[str | None, Order] = field(default_factory=dict)
     """The indexes that lookups have found to be ready. None stands for the primary key."""
-    unsampled: dict[str | None, Indexer[R]] = field(default_factory=dict)
-    """The indexes that `definitions.check_empty_lookup` has yet to compare with a sample of the records."""
     prepared: Prepared[R] | None = None
     verified: Prepared[R] | None = None
     """It is set to `prepared` when the checks of `definitions.prepare` have passed, and is None until then."""
@@ -70,8 +67,10 @@ class DefinitionCache[R]:
     """The number of consecutive reads by primary key that have found all their records."""
     unprepared_writes: int = 0
     """Writes of a client that have begun before `accepted` was verified."""
+    requested: set[str] = field(default_factory=set)
+    """The indexes that `create` has built, found or failed to build. After a failure, the program corrects records."""
     own_history: History = NO_HISTORY
-    """The `pinned`, `searched` and `suspects` that resulted from checking this program against the table.
+    """The `pinned` and `searched` indexes that resulted from the check of this program.
 
     They are kept in memory because the program may lack the right to store them, and because a restore removes the
     stored copy.

@@ -1,25 +1,12 @@
 """The errors of tables. A call that raises one of them has not changed any record."""
 
 import logging
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from typing import Final
 
 from nokv.client.errors import AlreadyExistsError, CodecError, NokvError, UsageError
 
 log: Final = logging.getLogger("nokv.tables")
-
-
-class Mistakes:
-    """Logs the mistakes of a program that raise no error, once for each place."""
-
-    def __init__(self) -> None:
-        self._places: set[Hashable] = set()
-
-    def warn(self, place: Hashable, text: str) -> None:
-        """Log a warning, unless the place has had one. `place` must not contain values, which are unbounded."""
-        if place not in self._places:
-            self._places.add(place)
-            log.warning("%s", text)
 
 
 class TableError(NokvError):

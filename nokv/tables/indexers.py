@@ -65,19 +65,34 @@ class Indexers[R]:
     def for_writer(self, history: History) -> Prepared[R]:
         """Everything that a writer needs. Raises TableError."""
         indexers = self.maintained()
+        self._schema.check_functions(self._definition, history)
         names = self.doubtful(history)
         doubtful = [indexer for indexer in indexers if indexer.name in names]
         may_fail = any(indexer.index.needs_function or indexer.index.unique for indexer in doubtful)
+        pinned = [(one.steps, one.own.defaults) for one in self._fields() if one.index_name in history.pinned]
+        omitted = self._schema.records.description.omitted
+        pinned += [(path.split("."), {path.count("."): omitted[path]}) for path in history.disputed() & omitted.keys()]
         return Prepared(
             self._definition,
             indexers,
             doubtful,
-            history.suspects,
             shared=[(indexer, older) for indexer in indexers if (older := self._older(indexer.name))],
-            pinned=[(one.steps, one.own.defaults) for one in self._fields() if one.index_name in history.pinned],
+            pinned=pinned,
             is_building=any(indexer.is_building for indexer in indexers),
             may_assume=self._definition.oldest == self._schema.versions.newest and not may_fail,
         )
+
+    def missing_unique(self, history: History) -> list[str]:
+        """The declared unique indexes that the table lacks, and that no `create` or drop has dealt with."""
+        schema = self._schema
+        definition = self._definition
+        missing = []
+        for name, index in schema.indexes.items():
+            known = [*self._annex.dropped.get(name, ()), *filter(None, [definition.indexes.get(name)])]
+            is_known = any(schema.is_same(index.definition, one, definition) for one in known)
+            if index.definition.unique and not is_known and name not in {*history.unenforced, *schema.cache.requested}:
+                missing.append(name)
+        return missing
 
     def check_types(self) -> None:
         """Raises TableError if the primary key or an index was created for other types."""

@@ -45,7 +45,8 @@ class Index[R]:
 
     Args:
         unique: no two records may have the same value, unless the value is or contains None.
-        version: raise it whenever a function changes, so that programs with the old function cannot write.
+        version: raise it when the results of a function change, so that programs with the old function cannot write.
+        revision: raise it to state that an edited function gives the same results as before, for every record.
         descending: the fields that are in descending order; for a function, positions in its result from 0.
         each: a list field. A record gets one entry for each element of the list, and a field such as "lines.price" is
             read from that element. For an index on a function that returns a list, pass True.
@@ -80,6 +81,7 @@ class Index[R]:
         *,
         unique: bool = False,
         version: int = 0,
+        revision: int = 0,
         descending: Sequence[int] = (),
         each: bool = False,
         where: Mapping[str, object] | Callable[[R], object] | None = None,
@@ -92,6 +94,7 @@ class Index[R]:
         *sources: str | Callable[[R], object],
         unique: bool = False,
         version: int = 0,
+        revision: int = 0,
         descending: str | Sequence[str | int] = (),
         each: bool = False,
         where: Mapping[str, object] | Callable[[R], object] | None = None,
@@ -102,6 +105,7 @@ class Index[R]:
         *sources: str | Callable[[Any], object],
         unique: bool = False,
         version: int = 0,
+        revision: int = 0,
         descending: bool | str | Sequence[str | int] = (),
         each: str | bool | None = None,
         where: Mapping[str, object] | Callable[[Any], object] | None = None,
@@ -114,6 +118,9 @@ class Index[R]:
         fields = checked_fields("an index", names) if names or not has_function else ()
         if type(version) is not int:
             raise TypeError(f"the version of an index must be an int, not {type(version).__name__}")
+        if type(revision) is not int:
+            raise TypeError(f"the revision of an index must be an int, not {type(revision).__name__}")
+        self.revision: Final = revision
         if type(local) is not bool:
             raise UsageError(f"local is {local!r}: pass True or False")
         self.definition: Final = IndexDefinition(

@@ -21,8 +21,8 @@ from nokv.tables.definition import (
     StoredField,
     checked_name,
 )
-from nokv.tables.errors import IndexNotReadyError, Mistakes, TableError, subject
-from nokv.tables.history import History
+from nokv.tables.errors import IndexNotReadyError, TableError, subject
+from nokv.tables.history import History, digest
 from nokv.tables.indexes import (
     UNSEEN,
     Index,
@@ -32,7 +32,7 @@ from nokv.tables.indexes import (
 )
 from nokv.tables.records.codec import PrimaryKey, RecordCodec, name_of
 from nokv.tables.records.field_types import field_types, lacks, stored_field
-from nokv.tables.records.versions import Migration, Migrations, Versions
+from nokv.tables.records.versions import Migrations, Versions
 
 UnknownFields = Literal["keep", "drop"]
 
@@ -75,7 +75,6 @@ class Schema[K, R]:
         self.cache: Final = DefinitionCache[R](any(index.definition.local for index in indexes.values()))
         self.dropped_here: Final[set[str]] = set()
         """The indexes that this object has dropped, so that its `create` may add them again."""
-        self.mistakes: Final = Mistakes()
         self._orders: dict[str | None, Order] = {}
         self._stored_fields: dict[tuple[str, str | bool], StoredField] = {}
 
@@ -261,10 +260,13 @@ class Schema[K, R]:
                 names.add(name)
         return names
 
-    def without_conversions(self) -> Schema[K, R]:
-        """The same declaration with migrations that do nothing, so that it reads records as they are stored."""
-        empty = dict.fromkeys(self.versions.migrations, Migration(changes=()))
-        return Schema(self.layout.name, self.codec, self.key.fields, self.indexes, empty, version=self.versions.newest)
+    def has_migrated_input(self, name: str, definition: Definition) -> bool:
+        """Whether a pending migration declares a change of a field that the function of a declared index may read."""
+        index = self.indexes.get(name)
+        if index is None or not index.definition.needs_function:
+            return False
+        paths = self.versions.changed_fields(definition.oldest)
+        return bool(paths) and inference.may_read(self.records.description, (index.function, index.condition), paths)
 
     # ---- types ------------------------------------------------------------------------------------------------------
 
@@ -294,22 +296,41 @@ class Schema[K, R]:
     # ---- hashes of code, which are taken once because they include the values of variables --------------------------
 
     @cached_property
-    def migrations_digest(self) -> str:
-        """A hash of the migrations without `changes`."""
-        return inference.migrations_digest(self.versions)
-
-    @cached_property
     def code_digest(self) -> str:
-        """A hash of the migrations without `changes`, the validators and the index functions."""
-        functions = [one for _, index in sorted(self.indexes.items()) for one in (index.function, index.condition)]
-        return inference.code_digest(self.versions, self.records.description, functions)
+        """A hash of the migrations and the validators."""
+        return inference.code_digest(self.versions, self.records.description)
 
     @cached_property
     def index_codes(self) -> dict[str, inference.IndexCode]:
-        """The code that computes the values of each declared index, unless it has only plain fields."""
+        """For each declared index, the code and the defaults on which its values depend."""
         codes = {}
         for name, index in self.indexes.items():
-            fields = [self.stored_field(*field).readable() for field in index.definition.used_fields.items()]
+            used = index.definition.used_fields
+            fields = [self.stored_field(*field).readable() for field in used.items()]
+            code = inference.IndexCode("", is_understood=True)
             if index.definition.needs_function or not all(field.read_as for field in fields):
-                codes[name] = inference.index_code(self.records.description, (index.function, index.condition))
+                names = None if index.definition.needs_function else {step for one in used for step in one.split(".")}
+                code = inference.index_code(self.records.description, (index.function, index.condition), names)
+            codes[name] = code._replace(digest=digest(code.digest, [field.defaults for field in fields]))
         return codes
+
+    @cached_property
+    def function_codes(self) -> dict[str, inference.FunctionCode]:
+        """The functions of the declared indexes that have any."""
+        return {
+            name: inference.function_code(
+                self.records.description, (one.function, one.condition), one.definition.version, one.revision
+            )
+            for name, one in self.indexes.items()
+            if one.definition.needs_function
+        }
+
+    def check_functions(self, definition: Definition, history: History) -> None:
+        """Raises TableError if the function of a stored index was edited under the same version and revision."""
+        for name, (label, own) in self.function_codes.items():
+            if name in definition.maintained and history.functions.get(name, {}).get(label, own) != own:
+                text = (
+                    "has another function than this program, so their entries may differ: raise the version= of the "
+                    "index and drop the stored index. If both functions always give equal results, raise its revision="
+                )
+                raise TableError(text, table=self.layout.name, index=name)

@@ -494,7 +494,7 @@ def test_each_change_of_indexed_values_is_refused_or_behaves_like_sqlite(seeds: 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("guard", [(Trial, "wrong_indexes"), (Indexers, "changed_defaults")])
+@pytest.mark.parametrize("guard", [(Trial, "_refusals"), (Indexers, "changed_defaults")])
 def test_the_rollouts_find_a_missing_guard(guard: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*guard, lambda *_, **__: [])
     with pytest.raises((AssertionError, nokv.NokvError)):

@@ -3,6 +3,7 @@
 import dis
 import sys
 from dataclasses import make_dataclass
+from itertools import count
 from textwrap import dedent
 from types import ModuleType
 from typing import Annotated
@@ -71,8 +72,11 @@ def release(monkeypatch):
     return clean_of
 
 
+REVISIONS = count()
+
+
 def with_function(db, clean):
-    index = nokv.Index(lambda row: clean(row["n"]))
+    index = nokv.Index(lambda row: clean(row["n"]), revision=next(REVISIONS))
     return nokv.Table(db, "t", nokv.Json(dict), key="id", indexes={"n": index}), {"id": 1, "n": 0}
 
 
@@ -113,7 +117,7 @@ def test_understood_code_has_one_summary_before_and_after_it_runs(release, sourc
     assert first.is_complete and code.summary([clean]) == first
 
 
-@pytest.mark.parametrize("source", NOT_UNDERSTOOD)
+@pytest.mark.parametrize("source", [one for one in NOT_UNDERSTOOD if "os.environ" not in one])
 def test_a_validator_that_is_not_understood_may_change_every_field(release, source):
     clean = release(source)
     kind = make_dataclass("Row", [("id", int)], namespace={"__post_init__": lambda _row: clean(1)})

@@ -11,7 +11,6 @@ import pytest
 from msgspec import Meta
 
 import nokv
-from nokv.tables import values
 from nokv.testing import MemoryClient
 from tests.tables.support import EMAIL, assert_correct
 
@@ -24,6 +23,13 @@ def declared(db: nokv.Client, kind: Any = dict, step: Any = None, **indexes: Any
 
 def started(db: nokv.Client, kind: Any = dict, step: Any = None, **indexes: Any) -> nokv.Table[Any, Any]:
     (table := declared(db, kind, step, **indexes)).create()
+    return table
+
+
+def waiting(db: nokv.Client, step: Any, **indexes: Any) -> nokv.Table[Any, Any]:
+    with pytest.raises(nokv.IndexNotReadyError, match="require_unique=False"):
+        started(db, dict, step, **indexes)
+    (table := declared(db, dict, step, **indexes)).create(require_unique=False)
     return table
 
 
@@ -42,27 +48,31 @@ LOWER = nokv.Migration(changing("email", str.lower), changes=("email",))
 # ---- declared migrations ---------------------------------------------------------------------------------------------
 
 
-def test_create_calls_no_declared_migration_and_reads_no_record(db: MemoryClient, monkeypatch: Any) -> None:
+def test_after_a_plan_create_calls_no_migration_and_reads_no_record(db: MemoryClient, monkeypatch: Any) -> None:
     indexes = {"email": EMAIL, "length": nokv.Index(lambda row: len(row["email"]))}
     started(db, **indexes).put_many({"id": n, "email": str(n)} for n in range(50))
+    step = nokv.Migration(upgrade := Mock(return_value=None), changes=("note",))
+    assert declared(db, dict, step, **indexes).plan().ok
+    upgrade.reset_mock()
     monkeypatch.setattr(db, "snapshot", Mock(side_effect=AssertionError))
 
-    new = started(db, dict, nokv.Migration(upgrade := Mock(return_value=None), changes=("note",)), **indexes)
+    new = started(db, dict, step, **indexes)
 
     assert not upgrade.called
     monkeypatch.undo()
     assert new.find("email", "7").first()["id"] == 7 and upgrade.call_count == 1
 
 
-def test_plan_and_migrate_name_a_record_that_contradicts_the_declaration(db: MemoryClient) -> None:
+def test_plan_create_and_migrate_name_a_record_that_contradicts_the_declaration(db: MemoryClient) -> None:
     old = started(db)
     old.put_many({"id": n, "lines": [{"item": "a" if n != 7 else " a", "size": 1}]} for n in range(10))
     strip = changing("lines", lambda lines: [{"item": one["item"].strip(), "size": 2} for one in lines])
-    new = started(db, dict, nokv.Migration(strip, changes=("lines.size",)))
+    new = declared(db, dict, nokv.Migration(strip, changes=("lines.size",)))
 
-    assert not new.plan().ok and list(new.plan().failures) == [7]
-    with pytest.raises(nokv.RecordError, match=r"record 7: the migration to version 2 changes 'lines\.item'"):
-        new.migrate()
+    assert "record 7" in new.plan().refusals[0]
+    for call in (new.create, new.migrate):
+        with pytest.raises(nokv.RecordError, match=r"record 7: the migration to version 2 changes 'lines\.item'"):
+            call()
     old.put({"id": 7, "lines": []})
     declared(db, dict, nokv.Migration(strip, changes="lines")).migrate()
 
@@ -75,7 +85,7 @@ def test_changes_must_be_names(db: MemoryClient, changes: Any) -> None:
 
 def test_an_index_on_a_changed_field_finds_the_records_of_both_releases(db: MemoryClient) -> None:
     (old := started(db, email=EMAIL)).put_many([{"id": 1, "email": "Ada"}, {"id": 3, "email": "Cy"}])
-    new = started(db, dict, LOWER, email=EMAIL)
+    new = waiting(db, LOWER, email=EMAIL)
     old.put({"id": 2, "email": "Bob"})
     new.put({"id": 3, "email": "cyd"})
 
@@ -89,7 +99,7 @@ def test_an_index_on_a_changed_field_finds_the_records_of_both_releases(db: Memo
 def test_duplicates_after_a_declared_migration_refuse_migrate(db: MemoryClient) -> None:
     (old := started(db, email=EMAIL)).put_many([{"id": 1, "email": "a"}, {"id": 2, "email": "A"}])
     with pytest.raises(nokv.UniqueError):
-        started(db, dict, LOWER, email=EMAIL).migrate()
+        waiting(db, LOWER, email=EMAIL).migrate()
     assert old.delete(2)
 
 
@@ -126,10 +136,10 @@ def test_a_plan_compares_the_fields_beside_a_migration(db: MemoryClient, changes
 
 def test_a_plan_finds_records_that_lack_a_computed_default(db: MemoryClient) -> None:
     started(db).put({"id": 1})
-    new = started(db, record(("link", UUID, field(default_factory=uuid4))))
-    assert "'link' of the record 1 differs in each read" in new.plan().obstacles[0]
+    new = declared(db, record(("link", UUID, field(default_factory=uuid4))))
+    assert "'link' of the record 1" in new.plan().refusals[0]
     new.scan().update(lambda one: one)
-    assert new.plan().older_can_continue and new.get(1) == new.get(1)
+    assert new.plan().ok and new.plan().older_can_continue and new.get(1) == new.get(1)
 
 
 def test_a_downgrade_whose_result_cannot_be_read_again_is_refused(db: MemoryClient) -> None:
@@ -160,7 +170,7 @@ def with_one_capital(db, step=None):
     return old
 
 
-LOWERED = nokv.Index(lambda row: row["email"].lower(), unique=True)
+LOWERED = nokv.Index(lambda row: row["email"].lower(), unique=True, revision=1)
 
 
 @pytest.mark.parametrize("is_complete", [True, False])
@@ -173,38 +183,42 @@ def test_a_migration_without_work_hides_no_changed_index(db, is_complete):
             start(declared(db, dict, step, email=LOWERED))
 
 
-def test_a_changed_index_beside_a_pending_migration_fails_at_its_first_use(db):
+def test_a_changed_index_beside_a_pending_migration_is_refused(db):
     old = with_one_capital(db)
-    step = nokv.Migration(upgrade := Mock(return_value=None), changes="note")
-    processes = [started(db, dict, step, email=LOWERED) for _ in range(2)]
-    assert not upgrade.called
 
-    for new in processes:
-        with pytest.raises(nokv.TableError, match="record 50"):
-            new.find("email").all()
-        with pytest.raises(nokv.TableError, match="record 50"):
-            new.insert({"id": 100, "email": "m@x"})
+    with pytest.raises(nokv.TableError, match="record 50"):
+        started(db, dict, nokv.Migration(lambda row: None, changes="note"), email=LOWERED)
+
     assert old.find("email", "m@X").count() == 1
+
+
+def test_a_function_of_a_changed_field_finds_what_an_older_program_writes_later(db):
+    index = nokv.Index(lambda row: row["email"][:3])
+    old = started(db, start=index)
+    new = started(db, dict, LOWER, start=index)
+
+    old.put({"id": 1, "email": "Bobby"})
+
+    assert new.find("start", "bob").all() == [{"id": 1, "email": "bobby"}]
+
+
+def test_a_migration_with_random_values_starts_only_after_migrate(db):
+    started(db).put({"id": 1})
+    new = declared(db, dict, nokv.Migration(lambda row: row | {"token": uuid4().hex}, changes="token"))
+    with pytest.raises(nokv.RecordError, match=r"call migrate\(\)"):
+        new.create()
+
+    new.migrate()
+    new.create()
+
+    assert new.get(1) == new.get(1)
 
 
 def test_an_index_function_may_follow_a_declared_migration(db):
     started(db, euros=nokv.Index(lambda row: row["price"])).put({"id": 1, "price": 3})
-    new = started(db, dict, CENTS, euros=nokv.Index(lambda row: row["price"] // 100))
+    new = started(db, dict, CENTS, euros=nokv.Index(lambda row: row["price"] // 100, revision=1))
     new.put({"id": 2, "price": 300})
     assert (new.find("euros", 3).count(), new.find("euros", 4).count()) == (2, 0)
-
-
-def test_an_empty_lookup_reports_only_the_index_that_a_wrong_declaration_breaks(db):
-    indexes = {"email": EMAIL, "size": nokv.Index("size")}
-    started(db, **indexes).put({"id": 1, "email": "Ada", "size": 1})
-    new = started(db, dict, nokv.Migration(upgrade := Mock(wraps=LOWER.upgrade), changes="note"), **indexes)
-
-    for read in (nokv.Selection.first, nokv.Selection.count, list):
-        with pytest.raises(nokv.TableError, match="record 1 under the value 'ada'"):
-            read(new.find("email", "ada"))
-    assert new.find("size", 2).first() is None
-    upgrade.reset_mock()
-    assert new.find("size", 3).first() is None and not upgrade.called
 
 
 @pytest.mark.parametrize("name", ["price", "cents"])
@@ -307,7 +321,6 @@ def test_the_release_of_a_history_of_0_5_starts_and_is_compared(db: MemoryClient
     db.put(b"_table/t/H", b'{"types":[{"version":1,"fields":%s}],"passed":["0"],"is_complete":true}' % fields)
 
     assert "'counts' changes" in declared(db, record(("counts", list[int]))).plan().obstacles[0]
-    db.put(b"_table/t/r/" + values.encode((2,)), b"a record that fails")
     declared(db, kind).create(require_compatible=True)
 
 
@@ -319,7 +332,7 @@ def count_more(order: Any) -> None:
     order.lines[0].count += 1
 
 
-def test_only_a_value_that_differs_from_its_default_stops_an_older_writer(db: MemoryClient, caplog: Any) -> None:
+def test_only_a_value_that_differs_from_its_default_stops_an_older_writer(db: MemoryClient) -> None:
     old = orders(db)
     old.put({"id": 0, "lines": []})
     new = orders(db, ("discount", int, 0))
@@ -330,20 +343,16 @@ def test_only_a_value_that_differs_from_its_default_stops_an_older_writer(db: Me
     with pytest.raises(nokv.RecordError, match="would erase"):
         old.update(5, count_more)
     assert [(one.lines[0].count, one.lines[0].discount) for one in new.scan()] == [(2, 0), (1, 5)]
-    assert "erases" not in caplog.text
 
 
-def test_the_fields_of_a_type_that_starts_again_are_in_use_until_it_is_retired(db: MemoryClient, caplog: Any) -> None:
+def test_the_fields_of_another_service_are_in_use_until_retire_other_releases(db: MemoryClient) -> None:
     shop, warehouse = orders(db, ("price", int)), orders(db)
     shop.put_many({"id": n, "lines": [{"count": 1, "price": 250}]} for n in range(2))
-    warehouse.update(0, count_more)
-    assert "erases values of fields that its record type lacks (lines.price)" in caplog.text
 
-    orders(db, ("price", int))
-    warehouse.delete(0)
-    warehouse.migrate()
-    with pytest.raises(nokv.RecordError, match="would erase"):
-        warehouse.update(1, count_more)
+    for step in (warehouse.create, warehouse.migrate):
+        step()
+        with pytest.raises(nokv.RecordError, match="would erase"):
+            warehouse.update(1, count_more)
     warehouse.retire_other_releases()
     assert warehouse.update(1, count_more).lines[0].count == 2
 
@@ -370,7 +379,7 @@ def test_a_release_may_remove_a_field_of_a_class_that_0_5_has_not_described(db):
     orders(db, ("price", int, 0))
 
     without_price = orders(db)
-    without_price.migrate()
+    without_price.retire_other_releases()
 
     assert without_price.update(1, count_more).lines[0].count == 2
 
@@ -384,12 +393,6 @@ def test_the_fields_of_a_named_tuple_may_get_new_names_but_keep_their_types_and_
     assert release(lat=int, lon=int).plan().older_can_continue
     assert not release(lat=int, lon=str).plan().older_can_continue
     assert not release(y=int, x=int).plan().older_can_continue
-
-
-def test_a_table_that_drops_unknown_fields_logs_them(db: MemoryClient, caplog: Any) -> None:
-    started(db).put({"id": 1, "note": "a"})
-    nokv.Table(db, "t", nokv.Json(kind := record()), key="id", unknown_fields="drop").put(kind(1))
-    assert "erases values of fields that its record type lacks (note)" in caplog.text
 
 
 # ---- migrations without changes --------------------------------------------------------------------------------------
@@ -417,12 +420,14 @@ def test_an_unreadable_record_stops_only_the_lookups_that_select_it(db: MemoryCl
         new.find("email", "b").first()
 
 
-def test_a_changed_variable_of_a_migration_is_only_logged(db: MemoryClient, caplog: Any) -> None:
+def test_a_changed_variable_of_a_migration_that_has_run_is_refused(db: MemoryClient) -> None:
+    def release(currency: str) -> nokv.Table[Any, Any]:
+        return started(db, dict, lambda row: row | {"currency": currency})
+
     started(db).put({"id": 1})
-    for currency in ("EUR", "USD"):
-        table = started(db, dict, lambda row, currency=currency: row | {"currency": currency})
-        table.put({"id": 2})
-    assert table.get(1)["currency"] == "USD" and "a variable has changed" in caplog.text
+    release("EUR").put({"id": 2})
+    with pytest.raises(nokv.TableError, match="other code or variables"):
+        release("USD")
 
 
 def test_a_stale_entry_does_not_stop_a_start(db: MemoryClient) -> None:

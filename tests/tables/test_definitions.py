@@ -136,8 +136,8 @@ def test_a_changed_function_is_found_by_its_results(old: Users, db: MemoryClient
     right = users_with(db, lower=LOWER)
     right.create()
     with pytest.raises(nokv.TableError, match="does not have the record 0 under the value 'OSLO'"):
-        users_with(db, lower=nokv.Index(lambda user: user.city.upper())).insert(User(20))
-    almost = users_with(db, lower=nokv.Index(lambda user: user.city.casefold()))
+        users_with(db, lower=nokv.Index(lambda user: user.city.upper(), revision=1)).insert(User(20))
+    almost = users_with(db, lower=nokv.Index(lambda user: user.city.casefold(), revision=1))
     almost.put(User(20))
     right.put(User(21, city="Gießen"))
     with pytest.raises(nokv.TableError, match="record 21 under the value 'giessen'"):
@@ -154,7 +154,7 @@ def test_a_running_program_notices_that_its_index_was_created_again_with_another
     running.insert(User(20))
     old.drop_index("lower")
     users_with(db, lower=nokv.Index(lambda user: user.city.upper())).create(restore_dropped=True)
-    with pytest.raises(nokv.TableError, match="under the value 'oslo'"):
+    with pytest.raises(nokv.TableError, match="has another function"):
         running.insert(User(21))
 
 
@@ -193,8 +193,10 @@ def test_a_build_refuses_a_default_that_differs_each_time_until_the_records_stor
     class Newer(User, frozen=True):
         token: UUID = field(default_factory=uuid4)
 
-    new = nokv.Table[int, Newer](db, "users", nokv.Json(Newer), key="id", indexes={"t": nokv.Index("token")})
-    with pytest.raises(nokv.CodecError, match="record 0: the value is different each time"):
+    new = nokv.Table[int, Newer](
+        db, "users", nokv.Json(Newer), key="id", indexes={"t": nokv.Index("token", unique=True)}
+    )
+    with pytest.raises(nokv.TableError, match=r"record 0 .* may differ in each read"):
         new.create()
     new.put_many(records := new.scan().all())
     new.create()

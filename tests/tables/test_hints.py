@@ -137,10 +137,10 @@ def test_an_alias_of_a_key_type_keeps_its_order():
     assert nokv.Json(Same[UUID]).keeps_order and not nokv.Json(Maybe[UUID]).keeps_order
 
 
-def test_a_literal_may_name_an_alias(started, caplog):
+def test_a_literal_may_name_an_alias(started):
     kind = pydantic.create_model("Ticket", id=int, state=Literal[Open, "closed"])
-    started(kind, late=nokv.Index("id", where={"state": "late"}))
-    assert "is always 'open' or 'closed'" in caplog.text
+    with pytest.raises(nokv.UsageError, match="is always 'open' or 'closed'"):
+        started(kind, late=nokv.Index("id", where={"state": "late"}))
 
 
 @dataclass

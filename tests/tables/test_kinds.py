@@ -166,23 +166,19 @@ def test_a_lookup_with_a_type_that_no_selected_kind_has_is_refused(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("field", "value"), [("kind", "Ticket"), ("state", 17), ("customer", str(ADA))])
-def test_a_where_that_no_kind_can_match_warns_once(
-    db: MemoryClient, caplog: pytest.LogCaptureFixture, field: str, value: object
-) -> None:
-    created(db, Ticket | Invoice).put(Ticket("a", 1))
+def test_a_where_that_no_kind_can_match_is_refused(db: MemoryClient, field: str, value: object) -> None:
+    (desk := created(db, Ticket | Invoice)).put(Ticket("a", 1))
 
-    desk = created(db, Ticket | Invoice, some=nokv.Index("id", where={field: value}))
-    desk.put(Invoice("a", 2, ADA))
+    with pytest.raises(nokv.UsageError, match=f"where has {value!r}"):
+        created(db, Ticket | Invoice, some=nokv.Index("id", where={field: value}))
 
-    assert desk.find("some").all() == []
-    assert sum(f"where has {value!r}" in text for text in caplog.messages) == 1
+    assert desk.index_states() == {}
 
 
-def test_an_index_for_the_kind_of_another_release_gets_no_warning(
-    db: MemoryClient, caplog: pytest.LogCaptureFixture
-) -> None:
-    created(db, Ticket | Comment, comments=nokv.Index("id", where={"kind": "comment"}))
+def test_a_stored_index_may_select_the_kind_of_another_release(db: MemoryClient) -> None:
+    index = nokv.Index("id", where={"kind": "comment"})
+    created(db, Ticket | Comment, comments=index)
 
-    created(db, Ticket).put(Ticket("a", 1))
+    (desk := created(db, Ticket, comments=index)).put(Ticket("a", 1))
 
-    assert "selects no record" not in caplog.text
+    assert desk.find("comments").all() == []

@@ -1,8 +1,8 @@
 """A table goes through releases, migrations and jobs, and is compared with SQLite after each step.
 
 Version 2 stores prices in cents; SQLite has euros. Releases differ in the declaration of that migration, in the name of
-the price index, and in the function of a unique index. Releases with different functions replace each other, because
-only `Index(version=)` can stop a running program. All other releases run side by side.
+the price index, and in the function of a unique index. Releases with different functions claim equal results, and
+replace each other. All other releases run side by side. A stored record contradicts wrong `changes`.
 """
 
 import sqlite3
@@ -18,7 +18,7 @@ from msgspec import Struct, structs
 import nokv
 from nokv.tables import jobs
 from nokv.tables._sync import batches, samples
-from nokv.tables.releases.release import Release as JudgedRelease
+from nokv.tables.releases.trial import Trial
 from nokv.testing import MemoryClient
 
 
@@ -59,7 +59,7 @@ class Release(NamedTuple):
 
     def table(self, db):
         indexes = {
-            "email": nokv.Index(FUNCTIONS[self.function], unique=True),
+            "email": nokv.Index(FUNCTIONS[self.function], unique=True, revision=len(self.function)),
             "day": nokv.Index("day"),
             self.price_index: nokv.Index("shop", "price", local=True),
         }
@@ -73,7 +73,6 @@ class Lifecycle:
         self.sql = sql
         self.random = random
         self.seen = seen
-        self.is_misdeclared = False
         sql.execute("CREATE TABLE t (shop, id, email, price, day, marks, PRIMARY KEY (shop, id))")
         self.running = {Release(): Release().table(db)}
         self.running[Release()].create()
@@ -89,10 +88,11 @@ class Lifecycle:
 
     def start(self):
         migration = self.random.choice(["", *CHANGES])
+        if migration == "wrong" and not self.rows(Release()):
+            return
         name = self.random.choice(["price", "cents", "cents"]) if migration else "price"
         release = Release(self.random.choice(list(FUNCTIONS)), migration, name)
         table = release.table(self.db)
-        self.is_misdeclared |= migration == "wrong"
         others = {other: one for other, one in self.running.items() if other.function == release.function}
         table.create(on_progress=self.maybe_crash if others else None)
         self.running = others | {release: table}
@@ -100,7 +100,6 @@ class Lifecycle:
     def migrate(self):
         release, table = self.any_process()
         table.migrate(on_progress=self.maybe_crash)
-        self.is_misdeclared &= not release.migration
         self.seen[f"migrated {release.migration}"] += 1
 
     def rebuild(self):
@@ -112,7 +111,7 @@ class Lifecycle:
         release, table = self.any_process()
         random = self.random
         email = f"{random.randrange(20)}{random.choice('aaaaaaaA')}"
-        row = Row(random.choice("ab"), random.randrange(8), email, random.randrange(3), random.randrange(10))
+        row = Row(random.choice("ab"), random.randrange(8), email, random.randint(1, 3), random.randrange(10))
         with suppress(nokv.UniqueError):
             table.put(structs.replace(row, price=row.price * release.scale))
             self.sql.execute("REPLACE INTO t VALUES (?, ?, ?, ?, ?, ?)", structs.astuple(row))
@@ -160,11 +159,10 @@ class Lifecycle:
 
     def compare(self):
         for release, table in self.running.items():
-            price = self.random.randrange(3)
+            price = self.random.randint(1, 3)
             lookups = [(table.find("day"), "1", "day")]
-            if not self.is_misdeclared:
-                by_price = table.find(release.price_index, "a", price * release.scale)
-                lookups.append((by_price, f"shop = 'a' AND price = {price}", "1"))
+            by_price = table.find(release.price_index, "a", price * release.scale)
+            lookups.append((by_price, f"shop = 'a' AND price = {price}", "1"))
             for row in self.rows(release, "email != lower(email)"):
                 value = FUNCTIONS[release.function](row)
                 lookups.append((table.find("email", value), f"{release.function} = '{value}'", "1"))
@@ -195,7 +193,6 @@ def small_steps(monkeypatch):
     monkeypatch.setattr(batches, "BATCH_RECORDS", 3)
     monkeypatch.setattr(jobs, "WINDOW_BYTES_MAX", 300)
     monkeypatch.setattr(samples, "SAMPLE_ENTRIES", 1)
-    monkeypatch.setattr(samples, "SAMPLE_RECORDS", 1)
 
 
 @pytest.mark.slow
@@ -220,8 +217,10 @@ def test_migrate_leaves_no_stale_entries_of_a_build_with_wrong_changes(is_local)
         table = partial(nokv.Table, db, "t", nokv.Json(Row), key=("shop", "id"))
         indexes = {"price": nokv.Index("shop", "price", local=is_local)}
         table().create()
-        table().put_many([Row("a", number, "", number, 0) for number in range(1, 10)])
+        table().put_many([Row("a", number, "", 0, 0) for number in range(1, 10)])
         wrong = nokv.Migration(to_cents, to_euros, changes=["marks"])
+        assert table(indexes=indexes, migrations={2: wrong}).plan().ok
+        table().put_many([Row("a", number, "", number, 0) for number in range(1, 10)])
         with pytest.raises(CrashError):
             table(indexes=indexes, migrations={2: wrong}).create(on_progress=crash)
         table().put(Row("a", 1, "", 0, 0))
@@ -256,7 +255,12 @@ def test_migrate_keeps_the_only_entry_of_a_record_that_it_reads_differently():
 @pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
-    "fault", [(JudgedRelease, "to_compare", set()), (samples, "check_suspects", print), (jobs.JobCall, "covers", bool)]
+    "fault",
+    [
+        (Trial, "wrong_indexes", lambda _trial: []),
+        (Trial, "_refusals", lambda _trial: []),
+        (jobs.JobCall, "covers", bool),
+    ],
 )
 def test_the_lifecycle_finds_a_planted_fault(fault, monkeypatch):
     monkeypatch.setattr(*fault)

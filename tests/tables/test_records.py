@@ -33,7 +33,7 @@ def test_the_stored_format_is_the_documented_one(users: Users, db: MemoryClient)
         b'"email":[["NoneType","str"],HASH,null,false,false,false],'
         b'"city":[["str"],HASH,null,false,false,false],'
         b'"age":[["NoneType","int"],HASH,null,false,false,false]},"root":["object"]}'
-        b'],"passed":[HASH],"is_complete":true}'
+        b'],"passed":[HASH],"index_codes":{"email":HASH,"place":HASH}}'
     )
     db.delete(b"_table/users/H")
     one = b"\x13\x80\x00\x20"

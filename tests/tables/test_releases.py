@@ -159,14 +159,13 @@ def test_a_start_fails_if_its_unique_index_would_stop_other_writers(old: Users, 
     lower = nokv.Index[User](lambda user: user.email.lower(), unique=True)
     table_of(db, User, lower=lower).drop_index("lower")
     waiting = people(db, RENAME, upper=nokv.Index(lambda person: person.mail.upper(), unique=True))
-    for table, required in ((users_with(db, lower=lower), None), (waiting, True)):
+    for table in (users_with(db, lower=lower), waiting):
         with pytest.raises(nokv.TableError, match="not enforced"):
-            table.create(require_unique=required)
+            table.create()
         table.create(require_unique=False)
         old.put(User(20, "a"))
-    waiting.create()
     waiting.migrate()
-    waiting.create(require_unique=True)
+    waiting.create()
     assert waiting.index_states() == {"email": "ready", "upper": "ready"}
 
 

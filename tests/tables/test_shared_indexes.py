@@ -4,11 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 from msgspec import Struct
-from msgspec.structs import replace
 
 import nokv
-from nokv.tables.definition import Layout
-from nokv.tables.history import RELEASES_MAX, History
 
 RECORDS = 100
 seen = SimpleNamespace(records=0, hooks=[])
@@ -66,10 +63,9 @@ def table_of_service_a(db):
     start(db, "a").put_many([A(key, "ada") for key in range(RECORDS)])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("migrations", [None, DECLARED])
-@pytest.mark.parametrize("expected", ["BbbAbaab", "BCABcabcba", "BAbCBcbAcba"])
-def test_services_compare_until_each_has_agreed_after_the_start_of_the_others(db, migrations, expected):
+@pytest.mark.parametrize("expected", ["BbbAaB", "BCcAaB"])
+def test_a_later_start_compares_only_after_other_code_has_started(db, migrations, expected):
     assert starts(db, expected.lower(), migrations) == expected
 
 
@@ -82,45 +78,31 @@ def test_a_first_rollback_with_other_entries_is_refused_each_time(db):
         start(db, "c")
 
 
-@pytest.mark.slow
-def test_a_comparison_with_suspects_is_no_agreement(db):
-    start(db, "a").put(A(50, "ADA"))
+@pytest.mark.parametrize("migrations", [None, DECLARED])
+def test_a_validator_that_changes_a_stored_entry_is_refused(db, migrations):
+    start(db, "a", migrations).put(A(50, "ADA"))
 
-    assert starts(db, "baba", DECLARED) == "BABA"
+    with pytest.raises(nokv.TableError, match="record 50"):
+        start(db, "b", migrations)
 
 
 def test_a_comparison_does_not_count_for_a_service_that_starts_meanwhile(db):
     seen.hooks.append(lambda: start(db, "c"))
     start(db, "b")
 
-    assert starts(db, "cbcb") == "CBcb"
+    assert starts(db, "cc") == "Cc"
 
 
-@pytest.mark.slow
-def test_services_compare_again_after_the_index_was_rebuilt(db):
-    starts(db, "bab")
-    table = start(db, "a")
+def test_a_start_after_a_plan_reads_no_record_but_a_start_after_a_rollback_does(db):
+    assert nokv.Table(db, "t", nokv.Json(B), key="id", indexes={"name": nokv.Index("name")}).plan().ok
 
-    table.drop_index("name")
-    table.create()
-
-    assert starts(db, "baba") == "BAba"
+    assert starts(db, "abAB".lower()) == "abAB"
 
 
-@pytest.mark.slow
-def test_services_compare_again_after_an_older_client_has_written_the_history(db):
-    starts(db, "baba")
-    key = Layout("t").history
-
-    db.put(key, replace(History.decode(db.get(key)), started_codes={}).encode())
-
-    assert starts(db, "ababa") == "aBAba"
-
-
-def test_different_index_functions_are_compared_after_every_rollback(db):
+def test_a_wrong_statement_about_equal_results_is_refused_once_a_record_contradicts_it(db):
     exact, lower = (
-        nokv.Table(db, "f", nokv.Json(A), key="id", indexes={"name": nokv.Index(function)})
-        for function in (lambda record: record.name, lambda record: record.name.lower())
+        nokv.Table(db, "f", nokv.Json(A), key="id", indexes={"name": nokv.Index(function, revision=revision)})
+        for revision, function in enumerate((lambda record: record.name, lambda record: record.name.lower()))
     )
     for table in (exact, lower, exact, lower, exact):
         table.create()
@@ -129,13 +111,3 @@ def test_different_index_functions_are_compared_after_every_rollback(db):
 
     with pytest.raises(nokv.TableError, match="disagrees"):
         lower.create()
-
-
-def test_the_history_keeps_a_limited_number_of_hashes():
-    history = History()
-
-    for code in range(3 * RELEASES_MAX):
-        history = history.with_code("name", str(code), history.codes_of("name"))
-
-    codes = history.codes_of("name")
-    assert len(set(codes).union(*codes.values())) == RELEASES_MAX

@@ -172,7 +172,8 @@ def test_random_values_of_a_migration_are_read_only_after_they_are_stored(db: Me
 
 def test_a_replaced_index_has_pages_and_counts_in_all_steps_of_a_rollout(db: MemoryClient) -> None:
     old = started(db, email=EMAIL)
-    new = started(db, dict, nokv.Migration(changing("email", int), changing("email", str)), number=EMAIL)
+    new = declared(db, dict, nokv.Migration(changing("email", int), changing("email", str)), number=EMAIL)
+    new.create(require_unique=False)
     old.put_many({"id": n, "email": str(n)} for n in range(12))
     with pytest.raises(nokv.UniqueError):
         new.put({"id": 20, "email": 3})
@@ -199,7 +200,7 @@ def test_a_plan_reports_builds_failed_records_and_obstacles(db: MemoryClient) ->
     assert (plan.waiting, plan.to_convert, plan.older_can_continue) == (("lower",), 3, True)
     with pytest.raises(nokv.TableError, match="'age' changes from"):
         declared(db, make_dataclass("Next", [("id", int), ("age", float)])).create(require_compatible=True)
-    assert dict(db.scan()) == before
+    assert [key for key, value in db.scan() if before.get(key) != value] == [b"_table/t/H"]
 
 
 @pytest.mark.slow
@@ -266,6 +267,7 @@ def test_a_write_may_lose_a_removed_field_of_an_element_but_no_new_field(db: Mem
     with pytest.raises(nokv.RecordError, match="would erase"):
         carts(db).update(1, change)
     next_release = carts(db, ("colour", str, ""))
+    next_release.retire_other_releases()
     assert next_release.update(1, change) == next_release.get(1)
 
 
@@ -407,7 +409,7 @@ def test_a_release_that_cannot_be_stored_finds_the_records_of_older_writers(db: 
     (old := started(db, email=EMAIL)).put({"id": 1, "email": "ada"})
     new = declared(db, dict, changing("email", str.lower), email=EMAIL)
     assert [new.find("email", "ada").count() for _ in range(2)] == [1, 1]
-    with patch.object(type(db), "run", side_effect=refusal("refused")) as store:
+    with patch.object(nokv.Txn, "put", side_effect=refusal("refused")) as store:
         new.create()
     old.put({"id": 2, "email": "Bob"})
     assert store.called and new.find("email", "bob").all() == [{"id": 2, "email": "bob"}]
@@ -418,8 +420,6 @@ def test_a_reader_starts_without_a_dropped_unique_index(db: MemoryClient, caplog
     reader = declared(db, email=EMAIL)
     with patch.object(nokv.Txn, "write_many", side_effect=nokv.PermissionDeniedError("refused")):
         reader.create()
-        with pytest.raises(nokv.PermissionDeniedError):
-            reader.create(require_unique=True)
         with pytest.raises(nokv.PermissionDeniedError):
             reader.create(restore_dropped=True)
         with pytest.raises(nokv.PermissionDeniedError):
@@ -440,8 +440,6 @@ def test_only_a_reader_starts_without_a_unique_index_that_cannot_return(db: Memo
 
     with as_writer_of(b"reports:"):
         assert started(db, email=index).count() == 0
-        with pytest.raises(nokv.TableError):
-            declared(db, email=index).create(require_unique=True)
     with as_writer_of(b""), pytest.raises(nokv.TableError):
         started(db, email=index)
 
@@ -456,12 +454,12 @@ def test_a_mistyped_rename_is_an_obstacle_if_only_some_records_have_the_field(db
     assert not declared(db, item, nokv.Rename({"shelf": "bin"})).plan().obstacles
 
 
-def test_a_rename_that_overwrites_a_value_is_an_obstacle(db: MemoryClient) -> None:
+def test_a_rename_that_overwrites_a_value_is_refused(db: MemoryClient) -> None:
     (old := started(db)).put_many([{"id": 1, "lines": [{"a": 1, "b": 1}, {"a": 1, "b": None}]}])
     new = declared(db, dict, nokv.Rename({"lines.a": "lines.b"}))
     assert not new.plan().obstacles
     old.put({"id": 2, "lines": [{"a": 1, "b": 2}]})
-    assert new.plan().obstacles == ("the Rename of 'lines.a' overwrites another value in the record 2",)
+    assert "record 2: the Rename of 'lines.a' overwrites another value" in new.plan().refusals[0]
 
 
 @pytest.mark.parametrize("ttl", [None, 3600])

@@ -21,17 +21,23 @@ from nokv.client.errors import NokvError
 from nokv.client.key_range import prefix_end, successor
 from nokv.tables._async.batches import BATCH_RECORDS, Steps, next_batch
 from nokv.tables._async.builder import Build, find_duplicates
-from nokv.tables._async.definitions import prepare
+from nokv.tables._async.definitions import prepare, read
 from nokv.tables._async.drops import DROP_PAGES, finish_drop
 from nokv.tables._async.samples import check_key_types
-from nokv.tables._async.trials import confirm, record, try_release
+from nokv.tables._async.trials import confirm, read_release, record, try_release
 from nokv.tables._async.walks import Walk
 from nokv.tables.changes import entries_of
 from nokv.tables.definition import TABLES, Annex, BuildPosition, Definition, Layout, is_name
 from nokv.tables.errors import TableError, UniqueError, log, subject
 from nokv.tables.indexers import Indexers
 from nokv.tables.indexes import BAD_RECORD
-from nokv.tables.releases.declaration import missing_indexes, stored_or_new, unfinished_drops, with_indexes
+from nokv.tables.releases.declaration import (
+    check_enforced,
+    missing_indexes,
+    stored_or_new,
+    unfinished_drops,
+    with_indexes,
+)
 from nokv.tables.releases.trial import Trial
 from nokv.tables.results import OnProgress
 from nokv.tables.schema import Schema
@@ -59,17 +65,40 @@ async def may_write(db: AsyncClient, layout: Layout) -> bool:
 
 
 async def create[R](
-    steps: Steps, schema: Schema[Any, R], on_progress: OnProgress, restored: set[str], *, is_strict: bool
+    steps: Steps,
+    schema: Schema[Any, R],
+    on_progress: OnProgress,
+    restored: set[str],
+    *,
+    is_strict: bool,
+    needs_unique: bool,
 ) -> None:
     """Check that this release may use the table, and then call `define_and_build`.
 
-    `Trial.admit` describes `is_strict`.
+    `Trial.admit` describes `is_strict`. With `needs_unique`, a writer starts only if its unique indexes are enforced.
     """
-    trial = await try_release(steps.db, schema, restored, in_full=False, is_strict=is_strict)
-    trial.admit(is_strict=is_strict)
+    release = await read_release(steps.db, schema, restored)
+    if needs_unique:
+        builds = {name for name, index in release.definition.indexes.items() if index.state == "building"}
+        try:
+            check_enforced(schema, release.definition, sorted(schema.indexes.keys() - release.added.keys() - builds))
+        except TableError:
+            if await may_write(steps.db, schema.layout):
+                raise
+
+    trial = await try_release(steps.db, release, is_strict=is_strict)
+    try:
+        trial.admit(is_strict=is_strict)
+    except NokvError:
+        schema.cache.requested.update(trial.release.added)
+        raise
     await define_and_build(steps, trial, on_progress, restored)
-    if trial.is_provisional:
+    if trial.release.unfinished:
         await confirm(steps.db, schema)
+    if needs_unique and (built := (release.added.keys() | builds) & schema.indexes.keys()):
+        definition = (await read(steps.db, schema)).definition  # another program may have dropped an index meanwhile
+        check_enforced(schema, definition, sorted(built))
+    schema.cache.requested.update(schema.indexes)
 
 
 async def define_and_build[R](
@@ -87,9 +116,7 @@ async def define_and_build[R](
                 await finish_drop(steps, schema.layout, index)
             cleared.update(drops)
             continue
-        # A build checks the suspects, and may refuse the release. The previous release then keeps writing, so the next
-        # start must search for suspects again.
-        definition = await record(steps.db, trial, definition, may_pass=not trial.suspects)
+        definition = await record(steps.db, trial, definition)
         try:
             await _build_all(steps, schema, definition, annex, on_progress)
         except TableError as error:
@@ -97,7 +124,7 @@ async def define_and_build[R](
                 raise
             restored = ()  # another program has dropped the index, or has rolled its build back
         else:
-            return await record(steps.db, trial, definition) if trial.suspects else definition
+            return definition
 
 
 async def _define[R](
@@ -108,23 +135,18 @@ async def _define[R](
     `cleared` names the indexes whose drop the caller has already finished.
     """
     layout = schema.layout
-    found = await tx.get_many([layout.definition, layout.annex])
+    found = await tx.get_many([layout.definition, layout.annex, layout.history])
     raw = found.get(layout.definition)
     if raw is not None and unfinished_drops(schema, stored := layout.decoded(raw)):
         return stored, Annex()
-    before, annex, _history = stored_or_new(schema, found)
+    before, annex, history = stored_or_new(schema, found)
     added = missing_indexes(schema, before, annex, restored, warns=True)
 
-    # Decide whether to check the program against some stored records now. Skipping these checks is safe, because
-    # `definitions.prepare` runs them before the program's first write.
-    reads = raw is not None and (added or not schema.versions.has_declarations)
-    if reads and schema.key_order.types_of(0).is_declared:  # a program without a type may only want to read
+    if raw is not None and schema.key_order.types_of(0).is_declared:  # a program without a type may only want to read
         await check_key_types(tx, schema)
     definition, annex = with_indexes(schema, before, annex, added, "ready" if raw is None else "building")
-    if reads and (added or before.version < schema.versions.newest):
-        await prepare(tx, schema, schema.accept(raw))  # a program that could not build an index must not add it
-
     if raw is not None and added:
+        await prepare(tx, schema, schema.accept(raw))  # a program that could not build an index must not add it
         await _try_indexes(tx, schema, definition, annex, added)
         if (name := await _index_with_old_entries(tx, layout, definition, added, cleared)) is not None:
             definition = before.with_index(name, definition.indexes[name].in_state("dropping"))
@@ -137,6 +159,9 @@ async def _define[R](
         # that a full disk refuses the new index instead of leaving a build that cannot advance.
         positions = {layout.build_position(name): BuildPosition().encode() for name in added if raw is not None}
         await tx.write_many({layout.definition: definition.encode(), layout.annex: annex.encode(), **positions})
+    if history.functions.keys() & added.keys():  # those of an earlier index with the same name
+        functions = {name: one for name, one in history.functions.items() if name not in added}
+        await tx.put(layout.history, structs.replace(history, functions=functions).encode())
     return definition, annex
 
 
@@ -178,6 +203,7 @@ async def _build_all[R](
             raise
         for name in await steps.run(_begin_rollback, schema.layout, names, definition.created_ts):
             await finish_drop(steps, schema.layout, name)
+        schema.cache.requested.update(names)
         complete = None
         if isinstance(error, UniqueError) and error.index is not None:
             with suppress(NokvError):

@@ -96,8 +96,6 @@ class EntryReader[R]:
         else:
             hits = self._hits(pairs, records)
         await check_types(view, self.selected.order, self.selected.rows, is_empty=not hits)
-        if not hits and after is None:
-            await definitions.check_empty_lookup(view, schema, accepted, self.index)
         return hits
 
     def _hits(self, pairs: list[KV], records: dict[bytes, bytes | None]) -> list[Hit]:
@@ -138,8 +136,6 @@ class EntryReader[R]:
                     if visitor is not None and not visitor(primary) and is_ordered:
                         break
             await check_types(view, self.selected.order, self.selected.rows, is_empty=not count)
-            if not count and not above:
-                await definitions.check_empty_lookup(view, self.schema, accepted, self.index)
         return count
 
     def _ranges_after(self, above: bytes) -> list[KeyRange]:

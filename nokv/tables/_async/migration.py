@@ -21,7 +21,7 @@ from nokv.tables._async.batches import BatchJob, RecordJob, Steps, next_batch
 from nokv.tables._async.catalog import define_and_build
 from nokv.tables._async.check import FIRST_CHUNK, next_chunk_size
 from nokv.tables._async.drops import DROP_PAGES, drop
-from nokv.tables._async.trials import confirm, retire, try_release
+from nokv.tables._async.trials import confirm, read_release, retire, try_release
 from nokv.tables._async.walks import Walk
 from nokv.tables._async.writes import write
 from nokv.tables.definition import BuildPosition, Definition, primary_in
@@ -34,9 +34,10 @@ from nokv.tables.schema import Schema
 
 async def migrate[R](steps: Steps, schema: Schema[Any, R], on_progress: OnProgress) -> None:
     """Raise the version, build the indexes that need this version, convert the records, and retire older releases."""
-    is_older = (await definitions.read(steps.db, schema)).definition.version < schema.versions.newest
+    await definitions.read(steps.db, schema)
+    release = await read_release(steps.db, schema, set())
     # Try all records first, because raising the version cannot be undone.
-    trial = await try_release(steps.db, schema, set(), in_full=is_older)
+    trial = await try_release(steps.db, release, in_full=release.is_newer)
     trial.admit_migration()
     await steps.run(_raise_version, schema)
     definition = await define_and_build(steps, trial, on_progress, ())
@@ -46,7 +47,7 @@ async def migrate[R](steps: Steps, schema: Schema[Any, R], on_progress: OnProgre
     for name in sorted(trial.migrated_indexes):
         await _Cleaning(schema, name).run(steps, _CleaningCursor())
     await _Completion(schema, "", None).finish(steps)
-    if trial.is_provisional or not trial.has_compared:
+    if trial.release.unfinished or trial.wrong_indexes():
         await confirm(steps.db, schema)
     await steps.run(retire, schema, of_all=False)
 

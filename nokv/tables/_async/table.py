@@ -6,6 +6,7 @@ part of this transaction.
 
 from collections.abc import Callable, Iterable, Mapping, MutableSequence, MutableSet, Sequence, ValuesView
 from datetime import datetime
+from functools import partial
 from typing import Final, Literal, Self, cast, overload
 
 from msgspec import UNSET, UnsetType
@@ -32,7 +33,7 @@ from nokv.tables._async.drops import drop
 from nokv.tables._async.samples import check_types
 from nokv.tables._async.selection import AsyncSelection
 from nokv.tables._async.selection_jobs import Forget, list_jobs
-from nokv.tables._async.trials import retire, try_release
+from nokv.tables._async.trials import plan, retire
 from nokv.tables._async.walks import Target
 from nokv.tables._async.writes import PART_RECORDS, expiry_of, try_insert, write
 from nokv.tables.bounds import Bounds, Row, listed_keys
@@ -43,7 +44,6 @@ from nokv.tables.indexes import Index
 from nokv.tables.placement import RecordPlace
 from nokv.tables.records.codec import Captured, NewRecord
 from nokv.tables.records.versions import Migrations
-from nokv.tables.releases.declaration import check_enforced
 from nokv.tables.results import UNCHANGED, BuildProgress, CheckReport, TableJob, TablePlan, Unchanged
 from nokv.tables.schema import Schema, UnknownFields
 from nokv.tables.visits import changed_in, check_function
@@ -133,10 +133,13 @@ class AsyncTable[K, R](AsyncView):
         *,
         on_progress: Callable[[BuildProgress], object] | None = None,
         restore_dropped: bool = False,
-        require_unique: bool | None = None,
+        require_unique: bool = True,
         require_compatible: bool = False,
     ) -> None:
         """Create the table if it does not exist, and add and build the declared indexes that it lacks.
+
+        The first call of a release reads all records, unless `plan` has done that. It refuses the release if a record
+        would silently get another value, or if a lookup would miss a record.
 
         Other programs may use the table meanwhile, and may call this method too. After an error or a crash, call it
         again to continue. It never removes an index that was ready before.
@@ -145,9 +148,8 @@ class AsyncTable[K, R](AsyncView):
             on_progress: called after each batch of a build.
             restore_dropped: also add the declared indexes that another `Table` object has dropped.
             require_unique: return only if all declared unique indexes are enforced. A dropped unique index without a
-                function is built again. With False, a unique index may stay dropped, or wait for `migrate`. None is
-                like True, except that an index may wait for `migrate`, and that a read-only user may start without the
-                index.
+                function is built again. With False, a unique index may stay dropped, or wait for `migrate`. A user who
+                may only read starts in any case.
             require_compatible: refuse a new release if its `plan` has failed records, or an obstacle that stops the
                 release that has called `create` last.
 
@@ -159,36 +161,30 @@ class AsyncTable[K, R](AsyncView):
             NokvError: a request has failed.
         """
         schema = self._schema
-        restored = schema.restored(everything=restore_dropped, unique=require_unique is not False)
+        needs_unique = require_unique is not False
+        restored = schema.restored(everything=restore_dropped, unique=needs_unique)
         with self._steps("create") as steps:
+            create = partial(catalog.create, steps, schema, on_progress, is_strict=require_compatible)
             try:
-                await catalog.create(steps, schema, on_progress, restored, is_strict=require_compatible)
+                await create(restored, needs_unique=needs_unique)
             except PermissionDeniedError:
                 # A user who cannot write adds no duplicates, so a unique index may stay dropped.
-                requested = schema.restored(everything=restore_dropped, unique=bool(require_unique))
+                requested = schema.restored(everything=restore_dropped, unique=False)
                 if requested == restored:
                     raise
-                await catalog.create(steps, schema, on_progress, requested, is_strict=require_compatible)
+                await create(requested, needs_unique=False)
                 return
             schema.dropped_here.difference_update(restored)
-            await self._check_unique_indexes(steps.db, require_unique=require_unique)
-
-    async def _check_unique_indexes(self, db: AsyncClient, *, require_unique: bool | None) -> None:
-        schema = self._schema
-        unique = [name for name, one in schema.indexes.items() if one.definition.unique]
-        if require_unique is not False and unique:
-            definition = (await definitions.read(db, schema)).definition
-            try:
-                check_enforced(schema, definition, unique, may_wait=require_unique is None)
-            except TableError:
-                if require_unique or await catalog.may_write(db, schema.layout):
-                    raise
 
     async def plan(self) -> TablePlan:
-        """Try this release on all records, and report what `create` and `migrate` would do. It changes nothing."""
+        """Try this release on all records, and report what `create` and `migrate` would do.
+
+        It changes no record or index. If the user may write, it stores a pass, so that `create` need not read the
+        records again.
+        """
         db = self._client("plan")
         try:
-            return (await try_release(db, self._schema, self._schema.restored(), in_full=True)).report()
+            return await plan(db, self._schema)
         except (TableError, UsageError) as error:
             return TablePlan(self.name, refusals=(str(error),))
 

@@ -42,7 +42,7 @@ from nokv.client.limits import Isolation
 from nokv.client.lookup import Found, Query
 from nokv.proto.kv import Condition, Follow
 from nokv.tables._sync import samples
-from nokv.tables._sync.walks import Target, one_snapshot, peek
+from nokv.tables._sync.walks import Target, peek
 from nokv.tables.cache import Accepted, Prepared
 from nokv.tables.errors import TableError
 from nokv.tables.history import History
@@ -154,10 +154,10 @@ def _index_order[R](view: Target, schema: Schema[Any, R], accepted: Accepted[R],
     if replacement := replacement_order(schema, definition, name):
         return replacement
     order = schema.order(name, schema.ready_index(definition, name))
-    if schema.versions.only_rename(definition.oldest) and not schema.cache.own_history.suspects:
+    if schema.versions.only_rename(definition.oldest):
         return order
     indexers, history = _read_annex(view, schema, accepted)
-    if name in schema.searched(definition, History()):
+    if name in schema.searched(definition, History()) or schema.has_migrated_input(name, definition):
         return SearchedOrder(order, indexers.of(name), schema.key.fields)
     try:
         indexer = indexers.of(name)
@@ -166,23 +166,7 @@ def _index_order[R](view: Target, schema: Schema[Any, R], accepted: Accepted[R],
         return order
     if not schema.versions.are_declared(definition.oldest) or name in schema.searched(definition, history):
         return SearchedOrder(order, indexer, schema.key.fields)
-    samples.check_suspects(view, schema, indexer, history.suspects)
-    accepted.unsampled[name] = indexer
     return order
-
-
-def check_empty_lookup[R](
-    target: Target, schema: Schema[Any, R], accepted: Accepted[R], name: str | None
-) -> None:
-    """Check on a sample of records that no pending migration changes the values of the index.
-
-    Such a migration would make lookups miss records. So this check runs after the first lookup that finds nothing.
-    """
-    if (indexer := accepted.unsampled.get(name)) is not None:
-        with one_snapshot(target) as view:
-            if (read(view, schema)).raw == accepted.raw:
-                samples.check_records(view, schema, indexer)
-        accepted.unsampled.pop(name, None)
 
 
 # ---- the first write under a definition ------------------------------------------------------------------------------
@@ -204,20 +188,28 @@ def prepare[R](
         return accepted.verified
     if accepted.prepared is None:
         indexers, history = _read_annex(tx, schema, accepted)
-        accepted.prepared = indexers.for_writer(history)
-    prepared = accepted.prepared
+        prepared = indexers.for_writer(history)
+        if missing := indexers.missing_unique(history):
+            if written:
+                remedy = "call create(), or write through a Table that does not declare it"
+                text = f"is unique, but is not stored, so a write could add a duplicate: {remedy}"
+                raise TableError(text, table=schema.layout.name, index=missing[0], code="no_index")
+            return _sampled(tx, schema, prepared, written)
+        accepted.prepared = prepared
+    prepared = _sampled(tx, schema, accepted.prepared, written)
     if written is None or written:
-        ignored = written or ()
-        suspects = [suspect for suspect in prepared.suspects if suspect.primary not in ignored]
+        accepted.verified = prepared
+        schema.cache.unprepared_writes = 0
+    return prepared
+
+
+def _sampled[R](
+    tx: Txn, schema: Schema[Any, R], prepared: Prepared[R], written: Collection[bytes] | None
+) -> Prepared[R]:
+    if written is None or written:
         samples.check_key_types(tx, schema)
         for indexer in prepared.doubtful:
-            samples.check_entries(tx, schema, indexer, ignored)
-            samples.check_suspects(tx, schema, indexer, suspects)
-        # Suspect entries of the records in `written` were not checked. This write may fail and leave them in place, so
-        # the checks count as passed only if no suspect was left out.
-        if suspects == prepared.suspects:
-            accepted.verified = prepared
-            schema.cache.unprepared_writes = 0
+            samples.check_entries(tx, schema, indexer, written or ())
     return prepared
 
 

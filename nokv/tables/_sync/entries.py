@@ -99,8 +99,6 @@ class EntryReader[R]:
         else:
             hits = self._hits(pairs, records)
         check_types(view, self.selected.order, self.selected.rows, is_empty=not hits)
-        if not hits and after is None:
-            definitions.check_empty_lookup(view, schema, accepted, self.index)
         return hits
 
     def _hits(self, pairs: list[KV], records: dict[bytes, bytes | None]) -> list[Hit]:
@@ -141,8 +139,6 @@ class EntryReader[R]:
                     if visitor is not None and not visitor(primary) and is_ordered:
                         break
             check_types(view, self.selected.order, self.selected.rows, is_empty=not count)
-            if not count and not above:
-                definitions.check_empty_lookup(view, self.schema, accepted, self.index)
         return count
 
     def _ranges_after(self, above: bytes) -> list[KeyRange]:

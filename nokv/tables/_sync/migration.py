@@ -24,7 +24,7 @@ from nokv.tables._sync.batches import BatchJob, RecordJob, Steps, next_batch
 from nokv.tables._sync.catalog import define_and_build
 from nokv.tables._sync.check import FIRST_CHUNK, next_chunk_size
 from nokv.tables._sync.drops import DROP_PAGES, drop
-from nokv.tables._sync.trials import confirm, retire, try_release
+from nokv.tables._sync.trials import confirm, read_release, retire, try_release
 from nokv.tables._sync.walks import Walk
 from nokv.tables._sync.writes import write
 from nokv.tables.definition import BuildPosition, Definition, primary_in
@@ -37,9 +37,10 @@ from nokv.tables.schema import Schema
 
 def migrate[R](steps: Steps, schema: Schema[Any, R], on_progress: OnProgress) -> None:
     """Raise the version, build the indexes that need this version, convert the records, and retire older releases."""
-    is_older = (definitions.read(steps.db, schema)).definition.version < schema.versions.newest
+    definitions.read(steps.db, schema)
+    release = read_release(steps.db, schema, set())
     # Try all records first, because raising the version cannot be undone.
-    trial = try_release(steps.db, schema, set(), in_full=is_older)
+    trial = try_release(steps.db, release, in_full=release.is_newer)
     trial.admit_migration()
     steps.run(_raise_version, schema)
     definition = define_and_build(steps, trial, on_progress, ())
@@ -49,7 +50,7 @@ def migrate[R](steps: Steps, schema: Schema[Any, R], on_progress: OnProgress) ->
     for name in sorted(trial.migrated_indexes):
         _Cleaning(schema, name).run(steps, _CleaningCursor())
     _Completion(schema, "", None).finish(steps)
-    if trial.is_provisional or not trial.has_compared:
+    if trial.release.unfinished or trial.wrong_indexes():
         confirm(steps.db, schema)
     steps.run(retire, schema, of_all=False)
 

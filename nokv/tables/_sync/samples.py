@@ -3,32 +3,23 @@
 # ruff: noqa
 """Compares a few stored keys with what the program computes.
 
-A program may run without `create`, and `create` trusts the `changes` of a migration. So a program may compute other
-entries than an index stores. The samples detect the usual cases cheaply, but can miss a fault. `plan`, `migrate` and
-`check` examine all records.
+A program may run without `create`, and so may compute other entries than an index stores. The samples detect the usual
+cases cheaply. `create`, `plan`, `migrate` and `check` examine all records.
 """
 
 from collections.abc import Container, Iterable
-from contextlib import suppress
 from typing import Any, Final
 
 from nokv.client._sync.transactions.txn import Txn
-from nokv.client.errors import PermissionDeniedError
 from nokv.tables import changes
 from nokv.tables._sync.walks import Target, Walk, peek, sample
 from nokv.tables.bounds import Row, type_probes
 from nokv.tables.definition import primary_in
-from nokv.tables.history import Suspect
 from nokv.tables.indexes import BAD_RECORD, Indexer, Order
 from nokv.tables.schema import Schema
 
 SAMPLE_ENTRIES: Final = 16
 """How many stored entries of an index `check_entries` recomputes before a program's first write."""
-SAMPLE_RECORDS: Final = 32
-"""The records that `check_records` reads from each end of the table.
-
-While a migration is pending, `check_records` runs once, after the first lookup that finds nothing.
-"""
 
 
 def check_entries[R](
@@ -42,70 +33,16 @@ def check_entries[R](
     pairs = sample(tx, indexer.place, SAMPLE_ENTRIES)
     entries = {prefix + primary_in(value): entry for entry, value in pairs if primary_in(value) not in ignored}
     for key, raw in (peek(tx, list(entries))).items():
-        _check_entry(tx, schema, indexer, key[len(prefix) :], raw, entries[key], is_stored=True)
-
-
-def check_suspects[R](
-    view: Target, schema: Schema[Any, R], indexer: Indexer[R], suspects: Iterable[Suspect]
-) -> None:
-    """Recompute the entries that `create` could not verify. Raises TableError if the stored index differs."""
-    for suspect in suspects:
-        if suspect.index == indexer.name and not indexer.is_building:
-            key = schema.layout.records + suspect.primary
-            with suppress(PermissionDeniedError):  # the user may read only some partitions
-                found = peek(view, [key, suspect.entry])
-                is_stored = primary_in(found.get(suspect.entry, b"")) == suspect.primary
-                if key in found:
-                    _check_entry(
-                        view, schema, indexer, suspect.primary, found[key], suspect.entry, is_stored=is_stored
-                    )
-
-
-def check_records[R](view: Target, schema: Schema[Any, R], indexer: Indexer[R]) -> None:
-    """Raises TableError unless a ready index has the entries of the first and the last records."""
-    expected = []
-    with suppress(PermissionDeniedError):  # the user may read only some partitions
-        # Read both ends, because after an interrupted `migrate` only the last records may be unconverted.
-        for reverse in (False, True):
-            for key, raw in sample(view, schema.layout.record_place, SAMPLE_RECORDS, reverse=reverse):
-                # Skip the transaction's own writes: during a loop (visits.Iteration), reads may not see their entries.
-                if isinstance(view, Txn) and view.writes.written(key):
-                    continue
-                primary = key[len(schema.layout.records) :]
-                with suppress(*BAD_RECORD):
-                    expected += [(entry, primary) for entry in indexer.entries(schema.records.decoded(primary, raw))]
-        stored = peek(view, list(dict(expected)))
-        for entry, primary in expected:
-            if primary_in(stored.get(entry, b"")) != primary:
-                error = indexer.mismatch(entry, primary)
-                error.add_note("If a migration changes this value, add the field to its `changes`; plan() names it.")
-                raise error
-
-
-def _check_entry[R](
-    view: Target,
-    schema: Schema[Any, R],
-    indexer: Indexer[R],
-    primary: bytes,
-    raw: bytes,
-    entry: bytes,
-    *,
-    is_stored: bool,
-) -> None:
-    """Raises TableError if the program and the index disagree about whether a record has this entry.
-
-    `is_stored` says whether the index has the entry.
-    """
-    try:
-        computed = indexer.entries(schema.records.decoded(primary, raw))
-    except BAD_RECORD:  # one unreadable record must not stop the calls for other records
-        return
-    if is_stored == (entry in computed):
-        return
-    own = computed[0] if is_stored and computed else entry
-    if indexer.index.has_one_entry and primary_in((peek(view, [own])).get(own, b"")) == primary:
-        return  # the right entry exists too, so `entry` is only a leftover, for example from a restore by NoKV 0.4
-    raise indexer.mismatch(own, primary)
+        primary = key[len(prefix) :]
+        try:
+            computed = indexer.entries(schema.records.decoded(primary, raw))
+        except BAD_RECORD:  # one unreadable record must not stop the calls for other records
+            continue
+        if entries[key] not in computed:
+            own = computed[0] if computed else entries[key]
+            # If the right entry exists too, the other one is only a leftover, for example from a restore.
+            if not indexer.index.has_one_entry or primary_in((peek(tx, [own])).get(own, b"")) != primary:
+                raise indexer.mismatch(own, primary)
 
 
 def check_key_types[R](tx: Txn, schema: Schema[Any, R]) -> None:

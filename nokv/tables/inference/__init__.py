@@ -4,8 +4,11 @@ Such code can change an indexed value, and lookups then miss records. A validato
 may edit an index function without raising the index's `version`. So this package reads bytecode, as an exception to the
 rule that NoKV does not inspect a user's functions. It calls them only with stored records.
 
-- `index_code` and the `*_digest` functions (releases/release.py) tell `create` whether to compare the indexes with the
-  records. Code that is not understood completely is compared at every start.
+- `index_code` and `code_digest` (releases/release.py) tell `create` whether to read the records. Code that is not
+  understood completely is compared at every start.
+- `function_code` refuses an index function that was edited under the same `version` and `revision`.
+- `may_read` (schema.py) tells whether a migration can change the input of an index function.
+- `may_vary` (releases/old_values.py) finds a `default_factory` that gives an old record no lasting value.
 - `may_change` (records/field_types.py) decides whether a field can be indexed without running the validators. In doubt
   it cannot, and a program whose record type lacks the field cannot write.
 - `Inferred.edited` (releases/trial.py) refuses a release that has edited a migration without `changes` whose records
@@ -28,6 +31,7 @@ from nokv.tables.definition import Definition
 from nokv.tables.history import History, MigrationIdentity, Step, StoredType, digest
 from nokv.tables.inference.code import Summary, is_of_library, summary, validators
 from nokv.tables.inference.code import may_change as may_change
+from nokv.tables.inference.code import may_vary as may_vary
 from nokv.tables.records.stored_types import Description
 from nokv.tables.records.unknown_fields import canonical
 from nokv.tables.records.versions import Migration, Versions, renamed
@@ -48,17 +52,20 @@ class IndexCode(NamedTuple):
     """Whether an equal `digest` shows that the code is unchanged."""
 
 
+class FunctionCode(NamedTuple):
+    """The program's own code in the functions of an index. Two digests are comparable only under the same label."""
+
+    label: str
+    digest: str
+
+
 class Inferred(NamedTuple):
     """What `Inference` has found out about the migrations of a release, including the `changes` they do not declare."""
 
     paths: Mapping[int, Set[str]]
     """For each migration that has converted a record, the fields that it has changed."""
     edited: set[int]
-    reconfigured: set[int]
-    """The versions whose migrations have changed.
-
-    In `edited`, the code has changed. In `reconfigured`, other values of variables give a stored record another result.
-    """
+    """The versions whose migrations have other code, or give a stored record another result."""
     identities: dict[int, MigrationIdentity]
     """For each migration, the hashes of its code and results. The history stores them to detect later edits."""
 
@@ -79,27 +86,30 @@ class Inferred(NamedTuple):
         return [structs.replace(step, changes=(*self.paths[to], *single)) for to, step in steps.items()]
 
 
-def needs_records(versions: Versions, oldest: int) -> bool:
-    """Whether a migration above the version `oldest` has no `changes`, so that only the records show its effect."""
-    return any(one.changes is None for to, one in versions.migrations.items() if to > oldest)
+def code_digest(versions: Versions, record: Description) -> str:
+    """A hash of the migrations, and of the validators of the record type."""
+    logic = list(map(_logic, versions.migrations.values()))
+    return digest(_codes(versions), logic, [one.lines for one in _validator_summaries(record)])
 
 
-def migrations_digest(versions: Versions) -> str:
-    """A hash of the migrations without `changes`."""
-    return digest(_codes(versions))
-
-
-def code_digest(versions: Versions, record: Description, functions: Sequence[object]) -> str:
-    """A hash of the migrations without `changes`, of the validators of the record type, and of index functions."""
-    validator_lines = [one.lines for one in _validator_summaries(record)]
-    return digest(_codes(versions), validator_lines, summary(functions, list(record.classes)).lines)
-
-
-def index_code(record: Description, functions: Sequence[object]) -> IndexCode:
-    """The code of an index: the validators that may change its fields or the input of its functions, and these."""
+def index_code(record: Description, functions: Sequence[object], fields: Set[str] | None) -> IndexCode:
+    """The code of an index: its functions, and the validators of `fields`. None stands for all fields."""
     own = summary(functions, list(record.classes))
-    summaries = [one for one in (own, *_validator_summaries(record)) if one.lines]
+    summaries = [one for one in (own, *_validator_summaries(record, fields)) if one.lines]
     return IndexCode(digest([one.lines for one in summaries]), all(one.is_complete for one in summaries))
+
+
+def function_code(record: Description, functions: Sequence[object], version: int, revision: int) -> FunctionCode:
+    """Identify the functions of an index, without the installed packages and the values of variables."""
+    lines = summary(functions, list(record.classes), with_variables=False).lines
+    return FunctionCode(f"{COMPILER}{version}.{revision}", digest(lines))
+
+
+def may_read(record: Description, functions: Sequence[object], paths: Sequence[str]) -> bool:
+    """Whether functions name one of the stored fields `paths`, also in another spelling such as `userId`."""
+    lines, is_complete = summary(functions, list(record.classes), with_sources=True)
+    names = {"*", *(name.replace("_", "").lower() for _, text in lines for name in text.split("."))}
+    return any(not is_complete or path.partition(".")[0].replace("_", "").lower() in names for path in paths)
 
 
 def check_repeatable(versions: Versions, raw: bytes, body: bytes) -> None:
@@ -128,7 +138,6 @@ class Inference:
         self._highest_key = dict.fromkeys(self._own, "g")
         """For each migration, the highest digest that a record may have to join the sample of results. Digests are
         hexadecimal, so the initial "g" sorts above all of them and admits every record."""
-        self._reconfigured: Final[set[int]] = set()
         # The code of another compiler cannot be compared. `add` then finds an edit by the results for stored records.
         self._edited: Final = {
             to
@@ -149,7 +158,7 @@ class Inference:
             return
         result = own.results[key] = self._hash(converted)
         if former.get(key, result) != result:
-            self._note_other_result(to)
+            self._edited.add(to)
         # Keep the records with the lowest hashes, which are an even sample of the whole table.
         if len(own.results) > 2 * RESULTS_MAX:
             for extra in sorted(own.results)[RESULTS_MAX:]:
@@ -166,10 +175,7 @@ class Inference:
             stored = self._stored.get(to)
             if own.results or stored is None or stored.logic != own.logic:
                 identities[to] = structs.replace(own, results=dict(sorted(own.results.items())[:RESULTS_MAX]))
-        return Inferred(paths, self._edited, self._reconfigured, identities)
-
-    def _note_other_result(self, to: int) -> None:
-        (self._reconfigured if self._former[to].logic == self._own[to].logic else self._edited).add(to)
+        return Inferred(paths, self._edited, identities)
 
     def _hash(self, body: bytes) -> str:
         return digest(canonical(self._versions.format.decode(body)))
@@ -185,10 +191,12 @@ def _is_guarded(to: int, versions: Versions, definition: Definition, history: Hi
     return to in history.migrations and versions.migrations[to].upgrade is not None
 
 
-def _validator_summaries(record: Description) -> list[Summary]:
+def _validator_summaries(record: Description, fields: Set[str] | None = None) -> list[Summary]:
     classes = list(record.classes)
-    found = [summary(validators(kind), [kind, *classes]) for kind in classes]
-    in_annotations = summary([one for one in record.functions if not is_of_library(one)], classes)
+    found = [summary(validators(kind, fields), [kind, *classes]) for kind in classes]
+    in_classes = [one for kind in classes for one in validators(kind)]
+    others = [one for one in record.functions if not is_of_library(one) and one not in in_classes]
+    in_annotations = summary(others, classes)
     return [*found, in_annotations] if in_annotations.lines else found
 
 

@@ -13,7 +13,7 @@ import builtins
 import copyreg
 import dis
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from functools import cache, partial
 from hashlib import blake2b
@@ -55,6 +55,10 @@ _PURE_LIBRARIES: Final = (_LIBRARIES - sys.stdlib_module_names) | {
     *("uuid", "warnings", "zlib", "zoneinfo", "blake2", "md5", "sha1", "sha2", "sha3", "sre"),
 }
 """The libraries whose results count as determined by their arguments. `_struct` counts as `struct`."""
+_SOURCES: Final = {"time", "random", "secrets", "os", "posix", "nt", "platform", "socket", "getpass"}
+"""The libraries that give varying results, but change no record."""
+_VARYING: Final = {"now", "utcnow", "today", "uuid1", "uuid4", "uuid6", "uuid7", "uuid8", "next", "__next__"}
+"""The functions in `_PURE_LIBRARIES` whose results vary."""
 _DYNAMIC_BUILTINS: Final = {"open", "input", "eval", "exec", "globals", "locals", "__import__"}
 _INDIRECT_WRITES: Final = {
     *("setattr", "__setattr__", "force_setattr", "delattr", "__delattr__", "__dict__", "vars"),
@@ -109,7 +113,9 @@ class Summary(NamedTuple):
     is_complete: bool
 
 
-def summary(roots: Iterable[object], owners: Sequence[type] = (), *, with_variables: bool = True) -> Summary:
+def summary(
+    roots: Iterable[object], owners: Sequence[type] = (), *, with_variables: bool = True, with_sources: bool = False
+) -> Summary:
     """Summarise functions. Roots that are None are skipped.
 
     Args:
@@ -117,8 +123,9 @@ def summary(roots: Iterable[object], owners: Sequence[type] = (), *, with_variab
         with_variables: whether to include the data in default arguments and outer variables, and the code of other
             installed packages. Without them, only an edit of the program's code changes the summary, which then skips
             what it does not understand.
+        with_sources: whether code that reads the clock, random numbers or the environment counts as understood.
     """
-    walk = _Walk(owners, with_variables=with_variables)
+    walk = _Walk(owners, _PURE_LIBRARIES | _SOURCES if with_sources else _PURE_LIBRARIES, with_variables=with_variables)
     try:
         for root in roots:
             if root is not None:
@@ -137,8 +144,9 @@ class _NotUnderstoodError(Exception):
 class _Walk:
     """One call of `summary`. It has a method for each kind of value."""
 
-    def __init__(self, owners: Sequence[type], *, with_variables: bool) -> None:
+    def __init__(self, owners: Sequence[type], libraries: Container[str], *, with_variables: bool) -> None:
         self.lines: Final[list[_Line]] = []
+        self._libraries = libraries
         self._with_variables = with_variables
         self._owners = {base for owner in owners for base in owner.__mro__}
         self._namespaces: dict[Any, None] = {
@@ -171,7 +179,9 @@ class _Walk:
         elif kind in _WRAPPERS:
             names = ("func", "args", "keywords", "__func__", "fget", "fset")
             self._add_all([getattr(value, name) for name in names if hasattr(value, name)], depth + 1)
-            self._variable(getattr(value, "__self__", None), depth + 1)
+            bound = getattr(value, "__self__", None)
+            if not any(bound is owner for owner in self._owners):  # a subclass of a record inherits the same validator
+                self._variable(bound, depth + 1)
         elif kind is BuiltinFunctionType or kind in _DESCRIPTORS:
             self._builtin(value, depth + 1)
         elif issubclass(kind, ModuleType):
@@ -349,7 +359,7 @@ class _Walk:
 
     def _library(self, module: object) -> None:
         """Note that the code uses a module that the walk does not enter."""
-        if _package_of(module).lstrip("_") not in _PURE_LIBRARIES:
+        if _package_of(module).lstrip("_") not in self._libraries:
             self._unknown()
 
     def _object(self, value: Any, depth: int) -> None:
@@ -388,13 +398,15 @@ class _Walk:
         return "site-packages" not in file and "dist-packages" not in file
 
 
-def validators(kind: type, *, of_fields: bool = True) -> list[object]:
-    """The functions of a class that run when a record is decoded."""
+def validators(kind: type, fields: Set[str] | None = None) -> list[object]:
+    """The functions of a class that run when a record is decoded. `fields` restricts the validators of fields."""
     code = getattr(kind, "__pydantic_decorators__", None)
-    groups = ["model_validators", "field_validators"] if of_fields else ["model_validators"]
+    decorated = list(getattr(code, "model_validators", {}).values())
+    of_fields = getattr(code, "field_validators", {}).values()
+    decorated += [one for one in of_fields if fields is None or (fields and {"*", *fields} & set(one.info.fields))]
     names = ("__post_init__", "__attrs_post_init__", "model_post_init")
     hooks = [vars(base).get(name) for base in kind.__mro__ if _is_own(base.__module__) for name in names]
-    found = [*hooks, *(one.func for group in groups for one in getattr(code, group, {}).values())]
+    found = [*hooks, *(one.func for one in decorated)]
     # For private attributes, pydantic adds a hook of its own, which may wrap that of the program.
     return [one for one in found if one is not None and not is_of_library(one)]
 
@@ -407,11 +419,17 @@ def is_of_library(function: object) -> bool:
 
 def may_change(owner: type, field: str, *, is_scalar: bool) -> bool:
     """Whether validators of a whole record may change a field. Code that only reads a scalar does not change it."""
-    lines, is_complete = summary(validators(owner, of_fields=False), [owner])
+    lines, is_complete = summary(validators(owner, set()), [owner], with_sources=True)
     return not is_complete or any(
         name in _INDIRECT_WRITES or (name == field and not (is_scalar and operation == "LOAD_ATTR"))
         for operation, name in lines
     )
+
+
+def may_vary(factory: object) -> bool:
+    """Whether a `default_factory` may give another value tomorrow."""
+    lines, is_complete = summary([factory])
+    return not is_complete or any(name in _VARYING and operation != "str" for operation, name in lines)
 
 
 def _outer_variables(code: CodeType) -> tuple[list[str], dict[str, set[str]]]:

@@ -23,21 +23,19 @@ from nokv.tables.history import History, StoredType
 from nokv.tables.records.field_types import lacks
 from nokv.tables.records.fields import Fields, MissingFieldError, store_default
 from nokv.tables.records.stored_types import Description
-from nokv.tables.records.unknown_fields import erased, may_lose_fields, unknown_values, with_unknown_fields
+from nokv.tables.records.unknown_fields import may_lose_fields, unknown_values, with_unknown_fields
 from nokv.tables.records.versions import Versions, header_of
 from nokv.tables.values import shown
 
 Pinned = Sequence[tuple[list[str], dict[int, Any]]]
-"""The path and the defaults of each field that every write stores; see `History.pinned`."""
+"""The path and the defaults of each field that every write stores; see `History.pinned` and `disputed`."""
 
 type Captured[R] = tuple[R, Any, bytes, R]
 """An object of the program, its primary key and its bytes at one moment, and the object decoded from these bytes."""
 
 NO_HISTORY: Final = History()
 LOGGED_FIELDS_MAX: Final = 100
-"""The most names of kept or erased fields that a table logs. Their paths may contain keys of dicts, whose number has no
-limit.
-"""
+"""The most names of kept fields that a table logs. Their paths may contain any number of keys of dicts."""
 
 
 class Record[R](Struct, frozen=True):
@@ -109,7 +107,7 @@ class RecordCodec[K, R]:
         self._keeps_unknown = keeps_unknown
 
         # Volatile
-        self._logged_fields: dict[str, set[str]] = {}
+        self._logged_fields: set[str] = set()
 
     @cached_property
     def description(self) -> Description:
@@ -271,8 +269,6 @@ class RecordCodec[K, R]:
             return any(fnmatchcase(path, one) for one in removed) or history.is_default(path, value)
 
         document = with_unknown_fields(stored, known, new, (typed, plain), may_erase) if self._keeps_unknown else new
-        lost = {path for path, value in erased(stored, known, document, new) if not history.is_default(path, value)}
-        self._log_once("%s erases values of fields that its record type lacks (%s)", lost)
         if document == new:
             return body
         try:
@@ -285,14 +281,14 @@ class RecordCodec[K, R]:
         # decodes the same bytes differently each time.
         if difference(plain, record, data_fields) and not difference(plain, self._codec.decode(body), data_fields):
             return body
-        text = "%s keeps stored fields that its record type lacks (%s): if obsolete, pass unknown_fields='drop'"
-        self._log_once(text, {path for path, _ in unknown_values(document, new)})
+        self._log_kept({path for path, _ in unknown_values(document, new)})
         return merged
 
-    def _log_once(self, text: str, fields: set[str]) -> None:
-        logged = self._logged_fields.setdefault(text, set())
+    def _log_kept(self, fields: set[str]) -> None:
+        logged = self._logged_fields
         if new := sorted(fields - logged)[: max(0, LOGGED_FIELDS_MAX - len(logged))]:
             logged.update(new)
+            text = "%s keeps stored fields that its record type lacks (%s): if obsolete, pass unknown_fields='drop'"
             log.warning(text, subject(self._layout.name), ", ".join(new))
 
 

@@ -79,12 +79,16 @@ def stored_steps(name: str, each: str | bool, stored: StoredField | None) -> lis
 
 
 def store_default(found: object, steps: list[str], defaults: Mapping[int, object], level: int = 0) -> None:
-    """Add a field to a document that lacks it."""
-    if level < len(steps) and isinstance(found, dict | list):
-        if isinstance(found, dict) and level in defaults:
+    """Add a field to a document that lacks it. The step "*" stands for all keys of a dict."""
+    if level == len(steps):
+        return
+    if isinstance(found, list):
+        for element in found:
+            store_default(element, steps, defaults, level + (steps[level] == ELEMENT))
+    elif isinstance(found, dict):
+        if level in defaults:
             found.setdefault(steps[level], deepcopy(defaults[level]))
-        children = found if isinstance(found, list) else [found.get(steps[level])]
-        for inner in children:
+        for inner in found.values() if steps[level] == "*" else [found.get(steps[level])]:
             store_default(inner, steps, defaults, level + 1)
 
 

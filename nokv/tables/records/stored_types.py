@@ -64,6 +64,10 @@ class Description:
     def __init__(self, kind: Any) -> None:
         self.fields: Final[dict[str, TypeField]] = {}
         self.classes: Final[dict[type, None]] = {}
+        self.factories: Final[dict[str, object]] = {}
+        """The `default_factory` of each field that `is_computed`."""
+        self.omitted: Final[dict[str, object]] = {}
+        """The defaults that `omit_defaults` leaves out, in their stored form."""
         self.functions: Final[list[object]] = []
         """The validators in a schema of pydantic, including those in `Annotated`."""
         self._references: dict[str, Any] = {}
@@ -119,6 +123,8 @@ class Description:
             default = None if value is NODEFAULT and factory is None else ""
             with suppress(TypeError):
                 default = digest(msgspec.to_builtins(value, order="deterministic"))
+                if owner.omits_defaults and not owner.is_array:
+                    self.omitted[prefix + name] = msgspec.to_builtins(value, builtin_types=(bytes,))
             is_record = any(
                 hasattr(factory, one) for one in ("__struct_fields__", "__dataclass_fields__", "model_fields")
             )
@@ -126,13 +132,16 @@ class Description:
             if (twin := self.fields.get(prefix + name)) is not None:  # another member of a union has this field too
                 types = types.union(twin.types)
                 default = default if default == twin.default else default and None
+            is_computed = factory is not None and value is NODEFAULT and not is_record
+            if is_computed:
+                self.factories[prefix + name] = factory
             self.fields[prefix + name] = TypeField(
                 tuple(sorted(types)),
                 default,
                 position=at if owner.is_array else None,
                 omits_default=owner.omits_defaults or value is UNSET,
                 is_closed=owner.is_closed,
-                is_computed=factory is not None and value is NODEFAULT and not is_record,
+                is_computed=is_computed,
             )
 
     def _of_pydantic(self, node: Mapping[str, Any]) -> Iterator[Member]:

@@ -42,15 +42,6 @@ def unknown_values(stored: object, known: object, path: str = "") -> Iterator[tu
             yield from unknown_values(value, seen, path)
 
 
-def erased(stored: object, known: object, merged: object, new: object) -> Iterator[tuple[str, object]]:
-    """The unknown values of `stored` that `merged` lacks. None counts as no value."""
-    kept = Counter((path, canonical(value)) for path, value in unknown_values(merged, new))
-    for path, value in unknown_values(stored, known):
-        kept[identity := (path, canonical(value))] -= 1
-        if kept[identity] < 0 and value is not None:
-            yield path, value
-
-
 def canonical(document: object) -> str:
     """A text that does not depend on the order of the fields."""
     if isinstance(document, dict):
@@ -159,6 +150,5 @@ def _elements(stored: list[Any], known: list[Any], new: list[Any], path: str, ma
 def _refusal(subject: str) -> ErasingError:
     text = "has fields that the record type of this program lacks, and the write would erase them"
     return ErasingError(
-        f"{subject} {text}: update the program, or call retire_other_releases() if no release uses them, for example "
-        "if an old process has restarted during a rollout"
+        f"{subject} {text}: update the program, or call retire_other_releases() if no release uses them"
     )

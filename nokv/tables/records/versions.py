@@ -38,8 +38,7 @@ class Migration:
         upgrade: converts a record of the previous version to this version.
         downgrade: reverses `upgrade`, so that programs of both versions can use the table at the same time.
         changes: the stored names of all fields that `upgrade` adds, removes or changes, such as "lines.price". "*"
-            stands for any name. If it is None, the first `create` reads all records, and so does each lookup in an
-            index until `migrate`.
+            stands for any name. If it is None, each lookup in an index reads all records until `migrate`.
 
     Raises:
         TypeError: an argument has the wrong type.
@@ -124,7 +123,6 @@ class Versions:
         self._has_headers = codec in FORMATS
         self.has_functions: Final = not self.only_rename(0)
         self.has_undeclared_functions: Final = not self.are_declared(0)
-        self.has_declarations: Final = any(one.changes is not None for one in self.migrations.values())
 
     def of(self, raw: bytes) -> tuple[int, bytes]:
         """The version of a stored record, and its bytes without the header."""
@@ -196,12 +194,13 @@ class Versions:
         """Whether it is known which fields the migrations above a version change."""
         return all(step.changes is not None for to, step in self.steps.items() if to > version)
 
+    def changed_fields(self, version: int) -> list[str]:
+        """The fields that the migrations above a version declare, by their names in this program."""
+        return [self.name_now(to, one) for to, step in self.steps.items() if to > version for one in step.changes or ()]
+
     def changes(self, version: int, path: str) -> bool:
         """Whether a migration above a version declares a change of a field, or of a part of it."""
-        names = [
-            self.name_now(to, one) for to, step in self.steps.items() if to > version for one in step.changes or ()
-        ]
-        return overlaps(path, names)
+        return overlaps(path, self.changed_fields(version))
 
     def name_now(self, version: int, field: str) -> str:
         """Translate the name that a field has in `version` to its name in this program."""

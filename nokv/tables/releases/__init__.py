@@ -2,6 +2,7 @@
 
 release        the release beside the stored table: its new indexes, and what `create` must read
 dry_run        tries the release on each stored record
+old_values     finds a record to which the release gives another value
 trial          judges the findings, and adds the release to the history
 
 declaration    the next definition, from what a program declares
@@ -12,8 +13,8 @@ decides what `create` does with them; *strict* means `require_compatible=True`.
 
 | finding           | meaning                                                          | create | strict create |
 |-------------------|------------------------------------------------------------------|--------|---------------|
-| refusal           | A migration or an index would give wrong results, or a unique    | raises | raises        |
-|                   | index would have duplicates.                                     |        |               |
+| refusal           | A record would get another value, a lookup would miss it, or a   | raises | raises        |
+|                   | unique index would have duplicates.                              |        |               |
 | failure           | The release cannot read, convert or index one stored record.     | warns  | raises        |
 | obstacle, STOPS   | The release cannot run beside another one, or before `migrate`.  | warns  | raises        |
 | obstacle, WARNING | A limit or tag changes, or the other release is not the latest.  | warns  | warns         |

@@ -136,7 +136,7 @@ RULES: Final = (
         SingleField,
         lambda one: one.field.is_computed,
         "A field whose `default_factory` is a function, such as `uuid4`, is added or removed",
-        "Use a constant default, and store the values with `scan().update(...)`",
+        "Use a constant default until no release without the field runs",
         "the field {0.path!r} has a default_factory, so a record that lacks it may get another value in each read",
         severity=Severity.RISK,
     ),

@@ -9,7 +9,7 @@ from msgspec import structs
 from nokv.client.errors import UsageError
 from nokv.tables import values
 from nokv.tables.definition import Annex, Definition, IndexDefinition, IndexState
-from nokv.tables.errors import TableError, log, subject
+from nokv.tables.errors import IndexNotReadyError, TableError, log, subject
 from nokv.tables.history import History
 from nokv.tables.indexers import Indexers
 from nokv.tables.records.field_types import field_types, lacks, literal_values, unsupported_type
@@ -69,17 +69,18 @@ def raised[R](schema: Schema[Any, R], definition: Definition, annex: Annex) -> t
     return after, Annex(fields, dropped).for_fields_of(after)
 
 
-def check_enforced[R](schema: Schema[Any, R], definition: Definition, unique: Iterable[str], *, may_wait: bool) -> None:
-    """Raises TableError unless these unique indexes are ready, and stored as the program declares them."""
-    for name in unique:
-        declared = schema.indexes[name].definition
-        if may_wait and name not in definition.indexes and schema.waits_for_migration(declared, definition):
-            log.warning("%s refuses no duplicates until migrate() has built it", subject(schema.layout.name, name))
+def check_enforced[R](schema: Schema[Any, R], definition: Definition, names: Iterable[str]) -> None:
+    """Raises TableError unless the unique indexes among these are ready, and have the values that the program reads."""
+    for name in names:
+        if not schema.indexes[name].definition.unique:
             continue
         try:
             schema.ready_index(definition, name)
+            if name in schema.searched(definition, History()) or schema.has_migrated_input(name, definition):
+                text = "has a field that a migration changes, so it can miss duplicates until migrate() has completed"
+                raise IndexNotReadyError(text, table=schema.layout.name, index=name)
         except TableError as error:
-            error.add_note("This unique index is not enforced. To start without it, pass require_unique=False.")
+            error.args = (f"{error}. This unique index is not enforced: to start anyway, pass require_unique=False",)
             raise
 
 
@@ -101,7 +102,6 @@ def missing_indexes[R](
             _check_declaration(schema, name, declared)
             if not schema.waits_for_migration(declared, definition):
                 missing[name] = declared.renamed(partial(schema.versions.name_in, definition.version))
-        _warn_of_where(schema, name)
     return missing
 
 
@@ -117,27 +117,15 @@ def _check_declaration[R](schema: Schema[Any, R], name: str | None, index: Index
             hint = f"pass each={field!r} for its elements" if kind in ("list", "set") else "name one of its fields"
             raise UsageError(f"{owner}: the field {field!r} is a {kind}, which has no order: {hint}")
     for field, value in index.constants.items():
-        names = field_types(record_type, schema.codec_name, field).names
-        if value is not None and values.type_name(value) not in names:
-            raise UsageError(f"{owner}: where has {value!r} for {field!r}, whose type is {' or '.join(sorted(names))}")
-
-
-def _warn_of_where[R](schema: Schema[Any, R], name: str) -> None:
-    """Log a warning for each value in the `where` of a declared index that no record of this program can have."""
-    constants = schema.indexes[name].definition.constants
-    for field, value in constants.items():
         if value is None:
             continue
-        literals = literal_values(schema.record_type, field)
-        types = field_types(schema.record_type, schema.codec_name, field).expected(constants)
-        if literals and value not in literals:
-            fault = f"is always {' or '.join(dict.fromkeys(map(repr, literals)))}"
-        elif types and values.type_name(value) not in types:
-            fault = f"has the type {' or '.join(sorted(types))}"
-        else:
-            continue
-        text = f"selects no record of this program: where has {value!r:.80}, but the field {field!r} {fault}"
-        schema.mistakes.warn((name, "where", field), f"{subject(schema.layout.name, name)} {text}")
+        types = field_types(record_type, schema.codec_name, field)
+        names = types.expected(index.constants) or types.names
+        if values.type_name(value) not in names:
+            raise UsageError(f"{owner}: where has {value!r} for {field!r}, whose type is {' or '.join(sorted(names))}")
+        if (literals := literal_values(record_type, field)) and value not in literals:
+            allowed = " or ".join(dict.fromkeys(map(repr, literals)))
+            raise UsageError(f"{owner}: where has {value!r:.80} for {field!r}, which is always {allowed}")
 
 
 def unfinished_drops[R](schema: Schema[Any, R], definition: Definition) -> list[str | None]:

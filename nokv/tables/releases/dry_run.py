@@ -1,21 +1,21 @@
 """Tries a release of a program on each stored record, without writing anything.
 
-It decodes and converts the record, verifies the `changes` of the migrations, and computes the index entries. trial.py
-judges the findings.
+It decodes and converts the record, verifies the `changes` of the migrations and the values that the record gets, and
+computes the index entries. trial.py judges the findings.
 """
 
 from collections.abc import Callable
 from typing import Final
 
 from nokv.client.errors import CodecError, NokvError
-from nokv.client.spaces.round_trip import difference, place
 from nokv.tables.comparison import DIFFERENCES_MAX, SeenEntries
-from nokv.tables.errors import RecordError, call_program
+from nokv.tables.errors import RecordError, TableError, call_program
 from nokv.tables.indexes import BAD_RECORD
+from nokv.tables.inference import check_repeatable
 from nokv.tables.records.codec import Record
 from nokv.tables.records.unknown_fields import may_lose_fields
 from nokv.tables.records.versions import changed_paths, header_of, is_declared, overlaps
-from nokv.tables.releases.compatibility import Severity
+from nokv.tables.releases.old_values import OldValues
 from nokv.tables.releases.release import Release
 from nokv.tables.values import are_same, shown
 
@@ -39,7 +39,7 @@ class DryRun[R]:
         self._indexers = indexers = release.final_indexers
         version = self._definition.version
         self._is_reversible = version < schema.versions.newest and schema.versions.is_reversible(version)
-        self._has_computed = any(one.is_computed for one in schema.records.stored_type.fields.values())
+        self._old_values = OldValues(schema, release.history)
 
         # Volatile
         unproved = [one for one in indexers if one.is_building or one.name in release.searched]
@@ -53,16 +53,18 @@ class DryRun[R]:
         self.records = self.older = self.failed = self.unstable = 0
         self.highest = version
         self.failures: Final[dict[object, NokvError]] = {}
-        self.moved: list[NokvError] = []
-        """The error of a record whose primary key a migration changes."""
+        self.wrong: Final[dict[str, NokvError]] = {}
+        """For each way in which a migration gives a wrong result, the error of the first such record."""
+        self.changed_value: TableError | None = None
+        """The error of the first record to which the record type gives another value than earlier releases did."""
         self.unknown: set[str] | None = None
         """The stored fields that all converted records have, and the record type lacks."""
         self.paths: Final[dict[int, set[str]]] = {}
         """For each migration that has converted a record, the fields that it has changed."""
         self.renamed: Final[dict[str, bool]] = {}
         """For each field that a Rename names, whether a record has it."""
-        self.obstacles: Final[dict[str, tuple[str, Severity]]] = {}
-        """For each kind of obstacle, its severity and a message about the first record that has caused it."""
+        self.random_value: RecordError | None = None
+        self.failed_downgrade: RecordError | None = None
 
     def add(self, primary: bytes, raw: bytes) -> None:
         """Try a stored record."""
@@ -73,10 +75,13 @@ class DryRun[R]:
         self.highest = max(self.highest, version)
         try:
             is_older = self._versions.oldest <= version < self._versions.newest
-            record = self._converted(primary, version, body) if is_older else schema.records.decoded(primary, raw)
-            again = schema.records.decoded(primary, raw) if self._may_vary or self._has_computed else record
-            if self._has_computed and "default" not in self.obstacles:
-                self._compare_reads(record, again)
+            changed = set[str]()
+            if is_older:
+                record = self._converted(primary, version, body, changed)
+            else:
+                record = schema.records.decoded(primary, raw)
+            self.changed_value = self.changed_value or self._old_values.error(record, version, changed)
+            again = schema.records.decoded(primary, raw) if self._may_vary else record
             for indexer in self.tried:
                 entries = indexer.entries(record)
                 if indexer in self._may_vary:
@@ -88,25 +93,20 @@ class DryRun[R]:
             if len(self.failures) < DIFFERENCES_MAX:
                 self.failures[shown(primary)] = error
 
-    def _compare_reads(self, record: Record[R], again: Record[R]) -> None:
-        if found := difference(record.typed, again.typed):
-            fault = f"{place(found.path)} of the record {shown(record.primary)!r:.80} differs in each read"
-            self.obstacles["default"] = f"{fault}: write the records again, which stores their defaults", Severity.RISK
-
-    def _converted(self, primary: bytes, version: int, stored: bytes) -> Record[R]:
-        """Convert an older record, and try to write it. Raises BAD_RECORD."""
+    def _converted(self, primary: bytes, version: int, stored: bytes, changed: set[str]) -> Record[R]:
+        """Convert an older record, add the fields that differ to `changed`, and try to write it. Raises BAD_RECORD."""
         schema = self._schema
         versions = self._versions
         body = stored
         try:
             for to in range(version + 1, versions.newest + 1):
-                body, document = self._upgraded(primary, to, body)
+                body, document = self._upgraded(primary, to, body, changed)
             record = Record(primary, header_of(versions.newest) + body, call_program(schema.codec.decode, body))
             is_plain = self._is_plainly_written(record, document)
             # Convert again to see whether the result is repeatable. This is unnecessary if `_is_plainly_written` has
             # already downgraded the record and upgraded it to the same result.
             if not (is_plain and self._is_reversible):
-                self.unstable += body != versions.upgraded(header_of(version) + stored)
+                self._convert_again(primary, header_of(version) + stored, body)
         except CodecError as error:
             raise schema.layout.record_error(primary, str(error)) from error
         if self.unknown != set():
@@ -116,8 +116,18 @@ class DryRun[R]:
             self._try_writes(record)
         return record
 
-    def _upgraded(self, primary: bytes, to: int, body: bytes) -> tuple[bytes, object]:
-        """The bytes and the document after one migration. Raises CodecError, also if its `changes` are wrong."""
+    def _convert_again(self, primary: bytes, raw: bytes, body: bytes) -> None:
+        if body == self._versions.upgraded(raw):
+            return
+        self.unstable += 1
+        if not self._versions.has_undeclared_functions:  # otherwise each read of the record raises this error
+            try:
+                check_repeatable(self._versions, raw, body)
+            except CodecError as error:
+                self.random_value = self.random_value or self._schema.layout.record_error(primary, str(error))
+
+    def _upgraded(self, primary: bytes, to: int, body: bytes, changed: set[str]) -> tuple[bytes, object]:
+        """The bytes and the document after one migration. Raises CodecError."""
         versions = self._versions
         step = self._versions.steps[to]
         paths = self.paths.setdefault(to, set())
@@ -126,18 +136,22 @@ class DryRun[R]:
         for field, is_stored, overwrites in versions.renames(to, body):
             self.renamed[field] = is_stored or self.renamed.get(field, False)
             if overwrites:
-                text = f"the Rename of {field!r} overwrites another value in the record {shown(primary)!r:.80}"
-                self.obstacles.setdefault(f"Rename of {field}", (text, Severity.STOPS))
+                self._note_wrong("Rename", primary, f"the Rename of {field!r} overwrites another value")
         if not step.renamed:
             for path in changed_paths(versions.format.decode(body), document):
+                changed.add(versions.name_now(to, path) or "*")
                 if path not in paths:
-                    self._note_change(to, path)
+                    self._note_change(primary, to, path)
         self._on_step(to, body, converted)
         return converted, document
 
-    def _note_change(self, to: int, path: str) -> None:
+    def _note_wrong(self, kind: str, primary: bytes, text: str) -> None:
+        self.wrong.setdefault(kind, self._schema.layout.record_error(primary, text))
+
+    def _note_change(self, primary: bytes, to: int, path: str) -> None:
         if not is_declared(path, self._versions.steps[to].may_change):
-            raise CodecError(f"the migration to version {to} changes {path or '*'!r}, which is not in its changes")
+            text = f"the migration to version {to} changes {path or '*'!r}, which is not in its changes: add it there"
+            self._note_wrong("changes", primary, text)
         self.paths[to].add(path if len(self.paths[to]) < PATHS_MAX else "*")
         now = [self._versions.name_now(to, path) or "*"]
         for indexer in self._indexers:
@@ -165,10 +179,10 @@ class DryRun[R]:
         primary = record.primary
         key = schema.records.key_of(record.typed)
         if not are_same([(key,)], [(shown(primary),)]):
-            self.moved = [schema.layout.record_error(primary, f"the migration changes its key to {key!r:.80}")]
+            self._note_wrong("key", primary, f"the migration changes its key to {key!r:.80}")
         converted = schema.records.converted(primary, record.raw)
         schema.records.to_store(converted, record.raw, self._final)
         try:
             schema.records.to_store(converted, record.raw, self._definition)
         except RecordError as error:
-            self.obstacles.setdefault("downgrade", (f"writes fail until migrate(): {error}", Severity.STOPS))
+            self.failed_downgrade = self.failed_downgrade or error

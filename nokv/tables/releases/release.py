@@ -1,28 +1,17 @@
-"""Compares a release of a program with its stored table, and decides what `create` must read before the release starts.
+"""Compares a release of a program with its stored table, and decides whether `create` must read the records.
 
-`create` reads records at the first start of a release, in these cases:
-
-    a pending migration has no `changes`        it tries the release on all records
-    an index is doubtful, and no declared       it compares that index with all records
-      migration has records left to convert
-    the code or a default of a doubtful index   it compares that index with the unconverted records, because it never
-      has changed beside such a migration       calls a declared migration. The differences become suspects
-
-The history remembers the fingerprints of the releases that have passed. An index is compared again if a release with
-other code for this index has started since then, unless their validators trust each other (`History.trusts`). An index
-whose code is not understood completely is compared at every start.
+A release is checked at its first start, unless `plan` has done that. A later start only compares the indexes for which
+other code has started since, or whose code is not understood completely.
 """
 
 from functools import cached_property
 from typing import Any, Final
 
-from nokv.tables import inference
 from nokv.tables.definition import Annex, Definition
 from nokv.tables.errors import TableError
 from nokv.tables.history import History, digest
 from nokv.tables.indexers import Indexers
 from nokv.tables.indexes import Indexer
-from nokv.tables.releases import compatibility
 from nokv.tables.releases.declaration import missing_indexes, raised, with_indexes
 from nokv.tables.schema import Schema
 
@@ -41,9 +30,12 @@ class Release[R]:
         self.definition: Final = definition
         self.annex: Final = annex
         self.history: Final = history
+        self.restored: Final = restored
         self.is_newer: Final = definition.version < schema.versions.newest
         self.added: Final = missing_indexes(schema, definition, annex, restored)
         """The indexes that `create` builds."""
+
+        schema.check_functions(definition, history)
 
         indexers = Indexers(schema, definition, annex)
         self.doubtful: Final = indexers.doubtful(history)
@@ -68,77 +60,50 @@ class Release[R]:
                 self.write_errors.append(error)
 
     @cached_property
+    def fingerprint(self) -> str:
+        """A hash of the record type, the migrations and the indexes. It stands for the release in the history."""
+        schema = self.schema
+        return digest(schema.records.stored_type, schema.code_digest, sorted(schema.index_codes.items()))
+
+    @property
     def is_new(self) -> bool:
-        """Whether the release starts for the first time, or adds an index.
+        """Whether the release starts for the first time, or adds an index."""
+        return bool(self.added) or self.fingerprint not in self.history.passed
 
-        A program that has only upgraded NoKV does not count as new.
-        """
-        if self.added:
-            return True
+    @property
+    def has_new_declaration(self) -> bool:
+        """Whether the release differs from all accepted ones in more than its code, or its version of Python."""
         own = self.schema.records.stored_type
-        former = self.history.before_upgrade(own)
-        if former and self.history.position(own) is None and not compatibility.obstacles(former, own, ()):
-            return False
-        return not self._has_started
+        at = self.history.position(own)
+        return bool(self.added) or at is None or self.history.types[at].steps != own.steps
 
-    @property
-    def needs_dry_run(self) -> bool:
-        """Whether `create` tries the release on all records.
+    def plan_fingerprint(self, *, is_clean: bool) -> str:
+        """Stands in `History.passed` for a plan without refusals. It lapses when any release with other code starts.
 
-        If the migrations declare `changes`, `create` trusts them, and the user can call `plan` to try the records.
+        A plan is clean if the records have shown no failure and no obstacle either.
         """
-        has_doubts = bool(self.doubtful) and not self.schema.versions.has_declarations
-        return (self._needs_inference or has_doubts) and not self._has_started
+        history = self.history
+        types = [(one.version, one.fields) for one in history.types]
+        migrations = [one.code for one in history.migrations.values()]
+        return digest(self.fingerprint, types, migrations, sorted(history.index_codes.items()), is_clean)
 
-    @property
-    def may_convert(self) -> bool:
-        """Whether `create` may run the migrations in memory, to compare older records with the indexes."""
-        return self._needs_inference or self.schema.versions.only_rename(self.definition.oldest)
-
-    @property
-    def to_compare(self) -> set[str]:
-        """The indexes that `create` compares with the records if it needs no dry run."""
-        return self.unproved if self.may_convert else self.changed_indexes
+    def is_planned(self, *, is_strict: bool) -> bool:
+        """Whether `plan` has done the check for this start."""
+        return any(self.plan_fingerprint(is_clean=one) in self.history.passed for one in (True, is_strict))
 
     @cached_property
-    def unproved(self) -> set[str]:
-        """The declared indexes that may have other entries than this release computes."""
-        names = self.doubtful & self.schema.indexes.keys()
-        if names and self.code_fingerprint(self.definition) in self.history.passed:
-            return self.changed_indexes
-        return names
+    def stale(self) -> set[str]:
+        """The declared indexes into which other code may have written since this release has last started."""
+        return {
+            name
+            for name, (own, is_understood) in self.schema.index_codes.items()
+            if name in self.doubtful and not (is_understood and self.history.index_codes.get(name) == own)
+        }
 
-    @cached_property
-    def changed_indexes(self) -> set[str]:
-        """The doubtful indexes that this release may compute in another way than the previous release."""
-        names = set() if self._has_started else self.changed_defaults.copy()
-        for name in self.doubtful & self.schema.index_codes.keys():
-            # No hash is stored if the index had plain fields, or if a client of 0.6 has written the history. A missing
-            # or trusted hash counts as a change only at the first start of the release.
-            stored = self.history.index_codes.get(name)
-            own, is_understood = self.schema.index_codes[name]
-            is_trusted = self._has_started and (stored is None or self.history.trusts(name, own))
-            if not is_understood or (stored != own and not is_trusted):
-                names.add(name)
-        return names & self.doubtful & self.schema.indexes.keys()
-
-    def may_have_run_with(self, name: str) -> bool:
-        """Whether this release may already have used an index with a client of 0.6, which stored no hash of the index's
-        code. An upgrade of NoKV must not stop such a program."""
-        return self._has_started and name in self.schema.index_codes and name not in self.history.index_codes
-
-    def fingerprint(self, definition: Definition) -> str:
-        """A hash that identifies the release in `History.passed`.
-
-        If a migration declares `changes`, the hash leaves out the code of validators and index functions.
-        """
-        if self.schema.versions.has_declarations:
-            return self._fingerprint(self.schema.migrations_digest, definition)
-        return self.code_fingerprint(definition)
-
-    def code_fingerprint(self, definition: Definition) -> str:
-        """A hash of everything that the comparison of the indexes depends on, except the records."""
-        return self._fingerprint(self.schema.code_digest, definition)
+    @property
+    def unfinished(self) -> set[str]:
+        """The stale indexes that can be compared only after their builds."""
+        return {name for name in self.stale if self.definition.indexes[name].state == "building"}
 
     @property
     def possibly_migrated(self) -> set[str]:
@@ -151,16 +116,3 @@ class Release[R]:
             return set()
         names = {name for name, index in self.definition.maintained.items() if not index.needs_function}
         return names - self.schema.replaced(self.definition).keys()
-
-    @property
-    def _has_started(self) -> bool:
-        return self.fingerprint(self.definition) in self.history.passed
-
-    @property
-    def _needs_inference(self) -> bool:
-        return inference.needs_records(self.schema.versions, self.definition.oldest)
-
-    def _fingerprint(self, code: str, definition: Definition) -> str:
-        schema = self.schema
-        program = digest(schema.records.stored_type, code)
-        return digest(program, definition.created_ts, sorted(schema.indexes), sorted(schema.replaced(definition)))

@@ -3,7 +3,7 @@
 The package documentation has the table of refusals, failures and obstacles.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -12,7 +12,7 @@ from msgspec import structs
 from nokv.client.errors import NokvError
 from nokv.tables.definition import Definition
 from nokv.tables.errors import RecordError, TableError, log, subject
-from nokv.tables.history import RELEASES_MAX, History, StoredType, Suspect
+from nokv.tables.history import RELEASES_MAX, History, StoredType
 from nokv.tables.inference import Inferred
 from nokv.tables.releases import compatibility
 from nokv.tables.releases.compatibility import IndexChange, Severity
@@ -21,8 +21,6 @@ from nokv.tables.releases.release import Release
 from nokv.tables.results import Difference, TablePlan
 
 EARLIER: Final = "beside an earlier release; call retire_other_releases() if it runs no longer"
-SUSPECTS_MAX: Final = 64
-"""The most items in `History.suspects`. The limit is low, because every process reads the record of each suspect."""
 
 
 @dataclass(frozen=True)
@@ -34,19 +32,9 @@ class Trial[R]:
     inferred: Inferred
     mismatches: dict[str, Difference]
     """The first wrong entry of each index."""
-    suspects: list[Suspect]
     duplicates: list[NokvError]
-    has_compared: bool
-    """Whether all indexes in `Release.unproved` were compared with the converted records."""
-    agreed: set[str]
-    """The indexes that were compared with the records, and have no wrong or suspect entry."""
-
-    @property
-    def is_provisional(self) -> bool:
-        """Whether the indexes must be compared again when the unfinished builds and the conversion have ended."""
-        indexes = self.release.definition.indexes
-        is_building = any(indexes[name].state == "building" for name in self.release.changed_indexes)
-        return is_building or bool(self.wrong_indexes())
+    is_partial: bool = False
+    """Whether the user may read only some of the records."""
 
     @property
     def migrated_indexes(self) -> set[str]:
@@ -64,7 +52,7 @@ class Trial[R]:
             raise refusals[0]
         if failures and is_strict:
             raise failures[0]
-        found = self._obstacles() if self.release.is_new else {}
+        found = self._obstacles(by_rules=self.release.has_new_declaration) if self.release.is_new else {}
         if obstacles := [text for text, severity in found.items() if severity >= Severity.WARNING]:
             text = f"cannot serve this release beside the previous release: {'; '.join(obstacles)}"
             if is_strict and Severity.STOPS in found.values():
@@ -75,8 +63,6 @@ class Trial[R]:
         if is_undeclared and definition.indexes and self.release.is_new:
             text = "%s has a migration without `changes`, so each lookup in an index reads the records until migrate()"
             log.warning(text, subject(self._table))
-        for to in sorted(self.inferred.reconfigured):
-            log.warning("the migration to version %d gives other results, because a variable has changed", to)
         if failures:
             log.warning("%d records fail in this release, such as: %s", self.dry_run.failed, failures[0])
 
@@ -86,7 +72,7 @@ class Trial[R]:
         Faulty records and index entries prevent only the start of a migration. An interrupted migration may resume,
         because the conversion itself reports faulty records and corrects wrong entries.
         """
-        errors = self._wrong_migrations()
+        errors = self._wrong_values()
         if self.release.is_newer:
             errors = [*self.dry_run.failures.values(), *errors, *self.wrong_indexes(), *self.duplicates]
         if errors:
@@ -103,67 +89,51 @@ class Trial[R]:
             failed=self.dry_run.failed,
             failures={key: str(error) for key, error in self.dry_run.failures.items()},
             refusals=tuple(map(str, self._refusals())),
-            obstacles=tuple(self._obstacles()),
+            obstacles=tuple(self._obstacles(by_rules=True)),
         )
 
-    def recorded(
-        self, history: History, definition: Definition, now_ts: int, *, may_pass: bool
-    ) -> tuple[History, Definition]:
+    def planned(self, history: History) -> History:
+        """The history with the pass of a plan. The release itself is not added."""
+        if self._refusals() or self.is_partial or self.release.unfinished:
+            return history
+        is_clean = not self.dry_run.failed and not any(self._by_records())
+        return _with_pass(history, self.release.plan_fingerprint(is_clean=is_clean))
+
+    def recorded(self, history: History, definition: Definition, now_ts: int) -> tuple[History, Definition]:
         """Return the history with this release added, and the definition to store with it.
 
         Running programs cache the history until the definition changes. So if they need the new findings, the
-        definition gets a new `created_ts`. Without `may_pass`, the next start of the release repeats the trial.
+        definition gets a new `created_ts`.
         """
         release = self.release
+        schema = release.schema
         changed = sorted(release.possibly_migrated)
-        searched = {release.schema.versions.newest: changed} if changed else {}
-        findings = History(pinned=list(release.changed_defaults), searched=searched, suspects=self.suspects)
-        after = history.with_findings_of(findings)
-        if (after.pinned, after.searched) != (history.pinned, history.searched):
+        searched = {schema.versions.newest: changed} if changed else {}
+        waiting = [name for name in release.waiting if schema.indexes[name].definition.unique]
+        after = history.with_findings_of(History(pinned=list(release.changed_defaults), searched=searched))
+        after = after.after_start(schema.records.stored_type)
+        if (after.pinned, after.searched, after.disputed()) != (history.pinned, history.searched, history.disputed()):
             definition = structs.replace(definition, created_ts=now_ts)
-        # The end of the conversion clears the suspects only if the indexes have proved right. Otherwise the suspects
-        # must keep the running processes from using a wrong index.
-        suspects = [one for one in after.suspects if self.is_provisional or one.version > definition.oldest]
-        after = structs.replace(
-            after.with_identities(self.inferred.identities, definition.oldest),
-            suspects=suspects[-SUSPECTS_MAX:],
-            is_complete=history.is_complete or not release.definition.created_ts,
-        )
-        if may_pass and not self.is_provisional:
-            after = self._as_passed(after, definition)
-        return after.after_start(release.schema.records.stored_type), definition
 
-    def _as_passed(self, history: History, definition: Definition) -> History:
-        """Add to the history that this release has passed, so that its next start need not read the records."""
-        release = self.release
-        passed = [] if self.inferred.edited else history.passed.copy()
-        passed.append(release.fingerprint(definition))
-        if self.has_compared and (release.doubtful or release.schema.index_codes):
-            passed.append(release.code_fingerprint(definition))
-        history = structs.replace(history, passed=list(dict.fromkeys(passed))[-2 * RELEASES_MAX :])
-        return self._with_codes(history, definition)
+        unenforced = sorted({*history.unenforced, *waiting} - definition.indexes.keys())
+        plans = {release.plan_fingerprint(is_clean=one) for one in (True, False)}
+        passed = [] if self.inferred.edited else [one for one in history.passed if one not in plans]
+        after = structs.replace(after, unenforced=unenforced, passed=passed)
+        if not self.is_partial and not self.wrong_indexes():
+            after = self._with_codes(_with_pass(after, release.fingerprint), definition)
+        return after.with_identities(self.inferred.identities, definition.oldest), definition
 
     def _with_codes(self, history: History, definition: Definition) -> History:
         """Add the hashes of this release's indexes to the history, and remove those of dropped indexes."""
         release = self.release
-        for name, (code, _is_understood) in release.schema.index_codes.items():
-            agreed_after: Iterable[str]
-            if name in self.agreed:
-                # Use the history of the trial's snapshot, because another release may have started since.
-                agreed_after = release.history.codes_of(name)
-            elif name in release.to_compare:
-                agreed_after = ()
-            else:
-                agreed_after = history.codes_of(name).get(code, ())
-            history = history.with_code(name, code, agreed_after)
-
-        codes = {name: code for name, code in history.index_codes.items() if name in definition.maintained}
-        # Only hashes of validators gain trust, because they also cover code for other fields. Two index functions may
-        # agree only until the next write. Earlier comparisons say nothing about an index that is built again.
-        indexes = release.definition.indexes
-        kept = {name for name, index in indexes.items() if index.state == "ready" and not index.needs_function}
-        started = {name: one for name, one in history.started_codes.items() if name in codes and name in kept}
-        return structs.replace(history, index_codes=codes, started_codes=started)
+        codes = {name: one for name, one in history.index_codes.items() if name in definition.maintained}
+        functions = {name: one for name, one in history.functions.items() if name in definition.maintained}
+        for name in sorted((release.schema.indexes.keys() & definition.maintained.keys()) - release.unfinished):
+            codes[name] = release.schema.index_codes[name].digest
+            if own := release.schema.function_codes.get(name):
+                known = functions.get(name, {})
+                functions[name] = dict(list((known | {own.label: own.digest}).items())[-RELEASES_MAX:])
+        return structs.replace(history, index_codes=codes, functions=functions)
 
     @property
     def _table(self) -> str:
@@ -187,9 +157,9 @@ class Trial[R]:
                 errors.append(TableError(text, table=self._table, index=name))
         return errors
 
-    def _wrong_migrations(self) -> list[NokvError]:
+    def _wrong_values(self) -> list[NokvError]:
         dry_run = self.dry_run
-        errors = dry_run.moved.copy()
+        errors = [*dry_run.wrong.values(), *filter(None, [dry_run.changed_value])]
         fails_for_all = dry_run.older and dry_run.unknown is None
         if self.release.is_newer and fails_for_all:
             errors += [error for error in dry_run.failures.values() if isinstance(error, RecordError)][:1]
@@ -200,24 +170,31 @@ class Trial[R]:
         for to in sorted(self.inferred.edited):
             if to <= dry_run.highest:
                 text = (
-                    f"has run a migration to version {to} with other code: restore it, and add a new version. If the "
-                    "edit keeps its results, declare its `changes`"
+                    f"has run a migration to version {to} with other code or variables: restore it, and add a new "
+                    "version. If the edit keeps its results, declare its `changes`"
                 )
                 errors.append(TableError(text, table=self._table, code="version"))
         return errors
 
     def _refusals(self) -> list[NokvError]:
-        return self._wrong_migrations() + self.wrong_indexes() + self.duplicates
+        return [
+            *self._wrong_values(),
+            *filter(None, [self.dry_run.random_value]),
+            *self.wrong_indexes(),
+            *self.duplicates,
+        ]
 
     # ---- obstacles --------------------------------------------------------------------------------------------------
 
-    def _obstacles(self) -> dict[str, Severity]:
-        found = dict(self.dry_run.obstacles.values())
+    def _obstacles(self, *, by_rules: bool) -> dict[str, Severity]:
+        found = {}
         for error in self.release.write_errors:
             found[f"this release cannot write, because {error}"] = Severity.RISK
-        return found | self._by_rules() | dict.fromkeys(self._by_records(), Severity.STOPS)
+        return found | (self._by_rules() if by_rules else {}) | dict.fromkeys(self._by_records(), Severity.STOPS)
 
     def _by_records(self) -> Iterator[str]:
+        if error := self.dry_run.failed_downgrade:
+            yield f"writes fail until migrate(): {error}"
         for name, is_stored in self.dry_run.renamed.items():
             if not is_stored and not any(name in one.fields for one in self.release.history.types):
                 yield f"no record has the field {name!r} of a Rename, so the name may be mistyped"
@@ -273,3 +250,7 @@ class Trial[R]:
                 needs_function=index.needs_function,
                 opaque_fields=tuple(opaque if is_typed and schema.records.stored_type.fields else ()),
             )
+
+
+def _with_pass(history: History, fingerprint: str) -> History:
+    return structs.replace(history, passed=list(dict.fromkeys([*history.passed, fingerprint]))[-2 * RELEASES_MAX :])

@@ -137,7 +137,7 @@ class Lifecycle:
             selection = table.find("day", start=days.start, end=days.stop)
             options = {"job": "job", "on_progress": self.maybe_crash}
             count = None
-            with suppress(CrashError, *REFUSALS):
+            with suppress(CrashError, nokv.UsageError, *REFUSALS):  # a job refuses a wider range
                 count = selection.delete(**options) if deletes else selection.update(mark, **options)
             now = {(row.shop, row.id): row for row in table.scan()}
             for key, row in before.items():
@@ -145,8 +145,8 @@ class Lifecycle:
                     assert now.get(key) == (None if deletes else mark(row))
                     assert key in handled or row.day in days
                     handled.add(key)
-                elif count is not None and row.day in days:
-                    assert not deletes and row.day not in first  # an update only warns about an added range
+                else:
+                    assert count is None or row.day not in days
             assert count in (None, len(handled))
             if "job" not in table.jobs():
                 break

@@ -347,7 +347,7 @@ def test_indexes_are_correct_after_random_writes_around_the_steps_of_a_build(
 ) -> None:
     random = Random(seed)
 
-    def write(table: Users = old) -> None:
+    def write(table: Users = old.on(db)) -> None:  # noqa: B008
         numbers = random.sample(range(14), 2)
         with suppress(nokv.UniqueError):
             if random.random() < 0.2:
@@ -365,7 +365,7 @@ def test_indexes_are_correct_after_random_writes_around_the_steps_of_a_build(
                 try:
                     new.on(other).create(on_progress=crash)
                 except nokv.UniqueError as error:
-                    old.delete(random.choice(error.keys))  # type: ignore[arg-type]
+                    old.on(db).delete(random.choice(error.keys))  # type: ignore[arg-type]
                 except Crash:
                     pass
     assert_correct(new)

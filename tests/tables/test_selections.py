@@ -290,7 +290,7 @@ def test_a_counter_stays_right_through_a_conflict_and_a_crash(db: MemoryClient, 
     def count(user: User, tx: nokv.Txn) -> User | nokv.Unchanged:
         tx.add(b"calls")
         if user == User(4):
-            users.put(User(4, "new"))
+            users.on(db).put(User(4, "new"))
         return older(user) if is_even(user) else UNCHANGED
 
     with pytest.raises(ZeroDivisionError):

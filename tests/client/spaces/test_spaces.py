@@ -412,9 +412,11 @@ def test_bounds_select_by_value_if_the_codec_does_not_keep_the_order(
         wanted = [key for key in space if (start is None or start <= key) and (end is None or key < end)]
         assert list(space.scan_keys(start, end)) == wanted
         assert list(filter(space.keys(start, end).__contains__, space)) == wanted
-        assert list(space.scan_keys(start, end, reverse=True, limit=3)) == wanted[::-1][:3]
+        assert list(space.scan_keys(start, end, reverse=True, limit=3, any_order=True)) == wanted[::-1][:3]
         with db.begin() as tx:
-            assert list(space.on(tx).scan_keys(start, end, after=next(iter(wanted), None))) == wanted[1:]
+            assert (
+                list(space.on(tx).scan_keys(start, end, after=next(iter(wanted), None), any_order=True)) == wanted[1:]
+            )
         assert space.count(start, end) == space.delete_range(start, end) == len(wanted)
         assert set(space) == set(keys) - set(wanted)
 

@@ -66,7 +66,7 @@ def insert_of(db: nokv.AsyncClient, *keys: bytes, stable: bytes = b"b/stable", *
 
 
 async def transaction_of(db: nokv.AsyncClient, *keys: bytes, read: bytes = b"a/old", **options) -> Call:
-    tx = await db.begin(**options).__aenter__()
+    tx = await db.begin(**{"isolation": "snapshot"} | options).__aenter__()
     await tx.get(read)
     for key in keys:
         await tx.put(key, b"v")
@@ -130,7 +130,7 @@ async def transaction_in_two_phases(play):
 
 @shape
 async def transaction_with_only_updates(play):
-    tx = await play.db.begin().__aenter__()
+    tx = await play.db.begin(isolation="snapshot").__aenter__()
     await tx.get(b"a/1")
     await tx.add(b"a/old")
     return [Call([b"a/old"], tx.commit, lambda: tx.outcome)]

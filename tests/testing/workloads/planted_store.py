@@ -98,10 +98,10 @@ class PlantedStore:
 
     # ---- transactions ----
 
-    def begin(self) -> PlantedTxn:
+    def begin(self, isolation: str = "") -> PlantedTxn:
         return PlantedTxn(self)
 
-    async def run(self, function: Callable[..., Awaitable[int]], *args: object) -> int:
+    async def run(self, function: Callable[..., Awaitable[int]], *args: object, isolation: str = "") -> int:
         while True:
             try:
                 async with self.begin() as tx:

@@ -11,6 +11,7 @@ passed this timestamp, the copy has everything that was committed before the req
 """
 
 import math
+from asyncio import CancelledError
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from types import TracebackType
@@ -226,10 +227,13 @@ class AsyncCachedSpace[K, V](LocalCopy[K, V]):
     async def _follow(self) -> None:
         helper = self._helper
         assert helper is not None
-        reason = LOOP_HAS_ENDED
+        reason = "its updates have failed with an unexpected exception"
         try:
-            with helper.on_loop_close(partial(self._stop, helper, reason)):
+            with helper.on_loop_close(partial(self._stop, helper, LOOP_HAS_ENDED)):
                 await self._keep_up(helper)
+        except CancelledError:
+            reason = LOOP_HAS_ENDED
+            raise
         except NokvError as error:
             if not isinstance(error, ClientClosedError):
                 log.error("%r is not updated any more: %s", self, error)

@@ -61,7 +61,7 @@ class _Soon:
 class _Timer(_Soon):
     """A callback for a later moment."""
 
-    __slots__ = ("_loop", "_when")
+    __slots__ = ("__weakref__", "_loop", "_when")
 
     def __init__(
         self,

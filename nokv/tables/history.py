@@ -177,11 +177,9 @@ class History(Struct, frozen=True, omit_defaults=True):
         return defaults == {digest(value)}
 
     def disputed(self) -> set[str]:
-        """The fields for which releases that are not retired have different defaults. Writers never omit them."""
-        running = [one.fields for one in self.types if one.state != "retired"]
-        defaults = {
-            (path, field.default) for one in running for path, field in one.items() if field.default is not None
-        }
+        """The fields whose default differs between releases. No writer omits them, since any release may return."""
+        fields = [item for one in self.types for item in one.fields.items()]
+        defaults = {(path, field.default) for path, field in fields if field.default is not None}
         return {path for path, count in Counter(path for path, _ in defaults).items() if count > 1}
 
     def removed_by(self, own: StoredType) -> set[str]:

@@ -127,7 +127,7 @@ def test_releases_that_omit_different_defaults_store_them(db, kind, value):
         return started(db, record(("part", kind(record(("is_public", bool, default), omit_defaults=True)))))
 
     (old := release(False)).put({"id": 0, "part": value({"id": 0, "is_public": True})})
-    new = release(True)
+    (new := release(True)).migrate()
 
     old.put({"id": 1, "part": value({"id": 1})})
     new.put({"id": 2, "part": value({"id": 2})})

@@ -90,7 +90,7 @@ class Rollout:
         if self.random.random() < 0.3:
             process.table.plan()
         self.seen["starts"] += 1
-        process.table.create()
+        process.table.create(restore_dropped=not self.running)
         self.seen["accepted"] += 1
         self.accepted.append(release)
         self.running = [*self.running[-2:], process]
@@ -101,12 +101,7 @@ class Rollout:
         if release.function[1] > self.accepted[-1].function[1]:
             self.running[-1].table.drop_index("email")
             self.running.clear()  # they could add duplicates until the new index is stored
-        try:
-            self.start(release)
-        finally:
-            self.running = self.running or [Process(self.db, self.accepted[-1])]
-            with suppress(*REFUSALS):
-                self.running[-1].table.create(restore_dropped=True)
+        self.start(release)
 
     def roll_back(self):
         self.start(self.random.choice(self.accepted))
@@ -158,7 +153,7 @@ def run(seeds):
             for step in rollout.random.choices(steps, [6, 2, 1, 6], k=16):
                 print(seed, step.__name__, [one.release for one in rollout.running])
                 with suppress(*REFUSALS):
-                    step()
+                    step() if rollout.running else rollout.roll_back()
                 rollout.compare()
     return seen
 

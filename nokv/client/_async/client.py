@@ -119,7 +119,7 @@ class AsyncClient:
         UsageError: an argument is invalid.
     """
 
-    _open_blocks = OpenBlocks()  # each client has its own; this one lets a mock with `spec` have the attribute
+    open_blocks = OpenBlocks()  # each client has its own; this one lets a mock with `spec` have the attribute
 
     def __init__(
         self,
@@ -188,7 +188,7 @@ class AsyncClient:
         self._admission = admission = admission_of(sender.net, self.config)
         self.cluster = AsyncCluster(self._begin, sender)
         self.access = AsyncAccess(self._begin, sender)
-        self._open_blocks = OpenBlocks()
+        self.open_blocks = OpenBlocks()
         self._txn_parts = TxnParts(
             self._begin_until,
             sender,
@@ -201,7 +201,7 @@ class AsyncClient:
             lookups,
             admission,
             self.access,
-            self._open_blocks,
+            self.open_blocks,
             {},
         )
         self._loader_parts = LoaderParts(self._begin, sender, oracle, commits, self.cluster)

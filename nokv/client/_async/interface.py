@@ -58,7 +58,7 @@ async def parts_of(db: AsyncClient, keys: KeyRange, timeout_s: float) -> list[Ke
 
 def refuse_in_transaction(db: AsyncClient, kind: str) -> None:
     """Raise UsageError if the caller is inside the block of a transaction of `db`. See open_blocks.py."""
-    db._open_blocks.refuse_write(current_owner(), kind)
+    db.open_blocks.refuse_write(current_owner(), kind)
 
 
 def lanes_of(db: AsyncClient, count: int) -> AsyncLanes:

@@ -121,7 +121,7 @@ class Client:
         UsageError: an argument is invalid.
     """
 
-    _open_blocks = OpenBlocks()  # each client has its own; this one lets a mock with `spec` have the attribute
+    open_blocks = OpenBlocks()  # each client has its own; this one lets a mock with `spec` have the attribute
 
     def __init__(
         self,
@@ -190,7 +190,7 @@ class Client:
         self._admission = admission = None
         self.cluster = Cluster(self._begin, sender)
         self.access = Access(self._begin, sender)
-        self._open_blocks = OpenBlocks()
+        self.open_blocks = OpenBlocks()
         self._txn_parts = TxnParts(
             self._begin_until,
             sender,
@@ -203,7 +203,7 @@ class Client:
             lookups,
             admission,
             self.access,
-            self._open_blocks,
+            self.open_blocks,
             {},
         )
         self._loader_parts = LoaderParts(self._begin, sender, oracle, commits, self.cluster)

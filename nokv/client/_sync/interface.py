@@ -61,7 +61,7 @@ def parts_of(db: Client, keys: KeyRange, timeout_s: float) -> list[KeyRange]:
 
 def refuse_in_transaction(db: Client, kind: str) -> None:
     """Raise UsageError if the caller is inside the block of a transaction of `db`. See open_blocks.py."""
-    db._open_blocks.refuse_write(current_owner(), kind)
+    db.open_blocks.refuse_write(current_owner(), kind)
 
 
 def lanes_of(db: Client, count: int) -> BlockingLanes:

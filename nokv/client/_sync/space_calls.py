@@ -175,7 +175,7 @@ class View:
 
     def _check_write(self, kind: str) -> None:
         """Raise UsageError if a write would bypass the caller's transaction by mistake. See open_blocks.py."""
-        if not self._is_separate and (blocks := getattr(self._target, "_open_blocks", None)):
+        if not self._is_separate and (blocks := getattr(self._target, "open_blocks", None)):
             blocks.refuse_write(current_owner(), kind)
 
     @property

@@ -156,7 +156,7 @@ class Queue[V](Iterator[Job[V]]):
         """The transaction to which a write belongs. Raises UsageError if it would bypass an open one by mistake."""
         if tx is not None:
             return checked_kind("tx", tx, Txn)
-        if self._target is None and self._db._open_blocks:
+        if self._target is None and self._db.open_blocks:
             refuse_in_transaction(self._db, "queue")
         return None if self._target is None or not isinstance(self._target, Txn) else self._target
 

@@ -580,7 +580,7 @@ class AsyncTable[K, R](AsyncView):
     def _attempts(self) -> AsyncAttempts:
         if not isinstance(self._target, AsyncClient):
             raise UsageError("a snapshot is read-only: write through a client or a transaction")
-        if self._target._open_blocks:  # spare most writes the call
+        if self._target.open_blocks:  # spare most writes the call
             self._check_write("table")
         return self._target.attempts(isolation="snapshot", lazy=True)
 

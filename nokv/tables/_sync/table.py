@@ -583,7 +583,7 @@ class Table[K, R](View):
     def _attempts(self) -> Attempts:
         if not isinstance(self._target, Client):
             raise UsageError("a snapshot is read-only: write through a client or a transaction")
-        if self._target._open_blocks:  # spare most writes the call
+        if self._target.open_blocks:  # spare most writes the call
             self._check_write("table")
         return self._target.attempts(isolation="snapshot", lazy=True)
 

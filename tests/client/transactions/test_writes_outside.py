@@ -101,7 +101,7 @@ def test_other_calls_are_not_affected(shop):
     with shop.db.snapshot():
         shop.paid[6] = 1
     assert list(shop.paid) == [1, 2, 3, 4, 5, 6]
-    assert not shop.db._open_blocks
+    assert not shop.db.open_blocks
 
 
 def test_a_block_that_another_context_manager_has_opened_counts(shop):

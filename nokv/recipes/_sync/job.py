@@ -107,7 +107,7 @@ class Job[V]:
         self._failure: str | None = None
         """The error of the last call of `fail`, which may have failed itself."""
         self._entered_pid = 0
-        self.open_blocks = 0
+        self._open_blocks = 0
         self._nested_error: BaseException | None = None
         """The exception that has left a nested block. The job is not done then, even if the program catches it."""
 
@@ -253,15 +253,15 @@ class Job[V]:
 
     def __enter__(self) -> Self:
         self._entered_pid = os.getpid()
-        self.open_blocks += 1
+        self._open_blocks += 1
         self._nested_error = None
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self.open_blocks -= 1
-        is_nested = self.open_blocks > 0
+        self._open_blocks -= 1
+        is_nested = self._open_blocks > 0
         if error is None:
             error = self._nested_error
         self._nested_error = error if is_nested else None

@@ -281,7 +281,7 @@ def table_changes(report: Report) -> str:
         )
         for row in report["results"]
     ]
-    calls = ("`scan`", "`put_many`", "first `create()`", "`plan()` (to `scan`)", "`migrate()` (to `put_many`)")
+    calls = ("`scan`", "`put_many`", "`create()` after `plan()`", "`plan()` (to `scan`)", "`migrate()` (to `put_many`)")
     return table(("migration", *calls), rows)
 
 

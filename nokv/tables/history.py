@@ -26,7 +26,7 @@ class TypeField(Struct, frozen=True, array_like=True):
 
     types: tuple[str, ...]
     default: str | None
-    """The hash of the default, or None if the field is required."""
+    """The hash of the default, "" if it has none, or None if the field is required."""
     position: int | None = None
     omits_default: bool = False
     is_closed: bool = False
@@ -36,6 +36,10 @@ class TypeField(Struct, frozen=True, array_like=True):
     """
     is_computed: bool = False
     """Whether the field's default comes from a `default_factory` such as `uuid4`, and so may differ in each read."""
+
+    def has_default_of(self, earlier: TypeField) -> bool:
+        """Whether the default is unchanged. A history of 0.10 has no hash for the result of a factory."""
+        return self.default == earlier.default or (self.is_computed and earlier.is_computed and earlier.default == "")
 
 
 class Step(Struct, frozen=True):

@@ -166,7 +166,7 @@ def changed_in[R](
     nested = NestedCalls(key)
     token = running_updates.set((*running_updates.get(), nested))
     try:
-        record = schema.records.decoded(primary, raw).typed
+        record = schema.records.to_update(primary, raw).typed
         new = changed(schema, primary, record, function(record))
     finally:
         running_updates.reset(token)

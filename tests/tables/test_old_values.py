@@ -89,6 +89,29 @@ def test_the_default_of_a_later_field_changes_only_after_the_records_store_it(db
     assert "is_public=False" in repr(third.get(1))
 
 
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ({"default": "user"}, {"default": "admin"}),
+        ({"default_factory": lambda: "user"}, {"default_factory": lambda: "admin"}),
+    ],
+)
+def test_the_default_of_a_dataclass_changes_only_after_the_records_store_it(db, before, after):
+    def release(**default):
+        role = [("role", str, field(**default))] * bool(default)
+        part = make_dataclass("Part", role, frozen=True)
+        return declared(db, make_dataclass("Row", [("id", int), ("parts", list[part]), *role]))
+
+    started(db).put({"id": 1, "parts": [{}]})
+    (second := release(**before)).create()
+    assert_refused(db, release(**after), "its default has changed")
+
+    second.scan().update(lambda one: one)
+    (third := release(**after)).create()
+
+    assert third.get(1).role == third.get(1).parts[0].role == "user"
+
+
 def test_a_default_in_an_object_that_a_factory_supplies_cannot_change(db):
     def release(default):
         part = msgspec.defstruct("Part", [("is_public", bool, default)])

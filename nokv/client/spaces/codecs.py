@@ -393,7 +393,7 @@ def _has_duplicate_keys(data: bytes) -> bool:
 
 def _fingerprint(value: object) -> bytes:
     """Equal for a value and its usual JSON form, but not for bytes and text, or for NaN and None."""
-    return msgspec.msgpack.encode(msgspec.to_builtins(value, builtin_types=_BYTES, str_keys=True))
+    return msgspec.msgpack.encode(msgspec.to_builtins(value, builtin_types=_BYTES))
 
 
 class Json[T](_Typed[T]):

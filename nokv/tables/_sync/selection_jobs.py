@@ -274,7 +274,7 @@ class Change[R]:
         records = {}
         for key, raw in stored.items():
             try:
-                record = schema.records.decoded(key[len(schema.layout.records) :], raw)
+                record = schema.records.to_update(key[len(schema.layout.records) :], raw)
                 if is_selected(schema, self.entries.selected, record):
                     records[record.primary] = record.typed
             except RecordError as error:

@@ -6,6 +6,7 @@ fields that the record type lacks.
 
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import is_dataclass
 from fnmatch import fnmatchcase
 from functools import cached_property
 from typing import Any, Final, cast
@@ -15,7 +16,7 @@ from msgspec import Struct, structs
 from nokv.client.errors import CodecError
 from nokv.client.spaces.codecs import Codec, Json, Msgpack, round_trip_of
 from nokv.client.spaces.conversions import data_fields
-from nokv.client.spaces.round_trip import difference
+from nokv.client.spaces.round_trip import difference, parts
 from nokv.tables import inference, values
 from nokv.tables.definition import DECODE_ERRORS, FORMATS, CodecName, Definition, IndexDefinition, Layout
 from nokv.tables.errors import TableError, call_program, log, subject
@@ -119,6 +120,10 @@ class RecordCodec[K, R]:
         """The record type, for the history."""
         return StoredType(self._versions.newest, self.description.fields, self.description.root, self._versions.steps)
 
+    @cached_property
+    def _has_dataclasses(self) -> bool:
+        return any(map(is_dataclass, self.description.classes))
+
     def encode(self, record: R) -> bytes:
         """See Codec. The bytes have the program's own version."""
         return self._versions.stored(self._codec.encode(record), self._versions.newest)
@@ -146,6 +151,13 @@ class RecordCodec[K, R]:
             return Record(primary, raw, call_program(self._codec.decode, self._versions.upgraded(raw)))
         except CodecError as error:
             raise self._layout.record_error(primary, str(error)) from error
+
+    def to_update(self, primary: bytes, raw: bytes) -> Record[R]:
+        """Like `decoded`, for the function of an `update`. A write of the result stores all its defaults."""
+        record = self.decoded(primary, raw)
+        if self._has_dataclasses:
+            _set_defaults(record.typed)
+        return record
 
     def converted(self, primary: bytes, raw: bytes) -> NewRecord[R]:
         """A stored record as `migrate` writes it. Raises RecordError."""
@@ -290,6 +302,19 @@ class RecordCodec[K, R]:
             logged.update(new)
             text = "%s keeps stored fields that its record type lacks (%s): if obsolete, pass unknown_fields='drop'"
             log.warning(text, subject(self._layout.name), ", ".join(new))
+
+
+def _set_defaults(value: object) -> None:
+    """Give decoded dataclasses the attributes that they only inherit from their classes, which msgspec does not
+    encode."""
+    inner = parts(value) or {}
+    if is_dataclass(value) and (own := getattr(value, "__dict__", None)) is not None:
+        own |= {
+            name: part for name, part in inner.items() if name not in own and getattr(type(value), name, own) is part
+        }
+    for part in inner.values():
+        if type(part) not in (str, int, float):
+            _set_defaults(part)
 
 
 def name_of(codec: object) -> CodecName:

@@ -4,14 +4,18 @@ from `msgspec.inspect`, or from the core schema of pydantic."""
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from importlib import import_module
+from operator import call
 from typing import Any, Final, NamedTuple, get_origin
 
 import msgspec
 from msgspec import NODEFAULT, UNSET, Struct, inspect, structs
 
+from nokv.client.errors import CodecError
 from nokv.client.spaces.hints import DICTS
 from nokv.client.spaces.pydantic_types import uses_pydantic
+from nokv.tables.errors import call_program
 from nokv.tables.history import TypeField, digest
+lazy from nokv.tables import inference
 
 DICT_NAMES: Final = tuple(kind.__name__ for kind in DICTS)
 EMPTY_FACTORIES: Final = (list, *DICTS, set, frozenset, tuple)
@@ -135,6 +139,9 @@ class Description:
             is_computed = factory is not None and value is NODEFAULT and not is_record
             if is_computed:
                 self.factories[prefix + name] = factory
+                # The fields of a nested object have defaults of their own, and may come and go.
+                if default == "" and not any(path.startswith(f"{prefix}{name}.") for path in self.fields):
+                    default = _constant_result(factory)
             self.fields[prefix + name] = TypeField(
                 tuple(sorted(types)),
                 default,
@@ -171,6 +178,17 @@ class Description:
             yield Member(name, {**_plain(name, node).limits, "form": "pydantic"})
         else:
             yield _plain(name, node)
+
+
+def _constant_result(factory: Any) -> str:
+    """The hash of the default that a factory such as `lambda: ["user"]` gives each time, or "" if it may vary."""
+    if not inference.may_vary(factory):
+        with suppress(CodecError, TypeError):
+            first, second = (
+                digest(msgspec.to_builtins(call_program(call, factory), order="deterministic")) for _ in range(2)
+            )
+            return first if first == second else ""
+    return ""
 
 
 def _pydantic_object(node: Mapping[str, Any], fields: Any) -> Member:

@@ -97,7 +97,7 @@ RULES: Final = (
     ),
     Rule(
         KeptField,
-        lambda one: one.before.default != one.now.default and (_is_omitted(one.before) or _is_omitted(one.now)),
+        lambda one: not one.now.has_default_of(one.before) and (_is_omitted(one.before) or _is_omitted(one.now)),
         "A default changes, comes or goes, and a release omits the field (`omit_defaults`, `UNSET`, `NotRequired`)",
         "Keep the default",
         "the field {0.path!r} changes its default, which one of the releases does not store",

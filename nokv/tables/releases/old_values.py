@@ -72,7 +72,7 @@ class OldValues[R]:
             found = list(_values(self._own, document, path))
             if before.position != now.position and found != list(_values(self._own, document, path, before)):
                 yield path, "its position has changed: keep the order, or add a migration that moves the values"
-            if UNSET in found and None not in (before.default, now.default) and before.default != now.default:
+            if UNSET in found and None not in (before.default, now.default) and not now.has_default_of(before):
                 remedy = "write the records again with the old default and without omit_defaults, or add a migration"
                 yield path, f"the record does not store it and its default has changed: {remedy} that stores the field"
 

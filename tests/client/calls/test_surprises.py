@@ -59,6 +59,7 @@ def test_a_generator_may_leave_a_deadline_in_another_context() -> None:
         ({"a": {1: 1, "1": 2}}, "two keys"),
         ({"a": {"b": b"x"}}, "is bytes"),
         ({"a": {bytes(1)}}, "is bytes"),
+        ({"a": {b"key": 1}}, "is bytes"),
     ],
 )
 def test_json_refuses_a_loss_in_a_part_without_a_type(kind, data, text) -> None:

@@ -61,6 +61,24 @@ def test_setdefault_keeps_the_value_of_a_rival(space, codec):
     assert space.setdefault(1, 8) == codec.rivals_result == space[1] == 7
 
 
+def test_the_methods_of_a_subclass_take_part():
+    deleted = []
+
+    class Cache(nokv.Space):
+        def put(self, key, value):
+            super().put(key, value, ttl=60)
+
+        def delete(self, key):
+            deleted.append(key)
+            super().delete(key)
+
+    with MemoryClient() as db:
+        cache = Cache(db, b"c", nokv.Int(), nokv.Counter())
+        assert all(cache.setdefault(key, 5) and cache.ttl(key) for key in (1, 2, 3))
+        del cache[3]
+        assert (cache.pop(2), cache.popitem(), deleted) == (5, (1, 5), [3, 2, 1])
+
+
 def test_keys_without_order_can_only_be_paged_in_any_order():
     with MemoryClient() as db:
         space = db.space(b"s", key=nokv.Json(int), value=nokv.Counter())

@@ -3,6 +3,7 @@
 import asyncio
 import warnings
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 
 import pytest
 
@@ -95,6 +96,14 @@ def test_a_return_behind_the_commit_is_reached_only_by_the_attempt_that_commits(
 
     with MemoryClient() as db:
         assert (pay(db), db.get(b"k"), reported) == (2, b"mine", [])
+
+
+def test_a_conflict_that_the_block_catches_is_repeated_too() -> None:
+    with MemoryClient() as db:
+        for attempt in db.attempts():
+            with attempt as tx, suppress(nokv.NokvError):
+                meet_conflict(db, tx)
+        assert (tx.attempt, db.get(b"k")) == (2, b"mine")
 
 
 def test_a_block_that_has_written_must_commit_or_roll_back() -> None:

@@ -47,6 +47,14 @@ def test_a_put_after_a_read_must_say_what_becomes_of_the_expiry(db, read, rememb
     assert db.ttl(b"k3") is None
 
 
+def test_the_expiry_of_an_own_write_counts_once_it_is_read(db):
+    with db.begin() as tx:
+        counts = db.space(b"c", key=nokv.Int(), value=nokv.Counter()).on(tx)
+        counts.put(1, 1, ttl=60)
+        with pytest.raises(nokv.UsageError, match="keep_ttl"):
+            counts[1] += 1
+
+
 def test_a_table_refuses_only_after_the_programs_own_read(db):
     sessions = nokv.Table(db, "sessions", nokv.Json(Session), key="id", indexes={"clicks": nokv.Index("clicks")})
     sessions.create()

@@ -779,6 +779,8 @@ class AsyncTxn:
         that value, so a put of the result replaces the update, unless `reads` is None.
         """
         if own.op is not MutationOp.UPDATE:
+            if own.ttl_ms:
+                self._view.note_expiring(own.key)
             return value_of(own)
         found = await self._read_version(own.key, reads)
         value = updated(own.key, found.value, decode_steps(own.value))

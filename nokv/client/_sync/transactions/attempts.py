@@ -213,7 +213,8 @@ class Attempt(Txn):
         self._first_begun_s = attempts.begun_s
         self._starts_late = attempts.starts_late and self._reservation is None
         self._next: Attempt | None = None
-        self._has_called_commit = False
+        self._commit_error: NokvError | None = None
+        """The error of a `commit` in the block. The block may have caught it."""
 
     @property
     def has_failed(self) -> bool:
@@ -252,11 +253,12 @@ class Attempt(Txn):
             if self._view.is_large:
                 failure.__traceback__ = None  # its frames form a cycle, which would keep the writes in memory
         else:
-            if error is not None and self._outcome == "rolled_back":
-                is_followed = self._is_followed(error, at_commit=self._has_called_commit)
+            if (cause := error or self._commit_error) is not None and self._outcome == "rolled_back":
+                is_followed = self._is_followed(cause, at_commit=self._commit_error is not None)
             elif self._outcome == "committed" and (attempts := self._attempts()) is not None:
                 attempts.committed(written, self._net.now() - self._view.begun_s)
         finally:
+            self._commit_error = cause = None  # avoid reference cycles through the traceback
             if reservation is not None and is_followed:
                 self._parts.reservations.end_renewals(reservation)
             elif reservation is not None:
@@ -264,16 +266,19 @@ class Attempt(Txn):
         return is_followed
 
     def commit(self) -> None:
-        """Commit in the block of a loop. After a conflict, the block ends here, and the next attempt follows.
+        """Commit in the block of a loop. Another attempt follows a conflict, even if the block catches the error.
 
         Raises:
             NokvError: as for other transactions.
         """
-        if not self._managed:
-            self._has_called_commit = True
-            if self._reservation is not None:
-                self._reservation.is_in_use = False
-        super().commit()
+        if not self._managed and self._reservation is not None:
+            self._reservation.is_in_use = False
+        try:
+            super().commit()
+        except NokvError as error:
+            if self._has_failed and self._commit_error is None:
+                self._commit_error = error
+            raise
 
     def _end_block(self) -> None:
         # A block cannot tell its end from a `return` or `break`, after which no attempt would follow a conflict.

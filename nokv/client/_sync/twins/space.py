@@ -4,14 +4,13 @@ Every operation is a call to the store. `len` and `in` cost as much as `count` a
 snapshot. `pop`, `popitem`, `setdefault` and `del` are atomic, as those of a dict.
 """
 
-from collections.abc import ItemsView, Iterator, KeysView, MappingView, MutableMapping, ValuesView
+from collections.abc import Callable, ItemsView, Iterator, KeysView, MappingView, MutableMapping, ValuesView
 from itertools import chain
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Self, cast
 
 from msgspec import UNSET
 
 from nokv.client._sync.space_calls import SpaceCalls
-from nokv.client._sync.transactions.txn import Txn
 from nokv.client.compound import CompoundCall
 from nokv.client.errors import CodecError
 from nokv.client.spaces.codecs import OnCodecError
@@ -35,14 +34,13 @@ class Space[K, V](SpaceCalls[K, V], MutableMapping[K, V]):
 
     def __delitem__(self, key: K) -> None:
         """Raises KeyError if the key has no value, like every mapping. `delete` does not check that."""
-        raw = self.raw_key(key)
 
-        def remove(tx: Txn) -> bool:
-            if had_value := tx.exists(raw):
-                tx.delete(raw)
+        def remove(space: Self) -> bool:
+            if had_value := space.exists(key):
+                space.delete(key)
             return had_value
 
-        if not self._transact(remove):
+        if not self._atomically(remove):
             raise KeyError(key)
 
     def __contains__(self, key: object) -> bool:
@@ -69,29 +67,21 @@ class Space[K, V](SpaceCalls[K, V], MutableMapping[K, V]):
         def pop(self, key: K, default: Any = UNSET) -> Any:
             """Remove a key and return its value. Of concurrent calls, only one gets the value."""
 
-            def take(tx: Txn) -> Any:
-                if (found := tx.get(raw)) is None:
+            def take(space: Self) -> Any:
+                try:
+                    value = space[key]
+                except KeyError:
                     return default
-                value = self.decoded_value(raw, found)
-                tx.delete(raw)
+                del space[key]
                 return value
 
-            raw = self.raw_key(key)
-            if (taken := self._transact(take)) is UNSET:
+            if (taken := self._atomically(take)) is UNSET:
                 raise KeyError(key)
             return taken
 
         def setdefault(self, key: K, default: Any = None) -> Any:
             """Return the value of a key. If it has none, put `default` first. Concurrent calls get the same value."""
-
-            def fill(tx: Txn) -> Any:
-                if (found := tx.get(raw)) is not None:
-                    return self.decoded_value(raw, found)
-                tx.put(raw, self.encoded_value(raw, default))
-                return default
-
-            raw = self.raw_key(key)
-            return self._transact(fill)
+            return self._atomically(lambda space: MutableMapping.setdefault(space, key, default))
 
         def update(self, other: Any = (), /, **kwds: V) -> None:
             """Put the pairs one after another, so an error may leave some of them written. `put_many` is atomic."""
@@ -104,18 +94,22 @@ class Space[K, V](SpaceCalls[K, V], MutableMapping[K, V]):
     def popitem(self) -> tuple[K, V]:
         """Remove the first pair and return it. Raises KeyError if the space is empty."""
 
-        def take(tx: Txn) -> tuple[K, V] | None:
-            if (pair := next(self.on(tx).scan(limit=1), None)) is not None:
-                tx.delete(self.raw_key(pair[0]))
+        def take(space: Self) -> tuple[K, V] | None:
+            if (pair := next(space.scan(limit=1), None)) is not None:
+                del space[pair[0]]
             return pair
 
-        if (taken := self._transact(take)) is None:
+        if (taken := self._atomically(take)) is None:
             raise KeyError("the space is empty")
         return taken
 
     def clear(self) -> None:
         """Remove everything in the space."""
         self.delete_range()
+
+    def _atomically[R](self, function: Callable[[Self], R]) -> R:
+        """Call a function with this space on a transaction. So the methods that a subclass overrides take part."""
+        return self._transact(lambda tx: function(self if tx is self._target else self.on(tx)))
 
     def has_between(self, key: object, start: K | None, end: K | None, prefix: bytes) -> bool:
         """Whether a key lies in a range, with or without a value."""

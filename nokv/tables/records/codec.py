@@ -113,7 +113,7 @@ class RecordCodec[K, R]:
     @cached_property
     def description(self) -> Description:
         """The fields and classes of the record type."""
-        return Description(self.record_type)
+        return Description(self.record_type, inference.may_vary)
 
     @cached_property
     def stored_type(self) -> StoredType:

@@ -1,7 +1,7 @@
 """Describes a record type for the history of a table, so that later releases can be compared with it. The facts come
 from `msgspec.inspect`, or from the core schema of pydantic."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from importlib import import_module
 from operator import call
@@ -15,7 +15,6 @@ from nokv.client.spaces.hints import DICTS
 from nokv.client.spaces.pydantic_types import uses_pydantic
 from nokv.tables.errors import call_program
 from nokv.tables.history import TypeField, digest
-lazy from nokv.tables import inference
 
 DICT_NAMES: Final = tuple(kind.__name__ for kind in DICTS)
 EMPTY_FACTORIES: Final = (list, *DICTS, set, frozenset, tuple)
@@ -65,7 +64,9 @@ class Description:
     fields, without type arguments. `root` has the type itself as text, and `node` as its library describes it.
     """
 
-    def __init__(self, kind: Any) -> None:
+    def __init__(self, kind: Any, may_vary: Callable[[object], bool] = lambda _factory: True) -> None:
+        """`may_vary` tells whether a `default_factory` may give different values. If not, its result is the default."""
+        self._may_vary: Final = may_vary
         self.fields: Final[dict[str, TypeField]] = {}
         self.classes: Final[dict[type, None]] = {}
         self.factories: Final[dict[str, object]] = {}
@@ -140,7 +141,8 @@ class Description:
             if is_computed:
                 self.factories[prefix + name] = factory
                 # The fields of a nested object have defaults of their own, and may come and go.
-                if default == "" and not any(path.startswith(f"{prefix}{name}.") for path in self.fields):
+                is_object = any(path.startswith(f"{prefix}{name}.") for path in self.fields)
+                if default == "" and not is_object and not self._may_vary(factory):
                     default = _constant_result(factory)
             self.fields[prefix + name] = TypeField(
                 tuple(sorted(types)),
@@ -181,13 +183,12 @@ class Description:
 
 
 def _constant_result(factory: Any) -> str:
-    """The hash of the default that a factory such as `lambda: ["user"]` gives each time, or "" if it may vary."""
-    if not inference.may_vary(factory):
-        with suppress(CodecError, TypeError):
-            first, second = (
-                digest(msgspec.to_builtins(call_program(call, factory), order="deterministic")) for _ in range(2)
-            )
-            return first if first == second else ""
+    """The hash of the default that a factory such as `lambda: ["user"]` gives each time, or "" if it varies."""
+    with suppress(CodecError, TypeError):
+        first, second = (
+            digest(msgspec.to_builtins(call_program(call, factory), order="deterministic")) for _ in range(2)
+        )
+        return first if first == second else ""
     return ""
 
 

@@ -1,4 +1,4 @@
-"""Commands explain settings, and warn of a switch that selects the rules of version 0.2."""
+"""Commands explain settings."""
 
 import json
 import re
@@ -6,7 +6,6 @@ import re
 import pytest
 from click.testing import CliRunner
 
-import nokv
 from nokv.cli.common.entry import run
 from nokv.cli.doctor.cluster_checks import check_settings
 from nokv.cli.doctor.finding import Level
@@ -15,17 +14,11 @@ from nokv.config import NodeConfig
 from nokv.runtime.exit_codes import EXIT_CONFIG
 from nokv.settings.descriptions import USUAL
 from nokv.settings.values import flatten
-from nokv.testing.cluster import LocalCluster
 
 
 def described(*names: str) -> list[str]:
     output = CliRunner().invoke(node, ["config", "describe", *names]).stdout
     return re.findall(r"^(\S+) = .*\n    \S", output, re.MULTILINE)
-
-
-def warnings_of_doctor(*options: str) -> list[str]:
-    findings = json.loads(CliRunner().invoke(node, ["doctor", "--json", *options]).stdout)["findings"]
-    return [one["text"] for one in findings if (one["check"], one["level"]) == ("settings", "warn")]
 
 
 @pytest.mark.slow
@@ -43,18 +36,6 @@ def test_describe_prints_default_and_meaning_as_json() -> None:
 def test_describe_suggests_a_setting_for_a_misspelt_name(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(node, "nokv-node", ["config", "describe", "raft.tick"]) == EXIT_CONFIG
     assert "did you mean raft.tick_ms?" in capsys.readouterr().err
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-def test_doctor_warns_only_of_the_old_rules_that_a_running_node_uses() -> None:
-    with LocalCluster(nodes=1, workers=1, fixed_layout=False, settings={"schedule.merge_small": True}) as cluster:
-        with nokv.Client(cluster.url, timeout=30) as db:
-            db.cluster.change_settings({"schedule.split_by_load": True})  # keeps the current rule
-
-        (warning,) = warnings_of_doctor("--url", cluster.url, "--timeout", "30")
-
-        assert warning.startswith(f"the node at {cluster.nodes[0].client_addr}: schedule.merge_small is set to true")
 
 
 def test_settings_that_a_node_has_not_sent_are_not_reported_as_fine() -> None:

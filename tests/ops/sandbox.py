@@ -69,7 +69,8 @@ def read_only(*paths: str) -> None:
 
 def hide(*paths: str) -> None:
     """Cover folders with empty ones, unless they contain Python or NoKV, which a package installs in /usr."""
-    needed = [Path(one).resolve() for one in (sys.prefix, sys.base_prefix, __file__)]
+    needed = [Path(one) for one in (sys.prefix, sys.base_prefix, __file__)]
+    needed += [one.resolve() for one in needed]  # both a link and its target
     for path in filter(os.path.isdir, paths):
         if any(one.is_relative_to(path) for one in needed):
             read_only(path)

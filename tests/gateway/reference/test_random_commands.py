@@ -122,7 +122,9 @@ def use_tiny_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     entry = {"txn_keys_max": 16, "txn_bytes_max": 8192, "value_bytes_max": 4096}
     limits = entry | {"commit_keys_max": 100_000, "commit_bytes_max": 1 << 24}
     monkeypatch.setattr(leader, "LIMITS", replace(LIMITS, **entry))
-    monkeypatch.setattr(store, "HelloReply", lambda *fields: replace(HelloReply(*fields), limits=fields[-1] | limits))
+    monkeypatch.setattr(
+        store, "HelloReply", lambda *fields, **more: replace(HelloReply(*fields, **more), limits=fields[-1] | limits)
+    )
     monkeypatch.setattr(layout, "HEAD_BYTES", len(Database(1).prefix))
     monkeypatch.setattr(layout, "NAME_BYTES_MAX", len(b"stream"))
     monkeypatch.setattr(layout, "KEY_BYTES_MAX", len(b"decimal"))

@@ -71,7 +71,7 @@ def expiry_is_no_change() -> Patches:
     return [patch.object(refresh._Check, "_change", patched)]
 
 
-@mutant(faults="", workload="serial-lists", anomaly=CYCLE, seed=1, seconds=4)
+@mutant(faults="", workload="serial-lists", anomaly=CYCLE, seed=25, seconds=4)
 def refresh_ignores_locks() -> Patches:
     """A refresh passes the lock of a transaction that may commit below it."""
     return [patch.object(refresh, "blocks", lambda *_given: False)]

@@ -112,6 +112,7 @@ def _published(stores: Sequence[StoreInfo], at: int) -> str:
 def _service(store: StoreInfo, mount: str, published: str, *, builds: bool) -> str:
     """`builds`: this service builds the image for all services. Concurrent builds of one tag conflict."""
     name = host_of(store.client_addr)
+    insecure = "" if store.server_key else '      SERVE_INSECURE: "1" # the ports are published only on loopback\n'
     source = "build:\n      context: ../..\n      dockerfile: ops/docker/Dockerfile" if builds else NOT_PULLED
     return f"""\
   {name}:
@@ -121,6 +122,7 @@ def _service(store: StoreInfo, mount: str, published: str, *, builds: bool) -> s
     entrypoint: ["serve_from_config", "/etc/nokv/topology.json", "{store.id}"]
     environment:
       SERVE_BIND: 0.0.0.0
+{insecure}\
       SERVE_DATA: /var/lib/nokv/data
       SERVE_JOIN: ${{SERVE_JOIN:-}}
     volumes:
@@ -171,8 +173,8 @@ def _health(port: int, path: str) -> str:
 
 
 def kubernetes(topology: Topology, pods: int = 0) -> str:
-    """A ConfigMap with the topology, a headless Service, a StatefulSet and a disruption budget. `pods` 0: one for each
-    store.
+    """A ConfigMap with the topology, a network policy, a headless Service, a disruption budget and a StatefulSet.
+    `pods` 0: one for each store.
 
     Raises:
         SystemExit: the ids of the stores are not 1, 2, 3, ..., or there are fewer pods than stores.
@@ -195,7 +197,10 @@ metadata:
 data:
   topology.json: |
 {indented}"""
-    return "---\n".join((config, _service_yaml(topology.stores[0]), _budget(), _stateful_set(topology, pods)))
+    first = topology.stores[0]
+    return "---\n".join(
+        (config, _network_policy(first), _service_yaml(first), _budget(), _stateful_set(topology, pods))
+    )
 
 
 def _in_pods(topology: Topology) -> Topology:
@@ -217,6 +222,32 @@ def _ports(store: StoreInfo) -> dict[str, int]:
     """The ports that other pods can reach, by name."""
     addresses = {"client": store.client_addr, "peer": store.peer_addr, "http": store.http_addr}
     return {name: port_of(address) for name, address in addresses.items() if address}
+
+
+def _network_policy(store: StoreInfo) -> str:
+    return f"""\
+# Only the pods below reach the nodes, and only from this namespace. To admit others, add a policy of your own.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: nokv
+spec:
+  podSelector:
+    matchLabels: {{app: nokv}}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector: {{matchLabels: {{app: nokv}}}}
+    - from:
+        - podSelector: {{matchLabels: {{nokv-client: "true"}}}}
+        - podSelector: {{matchLabels: {{app: nokv-backup}}}}
+      ports:
+        - {{port: {port_of(store.client_addr)}}}
+    - from:
+        - podSelector: {{matchLabels: {{nokv-monitor: "true"}}}}
+      ports:
+        - {{port: {http_port(store)}}}
+"""
 
 
 def _service_yaml(store: StoreInfo) -> str:
@@ -267,12 +298,12 @@ def _way_back(stores: Sequence[StoreInfo], client_port: int) -> str:
 
 
 def _keys(stores: Sequence[StoreInfo], pods: int) -> tuple[str, str, str]:
-    """Environment variables, mount and volume for CURVE keys; empty if the topology has no keys.
+    """Environment variables, mount and volume for CURVE keys, or the variable that waives them.
 
     One Secret has the keys of all nodes. Each pod sees only its own directory.
     """
     if not any(store.server_key for store in stores):
-        return "", "", ""
+        return '            - {name: SERVE_INSECURE, value: "1"} # only the NetworkPolicy protects the data\n', "", ""
     names = [f"{at}.{file}" for at in range(pods) for file in (NODE_KEY, CLIENTS_ALLOW, PEERS_ALLOW)]
     items = "".join(f"              - {{key: nokv-{name}, path: nokv-{name.replace('.', '/', 1)}}}\n" for name in names)
     environ = """\

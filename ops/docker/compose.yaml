@@ -24,6 +24,7 @@ services:
     entrypoint: ["serve_from_config", "/etc/nokv/topology.json", "1"]
     environment:
       SERVE_BIND: 0.0.0.0
+      SERVE_INSECURE: "1" # the ports are published only on loopback
       SERVE_DATA: /var/lib/nokv/data
       SERVE_JOIN: ${SERVE_JOIN:-}
     volumes:
@@ -49,6 +50,7 @@ services:
     entrypoint: ["serve_from_config", "/etc/nokv/topology.json", "2"]
     environment:
       SERVE_BIND: 0.0.0.0
+      SERVE_INSECURE: "1" # the ports are published only on loopback
       SERVE_DATA: /var/lib/nokv/data
       SERVE_JOIN: ${SERVE_JOIN:-}
     volumes:
@@ -74,6 +76,7 @@ services:
     entrypoint: ["serve_from_config", "/etc/nokv/topology.json", "3"]
     environment:
       SERVE_BIND: 0.0.0.0
+      SERVE_INSECURE: "1" # the ports are published only on loopback
       SERVE_DATA: /var/lib/nokv/data
       SERVE_JOIN: ${SERVE_JOIN:-}
     volumes:

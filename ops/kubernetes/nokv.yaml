@@ -55,6 +55,28 @@ data:
       ]
     }
 ---
+# Only the pods below reach the nodes, and only from this namespace. To admit others, add a policy of your own.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: nokv
+spec:
+  podSelector:
+    matchLabels: {app: nokv}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector: {matchLabels: {app: nokv}}
+    - from:
+        - podSelector: {matchLabels: {nokv-client: "true"}}
+        - podSelector: {matchLabels: {app: nokv-backup}}
+      ports:
+        - {port: 6658}
+    - from:
+        - podSelector: {matchLabels: {nokv-monitor: "true"}}
+      ports:
+        - {port: 6660}
+---
 apiVersion: v1
 kind: Service
 metadata:
@@ -141,6 +163,7 @@ spec:
             - name: NOKV_LABELS__ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             - {name: NOKV_LABELS__HOST, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: SERVE_INSECURE, value: "1"} # only the NetworkPolicy protects the data
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           ports:
             - {name: client, containerPort: 6658}

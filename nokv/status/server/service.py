@@ -71,7 +71,7 @@ class StatusService:
             token_file = config.listen.http_token_file
             tokens = Tokens(token_file, clocks.boot_ms) if token_file else None
             hosts = config.listen.http_hosts
-            is_private = self._may_have_access_rights
+            is_private = self._is_private
             self._server = HttpServer(self._address, hosts, self._api.get, tokens=tokens, is_private=is_private)
 
         self._count_unhealthy: Final = CachedUnhealthyCount()
@@ -95,9 +95,10 @@ class StatusService:
             self._loop.call_soon_threadsafe(self._stopped.set)
             self._thread.join(JOIN_S)
 
-    def _may_have_access_rights(self) -> bool:
+    def _is_private(self) -> bool:
+        """Whether the client port hides the cluster's keys from some accounts. The page must then hide them, too."""
         cluster = self._exchange.cluster
-        return bool(self._config.curve.dir) if cluster is None else cluster.may_have_access_rights
+        return bool(self._config.curve.dir) or (cluster is not None and cluster.may_have_access_rights)
 
     # ---- the thread -------------------------------------------------------------------------------------------------
 

@@ -25,7 +25,7 @@ COMMANDS = {
     "stats": ("nokv.cli.inspect.stats:stats", "Print every counter and gauge of each node, one per line."),
     "wait-ready": (
         "nokv.cli.inspect.status:wait_ready",
-        "Wait until all nodes acknowledge writes, and the control plane and every region have a leader.",
+        "Wait until all nodes acknowledge writes, and every region has a leader and its voters.",
     ),
     "drain": (
         "nokv.cli.local.drain:drain",

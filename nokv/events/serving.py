@@ -9,9 +9,6 @@ STATUS_PAGE_WAITS: Final = EventType(
     "status_page_waits", "warning", "no status page yet, {address} cannot be bound: {cause}"
 )
 STATUS_PAGE_LISTENING: Final = EventType("status_page_listening", "info", "status page at http://{address}/")
-PROBE_OPTION_IGNORED: Final = EventType(
-    "probe_option_ignored", "warning", "/readyz ignores the unknown option {option}; it knows {known}, without values"
-)
 GATEWAY_PATTERN_TOO_WIDE: Final = EventType(
     "gateway_pattern_too_wide", "warning", "{setting} matches an empty name, so it may let all keys use the reserve"
 )

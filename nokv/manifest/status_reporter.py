@@ -27,7 +27,7 @@ from nokv.proto.ids import GROUP_ZERO, ClusterId, StoreId, physical_ms
 from nokv.proto.labels import Layout
 from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.stats import NodeStatus, NodeSummary
-from nokv.status.cluster_state import REGIONS_MAX, ClusterState, PeerNode, StatusExchange
+from nokv.status.cluster_state import ClusterState, PeerNode, StatusExchange
 from nokv.status.process_status import ManifestMetrics
 from nokv.workers.replica_host import ReplicaHost
 from nokv.workers.status_report import raft_metrics, totals_of
@@ -161,7 +161,7 @@ class StatusReporter:
             cluster_id=self._cluster_id,
             store_id=self._store_id,
             stores=stores,
-            routes=self._machine.state.directory.first(REGIONS_MAX),
+            routes=self._machine.state.directory.status_routes(),
             own=self._own_status(now_ms, regions=True),
             peers={id_: PeerNode(one.heartbeat, one.seen_ms, one.restarts) for id_, one in seen.items() if one},
             rtt_us=self._round_trips.measured_us(),

@@ -17,9 +17,6 @@ from nokv.proto.stats import ChildStatus, NodeSummary, Problem
 
 CLUSTER_STATE_MS: Final = 500
 """Time between two updates of the state."""
-REGIONS_MAX: Final = 16_384
-"""Maximum number of regions that a ClusterState lists, in key order. The limit bounds the time that the loop needs to
-build the state. Further regions are counted, but not listed."""
 
 
 class PeerNode(Struct, frozen=True):

@@ -1,5 +1,5 @@
-"""Decides whether every region and the control plane have their wanted voters, for `wait-ready --replicated` and
-`/readyz?replicated`. It also describes the progress of the copies that create these voters.
+"""Decides whether every region and the control plane have their wanted voters, for `wait-ready` and
+`/readyz?cluster`. It also describes the progress of the copies that create these voters.
 
 - The nodes report how many voters are wanted (`Replication`). The leader of group 0 decides. If that leader runs a
   version without such a report, the highest numbers of the other nodes count.

@@ -111,8 +111,9 @@ def answers_of(nodes: Iterable[NodeView], cluster: ClusterState) -> Answers:
     answers: dict[str, StatusReply | str] = {}
     for node in nodes:
         heard = "no heartbeat so far" if node.age_ms == NEVER_MS else f"silent for {node.age_ms / 1000:.0f} s"
+        replicas = cluster.own.regions if node.info.id == cluster.store_id else ()
         answers[node.info.client_addr] = (
-            StatusReply(node.node, summary=node.summary, layout=cluster.own.layout)
+            StatusReply(node.node, replicas, summary=node.summary, layout=cluster.own.layout)
             if node.alive and node.node is not None
             else heard
         )

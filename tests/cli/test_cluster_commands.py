@@ -47,7 +47,8 @@ def status_of(
     control_leader: int = 1,
 ) -> StatusReply:
     workers = tuple(
-        WorkerStatus(WorkerId(at), 10 + at, state, 0, 0, WorkerStats(requests=5)) for at, state in enumerate(states)
+        WorkerStatus(WorkerId(at), 10 + at, state, 0, 0, WorkerStats(requests=5, regions=len(regions)))
+        for at, state in enumerate(states)
     )
     node_status = NodeStatus(
         ClusterId(1),
@@ -83,7 +84,13 @@ def nodes() -> Iterator[list[FakeNode]]:
     for at, fake in enumerate(made, start=1):
         fake.stores = stores
         fake.routes = tuple(RegionRoute(region, StoreId(1)) for region in regions)
-        fake.status = status_of(at, regions=regions)
+        status = status_of(at, regions=regions)
+        own = msgspec.structs.replace(
+            status.node,
+            control_role="leader" if at == 1 else "follower",
+            replication=Replication((1, 2, 3), (), 3, 3, 3),
+        )
+        fake.status = msgspec.structs.replace(status, node=own, layout=Layout(regions[0]))
     yield made
     for fake in made:
         fake.close()
@@ -98,14 +105,15 @@ def status_json(fake: FakeNode, capsys: pytest.CaptureFixture[str], *more: str) 
 @pytest.mark.parametrize(
     ("asked", "flags", "code"),
     [
-        (0, [], 0),
+        (0, [], EXIT_UNREACHABLE),
+        (0, ["--no-caught-up"], 0),
         (1, ["--node"], 0),
         (0, ["--caught-up"], EXIT_UNREACHABLE),
         (0, ["--caught-up", "--node"], 0),
         (1, ["--caught-up", "--node"], EXIT_UNREACHABLE),
     ],
 )
-def test_wait_ready_waits_for_a_node_that_catches_up_only_on_request(
+def test_wait_ready_waits_for_a_node_that_catches_up_unless_only_that_node_is_asked(
     nodes: list[FakeNode], capsys: pytest.CaptureFixture[str], asked: int, flags: list[str], code: int
 ) -> None:
     for fake in nodes:
@@ -116,41 +124,41 @@ def test_wait_ready_waits_for_a_node_that_catches_up_only_on_request(
     url = f"nokv://{nodes[asked].address}"
 
     assert run(node, "nokv-node", ["wait-ready", "--url", url, "--timeout", "0.1", *flags]) == code
-    assert ("node 2 still applies the writes that it has missed" in capsys.readouterr().err) == bool(code)
+    warning = "node 2 still applies the writes that it has missed: raise --timeout, or use --no-caught-up"
+    assert (warning in capsys.readouterr().err) == bool(code)
 
 
 @pytest.mark.parametrize(
-    ("replicas", "wanted", "joining", "code", "warning"),
+    ("replicas", "wanted", "flags", "warning"),
     [
-        (3, 3, False, 0, ""),
-        (5, 3, False, 0, "regions cannot have 5 replicas (schedule.replicas) on 3 nodes"),
-        (5, 3, True, EXIT_UNREACHABLE, "--url names 4 nodes, but only 3 joined"),
-        (3, 4, False, EXIT_UNREACHABLE, "regions 1, 2, 3, 4, 5: 3 of 4 voters"),
-        (3, None, False, EXIT_UNREACHABLE, "no node has reported them"),
+        (3, 3, [], ""),
+        (5, 3, [], ""),
+        (3, 4, [], "regions 1, 2, 3, 4, 5: 3 of 4 voters"),
+        (3, 4, ["--replicated"], "--no-replicated"),
+        (3, 4, ["--no-replicated"], ""),
+        (3, 4, ["--node"], ""),
+        (3, None, [], "no node has reported them"),
     ],
 )
-def test_wait_ready_waits_for_the_wanted_voters_on_request(
+def test_wait_ready_waits_for_the_wanted_voters(
     nodes: list[FakeNode],
     capsys: pytest.CaptureFixture[str],
     replicas: int,
     wanted: int | None,
-    joining: bool,
-    code: int,
+    flags: list[str],
     warning: str,
 ) -> None:
     report = None if wanted is None else Replication((1, 2, 3), (), replicas, wanted, control_voters=3)
     for fake in nodes:
-        role = "leader" if fake is nodes[0] else "follower"
-        own = msgspec.structs.replace(fake.status.node, control_role=role, replication=report)
-        fake.status = msgspec.structs.replace(fake.status, node=own, layout=Layout(fake.routes[0].region))
+        own = msgspec.structs.replace(fake.status.node, replication=report)
+        fake.status = msgspec.structs.replace(fake.status, node=own)
     url = f"nokv://{','.join(fake.address for fake in nodes)}"
 
-    with socket.socket() as silent:
-        silent.bind(("127.0.0.1", 0))
-        if joining:
-            url += f",127.0.0.1:{silent.getsockname()[1]}"
-        assert run(node, "nokv-node", ["wait-ready", "--replicated", "--url", url, "--timeout", "0.1"]) == code
-    assert warning in capsys.readouterr().err
+    code = run(node, "nokv-node", ["wait-ready", "--url", url, "--timeout", "0.1", *flags])
+
+    errors = capsys.readouterr().err
+    assert (code, bool(errors)) == (EXIT_UNREACHABLE if warning else 0, bool(warning))
+    assert warning in errors
 
 
 def test_a_cluster_with_all_nodes_up_is_healthy(nodes: list[FakeNode], capsys: pytest.CaptureFixture[str]) -> None:
@@ -162,16 +170,24 @@ def test_a_cluster_with_all_nodes_up_is_healthy(nodes: list[FakeNode], capsys: p
     assert text.splitlines()[2].split()[:5] == ["1", nodes[0].address, "up", "1m01s", "2/2"]
 
 
-def test_wait_ready_warns_of_a_silent_address_that_has_not_joined(
-    nodes: list[FakeNode], capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("stranger", [None, "silent", "of another cluster"])
+def test_wait_ready_waits_until_each_host_of_the_url_is_a_node_of_the_cluster(
+    nodes: list[FakeNode], capsys: pytest.CaptureFixture[str], stranger: str | None
 ) -> None:
+    other = FakeNode()
+    nodes.append(other)
+    if stranger == "of another cluster":
+        other.status = StatusReply(msgspec.structs.replace(status_of(1).node, cluster_id=ClusterId(2)))
     alias = nodes[1].address.replace("127.0.0.1", "localhost")
-    with socket.socket() as unused:
-        unused.bind(("127.0.0.1", 0))
-        silent = f"127.0.0.1:{unused.getsockname()[1]}"
-        assert run(node, "nokv-node", ["wait-ready", "--url", f"nokv://{nodes[0].address},{alias},{silent}"]) == 0
-    (warning,) = capsys.readouterr().err.splitlines()
-    assert warning.startswith(f"warning: {silent} does not answer")
+    url = f"nokv://{nodes[0].address},{alias}" + (f",{other.address}" if stranger else "")
+
+    code = run(node, "nokv-node", ["wait-ready", "--url", url, "--timeout", "0.1"])
+
+    assert code == (EXIT_UNREACHABLE if stranger else 0)
+    warning = (
+        f"warning: no node of this cluster answers at {other.address}: start it with --join, or remove it from --url"
+    )
+    assert capsys.readouterr().err.splitlines() == ([warning] if stranger else [])
 
 
 @pytest.mark.slow

@@ -117,7 +117,8 @@ def test_all_files_and_scripts_use_the_ports_of_the_topology(tmp_path: Path, nod
     document["stores"][0]["http"], document["stores"][1]["http"] = "nokv-1:9000", "nokv-2:9000"
     path.write_text(json.dumps(document))
     assert "nokv-1.nokv:9000" in kubernetes(read_topology(path))
-    told = script("serve_from_config", str(path), "2", SERVE_BIND="0.0.0.0", NODE_COMMAND=says(tmp_path, node_command))
+    serve = {"SERVE_BIND": "0.0.0.0", "SERVE_INSECURE": "1", "NODE_COMMAND": says(tmp_path, node_command)}
+    told = script("serve_from_config", str(path), "2", **serve)
     assert "--set listen.http=0.0.0.0:9000" in told.stdout
     shown = script("bootstrap_from_config", str(path), str(tmp_path / "all"), NODE_COMMAND=node_command)
     assert "store 3 at nokv-3:7658" in shown.stdout
@@ -135,7 +136,7 @@ def test_a_new_store_replaces_one_that_has_lost_its_data(tmp_path: Path, node_co
     serve = {"NODE_COMMAND": says(tmp_path, node_command), "SERVE_BIND": "0.0.0.0", "SERVE_DATA": str(data)}
 
     def said(**more: str) -> str:
-        return script("serve_from_config", topology, "3", **serve, **more).stdout
+        return script("serve_from_config", topology, "3", SERVE_INSECURE="1", **serve, **more).stdout
 
     def told(**more: str) -> dict[str, str]:
         words = said(**more).replace("--insecure-bind", "").split()
@@ -245,7 +246,7 @@ def test_the_yaml_files_have_the_expected_structure() -> None:
         assert service["healthcheck"]["test"][0] == "CMD" and service["stop_grace_period"] == "30s"
     documents = list(yaml.safe_load_all((OPS / "kubernetes" / "nokv.yaml").read_text()))
     kinds = {document["kind"]: document for document in documents}
-    assert set(kinds) == {"ConfigMap", "Service", "PodDisruptionBudget", "StatefulSet"}
+    assert set(kinds) == {"ConfigMap", "NetworkPolicy", "Service", "PodDisruptionBudget", "StatefulSet"}
     spec = kinds["StatefulSet"]["spec"]
     assert spec["updateStrategy"] == {"type": "OnDelete", "rollingUpdate": None}, "an existing set has this field"
     (container,) = spec["template"]["spec"]["containers"]
@@ -308,29 +309,88 @@ def test_no_healthy_pod_is_restarted_while_another_is_down(
     assert (done.stdout.split(), done.returncode) == (deleted, code)
 
 
-@pytest.mark.parametrize(("exec_code", "deleted", "message"), [("42", 0, "error: not all"), ("1", 3, "not checked")])
-def test_pods_are_not_restarted_while_a_ready_node_reports_that_the_cluster_is_not(
-    tmp_path: Path, exec_code: str, deleted: int, message: str
+@pytest.mark.parametrize(
+    ("exec_code", "skipped", "deleted", "message"),
+    [
+        ("42", "", 0, "SKIP_WAIT=replicated"),
+        ("1", "", 0, "SKIP_WAIT=nodes"),
+        ("1", "nodes", 3, ""),
+        ("0", "x", 0, "word x"),
+    ],
+)
+def test_pods_are_not_restarted_until_the_nodes_confirm_that_the_cluster_is_ready(
+    tmp_path: Path, exec_code: str, skipped: str, deleted: int, message: str
 ) -> None:
     (tmp_path / "kubectl").write_text(KUBECTL)
     (tmp_path / "kubectl").chmod(0o755)
-    path = f"{tmp_path}:{os.environ['PATH']}"
-    done = script("kubernetes/restart_pods", PATH=path, PODS=str(tmp_path), WAIT_S="0", EXEC_CODE=exec_code)
+    environ = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "PODS": str(tmp_path), "WAIT_S": "0"}
+
+    done = script("kubernetes/restart_pods", EXEC_CODE=exec_code, SKIP_WAIT=skipped, **environ)
+
     assert len(done.stdout.split()) == deleted
     assert message in done.stderr
 
 
-@pytest.mark.parametrize(("environ", "query"), [({}, "cluster"), ({"CAUGHT_UP": "1"}, "cluster&caught-up")])
-def test_a_restart_of_pods_waits_for_missed_writes_only_on_request(
-    tmp_path: Path, environ: dict[str, str], query: str
-) -> None:
+@pytest.mark.parametrize(
+    ("skipped", "query"),
+    [
+        ("", "cluster&replicated&caught-up"),
+        ("replicated", "cluster&no-replicated&caught-up"),
+        ("caught-up,replicated", "cluster&no-replicated&no-caught-up"),
+    ],
+)
+def test_a_restart_of_pods_names_each_condition(tmp_path: Path, skipped: str, query: str) -> None:
     (tmp_path / "kubectl").write_text(KUBECTL)
     (tmp_path / "kubectl").chmod(0o755)
     path = f"{tmp_path}:{os.environ['PATH']}"
 
-    done = script("kubernetes/restart_pods", PATH=path, PODS=str(tmp_path), WAIT_S="0", **environ)
+    done = script("kubernetes/restart_pods", PATH=path, PODS=str(tmp_path), WAIT_S="0", SKIP_WAIT=skipped)
 
     assert (done.returncode, set((tmp_path / "queries").read_text().split())) == (0, {query})
+
+
+def test_only_nodes_the_backup_and_labelled_pods_of_the_namespace_reach_the_nodes() -> None:
+    yaml = pytest.importorskip("yaml", reason="PyYAML is not installed: pip install pyyaml")
+    texts = [(OPS / "kubernetes" / name).read_text() for name in ("nokv.yaml", "backup.yaml")]
+    specs = {one["kind"]: one.get("spec") for text in texts for one in yaml.safe_load_all(text)}
+    node, backup = (specs[kind]["template"]["metadata"]["labels"] for kind in ("StatefulSet", "Deployment"))
+    policy = specs["NetworkPolicy"]
+
+    admitted = [
+        (source, [one["port"] for one in rule.get("ports", [])])
+        for rule in policy["ingress"]
+        for source in rule["from"]
+    ]
+
+    assert (policy["podSelector"], policy["policyTypes"]) == ({"matchLabels": node}, ["Ingress"])
+    wanted = [(node, []), ({"nokv-client": "true"}, [6658]), (backup, [6658]), ({"nokv-monitor": "true"}, [6660])]
+    assert admitted == [({"podSelector": {"matchLabels": labels}}, ports) for labels, ports in wanted]
+
+
+@pytest.mark.parametrize(
+    ("environ", "arguments", "code", "is_open"),
+    [
+        ({}, [], 5, False),
+        ({"SERVE_INSECURE": "0"}, [], 5, False),
+        ({"SERVE_INSECURE": "1"}, [], 0, True),
+        ({"SERVE_INSECURE": "1", "SERVE_CURVE_DIR": "keys"}, [], 0, False),
+        ({"NOKV_CURVE__DIR": "keys"}, [], 0, False),
+        ({}, ["--curve-dir", "keys"], 0, False),
+        ({"SERVE_BIND": "127.0.0.1"}, [], 0, False),
+    ],
+)
+def test_a_container_without_keys_opens_its_ports_only_on_request(
+    tmp_path: Path, environ: dict[str, str], arguments: list[str], code: int, is_open: bool
+) -> None:
+    node = tmp_path / "node"
+    node.write_text('#!/bin/sh\n[ "$1" = start ] && echo "$*" || echo "1 a:1 a:2 - -"\n')
+    node.chmod(0o755)
+    environ = {"NODE_COMMAND": str(node), "SERVE_BIND": "0.0.0.0", **environ}
+
+    done = script("serve_from_config", "t.json", "1", *arguments, **environ)
+
+    assert (done.returncode, "--insecure-bind" in done.stdout) == (code, is_open)
+    assert ("SERVE_INSECURE=1" in done.stderr) == bool(code)
 
 
 def test_with_keys_each_pod_gets_its_own_folder() -> None:

@@ -21,7 +21,7 @@ from nokv.node.admin import Address, AdminClient, AdminError, ConnectionFault, s
 from nokv.node.http_queries import page_address, read_pages, status_of, token_headers
 from nokv.proto.access import RIGHTS_UNKNOWN, is_denial
 from nokv.proto.control import RegionRoute, RoutesReply, StatusPage, StatusReply, StoreInfo
-from nokv.proto.ids import StoreId
+from nokv.proto.ids import ClusterId, StoreId
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DENIED, EXIT_UNREACHABLE, EXIT_USAGE
 from nokv.runtime.topology import with_listed_addresses
@@ -71,9 +71,12 @@ class Reach:
         """The hosts of the URL as stores without further details."""
         self._known = stores or self.seed_stores
         self._ask_order = self._known
+        self._cluster_id = ClusterId(0)
         self._pages: dict[str, str] = {}
         self._failures: dict[str, AdminError] = {}
         """Why nodes have not returned the directory, by client address."""
+        self._member_ids: dict[str, StoreId] = {}
+        """The stores that have answered at hosts of the URL which are not their advertised addresses."""
         self.listed: Final = stores
         """The stores of the topology file, if there is one."""
 
@@ -93,15 +96,18 @@ class Reach:
         for store in self._ask_order:
             page = pages.get(store.client_addr)
             if page is not None and not page.more:
-                return self._found(store, page.stores, page.routes)
+                return self._found(store, page.own.node.cluster_id, page.stores, page.routes)
         for store in self._ask_order:
             directory = self._routes_of(store, timeout_ms=timeout_ms)
             if directory is not None:
-                return self._found(store, directory.stores, directory.regions)
+                return self._found(store, directory.cluster_id, directory.stores, directory.regions)
         return Cluster(self._known, ())
 
-    def _found(self, store: StoreInfo, stores: tuple[StoreInfo, ...], routes: tuple[RegionRoute, ...]) -> Cluster:
+    def _found(
+        self, store: StoreInfo, cluster_id: ClusterId, stores: tuple[StoreInfo, ...], routes: tuple[RegionRoute, ...]
+    ) -> Cluster:
         """Record the stores that `store` has listed. The next request goes to `store` first, then to the others."""
+        self._cluster_id = cluster_id
         self._known = with_listed_addresses(stores, self.listed)
         address = store.client_addr
         self._ask_order = tuple(sorted(self._known, key=lambda known: known.client_addr != address))
@@ -128,6 +134,27 @@ class Reach:
         if unknown := [one for one in wanted if one not in known]:
             raise CommandError(f"there is no node {unknown[0]}: the cluster has {sorted(known)}", EXIT_USAGE)
         return known
+
+    def foreign_seeds(self, *, timeout_ms: int) -> list[str]:
+        """The hosts of the URL at which none of the nodes of the last `find` runs. Empty with a topology file, because
+        such a file also lists nodes that have left."""
+        if self.listed:
+            return []
+        advertised = {store.client_addr for store in self._known}
+        ids = {store.id for store in self._known}
+        unknown = [seed for seed in self.seeds if seed not in advertised and self._member_ids.get(seed) not in ids]
+        if not unknown:
+            return []
+
+        # Such a host may be another name of a node. The URL has only one server key, so each node's key is tried.
+        keys = {store.server_key for store in self._known}
+        addresses = {Address(seed, key) for seed in unknown for key in (self.seeds[seed], *keys)}
+        requests = {address: status_request(address) for address in addresses}
+        replies = self.admin.request_all(requests, StatusReply, timeout_ms=timeout_ms)
+        for address, reply in replies.items():
+            if isinstance(reply, StatusReply) and reply.node.cluster_id == self._cluster_id:
+                self._member_ids[address.host_port] = reply.node.store_id
+        return [seed for seed in unknown if self._member_ids.get(seed) not in ids]
 
     def statuses(
         self,

@@ -1,7 +1,6 @@
 """`nokv-node status` and `nokv-node wait-ready`: the state of the cluster in one line and an exit code."""
 
 import time
-from typing import NamedTuple
 
 import click
 import msgspec
@@ -13,23 +12,21 @@ from nokv.cli.common.output import duration, emit_json, table
 from nokv.cli.common.quantities import timeout_type
 from nokv.cli.common.questions import warn
 from nokv.cli.common.reach import Reach
-from nokv.proto.control import StatusReply
 from nokv.proto.labels import labels_text
 from nokv.proto.stats import RECLAIMABLE_BYTES_NOTED
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_UNREACHABLE
 from nokv.status.answers import KEY_REFUSED
 from nokv.status.health import ClusterHealth, HealthState, NodeRow, assess_health, problem_lines
 from nokv.status.replication import progress_line, replication_faults
-lazy from nokv.cli.doctor.cluster_facts import connection_error
 
 EXIT_OF = {
     HealthState.HEALTHY: EXIT_FINE,
     HealthState.DEGRADED: EXIT_DEGRADED,
     HealthState.UNAVAILABLE: EXIT_UNREACHABLE,
 }
-WAIT_POLL_S = 0.1
-REPLICATED_POLL_S = 0.5
-"""A wait for copies can take hours, and each poll makes the nodes list their replicas."""
+POLL_S_MIN = 0.1
+POLL_S_MAX = 0.5
+"""Polls become rarer, because a wait for copies can take hours, and each poll makes the nodes list their replicas."""
 REFUSED_S = 3.0
 """How long `wait-ready` asks a node that refuses its key. A node learns of a newly allowed key within a second."""
 
@@ -54,8 +51,16 @@ def status(url: str, topology: str, cluster: bool, watch: float | None, timeout:
 @click.command("wait-ready")
 @reach_options
 @click.option("--cluster/--node", default=True, show_default=True, help="Ask all nodes, or only those of --url.")
-@click.option("--caught-up", is_flag=True, help="Also wait until restarted nodes have applied the writes they missed.")
-@click.option("--replicated", is_flag=True, help="Also wait until all regions and the control plane have their voters.")
+@click.option(
+    "--caught-up/--no-caught-up",
+    default=None,
+    help="Wait until restarted nodes have applied the writes they missed; the default without --node.",
+)
+@click.option(
+    "--replicated/--no-replicated",
+    default=None,
+    help="Wait until all regions and the control plane have their voters; the default without --node.",
+)
 @timeout_option(30.0)
 @json_option
 def wait_ready(
@@ -64,84 +69,67 @@ def wait_ready(
     cluster: bool,
     timeout: float,
     as_json: bool,
-    caught_up: bool = False,
-    replicated: bool = False,
+    caught_up: bool | None,
+    replicated: bool | None,
 ) -> int:
-    """Wait until all nodes acknowledge writes, and the control plane and every region have a leader.
+    """Wait until all nodes acknowledge writes, and every region has a leader and its voters.
 
-    This includes the gateways of nodes with --redis, and the voters that a repair can add. Exit code 4 if that takes
-    too long, or if a node refuses the key.
+    This includes the control plane, nodes of --url that have yet to join, and gateways of nodes. Exit code 4 if that
+    takes too long, or if a node refuses the key.
     """
     if replicated and not cluster:
         warn("--node is ignored, because --replicated must ask all nodes")
-    deadline = time.monotonic() + timeout
-    unrefused_at = time.monotonic()
+        cluster = True
+    caught_up = cluster if caught_up is None else caught_up
+    replicated = cluster if replicated is None else replicated
+
+    began = time.monotonic()
+    unrefused_at = began
     with Reach(url, topology) as reach:
         while True:
-            health, faults, notes = _ask_replication(reach) if replicated else _ask_readiness(reach, cluster=cluster)
+            health, faults = _poll(reach, cluster=cluster, replicated=replicated, caught_up=caught_up)
+            now = time.monotonic()
             if not any(problem.kind == KEY_REFUSED for problem in health.problems):
-                unrefused_at = time.monotonic()
-            if caught_up:
-                faults += _missed_writes(health)
+                unrefused_at = now
             is_ready = health.ready and not faults
-            if is_ready or time.monotonic() >= min(deadline, unrefused_at + REFUSED_S):
+            if is_ready or now >= min(began + timeout, unrefused_at + REFUSED_S):
                 break
-            time.sleep(REPLICATED_POLL_S if replicated else WAIT_POLL_S)
+            time.sleep(min(POLL_S_MAX, max(POLL_S_MIN, (now - began) / 20)))
 
-        if replicated and is_ready:
-            health = msgspec.structs.replace(health, copies=None)  # the progress is older than the voters
-        elif replicated:
-            health = ask_health(reach, cluster=True, timeout_ms=1000)  # leaders change while a poll waits for a node
-        show(msgspec.structs.replace(health, ready=is_ready), as_json=as_json)
-        for text in faults or notes:
-            warn(text)
-        if health.ready and not reach.listed:
-            _warn_of_silent_seeds(reach, health)
-        return EXIT_FINE if is_ready else EXIT_UNREACHABLE
+    if replicated and is_ready:
+        health = msgspec.structs.replace(health, copies=None)  # the progress is older than the voters
+    show(msgspec.structs.replace(health, ready=is_ready), as_json=as_json)
+    for text in faults:
+        warn(text)
+    return EXIT_FINE if is_ready else EXIT_UNREACHABLE
 
 
-class _Poll(NamedTuple):
-    """The health, the further reasons to wait, and the warnings for a wait that ends without such reasons."""
+def _poll(reach: Reach, *, cluster: bool, replicated: bool, caught_up: bool) -> tuple[ClusterHealth, list[str]]:
+    """The health, and the further reasons to wait, each with the way to end that wait."""
+    health = ask_health(reach, cluster=cluster, timeout_ms=1000)
+    if health.state is HealthState.UNAVAILABLE:
+        return health, []
 
-    health: ClusterHealth
-    faults: list[str]
-    notes: list[str]
-
-
-def _ask_readiness(reach: Reach, *, cluster: bool) -> _Poll:
-    return _Poll(ask_health(reach, cluster=cluster, timeout_ms=1000), [], [])
-
-
-def _ask_replication(reach: Reach) -> _Poll:
-    found = reach.find(timeout_ms=1000)
-    answers = reach.statuses(found.stores, regions=True, timeout_ms=3000, summary=True, current=True)
-    health = assess_health(found.stores, answers, found.routes)
-    faults = replication_faults(found.stores, answers, found.routes)
-
-    reports = [one.node.replication for one in answers.values() if isinstance(one, StatusReply)]
-    replicas = max((report.replicas for report in reports if report is not None), default=0)
-    nodes = len(found.stores)
-    if nodes >= replicas:
-        return _Poll(health, faults, [])
-    # A node that was started a moment ago has not joined yet. Only the URL shows that it is expected.
-    if nodes < len(reach.seeds):
-        faults.append(f"--url names {len(reach.seeds)} nodes, but only {nodes} joined the cluster")
-    note = f"regions cannot have {replicas} replicas (schedule.replicas) on {nodes} node{'s' if nodes > 1 else ''}"
-    return _Poll(health, faults, [f"{note}; to wait for nodes that have yet to join, name all nodes in --url"])
-
-
-def _missed_writes(health: ClusterHealth) -> list[str]:
-    return [
-        f"node {node.store_id} still applies the writes that it has missed: raise --timeout"
-        for node in health.nodes
-        if not node.is_caught_up
-    ]
-
-
-def _warn_of_silent_seeds(reach: Reach, health: ClusterHealth) -> None:
-    for seed in reach.seeds:
-        if all(node.address != seed for node in health.nodes) and (why := connection_error(seed, 1.0)):
-            warn(f"{seed} does not answer ({why}); no node of the cluster has this address yet")
+    faults = []
+    if cluster:
+        faults += [
+            f"no node of this cluster answers at {seed}: start it with --join, or remove it from --url"
+            for seed in reach.foreign_seeds(timeout_ms=1000)
+        ]
+    if replicated:
+        found = reach.find(timeout_ms=1000)
+        answers = reach.statuses(found.stores, regions=True, timeout_ms=3000, summary=True, current=True)
+        if missing := replication_faults(found.stores, answers, found.routes):
+            faults += [*missing, "voters are missing: raise --timeout, or accept fewer with --no-replicated"]
+        elif health.ready:  # a status page can be older than the voters
+            health = assess_health(found.stores, answers, found.routes)
+    if caught_up:
+        faults += [
+            f"node {node.store_id} still applies the writes that it has missed: raise --timeout, or use --no-caught-up"
+            for node in health.nodes
+            if not node.is_caught_up
+        ]
+    return health, faults
 
 
 def ask_health(reach: Reach, *, cluster: bool, timeout_ms: int) -> ClusterHealth:

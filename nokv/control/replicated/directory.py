@@ -75,7 +75,7 @@ class Directory:
         self._outdated: list[_Outdated] = []
         """The ranges in which `_table` has a gap, each with the outdated routes that clients get instead. The ranges
         are disjoint and in key order. No region of the table crosses the boundary of such a range."""
-        self._first: tuple[int, int, tuple[RegionRoute, ...]] = (-1, 0, ())
+        self._shown: tuple[int, tuple[RegionRoute, ...]] = (-1, ())
         for region in regions:
             replaced = self.put(region)
             assert replaced == (), "regions of a directory are disjoint"
@@ -119,16 +119,16 @@ class Directory:
         """All regions that `routes` lists."""
         return tuple(self._readable())
 
+    def status_routes(self) -> tuple[RegionRoute, ...]:
+        """`all_routes` for the status. Returns the same object until `changes` rises."""
+        if self._shown[0] != self.changes:
+            self._shown = self.changes, self.all_routes()
+        return self._shown[1]
+
     @property
     def changes(self) -> int:
         """A number that rises when the description or the leader hint of a region changes."""
         return self._table.changes
-
-    def first(self, count: int) -> tuple[RegionRoute, ...]:
-        """The first `count` regions in key order. Returns the same object until the directory changes."""
-        if self._first[:2] != (self.changes, count):
-            self._first = self.changes, count, tuple(islice(self._readable(), count))
-        return self._first[2]
 
     def fault(self) -> str | None:
         """The reason why the regions do not tile the key space, or None if they do.

@@ -4,12 +4,12 @@
 - /livez says whether the process should keep running. It depends neither on a quorum nor on disks.
 - /readyz says whether the node should receive requests. A node with a slow disk still serves reads. So a slow disk
   makes the node unready only if the other nodes can take over its requests. With `?cluster`, /readyz also says whether
-  a rolling restart may continue. `?caught-up` adds the writes that restarted nodes have missed, and `?replicated`
-  the wanted voters of every region and of the control plane.
+  a rolling restart may continue. That includes `caught-up`, the writes that restarted nodes have missed, and
+  `replicated`, the wanted voters of every region and of the control plane. The prefix `no-` omits such a condition.
 """
 
-import logging
 from collections.abc import Callable, Mapping
+from functools import partial
 from importlib.resources import files
 from typing import Final
 from zlib import crc32
@@ -17,12 +17,10 @@ from zlib import crc32
 import msgspec
 from msgspec import Struct
 
-from nokv.events.serving import PROBE_OPTION_IGNORED
-from nokv.events.writer import log_event
 from nokv.proto.control import STATUS_FRESH_MS, STATUS_PAGE_PATH, StatusPage
 from nokv.proto.stats import SERVING
 from nokv.status.buckets import trimmed
-from nokv.status.cluster_state import REGIONS_MAX, ClusterState
+from nokv.status.cluster_state import ClusterState
 from nokv.status.events import EventLog
 from nokv.status.health import DISK_FULL, problem_lines
 from nokv.status.history import METRICS, Column, HeatMap, Rows, Series
@@ -41,18 +39,14 @@ from nokv.status.view import (
     workers_document,
 )
 
-log = logging.getLogger("nokv.status")
-
 LOOP_HANGS_MS: Final = 10_000
 """If the manifest's loop has not updated its state for this long, the loop counts as hanging: /livez fails, and the
 process should be restarted."""
 STREAM_PATH: Final = "/api/v1/stream"
 PROBE_PATHS: Final = frozenset({"/livez", "/readyz"})
-READYZ_OPTIONS: Final = ("cluster", "caught-up", "replicated", "verbose")
-WARNED_OPTIONS_MAX: Final = 16
-"""Number of unknown options that a process logs, each once. Probes repeat their request, and need no token."""
-OPTION_CHARS_MAX: Final = 64
-"""A warning shows this many characters of an unknown option."""
+READYZ_OPTIONS: Final = ("cluster", "caught-up", "no-caught-up", "replicated", "no-replicated", "verbose")
+PAGE_REGIONS_MAX: Final = 16_384
+"""Maximum number of routes in a StatusPage, which bounds its size. Commands then get the routes at the client port."""
 
 _JSON: Final = "application/json"
 _MSGPACK: Final = "application/msgpack"
@@ -96,8 +90,6 @@ class Api:
         self._boot_ms: Final = boot_ms
         self._assets: Final = load_assets()
 
-        self._warned_options: Final = set[str]()
-
         self.sample: Sample | None = None
         self.heat: Final = HeatMap()
         self.series: Final = Series()
@@ -120,7 +112,7 @@ class Api:
         if path == "/livez":
             return self._livez(sample)
         if path == "/readyz":
-            return self._readyz(sample, query.split("&"))
+            return self._readyz(sample, [option for option in query.split("&") if option])
         if path == "/metrics":
             return self._metrics(sample)
         if path == STATUS_PAGE_PATH:
@@ -148,8 +140,8 @@ class Api:
             cluster.store_id,
             max(0, now_ms - cluster.made_ms),
             cluster.stores,
-            (sample.view.cluster if sample.view is not None else cluster).routes,
-            len(cluster.routes) >= REGIONS_MAX,
+            cluster.routes[:PAGE_REGIONS_MAX],
+            len(cluster.routes) > PAGE_REGIONS_MAX,
             msgspec.structs.replace(cluster.own, summary=summaries.get(cluster.store_id)),
             tuple(
                 (store_id, one.http_addr) for store_id, one in summaries.items() if one is not None and one.http_addr
@@ -202,40 +194,49 @@ class Api:
         return Response(200, _TEXT, b"ok\n")
 
     def _readyz(self, sample: Sample | None, options: list[str]) -> Response:
+        if fault := _option_fault(options):
+            return Response(400, _TEXT, f"{fault}\n".encode())
+
+        is_cluster = "cluster" in options
         checks = readiness(sample)
-        if "cluster" in options:
-            checks["restart"] = (
-                "" if sample and sample.view and sample.view.health.ready else "the cluster is not ready"
-            )
-        if "caught-up" in options:
-            checks["caught-up"] = _missed_writes(sample, of_all_nodes="cluster" in options)
-        if "replicated" in options:
-            checks["replicated"] = _missing_voters(sample)
-        unknown = [option[:OPTION_CHARS_MAX] for option in options if option and option not in READYZ_OPTIONS]
-        self._warn_of(unknown)
+        if is_cluster:
+            is_ready = sample and sample.view and sample.view.health.ready
+            checks["restart"] = "" if is_ready else "the cluster is not ready"
+        conditions: dict[str, Callable[[Sample | None], str]] = {
+            "caught-up": partial(_missed_writes, of_all_nodes=is_cluster),
+            "replicated": _missing_voters,
+        }
+        for name, fault_of in conditions.items():
+            if name in options:
+                checks[name] = fault_of(sample)
+            elif is_cluster and f"no-{name}" not in options:
+                fault = fault_of(sample)
+                checks[name] = fault and f"{fault} (the option no-{name} omits this condition)"
 
         ready = all(fault == "" for fault in checks.values())
         if "verbose" in options:
             notes = dict.fromkeys(checks, "ok") | {"disk": _disk_note(sample)}
             lines = [f"[{'-' if fault else '+'}] {name}: {fault or notes[name]}" for name, fault in checks.items()]
-            lines += [f"warning: the unknown option {option!a} is ignored" for option in unknown]
             text = "\n".join([*lines, "ready" if ready else "not ready", *_cluster_lines(sample)])
         else:
             text = "ok" if ready else "; ".join(fault for fault in checks.values() if fault)
         return Response(200 if ready else 503, _TEXT, f"{text}\n".encode())
-
-    def _warn_of(self, unknown_options: list[str]) -> None:
-        for option in unknown_options:
-            name = option.partition("=")[0]  # the value may change with each request
-            if name not in self._warned_options and len(self._warned_options) < WARNED_OPTIONS_MAX:
-                self._warned_options.add(name)
-                log_event(log, PROBE_OPTION_IGNORED, option=ascii(option), known=", ".join(READYZ_OPTIONS))
 
     def _metrics(self, sample: Sample | None) -> Response:
         if sample is None:
             return Response(503, _TEXT, b"starting\n")
         survives = None if sample.view is None else sample.view.health.survives
         return Response(200, CONTENT_TYPE, render(sample.monitor, sample.cluster, survives))
+
+
+def _option_fault(options: list[str]) -> str:
+    """Why the options of /readyz are invalid, or ""."""
+    for option in options:
+        if option not in READYZ_OPTIONS:
+            return f"unknown option {option!a:.80}: use {', '.join(READYZ_OPTIONS)}, without values"
+        if f"no-{option}" in options:
+            return f"the options {option} and no-{option} contradict each other"
+    return ""
 
 
 def readiness(sample: Sample | None) -> dict[str, str]:
@@ -277,8 +278,6 @@ def _missing_voters(sample: Sample | None) -> str:
     if sample is None or sample.view is None:
         return "the voters are unknown"
     cluster = sample.view.cluster
-    if len(cluster.routes) >= REGIONS_MAX:
-        return f"this probe knows only the first {REGIONS_MAX:,} regions: use nokv-node wait-ready --replicated"
     return "; ".join(replication_faults(cluster.stores, answers_of(sample.view.nodes, cluster), cluster.routes))
 
 

@@ -55,8 +55,8 @@ _TEXT: Final = "text/plain; charset=utf-8"
 _PRIVATE: Final = Response(
     403,
     _TEXT,
-    b"access rights are enabled, or this node has not learned yet whether they are, and this page shows keys: "
-    b"set listen.http_token_file on this node\n",
+    b"this page shows keys of the data, and this node admits only known clients: "
+    b"set listen.http_token_file on this node, and use the token\n",
 )
 _NEEDS_TOKEN: Final = Response(401, _TEXT, b"send the token as a bearer token, or as the password of any user name\n")
 
@@ -205,8 +205,10 @@ class HttpServer:
         if not self._has_token(request):
             if path not in PROBE_PATHS:
                 return _PRIVATE if self._tokens is None else _NEEDS_TOKEN
-            status = self._get(path, query).status
-            return Response(status, _TEXT, b"ok\n" if status == 200 else b"not ok\n")
+            reply = self._get(path, query)
+            if reply.status == HTTPStatus.BAD_REQUEST:  # describes only the request
+                return reply
+            return Response(reply.status, _TEXT, b"ok\n" if reply.status == HTTPStatus.OK else b"not ok\n")
         response = self._get(path, query)
         known = b",".join(value for name, value in request.headers if name == b"if-none-match").decode("latin-1")
         # A proxy that compresses replies adds W/ to their ETags, so the comparison ignores this prefix.

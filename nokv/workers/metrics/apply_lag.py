@@ -2,7 +2,7 @@
 whole log and still be far from serving it, so the length of the log does not tell.
 
 - `is_starting` lasts until each replica that the worker has started with has applied the first commit index that its
-  leader has sent. This index is fixed, so the state ends under any load. `wait-ready --caught-up` waits for it.
+  leader has sent. This index is fixed, so the state ends under any load. `wait-ready` waits for it.
   The regions that have split off during the absence count too, whether they come from the log or from a snapshot.
 - `is_behind` holds while the worker starts, and while a replica has not applied what was committed CHECK_MS ago.
   Schedulers give such a worker no leaders.

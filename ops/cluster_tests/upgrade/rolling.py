@@ -233,6 +233,8 @@ def upgrade(
     with nokv.Client(cluster.url, timeout=WAIT_S) as db:
         for number, (node, version) in enumerate(steps, start=1):
             restart(cluster, node, version)
+            for commands in (old, new):
+                commands.output_of("-m", "nokv.cli.node", "wait-ready", "--url", cluster.url, "--timeout", str(WAIT_S))
             db.cluster.split(bytes([number * 256 // (len(steps) + 1)]) + b"split")
             wait_for_progress(clients, operations)
             counts = ", ".join(f"{client.version.name} client {client.acknowledged()}" for client in clients)

@@ -19,6 +19,7 @@ from nokv.runtime.exit_codes import EXIT_CONFIG
 from nokv.status.server.api import STREAM_PATH, load_assets
 from nokv.status.server.http import HttpServer
 from nokv.status.server.tokens import REREAD_MS, TokenFileError, Tokens, read_tokens
+from nokv.testing.cluster import LocalCluster
 from nokv.testing.ports import PortLease
 from tests.server.status.node_maker import api_at
 
@@ -162,6 +163,18 @@ def test_commands_refuse_a_missing_token_file(
     monkeypatch.setenv(TOKEN_FILE_VARIABLE, "missing")
     assert entry.run(node, "nokv-node", command.split()) == EXIT_CONFIG
     assert "token file missing: No such file" in capsys.readouterr().err
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+def test_a_node_with_keys_but_without_access_control_serves_only_metrics_and_probes_without_a_token() -> None:
+    wanted = {"/api/v1/regions": 403, "/api/v1/self": 403, "/api/v1/stream": 403, "/metrics": 200, "/livez": 200}
+    with LocalCluster(1, 1, regions=2, curve=True, http=True) as cluster:
+        port = int(cluster.nodes[0].http_addr.rpartition(":")[2])
+
+        assert {path: asyncio.run(ask(port, path))[0] for path in wanted} == wanted
+        status, body, _schemes = asyncio.run(ask(port, "/readyz?replicate"))
+        assert (status, body.startswith(b"unknown option 'replicate'")) == (400, True)
 
 
 def test_a_page_with_a_token_may_be_outside_loopback(file: Path) -> None:

@@ -15,7 +15,7 @@ from nokv.gateway.clients.pipeline import Pipeline
 from nokv.gateway.clients.presence import CONNECTED, Presence
 from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.key_counts import KeyCounts
-from nokv.gateway.data.keyspace import Keyspace, KeyState
+from nokv.gateway.data.keyspace import Keyspace, Watched
 from nokv.gateway.data.layout import Kind
 from nokv.gateway.databases import DEFAULT, Cursors, Database
 from nokv.gateway.fairness.share import Share
@@ -112,7 +112,7 @@ class SessionState:
         # The state of MULTI and WATCH
         self.multi: MultiBlock | None = None
         """The open block. None if the client has not sent MULTI."""
-        self.watched: dict[bytes, KeyState] = {}
+        self.watched: dict[bytes, Watched] = {}
         self._watched_bytes = 0
 
     @property

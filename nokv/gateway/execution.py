@@ -21,7 +21,7 @@ from nokv.gateway.command_info import COMMAND_INFO
 from nokv.gateway.commands.table import COMMANDS
 from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.key_counts import KeyCounts
-from nokv.gateway.data.keyspace import Keyspace, KeyState
+from nokv.gateway.data.keyspace import Keyspace, Watched
 from nokv.gateway.databases import Cursors, Database
 from nokv.gateway.fairness.share import Buffer
 from nokv.gateway.lua.cache import ScriptCache
@@ -143,20 +143,19 @@ class Commands:
         self,
         session: SessionState,
         queue: Sequence[tuple[Request, Database]],
-        watched: Mapping[bytes, KeyState],
+        watched: Mapping[bytes, Watched],
         check: Check,
     ) -> Reply:
         """Execute a MULTI block. Returns its replies, or the error if no request had an effect.
 
-        `watched` maps each watched key to the state that it must still have. If a key has changed, the reply is
-        NO_LIST.
+        If a `watched` key has changed, the reply is NO_LIST.
         """
         requests = [request for request, _ in queue]
         databases = [database for _, database in queue]
         is_direct = len(queue) < 2 and all(COMMANDS[one[0].upper()].scope is not Scope.KEYS for one in requests)
 
         async def run(store: Keyspace) -> list[Reply]:
-            if any(store.state(key) != state for key, state in watched.items()):
+            if await store.has_changed(watched):
                 return [NO_LIST]
             return [await self._run_all(session, requests, databases, store)]
 
@@ -175,20 +174,20 @@ class Commands:
             return error_reply(error)
         return self.counted(requests, reply) if isinstance(reply, list) else reply
 
-    async def read_state(self, session: SessionState, keys: Sequence[bytes]) -> dict[bytes, KeyState]:
-        """The state of keys, for `transaction`.
+    async def watch(self, session: SessionState, keys: Sequence[bytes]) -> dict[bytes, Watched]:
+        """Begin to watch keys, for `transaction`.
 
         Raises:
             NokvError: the cluster does not answer.
         """
-        states: dict[bytes, KeyState] = {}
+        watched: dict[bytes, Watched] = {}
 
         async def run(store: Keyspace) -> list[Reply]:
-            states.update((key, store.state(key)) for key in keys)
+            watched.update(await store.watch(keys))
             return []
 
         await self._queues.submit(Job(session, (), keys, Access.READ, session.presence.check_start, run))
-        return states
+        return watched
 
     async def _run_all(
         self, session: SessionState, requests: Sequence[Request], databases: Sequence[Database] | None, store: Keyspace

@@ -394,14 +394,14 @@ class Session(SessionState):
         return OK
 
     async def _watch(self, request: Request) -> Reply:
-        """Remember the values of keys, which EXEC compares with the current ones."""
+        """Remember the time from which a change of the keys makes EXEC fail."""
         if self.multi is not None:
             raise CommandError("ERR WATCH inside MULTI is not allowed")
         if (refusal := await self._wait_for_rate([request])) is not None:
             return self._answered((), [refusal])[0]
         keys = [self.database.prefix + key for key in request[1:]]
         try:
-            found = await self.commands.read_state(self, keys)
+            found = await self.commands.watch(self, keys)
         except nokv.NokvError as error:
             self.metrics.errors += 1
             return self._answered((), [self.login.shown(error_reply(error))])[0]
@@ -410,7 +410,7 @@ class Session(SessionState):
         for key, state in found.items():
             if key not in self.watched:
                 self.watched[key] = state
-                self._watched_bytes += len(key) + len(state.value or b"") + 2 * OBJECT_BYTES
+                self._watched_bytes += len(key) + 2 * OBJECT_BYTES
         return OK
 
     async def _unwatch(self, _request: Request) -> Reply:

@@ -1,4 +1,5 @@
 """The keys of a queue, and the rules for jobs that fail. These keys are stored data, which all versions share.
+nokv.proto.library_keys must recognise each key that has a value.
 
     job:ID               the value. ID begins with the timestamp from which the job is due, in 16 hex digits
     claim:ID             the token of the worker that has the job, or DELAYED until the job is due; it expires
@@ -152,7 +153,7 @@ class QueueKeys:
 def new_suffix() -> bytes:
     """A unique ending for the key of a job or ticket. A counter orders the keys of one process that have the same
     timestamp. Random bytes distinguish the keys of different processes."""
-    return b"%08x%s" % (next(_numbers) & 0x7FFFFFFF, os.urandom(8).hex().encode())
+    return b"%08x%s" % (next(_numbers) & 0x0FFFFFFF, os.urandom(8).hex().encode())
 
 
 def key_prefix(key: str) -> bytes:

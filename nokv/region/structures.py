@@ -20,6 +20,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from nokv.proto.gateway_keys import COUNTS, GENERATION_BYTES, MARK, NODE_NUMBER_BYTES, SWEEPS
+from nokv.proto.library_keys import LOCK_SUFFIX, TABLE
 from nokv.proto.region import KEY_BYTES_MAX, Region
 from nokv.proto.table_keys import column_end
 
@@ -29,8 +30,6 @@ METADATA_BYTES_MAX: Final = 24 << 10
 of a sweep (a pending removal of elements) has up to 540 bytes, and the counts in a node of a collection's tree have up
 to 1,300 bytes. Metadata has up to 8 KiB for a long name, and 14 KiB for the runs of a list."""
 
-_TABLE: Final = re.compile(rb"_table/[A-Za-z0-9_.-]{1,64}/")
-_LOCK_SUFFIX: Final = b"\0nokv:"
 _QUEUE_PREFIX: Final = re.compile(
     rb".+(?=intake:|(?:claim|dead-job|dead-reason|held|idle-worker|(?<!dead-)job):(?:0[0-9a-f]{15}|0?\Z))", re.DOTALL
 )
@@ -83,7 +82,7 @@ def structures_cut_by(key: bytes) -> list[Structure]:
 
 def partition_of(key: bytes) -> Structure | None:
     """The partition that has a key, or None."""
-    table = _TABLE.match(key)
+    table = TABLE.match(key)
     if table is None or not key.startswith(b"r/", table.end()):
         return None
     at = column_end(key, table.end() + 2)
@@ -97,7 +96,7 @@ def is_costly_cut(key: bytes, region: Region) -> bool:
     return any(one.kind in kinds or one.lies_in(region) for one in structures_cut_by(key))
 
 
-defines_table: Final = re.compile(_TABLE.pattern + rb"[aH]?").fullmatch
+defines_table: Final = re.compile(TABLE.pattern + rb"[aH]?").fullmatch
 """Matches a key that is the definition, the annex or the history of a table (nokv.tables.definition)."""
 
 
@@ -127,12 +126,12 @@ def nearest_end(key: bytes, share_at: Callable[[bytes], float], share_min: float
 
 
 def _structure_of(key: bytes) -> Structure | None:
-    if table := _TABLE.match(key):
+    if table := TABLE.match(key):
         return Structure(StructureKind.TABLE, table[0], _after(table[0]))
     if (at := key.find(MARK)) > 0:
         return Structure(StructureKind.COLLECTION, key[:at], _after(key[:at] + MARK))
-    if (at := key.find(_LOCK_SUFFIX, 1)) > 0:
-        return Structure(StructureKind.LOCK, key[:at], _after(key[:at] + _LOCK_SUFFIX))
+    if (at := key.find(LOCK_SUFFIX, 1)) > 0:
+        return Structure(StructureKind.LOCK, key[:at], _after(key[:at] + LOCK_SUFFIX))
     if (queue := _QUEUE_PREFIX.match(key)) and len(start := queue[0] + b"claim:") <= KEY_BYTES_MAX:
         return Structure(StructureKind.QUEUE, start, _after(queue[0] + b"job:"))
     return None

@@ -161,6 +161,34 @@ async def test_exec_does_nothing_if_a_watched_key_has_changed(change: str) -> No
         assert (await gateway("MULTI", "EXISTS c", "EXEC"))[-1] == [0]
 
 
+@pytest.mark.parametrize("before", [None, b"1"])
+async def test_exec_fails_after_the_python_client_has_changed_a_watched_key_back(before: bytes | None) -> None:
+    gateway = MemoryGateway()
+    async with gateway.db as db:
+        if before:
+            await db.put(b"a", before)
+        await gateway("WATCH a")
+        await db.put(b"a", b"2")
+        await (db.put(b"a", before) if before else db.delete(b"a"))
+        assert (await gateway("MULTI", "SET c 1", "EXEC"))[-1] is NO_LIST
+
+
+@pytest.mark.parametrize("create", ["SET a 1", "RPUSH a 1"])
+async def test_exec_fails_after_a_watched_key_has_expired(create: str) -> None:
+    gateway = MemoryGateway()
+    async with gateway.db:
+        await gateway(create, "EXPIRE a 5", "WATCH a")
+        gateway.clock.advance(6)
+        assert (await gateway("MULTI", "SET c 1", "EXEC"))[-1] is NO_LIST
+
+
+async def test_each_watched_key_counts_changes_from_its_own_watch() -> None:
+    gateway = MemoryGateway()
+    async with gateway.db:
+        await gateway("WATCH a", "SET b 1", "WATCH b")
+        assert (await gateway("MULTI", "SET c 1", "EXEC"))[-1] == [OK]
+
+
 async def test_parallel_increments_with_watch_lose_nothing() -> None:
     gateway = MemoryGateway()
     async with gateway.db:

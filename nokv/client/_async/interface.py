@@ -1,11 +1,12 @@
 """What tables, recipes and the gateway need from the inner parts of a client. `nokv.client` describes the whole
 interface. These are functions instead of methods, so that they do not become a part of the public classes."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.scan import COUNT_PAGE, count_pairs, take_fetched
 from nokv.client._async.transactions.reservations import TICK_S
+from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.background.async_lanes import AsyncLanes
 from nokv.client.calls.call_context import CLOCK_S
 from nokv.client.calls.contention import tenant
@@ -13,6 +14,7 @@ from nokv.client.connections.async_net import across_loops, current_owner, let_o
 from nokv.client.deadline import block_deadline
 from nokv.client.key_range import KeyRange
 from nokv.client.watching.delivery import Decode
+from nokv.proto.ids import Ts
 
 __all__ = [
     "CLOCK_S",
@@ -24,6 +26,7 @@ __all__ = [
     "count_pairs",
     "lanes_of",
     "let_others_run",
+    "may_have_changed",
     "may_use_lanes",
     "parts_of",
     "refuse_in_transaction",
@@ -54,6 +57,12 @@ async def parts_of(db: AsyncClient, keys: KeyRange, timeout_s: float) -> list[Ke
     """
     sender = db._reads.sender
     return await sender.parts_of(sender.context("regions", min(timeout_s, block_deadline() - db._net.check())), keys)
+
+
+async def may_have_changed(tx: AsyncTxn, keys: Iterable[bytes], since: Ts) -> bool:
+    """`Reads.may_have_changed`, up to the snapshot of a transaction."""
+    with tx._view.begin_call("get_many") as ctx:
+        return await tx._parts.reads.may_have_changed(ctx, keys, since, Ts(tx.start_ts))
 
 
 def refuse_in_transaction(db: AsyncClient, kind: str) -> None:

@@ -4,11 +4,12 @@
 """What tables, recipes and the gateway need from the inner parts of a client. `nokv.client` describes the whole
 interface. These are functions instead of methods, so that they do not become a part of the public classes."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.scan import COUNT_PAGE, count_pairs, take_fetched
 from nokv.client._sync.transactions.reservations import TICK_S
+from nokv.client._sync.transactions.txn import Txn
 from nokv.client.background.blocking_lanes import BlockingLanes
 from nokv.client.calls.call_context import CLOCK_S
 from nokv.client.calls.contention import tenant
@@ -16,6 +17,7 @@ from nokv.client.connections.blocking_net import across_loops, current_owner, le
 from nokv.client.deadline import block_deadline
 from nokv.client.key_range import KeyRange
 from nokv.client.watching.delivery import Decode
+from nokv.proto.ids import Ts
 
 __all__ = [
     "CLOCK_S",
@@ -27,6 +29,7 @@ __all__ = [
     "count_pairs",
     "lanes_of",
     "let_others_run",
+    "may_have_changed",
     "may_use_lanes",
     "parts_of",
     "refuse_in_transaction",
@@ -57,6 +60,12 @@ def parts_of(db: Client, keys: KeyRange, timeout_s: float) -> list[KeyRange]:
     """
     sender = db._reads.sender
     return sender.parts_of(sender.context("regions", min(timeout_s, block_deadline() - db._net.check())), keys)
+
+
+def may_have_changed(tx: Txn, keys: Iterable[bytes], since: Ts) -> bool:
+    """`Reads.may_have_changed`, up to the snapshot of a transaction."""
+    with tx._view.begin_call("get_many") as ctx:
+        return tx._parts.reads.may_have_changed(ctx, keys, since, Ts(tx.start_ts))
 
 
 def refuse_in_transaction(db: Client, kind: str) -> None:

@@ -11,9 +11,9 @@
   raises an error instead of returning no data (`check_history`).
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 
@@ -28,7 +28,8 @@ from nokv.client.lookup import Found
 from nokv.client.routing.fences import Fences, end_if_not_issued
 from nokv.client.routing.retry import OnRefusal, RegionRequest, failure_of
 from nokv.client.timestamps import refuse_before_origin
-from nokv.proto.errors import KeyIsLocked
+from nokv.client.transactions.refresh_progress import RefreshProgress
+from nokv.proto.errors import KeyIsLocked, ReadConflict
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.proto.kv import (
@@ -38,6 +39,8 @@ from nokv.proto.kv import (
     GetReply,
     GetRequest,
     ReadMode,
+    RefreshReply,
+    RefreshRequest,
     ScanReply,
     ScanRequest,
 )
@@ -277,6 +280,32 @@ class Reads:
     def next_region(self, cursor: Cursor) -> tuple[Locate, bytes]:
         """How to find the region at which a scan continues."""
         return (self._cache.lookup_below, cursor.end) if cursor.reverse else (self._cache.lookup, cursor.start)
+
+    def may_have_changed(self, ctx: CallContext, keys: Iterable[bytes], since: Ts, ts: Ts) -> bool:
+        """Whether a key was written, deleted or has expired after `since` and up to `ts`. The result is also True if
+        the cluster no longer has the versions of that time.
+
+        Raises:
+            NokvError: see RequestSender.call.
+        """
+        progress = RefreshProgress([(key, None) for key in sorted(keys)])
+        ctx.read_ts = ts
+        try:
+            self.check_history(ctx, since)
+            while starts := progress.starts():
+                requests = progress.requests(self.sender.group_by_region(ctx, starts), since, ts)
+                failed = []
+                for exchange in self.sender.send_all(ctx, requests):
+                    if isinstance(exchange.result, ReadConflict):
+                        return True
+                    if isinstance(exchange.result, RefreshReply):
+                        progress.confirm(cast("RefreshRequest", exchange.request.body).reads, exchange.result)
+                    else:
+                        failed.append(exchange)
+                self.sender.recover(ctx, failed, self._resolver.resolve_one)
+        except SnapshotTooOldError:
+            return True
+        return False
 
     def check_history(self, ctx: CallContext, ts: Ts) -> None:
         """Check that a read which has found nothing was answered by the cluster that issued `ts`.

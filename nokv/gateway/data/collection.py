@@ -171,6 +171,11 @@ class Collection:
         self._store.count_write(0, -len(old), len(self.changes) - count)
         self._is_touched = True
 
+    def set_expiry(self, expire_ms: int) -> None:
+        """Set the time of the expiry, or remove it with 0. This counts as a change even if the time stays the same."""
+        self.expire_ms = expire_ms
+        self._is_touched = True
+
     def discard(self, start: bytes, end: bytes) -> None:
         """Let a sweep remove a range of elements of any size after the commit.
 

@@ -10,11 +10,13 @@ guess is wrong.
 """
 
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum
 from typing import Final, NamedTuple
 
 from nokv import AsyncClient, AsyncTxn
+from nokv.client._async.interface import may_have_changed
 from nokv.client.errors import LimitError, UsageError
 from nokv.client.key_range import KeyRange
 from nokv.client.limits import VALUE_TTL_MS_MAX, Limits, checked_key
@@ -22,7 +24,7 @@ from nokv.client.lookup import Found, Query
 from nokv.client.results import KV
 from nokv.client.transactions.write import ConditionError
 from nokv.gateway.arguments import CommandError
-from nokv.gateway.data import chunks, layout
+from nokv.gateway.data import chunks, layout, reserved
 from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.guesses import Guesses
 from nokv.gateway.data.layout import BOXED, END, MARK, Kind, Metadata, Sweep, stored_keys
@@ -30,6 +32,7 @@ from nokv.gateway.fairness.share import PAGE_KEYS, Buffer, Share
 from nokv.gateway.resp import OBJECT_BYTES
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import Condition, WithExpiry
+from nokv.proto.library_keys import may_be_lock_value
 
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 MANY_KEYS: Final = 2000
@@ -58,11 +61,11 @@ KEY_MEMORY_BYTES: Final = 400
 """Memory for a key that was read or changed, without its value."""
 
 
-class KeyState(NamedTuple):
-    """The state of a key that WATCH compares: a string, or the generation and version of a collection."""
+class Watched(NamedTuple):
+    """The snapshot in which WATCH has read a name, and whether the name had a value."""
 
-    value: bytes | tuple[bytes, int] | None
-    expire_ms: int
+    ts: Ts
+    exists: bool
 
 
 class _Expiry(Enum):
@@ -75,10 +78,11 @@ class _Expiry(Enum):
 class _Slot:
     """All that is known about one name."""
 
-    __slots__ = ("change", "expire_ms", "had_string", "metadata", "value")
+    __slots__ = ("change", "expire_ms", "had_string", "may_be_lock", "metadata", "value")
 
     def __init__(self, string: bytes | None, expire_ms: int, record: bytes | None) -> None:
         self.had_string: Final = string is not None
+        self.may_be_lock = bool(expire_ms and string and may_be_lock_value(string))
         self.metadata: Final = None if record is None else layout.decode_metadata(record)
         """The stored metadata of the name's collection, even if a string hides the collection or it has expired."""
         self.value: bytes | Collection | None = string
@@ -187,16 +191,18 @@ class Keyspace:
     async def load_to_overwrite(self, names: Sequence[bytes], *, assumes: bool) -> None:
         """Like `load`, for a transaction that only calls `put`.
 
-        With `assumes`, a small transaction reads nothing, and its commit checks that no name is a collection.
+        With `assumes`, a small transaction reads nothing, and its commit checks that no name is a collection or lock.
         """
         keys = [stored_keys(_checked_name(name))[1] for name in names]
+        held = reserved.held_keys(names)
         if assumes and len(keys) <= ASSUMED_KEYS_MAX:
-            self.tx.expect(records := dict.fromkeys(keys), isolation="snapshot")
+            self.tx.expect(records := dict.fromkeys((*keys, *held.values())), isolation="snapshot")
             self._is_blind = True
         else:
-            records = (await self._read(keys)).values
+            records = (await self._read(list(dict.fromkeys((*keys, *held.values()))))).values
         for name, key in zip(names, keys, strict=True):
             self._add(name, None, 0, records[key])
+            self._slots[name].may_be_lock = name in held and records[held[name]] is not None
 
     def _add(self, name: bytes, string: bytes | None, expire_ms: int, record: bytes | None) -> None:
         slot = self._slots[name] = _Slot(string, expire_ms, record)
@@ -287,12 +293,33 @@ class Keyspace:
         """The names that commands have used."""
         return self._slots
 
-    def state(self, name: bytes) -> KeyState:
-        """The state of a name, for a comparison with its later state."""
-        value = self._slots[name].live
-        if isinstance(value, Collection):
-            return KeyState((value.stored.generation, value.stored.version + value.is_changed), value.expire_ms)
-        return KeyState(value, self.expire_ms(name))
+    def is_changed(self, name: bytes) -> bool:
+        """Whether a command of this transaction has changed the value of a name."""
+        return self._slots[name].is_changed
+
+    async def watch(self, names: Iterable[bytes]) -> dict[bytes, Watched]:
+        """The argument for `has_changed` in a later transaction."""
+        await self.start()
+        return {name: Watched(Ts(self.tx.start_ts), self.kind(name) is not None) for name in names}
+
+    async def has_changed(self, watched: Mapping[bytes, Watched]) -> bool:
+        """Whether one of the names was written or has expired since `watch`, even if it has its former value again.
+
+        The commit checks the time after this transaction's snapshot, as it does for all loaded names.
+        """
+        keys = defaultdict[Ts, list[bytes]](list)
+        for name, (ts, existed) in watched.items():
+            # The expiry of a collection writes nothing, so only the comparison shows it.
+            if self.is_changed(name) or existed != (self.kind(name) is not None):
+                return True
+            keys[ts] += stored_keys(name)
+
+        if keys:
+            await self.start()
+        for ts, together in keys.items():
+            if await may_have_changed(self.tx, together, ts):
+                return True
+        return False
 
     def expire_ms(self, name: bytes) -> int:
         """When the value expires, on the clock of `now_ms`. Returns 0 if it never expires, or if there is no value."""
@@ -311,12 +338,14 @@ class Keyspace:
         if ttl_ms is not None and ttl_ms <= 0:
             self.delete(name)
         elif isinstance(value, Collection):
-            value.expire_ms = expire_ms
+            value.set_expiry(expire_ms)
         else:
             self._set(name, value, expire_ms, _Expiry.TIME if is_time else _Expiry.TTL)
 
     def delete(self, name: bytes) -> bool:
         """Delete a value. Returns whether there was one."""
+        if reserved.has_reserved_form(name):
+            raise reserved.refusal(name)
         slot = self._slots[name]
         exists = slot.live is not None
         if exists or (slot.metadata is not None and slot.value is None):
@@ -471,7 +500,12 @@ class Keyspace:
             await (tx.lock(*only_read) if locks_reads else tx.expect_unchanged(only_read))
 
     async def _write_slot(self, name: bytes, slot: _Slot) -> None:
-        """Write the string or collection of a name, if it has changed."""
+        """Write the string or collection of a name, if it has changed. Raises UsageError for a reserved name."""
+        if slot.is_changed and (
+            reserved.has_reserved_form(name) or (slot.may_be_lock and await reserved.is_lock(self.tx.lookup, name))
+        ):
+            raise reserved.refusal(name)
+
         value = slot.live
         if isinstance(value, bytes):
             if slot.change and not self._fits(name, len(value), slot.expire_ms):
@@ -534,8 +568,9 @@ class Keyspace:
 
     async def _write_string(self, name: bytes, slot: _Slot, value: bytes | None) -> None:
         if value is None:
-            if slot.had_string:
-                await self.tx.delete(name)
+            # A value that this transaction has created and removed leaves a deletion too, which WATCH must notice.
+            if slot.had_string or slot.metadata is None:
+                await self.tx.delete(stored_keys(name)[0])
         elif not slot.expire_ms:
             await self.tx.put(name, value, ttl=None)
         elif slot.change is _Expiry.TTL:

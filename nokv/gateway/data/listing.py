@@ -1,4 +1,4 @@
-"""Lists the names in a range of stored keys. The elements of a large collection are skipped, not read."""
+"""Lists the names in a range of stored keys. Tables and the elements of a large collection are skipped, not read."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
@@ -6,9 +6,12 @@ from typing import Final, NamedTuple
 
 import nokv
 from nokv import AsyncClient, AsyncSnapshot, AsyncTxn
+from nokv.client.key_range import KeyRange, prefix_end, successor
 from nokv.client.lookup import Query
 from nokv.gateway.data.keyspace import Keyspace
 from nokv.gateway.data.layout import END, MARK, Kind, Sweep, decode_metadata, encode, stored_keys
+from nokv.gateway.data.reserved import has_reserved_form, reserved_in_page
+from nokv.proto.library_keys import TABLE
 
 PAGE_KEYS: Final = 512
 OVERDUE_MS: Final = 60_000
@@ -39,7 +42,7 @@ async def stored_names(
     db: AsyncClient | None = None,
     between_pages: Callable[[], Awaitable[None]] | None = None,
 ) -> AsyncIterator[Listed]:
-    """The names whose stored keys lie in a range.
+    """The names whose stored keys lie in a range, except for those of tables, queues and locks.
 
     Args:
         expected: how many names the caller probably takes.
@@ -49,19 +52,31 @@ async def stored_names(
     limit = min(expected, PAGE_KEYS)
     while end is None or start < end:
         page = {pair.key: pair.expire_ms async for pair in source.scan(start, end, limit=limit, keys_only=True)}
+        is_last = len(page) < limit
+        rest = (end or b"") if is_last else _next_start(max(page))
+        reserved = await reserved_in_page(source.lookup, page, KeyRange(start, rest))
+        page = {key: expire_ms for key, expire_ms in page.items() if key not in reserved}
+
         records = await _metadata_records(source, page)
         if db is not None:
             await _plan_overdue_sweeps(db, records, now_ms)
         for listed in await _names_in_page(source, start, page, records, now_ms):
             yield listed
 
-        if len(page) < limit:
+        if is_last:
             return
         if between_pages is not None:
             await between_pages()
-        name, mark, _element = list(page)[-1].partition(MARK)
-        start = name + (MARK + END if mark else b"\0")
+        start = rest
         limit = min(4 * limit, PAGE_KEYS)
+
+
+def _next_start(last: bytes) -> bytes:
+    """Where a listing continues after a page that ends with this key."""
+    if table := TABLE.match(last):
+        return prefix_end(table[0])
+    name, mark, _element = last.partition(MARK)
+    return name + MARK + END if mark else successor(last)
 
 
 async def _metadata_records(source: _Source, keys: Iterable[bytes]) -> Mapping[bytes, bytes]:
@@ -86,7 +101,7 @@ async def _names_in_page(
     for key, expire_ms in page.items():
         if MARK not in key:
             listed.append(Listed(key, key, Kind.STRING, expire_ms))
-        elif (metadata := collections.get(key)) is not None:
+        elif (metadata := collections.get(key)) is not None and not has_reserved_form(names[key]):
             is_gone = names[key] in strings or metadata.placeholder or metadata.has_expired(now_ms)
             listed.append(Listed(key, names[key], None if is_gone else metadata.kind, metadata.expire_ms))
     return listed
@@ -112,7 +127,7 @@ async def current_names(store: Keyspace, start: bytes, end: bytes | None) -> Asy
     """Like `stored_names`, with the changes of a transaction, whose commit then depends on the range."""
     store.tx.make_serializable()
     await store.start()
-    kinds = {name: store.kind(name) for name in store.loaded()}
+    kinds = {name: store.kind(name) for name in store.loaded() if store.is_changed(name)}
     own = [Listed(stored_keys(name)[kind is not Kind.STRING], name, kind) for name, kind in kinds.items() if kind]
     own = sorted((one for one in own if start <= one.key and (end is None or one.key < end)), reverse=True)
     async for stored in stored_names(store.tx, start, end, store.now_ms):

@@ -34,6 +34,8 @@ class Terms(NamedTuple):
     marker: bytes = b""
     """The key of the marker, if the lease needs one."""
     marker_ttl: float = 0.0
+    companion: bytes = b""
+    """An empty key that exists exactly as long as the value, if the lease needs one. All owners use the same key."""
 
     @property
     def marker_value(self) -> bytes:
@@ -51,11 +53,13 @@ class Terms(NamedTuple):
         puts = [Mutation(MutationOp.PUT, self.key, self.value, checked_ttl(self.ttl))]
         if self.marker:
             puts.append(Mutation(MutationOp.PUT, self.marker, self.marker_value, checked_ttl(self.marker_ttl)))
+        if self.companion:
+            puts.append(Mutation(MutationOp.PUT, self.companion, b"", checked_ttl(self.ttl)))
         return puts
 
     def removal(self) -> list[Mutation]:
         """The mutations that remove a lease that exists."""
-        return [Mutation(MutationOp.DELETE, key) for key in (self.key, self.marker) if key]
+        return [Mutation(MutationOp.DELETE, key) for key in (self.key, self.marker, self.companion) if key]
 
 
 class Written(NamedTuple):

@@ -60,7 +60,7 @@ async def remove_lease(tx: AsyncTxn, terms: Terms) -> bool:
     afterwards."""
     if (found := await tx.get(terms.key)) is None:
         await tx.lock(terms.key)
-    await add_to(tx, [delete for delete in terms.removal() if delete.key != terms.key or found == terms.value])
+    await add_to(tx, [delete for delete in terms.removal() if delete.key == terms.marker or found == terms.value])
     return found == terms.value
 
 

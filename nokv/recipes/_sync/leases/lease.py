@@ -63,7 +63,7 @@ def remove_lease(tx: Txn, terms: Terms) -> bool:
     afterwards."""
     if (found := tx.get(terms.key)) is None:
         tx.lock(terms.key)
-    add_to(tx, [delete for delete in terms.removal() if delete.key != terms.key or found == terms.value])
+    add_to(tx, [delete for delete in terms.removal() if delete.key == terms.marker or found == terms.value])
     return found == terms.value
 
 

@@ -163,7 +163,7 @@ async def test_a_user_cannot_take_all_connections(users: Users, monkeypatch: pyt
     "data",
     [
         b"MGET a b c d\r\n",
-        b"WATCH a\r\nWATCH b\r\nWATCH c\r\nWATCH d\r\n",
+        b"".join(b"WATCH %08000d\r\n" % number for number in range(25)),
         b"MULTI\r\n" + b"GETRANGE a 1 -1\r\n" * 4 + b"EXEC\r\n",
         b"MULTI\r\n" + b"GET a\r\n" * 2000,
         b"*9000\r\n" + b"$0\r\n\r\n" * 4000,

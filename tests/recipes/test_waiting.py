@@ -167,7 +167,7 @@ async def test_the_leases_of_dropped_locks_and_jobs_expire() -> None:
         await kept.acquire()
         await AsyncLock(db, KEY).acquire()
         await asyncio.sleep(16)
-        assert [pair.key async for pair in db.scan() if pair.expire_ms] == [b"kept"]
+        assert [pair.key async for pair in db.scan() if pair.expire_ms] == [b"kept", b"kept\0nokv:held"]
 
 
 @pytest.mark.slow
@@ -262,12 +262,12 @@ async def test_waiters_keep_their_order_longer_than_the_ttl_of_a_ticket(monkeypa
     async with ClusterLikeClient(Store()) as db, AsyncLock(db, KEY, ttl=3000):
         waiters = [asyncio.create_task(AsyncLock(db, KEY).acquire(timeout=1000)) for _ in range(3)]
         await asyncio.sleep(1)
-        tickets = await keys_of(db, KEY + b"\0")
+        tickets = await keys_of(db, prefix := KEY + b"\0nokv:wait:")
         await asyncio.sleep(900)
         assert len(tickets) == 3
-        assert await keys_of(db, KEY + b"\0") == tickets
+        assert await keys_of(db, prefix) == tickets
         assert await asyncio.gather(*waiters) == [False] * 3
-        assert await keys_of(db, KEY + b"\0") == []
+        assert await keys_of(db, prefix) == []
 
 
 @virtual

@@ -12,9 +12,9 @@ import pytest
 
 import nokv
 from nokv.proto.gateway_keys import MARK
+from nokv.proto.library_keys import LOCK_SUFFIX
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.recipes import Lock, Queue
-from nokv.recipes.leases.lock_layout import SUFFIX
 from nokv.recipes.queue_layout import QueueKeys, job_id_at
 from nokv.region.structures import StructureKind, partition_of, structure_cut_by
 from nokv.tables.definition import Layout
@@ -118,7 +118,7 @@ def test_the_keys_of_a_queue_are_one_structure(db: MemoryClient, prefix: bytes) 
 def test_the_keys_of_a_lock_are_one_structure(db: MemoryClient, key: bytes) -> None:
     with Lock(db, key):
         assert key in stored_keys(db)
-    further = [key + SUFFIX + rest for rest in (b"fence", b"marker:1", b"wait:", b"wait:%016x" % db.now())]
+    further = [key + LOCK_SUFFIX + rest for rest in (b"fence", b"marker:1", b"wait:", b"wait:%016x" % db.now())]
     assert_one_structure(further, StructureKind.LOCK, [key[:-1], key + b"0"])
     structure = structure_cut_by(further[0])
     assert structure is not None and structure.start == key

@@ -14,7 +14,7 @@ node starts.
 import math
 import re
 from collections.abc import Iterator
-from typing import Annotated, Final, NamedTuple, get_args, get_type_hints
+from typing import Annotated, Final, Literal, NamedTuple, get_args, get_type_hints
 
 import msgspec
 from msgspec import Struct, field
@@ -202,8 +202,9 @@ class RedisSection(Struct, frozen=True, forbid_unknown_fields=True):
     """File with the private key of `redis.tls_cert` (PEM, without a passphrase)."""
     tls_client_ca: str = ""
     """Clients need a certificate of one of the authorities in this file (PEM)."""
-    require_auth: bool = False
-    """Require AUTH even while the cluster's access rights are disabled."""
+    require_auth: bool | Literal["auto"] = "auto"
+    """Require AUTH even while the cluster's access rights are disabled. auto: if the node has keys (`curve.dir`), and
+    `redis.tls_client_ca` is not set."""
     metrics_addr: str = ""
     """HTTP address of the gateway's /metrics, /debug/vars, /livez and /readyz. "": none."""
     metrics_hosts: str = ""

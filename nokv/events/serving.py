@@ -39,7 +39,11 @@ GATEWAY_LACKS_RIGHT: Final = EventType(
     "gateway_lacks_right", "warning", "other users cannot log in: the gateway's user {user} lacks the right gateway"
 )
 GATEWAY_LACKS_PASSWORDS: Final = EventType(
-    "gateway_lacks_passwords", "warning", "no user has a password: set one with `nokv-node access user password`"
+    "gateway_lacks_passwords",
+    "warning",
+    "Redis clients get NOAUTH, because no user has a password: add a user with `nokv-node access user add` and "
+    "`nokv-node access user password`. A gateway on loopback of a cluster without access control can also be opened "
+    "with `redis.require_auth = false` or `--no-require-auth`",
 )
 GATEWAY_LACKS_USER: Final = EventType(
     "gateway_lacks_user",

@@ -516,6 +516,8 @@ class GatewaySummary(Struct, array_like=True, frozen=True, gc=False):
     clients: int = 0
     commands_per_s: float = 0.0
     cpu: float = 0.0
+    lacks_passwords: bool = False
+    """Whether its clients must log in, but no user has a password."""
 
 
 class NodeSummary(Struct, array_like=True, frozen=True):

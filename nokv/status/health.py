@@ -61,6 +61,7 @@ UNKNOWN: Final = "unknown"
 NODE_DOWN: Final = "node-down"
 CONTROL_LEADER: Final = "control-leader"
 GATEWAY_DOWN: Final = "gateway-down"
+GATEWAY_CLOSED: Final = "gateway-closed"
 REPORTS_MAX: Final = 2
 """Maximum number of reported problems in the one-sentence summary. `problems` has all of them."""
 ENDED_BY_DAMAGE: Final = frozenset({"code 6", "SIGBUS"})
@@ -589,8 +590,15 @@ def _reports(stores: Sequence[StoreInfo], answers: Answers) -> list[tuple[int, P
 def _gateway_problem(reply: StatusReply) -> Problem | None:
     gateway = None if reply.summary is None else reply.summary.gateway
     store_id = reply.node.store_id
-    if gateway is None or gateway.state == "up":
+    if gateway is None or (gateway.state == "up" and not gateway.lacks_passwords):
         return None
+    if gateway.state == "up":
+        cause = f"the Redis gateway of node {store_id} answers NOAUTH, because no user has a password"
+        remedy = (
+            "add a user with `nokv-node access user add` and `nokv-node access user password`; without access control, "
+            "redis.require_auth = false opens a gateway on loopback to everybody"
+        )
+        return Problem(GATEWAY_CLOSED, cause, remedy, store_id)
     cause = f"the Redis gateway of node {store_id} at {gateway.address} is {gateway.state}"
     return Problem(GATEWAY_DOWN, cause, "the node starts its gateway by itself; if this lasts, read its log", store_id)
 

@@ -294,6 +294,8 @@ class NodeMonitor:
 
     def _gateway(self) -> GatewaySummary:
         idle = GatewaySummary(self._redis_addr, self.state_of(GATEWAY_NAME)[0], self._child(GATEWAY_NAME).restarts)
+        if any(one.lacks_passwords for one in self._metrics([GATEWAY_NAME], RedisMetrics)):
+            idle = replace(idle, lacks_passwords=True)
         interval = self._live(GATEWAY_NAME)
         if interval is None or idle.state != UP:
             return idle

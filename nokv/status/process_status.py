@@ -218,6 +218,7 @@ class RedisMetrics(Struct, array_like=True, frozen=True, tag=5):
 
     clients: int
     commands: int
+    lacks_passwords: bool = False
 
 
 ProcessMetrics = WorkerMetrics | RouterMetrics | ManifestMetrics | SupervisorMetrics | RedisMetrics

@@ -25,7 +25,11 @@ from nokv.runtime.process import ProcessRefused, log_to_stderr
 @click.option(
     "--tls-client-ca", metavar="FILE", default="", help="Clients need a certificate of one of these authorities (PEM)."
 )
-@click.option("--require-auth", is_flag=True, help="Require AUTH even while the cluster's access rights are disabled.")
+@click.option(
+    "--require-auth/--no-require-auth",
+    default=None,
+    help="Require AUTH even while access control is disabled.  [default: with keys, unless --tls-client-ca]",
+)
 @click.option(
     "--metrics-addr",
     default="127.0.0.1:6381",
@@ -43,12 +47,15 @@ from nokv.runtime.process import ProcessRefused, log_to_stderr
 @click.option("--fail-fast", is_flag=True, help="Let the timeouts of clients end their commands in an outage.")
 @click.option("--hold-pipelines", is_flag=True, help="Let a pipeline after a long one wait in an outage, not fail.")
 @click.option(
-    "--worker-keys", metavar="REGEX", default=RedisSection().worker_keys, help="Keys that a full quota still accepts."
+    "--worker-keys",
+    metavar="REGEX",
+    default=RedisSection().worker_keys,
+    help='Keys that a full quota still accepts; "": none.',
 )
 @click.option("--insecure-bind", is_flag=True, help="Allow addresses outside loopback without TLS or a token.")
-def redis(url: str, topology: str, addr: str, insecure_bind: bool, **options: Any) -> None:
+def redis(url: str, topology: str, addr: str, insecure_bind: bool, require_auth: bool | None, **options: Any) -> None:
     """Serve the Redis protocol in front of a cluster."""
-    settings = RedisSection(**options)
+    settings = RedisSection(require_auth="auto" if require_auth is None else require_auth, **options)
     metrics_addr = settings.metrics_addr
 
     async def announce(address: str) -> None:
@@ -57,7 +64,7 @@ def redis(url: str, topology: str, addr: str, insecure_bind: bool, **options: An
         click.echo(f"redis protocol on {address}{shown}; Ctrl-C stops it")
 
     try:
-        service = GatewayService(addr, settings, insecure_bind=insecure_bind)
+        service = GatewayService(addr, settings, insecure_bind=insecure_bind, has_keys=url.startswith("nokv+curve:"))
         if not metrics_addr:
             warn_of_ignored("without a --metrics-addr", "--metrics-hosts", "--metrics-token-file")
         if settings.fail_fast:

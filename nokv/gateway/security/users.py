@@ -70,6 +70,11 @@ class Users:
         return self.login_required or bool(self.accounts)
 
     @property
+    def lacks_passwords(self) -> bool:
+        """Whether connections must log in, but no user can."""
+        return self.login_required and not self.accounts
+
+    @property
     def reaches_quorum(self) -> bool:
         """Whether the leader of the control plane has answered recently. A leader without a quorum steps down."""
         return self._now() - self._confirmed_s <= OUTDATED_S
@@ -135,7 +140,7 @@ class Users:
             log_event(log, serving.GATEWAY_AUTH_CHANGED, need="need" if self.login_required else "no longer need")
         if own is not None and not rights_of(policy, own).gateway:
             log_event(log, serving.GATEWAY_LACKS_RIGHT, user=own.name)
-        elif self.login_required and not self.accounts:
+        elif self.lacks_passwords:
             log_event(log, serving.GATEWAY_LACKS_PASSWORDS)
         if policy.enabled and own is None and any(role.max_bytes for role in policy.roles):
             log_event(log, serving.GATEWAY_LACKS_USER)

@@ -21,7 +21,6 @@ import psutil
 from nokv.config import NodeConfig
 from nokv.events import serving
 from nokv.events.writer import log_event
-from nokv.gateway.metrics import GatewayMetrics
 from nokv.node.gateway.service import GatewayService
 from nokv.router.curve import NODE_KEY, node_keys
 from nokv.runtime import process
@@ -44,7 +43,7 @@ def main() -> int:
     try:
         config = process.start(f"nokv: {GATEWAY_NAME} node {process.load_effective(path).node.store_id}", path)
         service = GatewayService.of_node(config)
-        service.run(_url_of(config), "", partial(_report, config.node.run_dir, service.metrics))
+        service.run(_url_of(config), "", partial(_report, config.node.run_dir, service))
     except (process.ProcessRefused, KeyFileError) as error:
         log_event(log, serving.GATEWAY_FAILED, cause=error)
         return error.exit_code if isinstance(error, process.ProcessRefused) else EXIT_CONFIG
@@ -62,7 +61,7 @@ def _url_of(config: NodeConfig) -> str:
     return f"nokv+curve://{config.listen.client}?{urlencode(options, quote_via=quote)}"
 
 
-async def _report(run_dir: str, metrics: GatewayMetrics, address: str) -> None:
+async def _report(run_dir: str, service: GatewayService, address: str) -> None:
     log_event(log, serving.GATEWAY_LISTENING, address=address)
     try:
         writer = StatusFileWriter(run_dir, GATEWAY_NAME)
@@ -74,7 +73,7 @@ async def _report(run_dir: str, metrics: GatewayMetrics, address: str) -> None:
         while True:
             cpu_us = time.process_time_ns() // 1000
             rss_bytes = own.memory_info().rss
-            load = RedisMetrics(metrics.active, metrics.commands.total())
+            load = RedisMetrics(service.metrics.active, service.metrics.commands.total(), service.lacks_passwords)
             writer.write(ProcessStatus(os.getpid(), clocks.boot_ms(), clocks.wall_ms(), cpu_us, rss_bytes, 0, load))
             await asyncio.sleep(STATUS_S)
 

@@ -3,6 +3,7 @@ share this module, so the same rules protect both.
 
 - An address outside loopback needs TLS, and either logins or client certificates. A metrics address outside loopback
   needs a token.
+- If the cluster has keys, the gateway needs logins or client certificates too, unless the operator opens it.
 - The gateway listens only after it has read the users. Before that, it does not know whether clients have to log in.
 """
 
@@ -59,14 +60,16 @@ _ANY_HOST: Final = ("0.0.0.0", "::", "*")
 class GatewayService:
     """A gateway whose settings were checked.
 
-    `in_node` says that the gateway is part of a node. Such a gateway waits for its cluster, and its errors name
-    settings instead of flags.
+    `has_keys` says that the cluster accepts only clients with keys. `in_node` says that the gateway is part of a node.
+    Such a gateway waits for its cluster, and its errors name settings instead of flags.
 
     Raises:
         ProcessRefused: a setting or a file is invalid, an address lacks protection, or the system is not Linux.
     """
 
-    def __init__(self, addr: str, settings: RedisSection, *, insecure_bind: bool, in_node: bool = False) -> None:
+    def __init__(
+        self, addr: str, settings: RedisSection, *, insecure_bind: bool, has_keys: bool, in_node: bool = False
+    ) -> None:
         if not tcp.REPORTS_STATE:
             raise ProcessRefused(
                 "the Redis gateway needs Linux: use the Python client, or run the gateway in a container or a virtual "
@@ -79,7 +82,10 @@ class GatewayService:
         is_exposed = not is_loopback(self._host) and not insecure_bind
         if is_exposed and self._tls is None:
             raise _unprotected(self._host, f"{self._name('tls_cert')} and {self._name('tls_key')}")
-        needs_login = settings.require_auth or (is_exposed and not settings.tls_client_ca)
+        would_bypass_keys = has_keys and settings.require_auth == "auto"
+        needs_login = settings.require_auth is True or (
+            (is_exposed or would_bypass_keys) and not settings.tls_client_ca
+        )
         self._users: Final = Users(lambda: clocks.boot_ms() / 1000, always_required=needs_login)
         self._finishes_abandoned: Final = settings.finish_abandoned
         self._fails_fast: Final = settings.fail_fast
@@ -97,7 +103,14 @@ class GatewayService:
     @classmethod
     def of_node(cls, config: NodeConfig) -> GatewayService:
         """The gateway of a node with `listen.redis`."""
-        return cls(config.listen.redis, config.redis, insecure_bind=config.listen.insecure_bind, in_node=True)
+        listen = config.listen
+        has_keys = bool(config.curve.dir)
+        return cls(listen.redis, config.redis, insecure_bind=listen.insecure_bind, has_keys=has_keys, in_node=True)
+
+    @property
+    def lacks_passwords(self) -> bool:
+        """Whether connections must log in, but no user can."""
+        return self._users.lacks_passwords
 
     def run(self, url: str, topology: str, on_listening: Callable[[str], Awaitable[None]]) -> None:
         """Serve until SIGINT or SIGTERM. `on_listening` gets the bound address, and may run as long as the gateway.

@@ -1,5 +1,6 @@
 """A node with --redis checks, runs and supervises a gateway."""
 
+import io
 import os
 import signal
 import socket
@@ -74,7 +75,8 @@ def test_the_right_gateway_includes_the_records_of_gateways_and_no_database() ->
 def test_the_gateway_starts_and_ends_with_its_node_and_returns_after_a_crash(
     curve: bool, ending: signal.Signals, addresses: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with LocalCluster(nodes=1, curve=curve, settings={"listen.redis": addresses[0]}) as cluster:
+    settings = {"listen.redis": addresses[0], "redis.require_auth": False}
+    with LocalCluster(nodes=1, curve=curve, settings=settings) as cluster:
         node = cluster.nodes[0]
 
         def top() -> str:
@@ -93,3 +95,30 @@ def test_the_gateway_starts_and_ends_with_its_node_and_returns_after_a_crash(
         assert node.exit_code() == (EXIT_FINE if ending is signal.SIGTERM else -ending)
         wait_until(lambda: not is_alive(gateway), "the end of the gateway")
         assert not cluster.complaints() and "did not end in time" not in node.log_tail()
+
+
+@pytest.mark.slow
+def test_the_gateway_of_a_node_with_keys_is_ready_but_closed_until_a_user_has_a_password(
+    addresses: list[str], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with LocalCluster(nodes=1, curve=True, settings={"listen.redis": addresses[0]}) as cluster:
+
+        def status() -> str:
+            capsys.readouterr()
+            command("status", "--url", cluster.url)
+            return capsys.readouterr().out
+
+        assert command("wait-ready", "--url", cluster.url) == EXIT_FINE
+        with (
+            redis.Redis.from_url(f"redis://{addresses[0]}", retry=None) as client,
+            pytest.raises(redis.AuthenticationError),
+        ):
+            client.get("a")
+        assert "access user password" in status() and "access user password" in cluster.nodes[0].log_tail()
+
+        monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"a-long-secret-1234\n")))
+        for line in ("role add shop --write-all", "user add shop --role shop", "user password shop"):
+            assert command("access", *line.split(), "--url", cluster.url) == EXIT_FINE
+        wait_until(lambda: "HEALTHY" in status(), "a healthy node")
+        with redis.Redis.from_url(f"redis://shop:a-long-secret-1234@{addresses[0]}") as client:
+            assert client.set("a", 1)

@@ -38,7 +38,7 @@ from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE
 lazy from nokv import Client
 lazy from nokv.backup.continuous.moments import parse_moment, time_of
 lazy from nokv.backup.selection import Selection
-lazy from nokv.cli import queue_reports, table_reports, transfer
+lazy from nokv.cli import queue_reports, redis_keys, table_reports, transfer
 lazy from nokv.cli.common.doubts import warn_of_key, warn_of_prefix
 lazy from nokv.cli.imported_tables import ImportedTables
 lazy from nokv.cli.records import edits, exports, imports, listing, lookups, program
@@ -97,7 +97,7 @@ def get(key: str, read_mode: ReadModeName, url: str | None, timeout: float | Non
     """Print the value of KEY; exit code 3 if it has none."""
     wanted = key_from_argument(key, as_hex=as_hex)
     with _client(url, timeout) as db:
-        value = db.get(wanted, read_mode=read_mode)
+        value = redis_keys.get(db, wanted, read_mode)
     if as_json:
         shown = None if value is None else in_json(value, as_hex=as_hex)
         emit_json("nokv.get.v1", {"key": in_json(wanted, as_hex=as_hex), "found": value is not None, "value": shown})
@@ -136,13 +136,13 @@ def put(
 @click.argument("keys", nargs=-1, required=True, metavar="KEY...")
 @_common
 def delete(keys: tuple[str, ...], url: str | None, timeout: float | None, as_json: bool, as_hex: bool) -> None:
-    """Delete keys, one after the other. A key without a value is not an error."""
+    """Delete keys, including Redis collections, one after the other. A key without a value is not an error."""
     wanted = [key_from_argument(key, as_hex=as_hex) for key in keys]
     for text in keys:
         warn_of_key(text)
     with _client(url, timeout) as db:
         for key in wanted:
-            db.delete(key)
+            redis_keys.delete(db, key)
             if as_json:
                 emit_json("nokv.del.v1", {"key": in_json(key, as_hex=as_hex)})
 
@@ -379,9 +379,7 @@ def show_table(name: str, no_count: bool, url: str | None, timeout: float | None
         table_reports.print_table(snapshot, name, as_json=as_json, counts=not no_count)
 
 
-_for_edit_option = click.option(
-    "--for-edit", is_flag=True, help="Print JSON with the text that `put --if-unchanged` needs."
-)
+_for_edit_option = click.option("--for-edit", is_flag=True, help="The same as --json, whose output `put` accepts.")
 _key_option = click.option(
     "--key", multiple=True, metavar="VALUE", help="A value for the next field of the primary key, instead of an index."
 )
@@ -419,7 +417,7 @@ def get_record(
     """Print the record with this primary key, one KEY for each field; exit code 3 if there is none."""
     wanted = lookups.Wanted(texts=key)
     with _client(url, timeout) as db, db.snapshot() as snapshot:
-        listing.print_records(snapshot, name, wanted, as_json=as_json, for_edit=for_edit, is_whole_key=True)
+        listing.print_records(snapshot, name, wanted, as_json=as_json or for_edit, is_whole_key=True)
 
 
 @table.command("find")
@@ -449,28 +447,38 @@ def find_records(
     _check_key_or_index(key, index)
     wanted = lookups.Wanted(index, key or value, start, end, reverse, limit)
     with _client(url, timeout) as db, db.snapshot() as snapshot:
-        listing.print_records(snapshot, name, wanted, as_json=as_json, for_edit=for_edit)
+        listing.print_records(snapshot, name, wanted, as_json=as_json or for_edit)
 
 
 @table.command("put")
 @_file_argument
 @_app_option
 @click.option(
-    "--if-unchanged", is_flag=True, help="Skip unedited records, and refuse those that have changed since --for-edit."
+    "--if-unchanged", is_flag=True, help='The default for lines with the field "edit"; refuse lines without it.'
 )
+@click.option("--replace", is_flag=True, help="Write each line, even if its record has changed since it was listed.")
 @_reaching
 def put_records(
-    file: Path | None, app: str, if_unchanged: bool, url: str | None, timeout: float | None, as_json: bool
+    file: Path | None,
+    app: str,
+    if_unchanged: bool,
+    replace: bool,
+    url: str | None,
+    timeout: float | None,
+    as_json: bool,
 ) -> None:
     """Write the records of FILE or the standard input through the table of a program.
 
-    The input is what `nokv table get` or `find` prints with --for-edit or --json. Each record is one transaction, and
-    keeps its expiry. The command ends with exit code 3 at the first record that is refused.
+    The input is what `nokv table get` or `find` prints with --json, or plain records. Unedited lines are skipped, and
+    an edit of a record that has changed meanwhile is refused. Each record is one transaction, and keeps its expiry. The
+    command ends with exit code 3 at the first record that is refused.
     """
+    if if_unchanged and replace:
+        raise click.UsageError("give either --if-unchanged or --replace")
     target = program.load_table(app)
     connect = partial(_async_client, url, timeout)
     with transfer.opened_source(file) as opened, _client(url, timeout) as db:
-        edits.put_records(target, db, connect, opened, if_unchanged=if_unchanged, as_json=as_json)
+        edits.put_records(target, db, connect, opened, if_unchanged=if_unchanged, replace=replace, as_json=as_json)
 
 
 @table.command("delete")

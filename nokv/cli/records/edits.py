@@ -10,24 +10,30 @@ import click
 import nokv
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.output import counted, emit_json, one_line
-from nokv.cli.common.questions import warn
+from nokv.cli.common.questions import note
 from nokv.cli.records.lookups import Lookup, Wanted
-from nokv.cli.records.program import AnyTable, Connect, write_failure, writer_of
+from nokv.cli.records.program import AnyTable, Connect, Writer, write_failure, writer_of
 from nokv.cli.table_reports import RECORD_SCHEMA, stored_definition
 from nokv.cli.tables.json_rows import object_of
 from nokv.cli.tables.text import TextError, read_lines
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_USAGE
 from nokv.tables import values
 from nokv.tables.definition import Layout
-from nokv.tables.records.printed import Correction, Edited, Origin
-from nokv.tables.records.rounding import ROUNDING_REMEDY
+from nokv.tables.records.printed import Edited, LossError, Origin
 
 _ENVELOPE_FIELDS: Final = frozenset({"schema", "ts", "table", "version", "record", "omitted"})
 _SPACE: Final = re.compile(r"\s*")
 
 
 def put_records(
-    table: AnyTable, db: nokv.Client, connect: Connect, file: BinaryIO, *, if_unchanged: bool, as_json: bool
+    table: AnyTable,
+    db: nokv.Client,
+    connect: Connect,
+    file: BinaryIO,
+    *,
+    if_unchanged: bool,
+    replace: bool,
+    as_json: bool,
 ) -> None:
     """Put the records of a file one by one, up to the first that is refused. Raises CommandError."""
     key_fields = stored_definition(db, Layout(table.name)).key
@@ -36,37 +42,42 @@ def put_records(
         raise CommandError("the input has no record: pipe the output of nokv table get --json into it", EXIT_DEGRADED)
     if if_unchanged and (lines := [line for line, edited in records if edited.origin is None]):
         fault = f'line {lines[0]}: the field "edit" is missing, which --if-unchanged needs'
-        raise CommandError(f"{fault}: list the records with --for-edit, and keep that field", EXIT_DEGRADED)
+        raise CommandError(f"{fault}: list the records with --json, and keep that field", EXIT_DEGRADED)
 
+    corrections = []
     with writer_of(table, db, connect) as writer:
+        if len(records) > 1 and not replace:
+            _refuse_losses(writer, records)
         for done, (line, edited) in enumerate(records):
             try:
-                correction = writer.put(edited, if_unchanged)
+                correction = writer.put(edited, "replace" if replace else "put")
             except Exception as error:  # an index function or a subclass of the program may raise any error
                 failure = write_failure(error)
                 rest = f"\n{counted(done, 'earlier record')} done, and no later record" if len(records) > 1 else ""
                 raise CommandError(f"line {line}: {failure.message}{rest}", failure.ending) from error
             _tell("nokv.table.put.v1", table.name, correction.key, correction.result, as_json=as_json)
-            for doubt in _doubts(correction):
-                warn(one_line(f"line {line}: {doubt}"))
+            corrections.append(correction)
+
+    if differing := [one.key for one in corrections if one.differs]:
+        text = one_line(
+            f"skipped {counted(len(differing), 'unedited line')} whose stored record differs or is missing, the first "
+            f"with the key {differing[0]!r}: to restore or copy such records, give --replace"
+        )
+        # A file without any edit was meant to restore or copy its records, so the command has failed.
+        if not if_unchanged and all(one.result == "skipped" for one in corrections):
+            raise CommandError(text, EXIT_DEGRADED)
+        note(text)
 
 
-def _doubts(correction: Correction) -> Iterator[str]:
-    """The reasons why a write may have been a mistake."""
-    key = repr(correction.key)
-    prevention = "--if-unchanged prevents this"
-    if correction.is_outdated and correction.replaced is None:
-        yield f"the record {key} was deleted after it was listed, and exists again now. {prevention}"
-    elif correction.is_outdated and correction.replaced is not None:
-        replaced = correction.replaced.decode()
-        yield f"the record {key} was not the one that was listed. {prevention}. The write has replaced {replaced}"
-    if correction.exact_key is not None:
-        yield f"the key {key} is the rounded form of the stored key {correction.exact_key!r}: {ROUNDING_REMEDY}"
-    for path, given, stored in correction.rounded:
-        yield f"{given} at `{path}` has replaced {stored}, and is its rounded form: {ROUNDING_REMEDY}"
-    for path in correction.lost_time_zones:
-        fault = f"the time at `{path}` has lost its zone"
-        yield f"{fault}, so lookups by times with a zone miss it: add Z or an offset, and put the record again"
+def _refuse_losses(writer: Writer, records: Sequence[tuple[int, Edited]]) -> None:
+    """Raise CommandError before the first write if a record would lose data."""
+    for line, edited in records:
+        try:
+            writer.put(edited, "check")
+        except LossError as error:
+            raise CommandError(f"line {line}: {error}\nnothing was written", EXIT_DEGRADED) from error
+        except Exception:  # noqa: BLE001 - the writes stop at this record at the latest, and report its error
+            return
 
 
 def delete_record(table: AnyTable, db: nokv.Client, connect: Connect, texts: Sequence[str], *, as_json: bool) -> None:
@@ -144,7 +155,7 @@ def _unwrapped(document: Any, key_fields: Sequence[str], table: str | None) -> E
         return None
 
     if added == {"edit"}:
-        raise ValueError('the field "edit" is not as --for-edit has printed it')
+        raise ValueError('the field "edit" is not as it was printed')
     if added:
         raise ValueError(f'the field {min(added)!r:.80} is outside of "record"')
     if table is not None and (named := document.get("table", table)) != table:

@@ -16,16 +16,16 @@ from nokv.tables.records.printed import Origin, printed, shows_types
 
 
 def print_records(
-    snapshot: nokv.Snapshot, name: str, wanted: Wanted, *, as_json: bool, for_edit: bool, is_whole_key: bool = False
+    snapshot: nokv.Snapshot, name: str, wanted: Wanted, *, as_json: bool, is_whole_key: bool = False
 ) -> None:
-    """Print the selected records. `for_edit` implies JSON. Raises CommandError if no record matches."""
+    """Print the selected records. Raises CommandError if no record matches."""
     lookup = Lookup(snapshot, name, wanted)
     codec = lookup.definition.codec
     count = 0
     for chunk in [lookup.by_whole_key()] if is_whole_key else lookup.chunks():
         count += len(chunk)
-        if as_json or for_edit:
-            click.echo(record_lines(name, codec, chunk, for_edit=for_edit), nl=False)
+        if as_json:
+            click.echo(record_lines(name, codec, chunk, for_edit=True), nl=False)
             continue
         for _primary, raw, _expires in chunk:
             write_line((printed(raw, codec).text,), as_hex=False)

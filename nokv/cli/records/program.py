@@ -22,7 +22,7 @@ from nokv.tables._async import imports as async_imports
 from nokv.tables._sync import corrections, imports
 from nokv.tables.exchange.batches import Import, Tally
 from nokv.tables.exchange.rows import Incoming
-from nokv.tables.records.printed import Correction, Edited
+from nokv.tables.records.printed import Correction, Edited, PutMode
 
 AnyTable = nokv.Table[Any, Any] | nokv.AsyncTable[Any, Any]
 Connect = Callable[[], nokv.AsyncClient]
@@ -59,7 +59,7 @@ def _imported(module: str) -> ModuleType:
 class Writer(NamedTuple):
     """The writes of a program's table, on the cluster of the command."""
 
-    put: Callable[[Edited, bool], Correction]
+    put: Callable[[Edited, PutMode], Correction]
     delete: Callable[[object], bool]
     import_batch: Callable[[Import, Sequence[Incoming]], Tally]
 
@@ -76,9 +76,7 @@ def writer_of(table: AnyTable, db: nokv.Client, connect: Connect) -> Iterator[Wr
         twin = connect()
         try:
             yield Writer(
-                lambda edited, if_unchanged: runner.run(
-                    async_corrections.put_printed(table, twin, edited, if_unchanged)
-                ),
+                lambda edited, mode: runner.run(async_corrections.put_printed(table, twin, edited, mode)),
                 lambda key: runner.run(table.on(twin).delete(key)),
                 lambda job, rows: runner.run(async_imports.import_batch(table, twin, job, rows)),
             )

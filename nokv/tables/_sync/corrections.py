@@ -5,22 +5,23 @@
 migrations, validators and index functions run, as for its own writes."""
 
 import math
-from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
-from nokv.client.errors import CodecError, NokvError, UsageError
+from nokv.client.errors import CodecError, UsageError
 from nokv.client.key_range import prefix_end
 from nokv.tables import values
 from nokv.tables._sync import definitions
 from nokv.tables._sync.table import Table
-from nokv.tables.definition import CodecName, Definition
+from nokv.tables.definition import Definition
 from nokv.tables.records.printed import (
     Correction,
     Edited,
+    LossError,
     Origin,
     Printed,
+    PutMode,
     decoded,
     ignored_fields,
     is_unedited,
@@ -32,61 +33,60 @@ from nokv.tables.records.printed import (
 from nokv.tables.records.rounding import ROUNDING_REMEDY, is_rounded_form, may_be_rounded, rounded_values
 from nokv.tables.schema import Schema
 
+_ROUNDING_REMEDIES: Final = f"{ROUNDING_REMEDY}, or give --replace if you mean this number"
 
-def put_printed(table: Table[Any, Any], db: Client, edited: Edited, if_unchanged: bool) -> Correction:
+
+def put_printed(table: Table[Any, Any], db: Client, edited: Edited, mode: PutMode) -> Correction:
     """Put a record in one transaction. A record that exists keeps its expiry, and is not written if it is unedited.
 
-    With `if_unchanged`, the record must have an origin. It is skipped if nobody has edited it, and refused if the write
-    would overrule another state than the printed one.
+    Unless the mode is "replace", a record with an origin is skipped if nobody has edited it.
 
     Raises:
-        CodecError: the text cannot be decoded exactly. UsageError: the version is missing, or `if_unchanged` refuses.
+        LossError: the write would overrule another state than the printed one, or store a value that an editor has
+            damaged.
+        CodecError: the text cannot be decoded exactly. UsageError: the version is missing.
         NokvError: as for `put`. Any error of an index function.
     """
     schema = table._schema
+    records = schema.layout.records
     origin = edited.origin
 
     def put(tx: Txn) -> Correction:
         definition = (definitions.read(tx, schema)).definition
         codec = definition.codec
         given = Printed(_only_version(schema, definition) if edited.version is None else edited.version, edited.text)
-        if if_unchanged and origin is not None and origin.is_shown(given):
-            return Correction(values.shown(origin.primary), "skipped")
+        if mode != "replace" and origin is not None and origin.is_shown(given):
+            old = tx.get(records + origin.primary)
+            differs = old is None or not origin.is_shown(printed(old, codec))
+            return Correction(values.shown(origin.primary), "skipped", differs)
 
         record, is_exact = decoded(schema.records, given, codec, schema.versions.newest)
         key = schema.records.key_of(record)
         primary = schema.key.encode(key)
-        old = tx.get(schema.layout.records + primary)
-        if if_unchanged and origin is not None:
-            _check_key(origin, key, primary)
+        old = tx.get(records + primary)
+        if origin is not None and primary != origin.primary:
+            _check_edited_key(key, values.shown(origin.primary), mode)
         if old is not None and is_unedited(given, old, codec):
             return Correction(key, "unchanged")
-        correction = _correction(key, primary, given, origin, old, codec)
-        if if_unchanged:
-            _check_unchanged(correction)
+
+        if mode != "replace":
+            _check_origin(tx, records, key, origin, old)
+            if old is not None:
+                _check_values(given, printed(old, codec))
         if old is None and edited.omitted:
             lacks = f"{key!r} does not exist, and the JSON lacks the {' and the '.join(edited.omitted)}"
             remedy = 'put it in a program, or remove "omitted" to put it as it is shown'
             raise CodecError(f"{lacks} of the original record: {remedy}")
 
-        raw = stored_form(given, codec, old)
-        # Decoding the same bytes again would generate new defaults, and so perhaps another key.
-        if not is_exact or raw != stored_form(given, codec):
-            record = schema.records.decode(raw)
-        _write(table, tx, record, given, raw, old)
-        return correction
+        if mode != "check":
+            raw = stored_form(given, codec, old)
+            # Decoding the same bytes again would generate new defaults, and so perhaps another key.
+            if not is_exact or raw != stored_form(given, codec):
+                record = schema.records.decode(raw)
+            _write(table, tx, record, given, raw, old)
+        return Correction(key, "created" if old is None else "updated")
 
-    correction = db.run(put, isolation="snapshot")
-    is_written = correction.result in ("created", "updated")
-    if (
-        is_written
-        and not correction.exact_key
-        and (origin is None or origin.primary != schema.key.encode(correction.key))
-    ):
-        with suppress(NokvError):  # the record is written, and this read only serves a warning
-            exact = _exact_key(db, schema.layout.records, (), values.columns_of(correction.key))
-            return correction._replace(exact_key=exact)
-    return correction
+    return db.run(put, isolation="snapshot")
 
 
 def _write(
@@ -118,42 +118,33 @@ def _only_version(schema: Schema[Any, Any], definition: Definition) -> int:
     return newest
 
 
-def _correction(
-    key: object, primary: bytes, given: Printed, origin: Origin | None, old: bytes | None, codec: CodecName
-) -> Correction:
-    """What a write of `given` over `old` does, and why it may be a mistake."""
-    exact_key = None
-    is_outdated = False
-    if origin is not None and origin.primary == primary:
-        is_outdated = not origin.is_stored(old)
-    elif origin is not None:
-        is_outdated = old is not None
-        exact_key = listed if _is_rounded_key(key, listed := values.shown(origin.primary)) else None
-    if old is None:
-        return Correction(key, "created", exact_key=exact_key, is_outdated=is_outdated)
-    before = printed(old, codec)
-    rounded = tuple(rounded_values(given.text, before.text))
-    return Correction(
-        key, "updated", tuple(lost_time_zones(given, before)), rounded, exact_key, is_outdated, before.text
-    )
-
-
-def _check_key(origin: Origin, key: object, primary: bytes) -> None:
-    if primary == origin.primary:
-        return
-    listed = values.shown(origin.primary)
+def _check_edited_key(key: object, listed: object, mode: PutMode) -> None:
+    """Check a key that differs from the listed one. No mode accepts its rounded form, which is never meant."""
     if _is_rounded_key(key, listed):
-        raise UsageError(f"the key {key!r} is the rounded form of the key {listed!r}: {ROUNDING_REMEDY}")
-    raise UsageError(f"the key {listed!r} was edited to {key!r}: put the new record without --if-unchanged")
+        raise LossError(f"the key {key!r} is the rounded form of the key {listed!r}: {ROUNDING_REMEDY}")
+    if mode != "replace":
+        raise LossError(f'the key {listed!r} was edited to {key!r}: to put a record with that key, remove "edit"')
 
 
-def _check_unchanged(correction: Correction) -> None:
-    if correction.is_outdated and correction.replaced is None:
-        raise UsageError(f"the record {correction.key!r} is gone since it was listed: remove its line")
-    if correction.is_outdated:
-        raise UsageError(f"the record {correction.key!r} has changed since it was listed: get it again, and edit that")
-    for path, given, stored in correction.rounded:
-        raise UsageError(f"{given} at `{path}` is the rounded form of the stored {stored}: {ROUNDING_REMEDY}")
+def _check_origin(tx: Txn, records: bytes, key: object, origin: Origin | None, old: bytes | None) -> None:
+    """Check that `old` is the record that the person has meant to replace."""
+    if origin is None:
+        if (exact := _exact_key(tx, records, (), values.columns_of(key))) is not None:
+            raise LossError(f"the key {key!r} is the rounded form of the stored key {exact!r}: {_ROUNDING_REMEDIES}")
+    elif old is None:
+        raise LossError(f"the record {key!r} is gone since it was listed: remove its line, or create it with --replace")
+    elif not origin.is_stored(old):
+        remedy = "get it again and edit that, or overwrite the change with --replace"
+        raise LossError(f"the record {key!r} has changed since it was listed: {remedy}")
+
+
+def _check_values(given: Printed, old: Printed) -> None:
+    """Check that the editor has not damaged a value."""
+    for path, number, stored in rounded_values(given.text, old.text):
+        raise LossError(f"{number} at `{path}` is the rounded form of the stored {stored}: {_ROUNDING_REMEDIES}")
+    for path in lost_time_zones(given, old):
+        fault = f"the time at `{path}` has lost its zone, so lookups by times with a zone would miss it"
+        raise LossError(f"{fault}: add Z or an offset, or give --replace if you mean it")
 
 
 def _is_rounded_key(key: object, exact: object) -> bool:
@@ -163,24 +154,24 @@ def _is_rounded_key(key: object, exact: object) -> bool:
 
 
 def _exact_key(
-    db: Client, prefix: bytes, known: tuple[object, ...], given: tuple[object, ...]
+    tx: Txn, prefix: bytes, known: tuple[object, ...], given: tuple[object, ...]
 ) -> object | None:
     """Search a stored primary key that begins with the columns `known`, and whose rounded form is `given`."""
     rest = given[len(known) :]
     base = prefix + values.encode(known)
     if not any(map(may_be_rounded, rest)):
-        is_found = known + rest != given and db.exists(base + values.encode(rest))
+        is_found = known + rest != given and tx.exists(base + values.encode(rest))
         return values.value_of(known + rest) if is_found else None
     if not may_be_rounded(number := rest[0]):
-        return _exact_key(db, prefix, (*known, number), given)
+        return _exact_key(tx, prefix, (*known, number), given)
 
     # Visit each stored value near the number once, because a whole partition may begin with it.
     distance = int(math.ulp(number))
     start, end = (base + values.encode([bound]) for bound in (number - distance, number + distance + 1))
-    while keys := [pair.key for pair in db.scan(start, end, limit=1, keys_only=True)]:
+    while keys := [pair.key for pair in tx.scan(start, end, limit=1, keys_only=True)]:
         column = values.decode(keys[0][len(base) :])[0]
         is_candidate = column == number or is_rounded_form(number, column)
-        if is_candidate and (exact := _exact_key(db, prefix, (*known, column), given)) is not None:
+        if is_candidate and (exact := _exact_key(tx, prefix, (*known, column), given)) is not None:
             return exact
         start = prefix_end(base + values.encode([column]))
     return None

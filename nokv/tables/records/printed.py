@@ -17,11 +17,10 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, Self, get_args
 
 import msgspec
 
-from nokv.client.errors import CodecError
+from nokv.client.errors import CodecError, UsageError
 from nokv.proto import key_text
 from nokv.tables.definition import DECODE_ERRORS, FORMATS, CodecName
 from nokv.tables.records.codec import RecordCodec
-from nokv.tables.records.rounding import Rounded
 from nokv.tables.records.unknown_fields import canonical, unknown_values
 from nokv.tables.records.versions import Versions, header_of
 
@@ -64,7 +63,7 @@ class Origin(NamedTuple):
         return None
 
     def text(self) -> str:
-        """The text that `--for-edit` prints."""
+        """The text in the field "edit" of a printed record."""
         return f"{base64.urlsafe_b64encode(self.primary).decode().rstrip('=')}.{self.stored}.{self.shown}"
 
     def is_stored(self, raw: bytes | None) -> bool:
@@ -103,15 +102,16 @@ class Correction(NamedTuple):
 
     key: object
     result: Literal["created", "updated", "unchanged", "skipped"]
-    lost_time_zones: tuple[str, ...] = ()
-    """The paths of times that had a zone before the edit, and have none now."""
-    rounded: tuple[Rounded, ...] = ()
-    exact_key: object = None
-    """The primary key of another record, if `key` is its rounded form."""
-    is_outdated: bool = False
-    """Whether the write has overruled a state that the person has not seen: another record, or none."""
-    replaced: bytes | None = None
-    """The JSON of the record that was stored before."""
+    differs: bool = False
+    """Whether a skipped record differs from the stored record, or is not stored."""
+
+
+type PutMode = Literal["put", "check", "replace"]
+""""check" refuses the same records as "put", but writes nothing. "replace" writes whatever is stored."""
+
+
+class LossError(UsageError):
+    """A write of an edited record would lose data."""
 
 
 def printed(raw: bytes, codec: CodecName) -> Printed:

@@ -26,10 +26,11 @@ class Shell:
     def get(self, table: Any, *key: object) -> dict[str, Any]:
         return json.loads(self("table", "get", table.name, *key, "--json")[1])
 
-    def put(self, table: object, *documents: object, if_unchanged: bool = False) -> Result:
+    def put(self, table: object, *documents: object, if_unchanged: bool = False, replace: bool = False) -> Result:
         self.app.table = table
         self.file.write_text("".join(f"{one if isinstance(one, str) else json.dumps(one)}\n" for one in documents))
-        return self("table", "put", "--app", "shop_app:table", self.file, *["--if-unchanged"] * if_unchanged)
+        options = ["--if-unchanged"] * if_unchanged + ["--replace"] * replace
+        return self("table", "put", "--app", "shop_app:table", self.file, *options)
 
     def edit(self, table: Any, key: object, **fields: object) -> Result:
         document = self.get(table, key)
@@ -40,8 +41,8 @@ class Shell:
         return self("table", "delete", "--app", "shop_app:table", *key)
 
     def listed(self, table: Any, *options: object) -> list[dict[str, Any]]:
-        """The lines of `find --for-edit`."""
-        return [json.loads(line) for line in self("table", "find", table.name, "--for-edit", *options)[1].splitlines()]
+        """The lines of `find --json`."""
+        return [json.loads(line) for line in self("table", "find", table.name, "--json", *options)[1].splitlines()]
 
     def imports(self, table: object, content: str | bytes, *options: object, name: str = "input") -> Result:
         self.app.table = table

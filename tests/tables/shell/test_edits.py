@@ -35,9 +35,9 @@ def lines(users: Users, shell: Shell):
 
 
 def test_unedited_lines_are_skipped(lines, users: Users, shell: Shell) -> None:
-    result = shell.put(users, edited(lines[0], age=1), *lines[1:], if_unchanged=True)
+    code, output = shell.put(users, edited(lines[0], age=1), *lines[1:])
 
-    assert result == (0, "updated 1\nskipped 2\nskipped 3\n")
+    assert code == 0 and output.startswith("updated 1\nskipped 2\nskipped 3\nnote: ") and "--replace" in output
     assert users.scan().all() == [User(1, age=1), User(2, city="Bern")]
     assert shell.put(users, edited(lines[0], age=1), if_unchanged=True) == (0, "unchanged 1\n")
 
@@ -46,8 +46,10 @@ def test_unedited_lines_are_skipped(lines, users: Users, shell: Shell) -> None:
     ("at", "fields", "cause"),
     [(1, {"age": 1}, "has changed since"), (2, {"age": 1}, "is gone"), (0, {"id": 7}, "the key 1 was edited to 7")],
 )
-def test_an_edit_of_an_outdated_record_or_of_a_key_is_refused(lines, users, shell, at, fields, cause) -> None:
-    code, output = shell.put(users, edited(lines[at], **fields), if_unchanged=True)
+def test_an_edit_of_an_outdated_record_or_of_a_key_is_refused_before_any_write(
+    lines, users, shell, at, fields, cause
+) -> None:
+    code, output = shell.put(users, {"id": 9}, edited(lines[at], **fields))
 
     assert code == 3 and cause in output
     assert users.scan().all() == [User(1), User(2, city="Bern")]
@@ -56,17 +58,18 @@ def test_an_edit_of_an_outdated_record_or_of_a_key_is_refused(lines, users, shel
 def test_a_line_without_its_origin_stops_the_command_before_any_write(lines, users: Users, shell: Shell) -> None:
     code, output = shell.put(users, edited(lines[0], age=1), {"id": 9}, if_unchanged=True)
 
-    assert code == 3 and "line 2" in output and "--for-edit" in output
+    assert code == 3 and "line 2" in output and "--json" in output
     assert users.get(1) == User(1)
 
 
-def test_without_the_option_a_put_replaces_and_warns(lines, users: Users, shell: Shell) -> None:
+def test_a_file_without_edits_fails_if_records_differ_and_needs_replace(lines, users: Users, shell: Shell) -> None:
     code, output = shell.put(users, *lines)
+    assert code == 3 and "2 unedited lines" in output and "--replace" in output
+    assert shell.put(users, *lines, if_unchanged=True)[0] == 0
+    assert users.scan().all() == [User(1), User(2, city="Bern")]
 
-    assert code == 0 and users.scan().all() == [User(1), User(2), User(3)]
-    first, second = (line for line in output.splitlines() if line.startswith("warning"))
-    assert "line 2" in first and '"city":"Bern"' in first
-    assert "line 3" in second and "deleted" in second
+    assert shell.put(users, *lines, replace=True) == (0, "unchanged 1\nupdated 2\ncreated 3\n")
+    assert users.scan().all() == [User(1), User(2), User(3)]
 
 
 def test_edits_never_overwrite_a_state_that_was_not_listed(users: Users, shell: Shell) -> None:
@@ -105,39 +108,37 @@ def test_a_line_that_was_only_reformatted_counts_as_unedited(db: MemoryClient, s
 
     reformatted = line | {"record": {"far": 10**16, "weight": 2, "id": 1}}
 
-    assert shell.put(table, reformatted, if_unchanged=True) == (0, "skipped 1\n")
+    assert shell.put(table, reformatted, if_unchanged=True)[1].startswith("skipped 1\n")
 
 
 @pytest.mark.parametrize("rounded", ROUNDED)
 @pytest.mark.parametrize("sign", [1, -1])
-def test_a_rounded_value_is_refused_or_gets_a_warning(db: MemoryClient, shell: Shell, rounded, sign) -> None:
+def test_a_rounded_value_is_refused(db: MemoryClient, shell: Shell, rounded, sign) -> None:
     table = documents(db)
     table.put({"id": 1, "owners": [5, sign * LARGE]})
     line = edited(shell.listed(table)[0], owners=[sign * rounded, 5])
 
-    code, output = shell.put(table, line, if_unchanged=True)
-    assert code == 3 and "`$.owners[0]` is the rounded form" in output
+    for document in (line, line["record"]):
+        code, output = shell.put(table, document)
+        assert code == 3 and "`$.owners[0]` is the rounded form" in output
 
-    code, output = shell.put(table, line["record"])
-    assert code == 0 and f"warning: line 1: {sign * rounded} at `$.owners[0]` has replaced {sign * LARGE}" in output
+    assert shell.put(table, line, replace=True) == (0, "updated 1\n")
 
 
 @pytest.mark.parametrize("rounded", ROUNDED)
 @pytest.mark.parametrize("key", ["id", ("id", "n"), ("n", "id"), ("id", "other")])
 @pytest.mark.parametrize("has_origin", [True, False])
-def test_a_rounded_key_is_refused_or_gets_a_warning(db: MemoryClient, shell: Shell, rounded, key, has_origin) -> None:
+def test_a_rounded_key_is_refused(db: MemoryClient, shell: Shell, rounded, key, has_origin) -> None:
     table = documents(db, key)
     table.put({"id": LARGE, "n": 1, "other": LARGE})
     line = edited(shell.listed(table)[0], id=rounded, other=rounded)
 
-    code, output = shell.put(table, line, if_unchanged=True)
-    assert code == 3 and "is the rounded form of the key" in output and table.count() == 1
+    code, output = shell.put(table, line, replace=True) if has_origin else shell.put(table, line["record"])
 
-    code, output = shell.put(table, line if has_origin else line["record"])
-    assert code == 0 and "is the rounded form of the stored key" in output and str(LARGE) in output
+    assert code == 3 and "is the rounded form of the" in output and str(LARGE) in output and table.count() == 1
 
 
-def test_other_large_numbers_get_no_warning(db: MemoryClient, shell: Shell) -> None:
+def test_other_large_numbers_are_accepted(db: MemoryClient, shell: Shell) -> None:
     table = documents(db)
     table.put({"id": LARGE, "n": LARGE})
 
@@ -197,9 +198,9 @@ def test_a_module_with_models_of_django_can_be_imported(tmp_path: Path, monkeypa
     assert (done.stdout, done.stderr) == ("pages\n", "")
 
 
-def test_only_for_edit_adds_the_origin(users: Users, shell: Shell) -> None:
+def test_for_edit_prints_the_same_origin_as_json(users: Users, shell: Shell) -> None:
     users.put(User(1))
 
     line = json.loads(shell("table", "get", "users", 1, "--for-edit")[1])
 
-    assert line.keys() - shell.get(users, 1).keys() == {"edit"}
+    assert line["edit"] == shell.get(users, 1)["edit"]

@@ -55,7 +55,10 @@ def test_without_the_program_ndjson_has_the_lines_of_find(users: Users, shell: S
 
     _code, content, messages = shell.exports(users, app=False)
 
-    assert json.loads(content) | {"ts": 0} == shell.get(users, 1) | {"ts": 0} and "\u2028" not in content
+    assert (
+        json.loads(content) | {"ts": 0, "edit": 0} == shell.get(users, 1) | {"ts": 0, "edit": 0}
+        and "\u2028" not in content
+    )
     assert "the file cannot carry an expiry: 1 record" in messages
 
 

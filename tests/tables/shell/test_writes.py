@@ -128,10 +128,10 @@ def test_a_record_is_converted_from_its_version(db: MemoryClient, shell: Shell) 
     document = shell.get(old, 1)
 
     assert "the table has the versions 1 to 2" in shell.put(new, document["record"])[1]
-    assert shell.put(new, document) == (0, "unchanged 1\n")
+    assert shell.put(new, document, replace=True) == (0, "unchanged 1\n")
     new.create()
     new.migrate()
-    assert shell.put(new, {**document, "record": {"id": 1, "age": 4}}) == (0, "updated 1\n")
+    assert shell.put(new, {**document, "record": {"id": 1, "age": 4}}, replace=True) == (0, "updated 1\n")
 
     assert new.get(1) == User(1, age=48)
 
@@ -155,7 +155,7 @@ def scans(db: MemoryClient) -> Any:
 def test_an_edit_keeps_the_values_that_json_lacks(scans: Any, shell: Shell) -> None:
     before = scans.get(1)
 
-    assert shell.put(scans, shell.get(scans, 1)) == (0, "unchanged 1\n")
+    assert shell.put(scans, shell.get(scans, 1), replace=True) == (0, "unchanged 1\n")
     assert shell.edit(scans, 1, note="seen", image="AQ==") == (0, "updated 1\n")
 
     assert scans.get(1) == Scan(1, b"\1", before.extra, "seen")
@@ -187,11 +187,11 @@ def test_a_record_is_not_created_without_its_types_or_its_expiry(scans: Any, use
         if table is scans:
             document["record"]["extra"] = {}
 
-        code, output = shell.put(table, document)
+        code, output = shell.put(table, document, replace=True)
 
         assert code == 3 and f"lacks the {lacking}" in output
         assert table.get(1) is None
-    assert shell.put(users, {**document, "omitted": []}) == (0, "created 1\n")
+    assert shell.put(users, {**document, "omitted": []}, replace=True) == (0, "created 1\n")
 
 
 def test_a_record_of_another_table_is_refused(users: Users, db: MemoryClient, shell: Shell) -> None:
@@ -361,19 +361,20 @@ class Meeting(Struct):
 
 
 @pytest.mark.parametrize(
-    ("zone", "edited", "warns"),
+    ("zone", "edited", "is_lost"),
     [
         (UTC, "2030-01-02T12:00:00", True),
         (UTC, "2030-01-02T12:00:00+01:00", False),
         (None, "2030-01-02T12:00:00", False),
     ],
 )
-def test_a_time_that_loses_its_zone_gets_a_warning(db: Any, shell: Shell, zone: Any, edited: str, warns: bool) -> None:
+def test_a_time_that_loses_its_zone_is_refused(db: Any, shell: Shell, zone: Any, edited: str, is_lost: bool) -> None:
     table = nokv.Table(db, "meetings", nokv.Json(Meeting), key="id")
     table.create()
     table.put(Meeting(1, [datetime(2030, 1, 1, tzinfo=zone)]))
 
     code, output = shell.edit(table, 1, times=[edited])
 
-    assert (code, "line 1: the time at `$.times[0]` has lost its zone" in output) == (0, warns)
-    assert table.get(1) == Meeting(1, [datetime.fromisoformat(edited)])
+    assert (code, "line 1: the time at `$.times[0]` has lost its zone" in output) == (3 * is_lost, is_lost)
+    expected = datetime(2030, 1, 1, tzinfo=zone) if is_lost else datetime.fromisoformat(edited)
+    assert table.get(1) == Meeting(1, [expected])

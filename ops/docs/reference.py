@@ -158,9 +158,9 @@ Commands take these options where they apply. The tables below leave them out.
 | `--json` | Print JSON. Each object has `schema`, the name of its format with a version, and `ts`, the time |
 | `--timeout DURATION` | Longest time to wait |
 
-A command warns and continues if an option is repeated with different values (the last one counts), has an empty value,
-has another option as its value, or has no effect. It also warns about a prefix that looks like a pattern, such as
-`app:*`. Commands ask questions only on a terminal, and `--yes` skips them.
+A command refuses an empty value, unless its help mentions `""`, and a value that is another option, unless it follows
+`=`. It warns and continues if an option is repeated with different values (the last one counts) or has no effect, and
+if a prefix looks like a pattern, such as `app:*`. Commands ask questions only on a terminal, and `--yes` skips them.
 
 ## Durations and sizes
 

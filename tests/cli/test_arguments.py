@@ -1,5 +1,7 @@
 """An option has the same meaning before and after a subcommand."""
 
+import shlex
+
 import click
 import pytest
 
@@ -61,18 +63,29 @@ def test_a_malformed_address_is_a_usage_error(
         (node, "regions --timeout 1 show 1 --timeout 2", "--timeout '2' counts, not --timeout '1'"),
         (node, "top -bn1 -n 2", "-n '2' counts, not -n '1'"),
         (node, "demo --chaos --no-chaos", "--no-chaos counts, not --chaos"),
-        (node, "start --data-dir --insecure-bind", "--data-dir takes the next option, --insecure-bind, as its value"),
-        (node, "redis --tls-client-ca=", "the value of --tls-client-ca is empty"),
     ],
 )
-def test_a_dropped_or_lost_value_causes_a_warning(group: click.Group, given: str, expected: str) -> None:
+def test_a_dropped_value_causes_a_warning(group: click.Group, given: str, expected: str) -> None:
     (warning,) = doubts(group, given.split())
     assert expected in warning
 
 
-def test_a_dry_run_does_not_become_a_real_run_after_an_empty_shell_variable() -> None:
-    with pytest.raises(click.UsageError, match="--prefix takes the next option, --dry-run"):
-        doubts(node, ["restore", "folder", "--replace", "--table", "users", "--prefix", "--dry-run"])
+@pytest.mark.parametrize(
+    ("group", "given", "expected"),
+    [
+        (node, "restore folder --replace --prefix --dry-run", "--prefix takes the next option, --dry-run"),
+        (node, "start --data-dir --insecure-bind", "--data-dir takes the next option, --insecure-bind, as its value"),
+        (node, "redis --tls-client-ca=", "the value of --tls-client-ca is empty"),
+        (node, "start --join ''", "the value of --join is empty"),
+        (data, "export --prefix ''", "the value of --prefix is empty"),
+        (data, "--url '' get k", "the value of --url is empty"),
+    ],
+)
+def test_a_value_that_an_empty_shell_variable_has_lost_is_refused(
+    group: click.Group, given: str, expected: str
+) -> None:
+    with pytest.raises(click.UsageError, match=expected):
+        doubts(group, shlex.split(given))
 
 
 @pytest.mark.parametrize(
@@ -80,7 +93,8 @@ def test_a_dry_run_does_not_become_a_real_run_after_an_empty_shell_variable() ->
     [
         "status --timeout 60 --timeout 1min --json --json",
         "regions split --key a --key b",
-        "redis --metrics-addr=",
+        "redis --metrics-addr= --worker-keys=",
+        "regions split --key=--json",
         "top -s -cpu",
         "config set -- --url=a --url=b",
         "status --url",

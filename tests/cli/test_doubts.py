@@ -106,9 +106,11 @@ def change(monkeypatch: pytest.MonkeyPatch) -> Mock:
 SET = ["config", "set", "--cluster", "schedule.split_bytes"]
 
 
-def test_a_script_sets_an_implausible_value_with_a_warning(change: Mock, capsys: Capture) -> None:
-    assert run(node, "nokv-node", [*SET, "512"]) == 0
-    assert change.called and "did you mean 512MiB?" in capsys.readouterr().err
+def test_a_script_sets_an_implausible_value_only_with_yes(change: Mock, capsys: Capture) -> None:
+    assert run(node, "nokv-node", [*SET, "512"]) == 5
+    assert not change.called and "did you mean 512MiB?" in capsys.readouterr().err
+
+    assert run(node, "nokv-node", [*SET, "512", "--yes"]) == 0 and change.called
 
 
 @pytest.mark.parametrize(("typed", "flags", "is_set"), [("\n", [], False), ("y\n", [], True), ("n\n", ["--yes"], True)])
@@ -116,6 +118,7 @@ def test_an_implausible_value_needs_a_yes_on_a_terminal(
     change: Mock, monkeypatch: pytest.MonkeyPatch, typed: str, flags: list[str], is_set: bool
 ) -> None:
     monkeypatch.setattr(questions, "on_terminal", lambda: True)
+    monkeypatch.setattr("nokv.cli.local.config.on_terminal", lambda: True)
     monkeypatch.setattr("sys.stdin", io.StringIO(typed))
     code = run(node, "nokv-node", [*SET, "512", *flags])
     assert (code == 0, change.called) == (is_set, is_set)

@@ -322,7 +322,7 @@ def test_the_log_level_of_a_running_node_can_be_changed_until_it_ends() -> None:
         for path, value, reason in (("log.level", "loud", "log.level"), ("raft.tick_ms", "20", "needs a restart")):
             refused = nokv_node("config", "set", path, value, "--url", cluster.url)
             assert refused.returncode == 5 and reason in refused.stderr
-        done = nokv_node("config", "set", "log.slow_ms", "1", "--url", cluster.url)
+        done = nokv_node("config", "set", "log.slow_ms", "1", "--yes", "--url", cluster.url)
         assert (done.returncode, done.stdout) == (0, "node 1: log.slow_ms is 1\n"), done.stderr
         traces = Traces()
         with nokv.Client(cluster.url, hooks=[traces]) as db:
@@ -333,9 +333,9 @@ def test_the_log_level_of_a_running_node_can_be_changed_until_it_ends() -> None:
 
             wait_until(slow_put, "a request that is slow now")
         wait_until(lambda: set(traces.seen) & slow_traces(cluster), "a line about one of these calls")
-        done = nokv_node("config", "set", "gc.lifetime_ms", "500ms", "--url", cluster.url)
+        done = nokv_node("config", "set", "gc.lifetime_ms", "500ms", "--yes", "--url", cluster.url)
         assert (done.returncode, done.stdout) == (0, "node 1: gc.lifetime_ms is 500\n"), done.stderr
-        done = nokv_node("config", "set", "gc.interval_ms", "100", "--url", cluster.url)
+        done = nokv_node("config", "set", "gc.interval_ms", "100", "--yes", "--url", cluster.url)
         assert done.returncode == 0, done.stderr
         wait_until(lambda: safe_point_age_s(cluster) < 300, "a safe point younger than the 600 s of before")
         assert cluster.nodes[0].stop() == 0
@@ -348,7 +348,7 @@ def test_disk_thresholds_and_schedulers_of_a_running_node_can_be_changed() -> No
     """A value that contradicts other settings of the node is refused with the reason."""
 
     def change(path: str, value: object) -> subprocess.CompletedProcess[str]:
-        return nokv_node("config", "set", path, str(value), "--url", cluster.url)
+        return nokv_node("config", "set", path, str(value), "--yes", "--url", cluster.url)
 
     with LocalCluster(nodes=1, workers=1) as cluster, nokv.Client(cluster.url) as db:
         assert change("storage.free_bytes_resume", MUCH // 2).returncode == 0

@@ -18,7 +18,6 @@ import click
 
 _NUMBER: Final = re.compile(r"-\.?\d[\d.,]*")
 """Matches a negative number. Such a word is always a value, because no option has such a name."""
-_DRY_RUN: Final = "--dry-run"
 
 
 class _Level(NamedTuple):
@@ -39,11 +38,10 @@ def arranged(root: click.Command, given: Sequence[str]) -> list[str]:
 
 
 def doubts(root: click.Command, given: Sequence[str]) -> list[str]:
-    """A warning for each option that is repeated with different values, or whose value seems to be missing because a
-    shell variable is not set.
+    """A warning for each option that is repeated with different values.
 
     Raises:
-        click.UsageError: an option takes --dry-run as its value, so the command would make real changes.
+        click.UsageError: the value of an option seems to be missing, because a shell variable is not set.
     """
     levels, _names, parts = _divided(root, given)
     known = {name for level in levels for name in level.options}
@@ -51,15 +49,13 @@ def doubts(root: click.Command, given: Sequence[str]) -> list[str]:
     for level, words in zip(levels, parts, strict=True):
         uses: dict[click.Option, list[_Use]] = {}
         for use in _uses(level.context, words):
-            if use.value == _DRY_RUN and _DRY_RUN in level.options:
-                raise click.UsageError(_lost_value(use, known))
+            _refuse_lost_value(use, known)
             uses.setdefault(use.option, []).append(use)
-            found.append(_lost_value(use, known))
         for option, (*earlier, last) in uses.items():
             dropped = [str(use) for use in earlier if use.meaning() != last.meaning()]
             if dropped and not option.multiple:
                 found.append(f"an option is repeated: {last} counts, not {' or '.join(dict.fromkeys(dropped))}")
-    return [text for text in found if text]
+    return found
 
 
 class _Use(NamedTuple):
@@ -68,6 +64,8 @@ class _Use(NamedTuple):
     option: click.Option
     name: str
     value: str | None
+    is_attached: bool = False
+    """Whether the value is a part of the same word, as in --prefix=a."""
 
     def __str__(self) -> str:
         return self.name if self.value is None else f"{self.name} {self.value!r:.80}"
@@ -101,17 +99,17 @@ def _uses(context: click.Context, words: Sequence[str]) -> Iterator[_Use]:
             if tail and not is_long:  # -bn1 is -b -n1
                 rest.append(f"-{tail}")
         elif mark or rest:
-            yield _Use(option, name, tail if mark else rest.pop())
+            yield _Use(option, name, tail if mark else rest.pop(), bool(mark))
 
 
-def _lost_value(use: _Use, known: set[str]) -> str:
-    """A warning if the value seems to come from a shell variable that is not set, otherwise "". An empty value causes
-    no warning if the option's help text mentions "" as a value."""
+def _refuse_lost_value(use: _Use, known: set[str]) -> None:
+    """Raise click.UsageError if the value is empty or the next option. An empty value is valid if the option's help
+    text mentions ""."""
     if use.value == "" and '""' not in (use.option.help or ""):
-        return f"the value of {use.name} is empty: give a value, or leave the option out"
-    if use.value is not None and _name(use.value) in known:
-        return f"{use.name} takes the next option, {_name(use.value)}, as its value: give a value after {use.name}"
-    return ""
+        raise click.UsageError(f"the value of {use.name} is empty: give a value, or leave the option out")
+    if use.value is not None and not use.is_attached and (name := _name(use.value)) in known:
+        remedy = f"give a value after {use.name}, or write {use.option.opts[-1]}={name} if you mean this value"
+        raise click.UsageError(f"{use.name} takes the next option, {name}, as its value: {remedy}")
 
 
 def _divided(root: click.Command, given: Sequence[str]) -> tuple[list[_Level], list[str], list[list[str]]]:

@@ -10,7 +10,6 @@ import msgspec
 from msgspec.structs import replace
 
 import nokv
-from nokv.cli.common.doubts import warn_of_ignored
 from nokv.cli.common.entry import exit_on
 from nokv.cli.common.hints import complete, given_place
 from nokv.cli.common.options import NODES, config_options, json_option, timeout_option
@@ -22,7 +21,7 @@ from nokv.cli.doctor.data_checks import check_data
 from nokv.cli.doctor.data_facts import data_facts
 from nokv.cli.doctor.facts import ClusterFacts
 from nokv.cli.doctor.finding import Finding, Level, worst
-from nokv.cli.doctor.host_checks import PROBE, check_host
+from nokv.cli.doctor.host_checks import check_host
 from nokv.cli.doctor.host_facts import host_facts
 from nokv.config import ConfigError, NodeConfig
 from nokv.node.settings import Settings, load
@@ -35,6 +34,8 @@ DEFAULT_CLIENT = NodeConfig().listen.client
 READ_TIMEOUT_S = 10.0
 """Minimum timeout for reading collections. These reads have a low priority, so they may take longer than the usual
 --timeout."""
+HOST_CHECKS = frozenset({"affinity", "clock-sync", "disk-space", "steal"})
+"""Checks of this machine that nobody has asked for, and that some machines and accounts can never make."""
 
 
 @click.command("doctor")
@@ -61,7 +62,11 @@ READ_TIMEOUT_S = 10.0
 @click.option(
     "--fix-script", is_flag=True, help="Print only the suggested commands, as a script to review. Nothing is run."
 )
-@click.option("--strict", is_flag=True, help="Exit with 3 if any check could not be made.")
+@click.option(
+    "--strict/--no-strict",
+    default=None,
+    help="Exit with 3 if any check could not be made.  [default: except for the CPUs, clock and space of this machine]",
+)
 @timeout_option(1.0)
 @json_option
 def doctor(
@@ -75,7 +80,7 @@ def doctor(
     deep: bool,
     probe_disk: bool,
     fix_script: bool,
-    strict: bool,
+    strict: bool | None,
     timeout: float,
     as_json: bool,
 ) -> int:
@@ -83,10 +88,10 @@ def doctor(
     with exit_on(ConfigError, code=EXIT_CONFIG):
         own = load(config_path=config_path, environ=os.environ, flags={}, sets=sets, cwd=Path.cwd())
     config = own.config
-    if not data_dirs:
-        warn_of_ignored("without --data-dir", "--deep")
-    elif not url and not topology:
-        warn_of_ignored("with --data-dir, unless you add --url", "--replicas", "--collections")
+    if deep and not data_dirs:
+        raise click.UsageError("--deep reads the data of a stopped node: add --data-dir")
+    if (replicas or collections) and data_dirs and not url and not topology:
+        raise click.UsageError("--replicas and --collections ask running nodes: with --data-dir, add --url")
 
     cluster: ClusterFacts | None = None
     if url or topology or not data_dirs:
@@ -113,7 +118,9 @@ def doctor(
     unchecked = {finding.check for finding in findings if finding.level is Level.UNKNOWN}
     if not replicas:
         unchecked.discard("replicas")
-    return EXIT_DEGRADED if PROBE in unchecked or (strict and unchecked) else code
+    if strict is None:
+        unchecked -= HOST_CHECKS
+    return EXIT_DEGRADED if unchecked and strict is not False else code
 
 
 def _with_complete_fixes(findings: Sequence[Finding], config: NodeConfig) -> list[Finding]:

@@ -15,7 +15,7 @@ from nokv.cli.common.entry import CommandError, exit_on
 from nokv.cli.common.options import config_options, json_option, reach_options, timeout_option
 from nokv.cli.common.output import emit_json, table
 from nokv.cli.common.paths import LocalPath
-from nokv.cli.common.questions import ask_to_continue, warn, yes_option
+from nokv.cli.common.questions import ask_to_continue, on_terminal, warn, yes_option
 from nokv.config import ConfigError, NodeConfig, check, from_json
 from nokv.node import runtime_settings
 from nokv.node.local_nodes import LocalNodeProcess, run_dir_of
@@ -179,7 +179,7 @@ def set_value(path: str, value: str, cluster: bool, yes: bool, url: str, topolog
     command prints the list and exits with code 5. The node that leads the control plane applies gc.* and schedule.*, so
     change them on all nodes. --cluster does that, for all settings of gc.*, limits.* and schedule.*.
 
-    A value far outside the useful range causes a warning, and a question on a terminal.
+    A value far outside the useful range needs --yes, or a confirmation on a terminal.
     """
     if is_cluster_wide(path) if cluster else path in runtime_settings.CHANGEABLE:
         value = _confirmed_value(path, value, CLUSTER_ORIGIN if cluster else RUN_TIME_ORIGIN, yes=yes)
@@ -195,6 +195,8 @@ def _confirmed_value(path: str, value: str, origin: str, *, yes: bool) -> str:
     with exit_on(ConfigError, code=EXIT_CONFIG):
         converted = convert(path, value, setting_types()[path], origin)
     if text := doubt(path, value):
+        if not yes and not on_terminal():
+            raise CommandError(f"{text}\nnothing was changed: correct the value, or give --yes", EXIT_CONFIG)
         warn(text)
         ask_to_continue("Set it anyway?", yes=yes)
     return str(converted) if unit_of(path) else value

@@ -81,6 +81,13 @@ def test_a_machine_without_a_node_says_so_and_probes_the_disk_of_a_new_node(clus
     assert findings(cluster, "--strict")[0] == 3
 
 
+def test_a_requested_check_that_cannot_be_made_fails_unless_it_is_not_strict(cluster):
+    in_use = "--data-dir", str(cluster.nodes[0].log_path.parent / "node-1")
+
+    assert findings(cluster, *in_use)[0] == 3
+    assert findings(cluster, *in_use, "--no-strict")[0] == 0
+
+
 def test_an_account_that_cannot_read_the_run_directory_gets_no_ok_from_pin_verify(cluster, monkeypatch):
     assert run(verify, "--url", cluster.url)[0] == 0
     monkeypatch.setattr(host_facts, "run_dir_of", lambda _router: Path("/nonexistent"))

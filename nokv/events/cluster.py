@@ -14,6 +14,7 @@ SOCKET_FAILED: Final = EventType("socket_failed", "error", "cannot open a socket
 ADDRESS_INVALID: Final = EventType("address_invalid", "error", "store {node} cannot be reached at {address!r}: {cause}")
 
 NODE_DOWN: Final = EventType("node_down", "warning", "node {node} is DOWN: silent", kind="node", details=("silent_ms",))
+NODE_CUT_OFF: Final = EventType("node_cut_off", "warning", "{cause}", kind="node")
 NODE_UP: Final = EventType("node_up", "info", "node {node} is up", kind="node")
 NODE_RESTARTED: Final = EventType(
     "node_restarted", "info", "node {node} or its manifest process has restarted", kind="nodes"

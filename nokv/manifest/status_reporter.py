@@ -27,6 +27,7 @@ from nokv.proto.ids import GROUP_ZERO, ClusterId, StoreId, physical_ms
 from nokv.proto.labels import Layout
 from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.stats import NodeStatus, NodeSummary
+from nokv.proto.stores import StoreState
 from nokv.status.cluster_state import ClusterState, PeerNode, StatusExchange
 from nokv.status.process_status import ManifestMetrics
 from nokv.workers.replica_host import ReplicaHost
@@ -175,7 +176,12 @@ class StatusReporter:
             may_have_access_rights=self._access.may_be_enabled,
             roles=self._usage.roles,
             control_log_differs=self._replica.is_contradicted,
+            leaving=tuple(info.id for info in stores if self._is_leaving(info.id)),
         )
+
+    def _is_leaving(self, store_id: StoreId) -> bool:
+        record = self._machine.state.store_record(store_id)
+        return record is not None and record.state is not StoreState.UP
 
     def _own_status(self, now_ms: int, *, regions: bool) -> control.StatusReply:
         peers = [info.id for info in self._processes.stores if info.id != self._store_id]

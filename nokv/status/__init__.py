@@ -14,6 +14,7 @@ The manifest sends the summary to the other nodes in its heartbeats, so that eve
     cluster_state.py   what the manifest knows about the cluster
     health.py          HEALTHY, DEGRADED or UNAVAILABLE, and why; problems.py: problems that a node reports
     answers.py         whether a node without a status is down; data_format.py: the data format in use
+    silence.py         whether a node that hears no heartbeats is cut off itself
     replication.py     whether all regions have their wanted voters, and the progress of copies
     events.py          events such as a new leader or a node that is down
     history.py         the last six minutes, for the charts of the status page

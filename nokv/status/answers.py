@@ -5,8 +5,12 @@ a recovery.
 
 A node without a status counts as down only if nothing shows that it runs. It may run if it has refused the request or
 the connection, if other nodes receive its heartbeats, or if it has just joined.
+
+Silence proves nothing to an observer that is cut off itself. So silence counts as evidence only together with a
+majority of the nodes, or if the node's machine refuses connections to its port.
 """
 
+import socket
 from collections.abc import Iterable, Mapping
 from typing import Final, Self
 
@@ -18,6 +22,10 @@ KEY_REFUSED: Final = "key-refused"
 not help."""
 NOT_ASKED: Final = "not-asked"
 """A node may run, but the command cannot get its status for another reason."""
+CUT_OFF: Final = "cut-off"
+"""The node that serves a status page receives no heartbeats, and cannot tell whether the other nodes run."""
+CONNECT_S: Final = 0.5
+"""How long `is_port_closed` waits for a refusal."""
 
 Answers = Mapping[str, StatusReply | str]
 """The status of each node by client address, or the reason why there is none."""
@@ -35,6 +43,25 @@ class Unasked(str):
         made.remedy = remedy
         made.kind = kind
         return made
+
+
+class Unconfirmed(str):
+    """The reason why a status is missing, for a node that counts as down, although the observer may be cut off from it.
+    No remedy suggests removing such a node."""
+
+    __slots__ = ()
+
+
+def is_port_closed(address: str) -> bool:
+    """Whether the machine at host:port refuses a connection, as it does after the node has ended. Blocks."""
+    host, _, port = address.rpartition(":")
+    try:
+        socket.create_connection((host.strip("[]"), int(port)), CONNECT_S, all_errors=True).close()
+    except ExceptionGroup as errors:  # one error for each address of the host
+        return errors.subgroup(ConnectionRefusedError) is not None
+    except OSError, ValueError:
+        return False
+    return False
 
 
 def reply_of(store: StoreInfo, answers: Answers) -> StatusReply | str:

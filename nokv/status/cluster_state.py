@@ -60,6 +60,8 @@ class ClusterState(Struct, frozen=True):
     """The usage of each access role that has limits, by the name of the role."""
     control_log_differs: bool = False
     """Whether the leader of group 0 contradicts entries that this node has committed."""
+    leaving: tuple[StoreId, ...] = ()
+    """The stores that are being decommissioned."""
 
 
 class StatusExchange:

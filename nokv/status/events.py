@@ -10,7 +10,7 @@ them into their status files. This module adds those to the status page.
 """
 
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Final
 
 from nokv.events import cluster as cluster_events
@@ -21,9 +21,10 @@ from nokv.proto.control import RegionRoute
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.region import Region
 from nokv.proto.stats import Event, RouterStats, wall_fault
-from nokv.proto.vitals import SILENT_MS
+from nokv.status.answers import CUT_OFF, Unasked
 from nokv.status.cluster_state import ClusterState
 from nokv.status.node_monitor import DOWN, UP, NodeMonitor
+from nokv.status.silence import silent_stores
 
 EVENTS_MAX: Final = 512
 """Maximum number of events that are kept. They take about 100 KiB."""
@@ -47,6 +48,8 @@ class EventLog:
     def __init__(self) -> None:
         self._events: deque[Event] = deque(maxlen=EVENTS_MAX)
         self._newest: dict[StoreId, int] = {}
+        self.added = 0
+        """The number of events that were ever added."""
 
     def add(self, events: Iterable[Event]) -> list[Event]:
         """Add events of one or more stores. Returns the new ones."""
@@ -55,7 +58,12 @@ class EventLog:
         for event in fresh:
             self._newest[event.store_id] = max(self._newest.get(event.store_id, 0), event.number)
             self._events.append(event)
+        self.added += len(fresh)
         return fresh
+
+    def since(self, added: int) -> list[Event]:
+        """The kept events that have arrived since `self.added` had this value."""
+        return list(self._events)[max(0, len(self._events) - self.added + added) :]
 
     def all(self) -> tuple[Event, ...]:
         """All events, the oldest first."""
@@ -84,6 +92,7 @@ class EventDetector:
         self._known_regions: dict[RegionId, Region] | None = None
         self._routes: tuple[RegionRoute, ...] | None = None
         self._stores: dict[StoreId, bool] = {}
+        self._is_cut_off = False
         self._control_leader: StoreId | None = None
         self._draining = False
         self._last_supervisor_event = 0
@@ -98,8 +107,10 @@ class EventDetector:
         self._copied_ns: dict[str, int] | None = None
         """The time of the last event that was taken from each status file."""
 
-    def detect(self, monitor: NodeMonitor, cluster: ClusterState | None) -> list[Event]:
-        """The events since the last call, including those of the supervisor."""
+    def detect(
+        self, monitor: NodeMonitor, cluster: ClusterState | None, closed: Container[StoreId] = ()
+    ) -> list[Event]:
+        """The events since the last call, including those of the supervisor. See `silent_stores` for `closed`."""
         self._wall_ms = monitor.wall_ms
         self._found = []
         from_supervisor = [event for event in monitor.supervisor_events() if event.number > self._last_supervisor_event]
@@ -110,7 +121,7 @@ class EventDetector:
         self._compare_processes(monitor)
         self._compare_refusals(monitor)
         if cluster is not None:
-            self._compare_stores(cluster, monitor.now_ms)
+            self._compare_stores(cluster, monitor.now_ms, closed)
             self._compare_members(cluster)
             self._compare_problems(cluster, monitor.now_ms)
             self._compare_regions(cluster)
@@ -165,12 +176,19 @@ class EventDetector:
 
     # ---- the cluster ------------------------------------------------------------------------------------------------
 
-    def _compare_stores(self, cluster: ClusterState, now_ms: int) -> None:
+    def _compare_stores(self, cluster: ClusterState, now_ms: int, closed: Container[StoreId]) -> None:
+        silent = silent_stores(cluster, now_ms, closed)
+        unknown = {store_id: why for store_id, why in silent.items() if isinstance(why, Unasked)}
+        causes = [why for store_id, why in unknown.items() if why.kind == CUT_OFF and self._stores.get(store_id)]
+        if causes and not self._is_cut_off:
+            self._add(cluster_events.NODE_CUT_OFF, cause=str(causes[0]))
+        self._is_cut_off = bool(causes)
+
         for info in cluster.stores:
-            if info.id == cluster.store_id:
+            if info.id == cluster.store_id or info.id in unknown:
                 continue
             peer = cluster.peers.get(info.id)
-            alive = peer is not None and now_ms - peer.seen_ms < SILENT_MS
+            alive = info.id not in silent
             before = self._stores.get(info.id)
             if before is None and not alive:
                 # The store has not been seen alive yet. Calling it down would be a false alarm when all nodes start

@@ -9,7 +9,7 @@ The entry point is the pure function `assess_health`.
   under-replicated if any of its nodes is not alive.
 - A node without a status is DOWN only if nothing shows that it runs (answers.py). Otherwise its state is unknown.
 - A remedy suggests removing nodes as lost only if the directory of regions is known, no node has an unknown state, and
-  at least one node is alive.
+  the silence of the others is confirmed: a node with a running router answers, and no reason is `Unconfirmed`.
 - A node acknowledges writes if all its processes are up, its disk has space, and no node reports a problem about it
   whose kind is in PREVENTS_WRITES. Only such nodes count for `ready` and for the failures that the cluster survives.
 - HEALTHY: all nodes answer, all their workers are up, the control plane and every region have a leader, and no node
@@ -34,7 +34,7 @@ from nokv.proto.labels import NO_LABELS, Layout
 from nokv.proto.placement.scheduling import CopyProgress
 from nokv.proto.region import Region
 from nokv.proto.stats import AWAITS_FOUNDERS, FORMAT_TOO_LOW, NodeStatus, Problem, has_control_leader, repairing_stores
-from nokv.status.answers import KEY_REFUSED, NOT_ASKED, Answers, Unasked, heard_stores, reply_of
+from nokv.status.answers import CUT_OFF, KEY_REFUSED, NOT_ASKED, Answers, Unasked, Unconfirmed, heard_stores, reply_of
 from nokv.status.data_format import FormatState, format_state
 from nokv.status.holds import blocking_holds, described
 from nokv.status.replication import leader_report
@@ -168,6 +168,8 @@ class ClusterHealth(Struct, frozen=True):
     """The repairs within REPAIR_NOTED_MS. They do not affect `state`."""
     copies: CopyProgress | None = None
     """The progress of new replicas. None if no replica is copied, or if the control plane's leader does not report."""
+    requests_fail: bool = False
+    """Whether some or all requests fail now."""
 
 
 class UnhealthyRegions(Struct, frozen=True):
@@ -230,7 +232,7 @@ def liveness_of(stores: Sequence[StoreInfo], answers: Answers) -> Liveness:
     for at, (store, reply) in enumerate(zip(stores, replies, strict=True)):
         if isinstance(reply, StatusReply) or store.id in heard:
             alive.add(store.id)
-        elif isinstance(reply, Unasked) or store.id in refusing or store.id in joining:
+        elif isinstance(reply, Unasked | Unconfirmed) or store.id in refusing or store.id in joining:
             is_certain = False
         if isinstance(reply, StatusReply | Unasked):
             continue
@@ -240,7 +242,8 @@ def liveness_of(stores: Sequence[StoreInfo], answers: Answers) -> Liveness:
             replies[at] = Unasked(reply, refusing[store.id].remedy)
         elif store.id in joining:
             replies[at] = Unasked("it has just joined, and is starting", "wait a few seconds; then read its log")
-    return Liveness(tuple(replies), frozenset(alive), is_certain and bool(alive))
+    has_witness = any(isinstance(reply, StatusReply) and reply.node.router_pid for reply in replies)
+    return Liveness(tuple(replies), frozenset(alive), is_certain and has_witness)
 
 
 class _Facts(Struct, frozen=True):
@@ -259,6 +262,11 @@ class _Facts(Struct, frozen=True):
     @property
     def nodes_unknown(self) -> int:
         return sum(row.state == UNKNOWN for row in self.rows)
+
+    @property
+    def cut_off(self) -> Unasked | None:
+        """Why the node that assesses the health cannot know the state of the others."""
+        return next((one for one in self.liveness.replies if isinstance(one, Unasked) and one.kind == CUT_OFF), None)
 
     @property
     def full_stores(self) -> list[int]:
@@ -337,6 +345,7 @@ def assess_health(
         scrub=scrub_age(nodes),
         repairs=_recent_repairs(nodes),
         copies=None if replication is None else replication.copies,
+        requests_fail=state is HealthState.UNAVAILABLE or bool(_failing_requests(facts, survives)),
     )
 
 
@@ -443,6 +452,8 @@ def _problems(state: HealthState, facts: _Facts) -> tuple[ProblemRow, ...]:
     degraded = facts.degraded_stores
     inferred = silent + [_degraded_node(row) for row in facts.rows if row.store_id in degraded]
     inferred += [_disk_full(store_id) for store_id in facts.full_stores]
+    if (cut_off := facts.cut_off) is not None:  # all conclusions about leaders would be guesses
+        return (ProblemRow(CUT_OFF, str(cut_off), cut_off.remedy), *facts.reports, *inferred)
     if facts.lacks_control_leader:
         inferred.append(_no_control_leader(is_certain=facts.is_certain and facts.nodes_down > 0))
     if unhealthy.without_leader:
@@ -456,10 +467,13 @@ def _silent_nodes(facts: _Facts) -> list[ProblemRow]:
     """A problem for each node that has sent no status."""
     problems = []
     for row, reply in zip(facts.rows, facts.liveness.replies, strict=True):
-        if isinstance(reply, Unasked):
+        if row.state == DOWN:
+            problem = _node_down(row, is_certain=facts.is_certain, lacks_majority=facts.lacks_majority)
+            if isinstance(reply, Unconfirmed):
+                problem = structs.replace(problem, remedy=f"{problem.remedy}; {_MAYBE_CUT_OFF}")
+            problems.append(problem)
+        elif isinstance(reply, Unasked) and reply.kind != CUT_OFF:
             problems.append(_node_unasked(row, reply))
-        elif not row.answers:
-            problems.append(_node_down(row, is_certain=facts.is_certain, lacks_majority=facts.lacks_majority))
     return problems
 
 
@@ -474,7 +488,9 @@ def _sentence(state: HealthState, facts: _Facts, survives: Survival | None) -> s
         return f"none of {nodes} nodes {'could be asked' if facts.nodes_unknown else 'answers'}"
     if state is HealthState.HEALTHY:
         return f"{_counted(nodes, 'node')} up, {_counted(len(facts.routes), 'region')}, all with a leader"
-    return "; ".join([*_faults(facts), *_listed_causes(facts.reports), _effect_on_writes(facts, survives)])
+    if facts.cut_off is not None:
+        return f"{facts.cut_off}; reads and writes fail on this node, and the state of the cluster is unknown"
+    return "; ".join([*_faults(facts), *_listed_causes(facts.reports), _effect_on_requests(facts, survives)])
 
 
 def _faults(facts: _Facts) -> list[str]:
@@ -507,10 +523,21 @@ def _listed_causes(reports: Sequence[ProblemRow]) -> list[str]:
     return causes
 
 
-def _effect_on_writes(facts: _Facts, survives: Survival | None) -> str:
+def _failing_requests(facts: _Facts, survives: Survival | None) -> str:
+    """Which requests fail, or ""."""
+    stopped = facts.unhealthy.without_quorum
+    if facts.cut_off is not None or (facts.lacks_majority and stopped == len(facts.routes)):
+        return "reads and writes fail"
+    if stopped:
+        return f"reads and writes fail in {_counted(stopped, 'region')}"
     has_majorities = survives is not None and survives.has_majorities
-    if _some_writes_fail(facts, has_majorities=has_majorities):
-        return "some writes fail"
+    return "some writes fail" if _some_writes_fail(facts, has_majorities=has_majorities) else ""
+
+
+def _effect_on_requests(facts: _Facts, survives: Survival | None) -> str:
+    if failing := _failing_requests(facts, survives):
+        return failing
+    has_majorities = survives is not None and survives.has_majorities
     if facts.is_reported(DISK_SLOW) and not has_majorities:
         return "writes are slow or fail"
     return "writes OK"
@@ -607,6 +634,9 @@ def _gateway_problem(reply: StatusReply) -> Problem | None:
 
 
 _REACH_IT: Final = "check that this machine reaches the node's address for clients (firewall, --advertise), and its log"
+_MAYBE_CUT_OFF: Final = (
+    "if it runs, it hangs, or this machine is cut off from it; for a lost machine, see Troubleshooting in the manual"
+)
 
 
 def _name(row: NodeRow) -> str:
@@ -653,7 +683,7 @@ def _disk_full(store_id: int) -> ProblemRow:
 def _majority_remedy(needed: str, *, is_certain: bool) -> str:
     if is_certain:
         return f"start the nodes that are down: {needed}; if they are lost for good: {RECOVER_REMEDY}"
-    return f"start the nodes that are down, and check those that were not asked: {needed}"
+    return f"start the nodes that are down, and check those that may still run: {needed}"
 
 
 def _no_control_leader(*, is_certain: bool) -> ProblemRow:

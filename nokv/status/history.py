@@ -11,16 +11,16 @@ that was valid in its second, so a split shows as a new row.
 """
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from msgspec import Struct
 
 from nokv.proto.control import RegionRoute
-from nokv.proto.ids import StoreId
+from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.stats import RegionTraffic
 from nokv.status.buckets import percentile_us
-from nokv.status.view import ClusterView, escape_key
+from nokv.status.view import ClusterView, Leader, escape_key
 
 COLUMNS_MAX: Final = 360
 """Number of columns that are kept, one for each second."""
@@ -39,6 +39,8 @@ class Column(Struct, frozen=True):
     values: dict[str, tuple[int, ...]]
     ticks: tuple[str, ...] = ()
     """The kinds of region events in this second: "leader" for a new leader, "region" for a new or removed region."""
+    leaders: tuple[Leader | None, ...] = ()
+    """The leader of each row in this second. Empty if rows have several regions."""
 
 
 class Rows(Struct, frozen=True):
@@ -55,6 +57,8 @@ class HeatMap:
 
     def __init__(self) -> None:
         self.columns: deque[Column] = deque(maxlen=COLUMNS_MAX)
+        self.added = 0
+        """The number of columns that were ever added."""
         self._rows: dict[int, Rows] = {}
         self._routes: Sequence[RegionRoute] | None = None
         self._ids: tuple[int, ...] = ()
@@ -63,7 +67,12 @@ class HeatMap:
         self._number = 0
 
     def add(
-        self, wall_ms: int, routes: Sequence[RegionRoute], traffic: Iterable[RegionTraffic], ticks: Iterable[str]
+        self,
+        wall_ms: int,
+        routes: Sequence[RegionRoute],
+        traffic: Iterable[RegionTraffic],
+        ticks: Iterable[str],
+        leaders: Mapping[RegionId, Leader] = frozendict(),
     ) -> Column:
         """Add a column. If `routes` is the same object as before, the rows are not computed again."""
         ids = self._ids if routes is self._routes else tuple(route.region.id for route in routes)
@@ -84,8 +93,12 @@ class HeatMap:
                 values["bytes"][row] += one.bytes
                 values["conflicts"][row] += one.conflicts
         packed = {metric: tuple(found) for metric, found in values.items()}
-        column = Column(wall_ms, self._number, packed, tuple(sorted(set(ticks))))
+        led_by = tuple(leaders.get(route.region.id) for route in routes) if len(routes) <= ROWS_MAX else ()
+        if self.columns and self.columns[-1].leaders == led_by:
+            led_by = self.columns[-1].leaders  # saves memory
+        column = Column(wall_ms, self._number, packed, tuple(sorted(set(ticks))), led_by)
         self.columns.append(column)
+        self.added += 1
         oldest = self.columns[0].rows
         self._rows = {number: kept for number, kept in self._rows.items() if number >= oldest}
         return column
@@ -137,6 +150,7 @@ class Point(Struct, frozen=True):
     committed_per_s: float
     conflicts_per_s: float
     rolled_back_per_s: float
+    unknown_per_s: float
 
 
 class Series:
@@ -185,6 +199,7 @@ class Series:
             committed_per_s=rate("committed"),
             conflicts_per_s=rate("conflict"),
             rolled_back_per_s=rate("rolled_back"),
+            unknown_per_s=rate("unknown"),
         )
         self._txns = txns
         self._wall_ms = view.wall_ms

@@ -2,39 +2,40 @@
 
 The health is assessed by the same function as in `nokv-node status`, so that page, API and command agree.
 
-- Every store of the directory has a row. A store that has been silent for SILENT_MS is DOWN, and so are its
-  workers.
+- Every store of the directory has a row. A silent store and its workers are DOWN or unknown (silence.py).
 - The traffic of a region comes from its leader only, so sums over nodes count nothing twice.
 """
 
 from collections import Counter
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Container, Iterable
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec import Struct
 
+from nokv.config import is_loopback
 from nokv.proto.control import RegionStatus, StatusReply, StoreInfo
-from nokv.proto.ids import StoreId
+from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
 from nokv.proto.stats import Histogram, NodeStatus, NodeSummary, RegionTraffic, WorkerSummary
-from nokv.proto.vitals import SILENT_MS
-from nokv.status.answers import Answers
+from nokv.status.answers import CUT_OFF, Answers, Unasked
 from nokv.status.buckets import merge, percentile_us
 from nokv.status.cluster_state import ClusterState
-from nokv.status.health import ClusterHealth, Count, assess_health, count_unhealthy, has_quorum
+from nokv.status.health import UNKNOWN, ClusterHealth, Count, assess_health, count_unhealthy, has_quorum
 from nokv.status.node_monitor import DOWN, sum_txns
 from nokv.status.replication import progress_line
+from nokv.status.silence import silent_stores
 
 NEVER_MS: Final = -1
 Json = dict[str, object]
 
 
 class NodeView(Struct, frozen=True):
-    """A store with its last heartbeat. `alive` says that the heartbeat is recent."""
+    """A store with its last heartbeat."""
 
     info: StoreInfo
-    alive: bool
+    silence: str
+    """Why the store has no recent heartbeat (`silent_stores`), or "" if it has one."""
     age_ms: int
     restarts: int
     node: NodeStatus | None
@@ -42,16 +43,29 @@ class NodeView(Struct, frozen=True):
     rtt_us: tuple[tuple[StoreId, int], ...]
 
     @property
+    def alive(self) -> bool:
+        """Whether the heartbeat is recent."""
+        return not self.silence
+
+    @property
     def workers(self) -> tuple[WorkerSummary, ...]:
-        """The workers of the node. The workers of a silent store are down."""
+        """The workers of the node. The workers of a silent store have its state."""
         if self.summary is None:
             return ()
         if self.alive:
             return self.summary.workers
+        state, note = (UNKNOWN, "") if isinstance(self.silence, Unasked) else (DOWN, "its node is down")
         return tuple(
-            WorkerSummary(worker.worker_id, DOWN, restarts=worker.restarts, note="its node is down")
+            WorkerSummary(worker.worker_id, state, restarts=worker.restarts, note=note)
             for worker in self.summary.workers
         )
+
+
+class Leader(NamedTuple):
+    """The store that leads a region, and its worker if that is known."""
+
+    store_id: StoreId
+    worker_id: WorkerId | None
 
 
 class ClusterView(Struct, frozen=True):
@@ -76,6 +90,27 @@ class ClusterView(Struct, frozen=True):
         """The traffic of every region in the last second, as counted by its leader."""
         return [one for summary in self.summaries for one in summary.traffic]
 
+    def leaders(self) -> dict[RegionId, Leader]:
+        """The leader of each region that is led by a live store."""
+        cluster = self.cluster
+        workers = {(cluster.store_id, one.region.id): one.worker_id for one in cluster.own.regions}
+        for store_id, peer in cluster.peers.items():
+            workers.update(((store_id, load.region_id), load.worker_id) for load in peer.heartbeat.loads)
+        alive = self.alive
+        return {
+            route.region.id: Leader(route.leader_store, workers.get((route.leader_store, route.region.id)))
+            for route in cluster.routes
+            if route.leader_store in alive
+        }
+
+    def servers(self) -> dict[RegionId, Leader]:
+        """Like `leaders`, but a region with traffic in the last second has the store that has served most of it."""
+        served = [
+            (one, node.info.id) for node in self.nodes if node.alive and node.summary for one in node.summary.traffic
+        ]
+        served.sort(key=lambda pair: pair[0].reads + pair[0].writes)
+        return self.leaders() | {one.region_id: Leader(store_id, one.worker_id) for one, store_id in served}
+
     def loads(self) -> list[RegionLoad]:
         """The load of every region that its leader has measured."""
         peers = [peer for store_id, peer in self.cluster.peers.items() if store_id in self.alive]
@@ -96,12 +131,14 @@ def view_of(
     own: NodeSummary,
     now_ms: int,
     count: Count = count_unhealthy,
+    closed: Container[StoreId] = (),
 ) -> ClusterView:
     """Combine this node's summary with those in the heartbeats of the others.
 
-    `now_ms` is the time on the boot clock.
+    `now_ms` is the time on the boot clock. `closed` has the stores whose peer ports are closed.
     """
-    nodes = tuple(_node(info, cluster, own, now_ms) for info in cluster.stores)
+    silent = silent_stores(cluster, now_ms, closed)
+    nodes = tuple(_node(info, cluster, own, now_ms, silent.get(info.id, "")) for info in cluster.stores)
     health = assess_health(cluster.stores, answers_of(nodes, cluster), cluster.routes, count)
     return ClusterView(own.wall_ms, cluster, nodes, health)
 
@@ -110,25 +147,24 @@ def answers_of(nodes: Iterable[NodeView], cluster: ClusterState) -> Answers:
     """The heartbeats of the nodes in the form of replies to status requests."""
     answers: dict[str, StatusReply | str] = {}
     for node in nodes:
-        heard = "no heartbeat so far" if node.age_ms == NEVER_MS else f"silent for {node.age_ms / 1000:.0f} s"
         replicas = cluster.own.regions if node.info.id == cluster.store_id else ()
         answers[node.info.client_addr] = (
             StatusReply(node.node, replicas, summary=node.summary, layout=cluster.own.layout)
             if node.alive and node.node is not None
-            else heard
+            else node.silence
         )
     return answers
 
 
-def _node(info: StoreInfo, cluster: ClusterState, own: NodeSummary, now_ms: int) -> NodeView:
+def _node(info: StoreInfo, cluster: ClusterState, own: NodeSummary, now_ms: int, silence: str) -> NodeView:
     if info.id == cluster.store_id:
-        return NodeView(info, True, 0, 0, cluster.own.node, own, cluster.rtt_us)
+        return NodeView(info, "", 0, 0, cluster.own.node, own, cluster.rtt_us)
     peer = cluster.peers.get(info.id)
     if peer is None:
-        return NodeView(info, False, NEVER_MS, 0, None, None, ())
+        return NodeView(info, silence, NEVER_MS, 0, None, None, ())
     age_ms = max(0, now_ms - peer.seen_ms)
     sent = peer.heartbeat
-    return NodeView(info, age_ms < SILENT_MS, age_ms, peer.restarts, sent.node, sent.summary, sent.rtt_us)
+    return NodeView(info, silence, age_ms, peer.restarts, sent.node, sent.summary, sent.rtt_us)
 
 
 def escape_key(key: bytes) -> str:
@@ -145,11 +181,14 @@ def status_document(view: ClusterView) -> Json:
     own = view.cluster.own.node
     reads = view.reads()
     writes = view.writes()
+    is_cut_off = any(problem.kind == CUT_OFF for problem in health.problems)
     return {
         "schema": "nokv.status.v1",
         "wall_ms": view.wall_ms,
         "state": health.state.value,
         "sentence": health.sentence,
+        "requests_fail": health.requests_fail,
+        "cut_off": is_cut_off,
         "problems": msgspec.to_builtins(health.problems),
         "store_id": view.cluster.store_id,
         "cluster_id": str(view.cluster.cluster_id),
@@ -165,7 +204,7 @@ def status_document(view: ClusterView) -> Json:
         "regions_without_quorum": health.regions_without_quorum,
         "under_replicated": health.under_replicated,
         "survives": msgspec.to_builtins(health.survives),
-        "survives_lines": [] if health.survives is None else health.survives.lines(),
+        "survives_lines": [] if health.survives is None or is_cut_off else health.survives.lines(),
         "data_format": msgspec.to_builtins(health.data_format),
         "data_format_line": "" if health.data_format is None else health.data_format.sentence,
         "copies": msgspec.to_builtins(health.copies),
@@ -188,6 +227,7 @@ def _region_counts(view: ClusterView) -> Json:
 def nodes_document(view: ClusterView) -> Json:
     """One row for each store, with its round trip times to the others."""
     rows = {row.store_id: row for row in view.health.nodes}
+    alive = view.alive
     nodes = []
     for node in view.nodes:
         row = rows[node.info.id]
@@ -199,7 +239,9 @@ def nodes_document(view: ClusterView) -> Json:
                 "client_addr": node.info.client_addr,
                 "peer_addr": node.info.peer_addr,
                 "http_addr": (summary.http_addr if summary else "") or node.info.http_addr,
+                "page_addr": _page_address(node),
                 "labels": row.labels,
+                "leaving": node.info.id in view.cluster.leaving,
                 "state": row.state,
                 "note": row.error,
                 "age_ms": node.age_ms,
@@ -219,10 +261,21 @@ def nodes_document(view: ClusterView) -> Json:
                 "disk_free_bytes": recent.disk_free_bytes,
                 "disk_total_bytes": recent.disk_total_bytes,
                 "children": [msgspec.structs.asdict(child) for child in recent.children],
-                "rtt_us": {str(store_id): rtt_us for store_id, rtt_us in node.rtt_us} if node.alive else {},
+                "rtt_us": {str(to): rtt_us for to, rtt_us in node.rtt_us if node.alive and to in alive},
             }
         )
     return {"schema": "nokv.nodes.v1", "wall_ms": view.wall_ms, "nodes": nodes}
+
+
+def _page_address(node: NodeView) -> str:
+    """The address of a node's page for whoever reaches the node's client address, or "" if there is none."""
+    host, _, port = (node.summary.http_addr if node.summary else "").rpartition(":")
+    client_host = node.info.client_addr.rpartition(":")[0]
+    if not host or (is_loopback(host) and not is_loopback(client_host)):
+        return ""
+    if host in ("0.0.0.0", "[::]"):
+        return node.info.http_addr or f"{client_host}:{port}"
+    return f"{host}:{port}"
 
 
 def workers_document(view: ClusterView) -> Json:
@@ -237,6 +290,7 @@ def regions_document(view: ClusterView) -> Json:
     """One row for each region in key order, with its traffic of the last second."""
     alive = view.alive
     traffic_of = {traffic.region_id: traffic for traffic in view.traffic()}
+    leaders = view.leaders()
     loads = {load.region_id: load for load in view.loads()}
     own_replicas = {status.region.id: status for status in view.cluster.own.regions}
 
@@ -245,7 +299,7 @@ def regions_document(view: ClusterView) -> Json:
         region = route.region
         traffic = traffic_of.get(region.id)
         replica = own_replicas.get(region.id)
-        leader = traffic or (replica if route.leader_store == view.cluster.store_id else None)
+        leader = leaders.get(region.id)
         regions.append(
             {
                 "region_id": region.id,
@@ -253,7 +307,7 @@ def regions_document(view: ClusterView) -> Json:
                 "end": escape_key(region.end),
                 "version": region.epoch.version,
                 "conf_ver": region.epoch.conf_ver,
-                "leader_store": route.leader_store if route.leader_store in alive else 0,
+                "leader_store": leader.store_id if leader else 0,
                 "worker_id": leader.worker_id if leader else None,
                 "stores": [peer.store_id for peer in region.peers],
                 "replicas_up": sum(peer.store_id in alive for peer in region.peers),

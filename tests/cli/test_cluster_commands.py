@@ -248,7 +248,26 @@ def test_with_two_of_three_nodes_down_no_region_has_a_quorum(
     nodes[1].status = nodes[2].status = None
     code, found = status_json(nodes[0], capsys)
     assert (code, found["regions_without_quorum"]) == (EXIT_DEGRADED, 5)
-    assert str(found["sentence"]).endswith("some writes fail")
+    assert str(found["sentence"]).endswith("reads and writes fail")
+
+
+@pytest.mark.parametrize("are_ports_closed", [False, True])
+def test_a_recovery_is_not_offered_to_a_command_that_may_be_cut_off_with_one_node(
+    nodes: list[FakeNode], capsys: pytest.CaptureFixture[str], are_ports_closed: bool
+) -> None:
+    nodes[1].status = nodes[2].status = None
+    with socket.socket() as second, socket.socket() as third:
+        if are_ports_closed:
+            for at, unused in enumerate((second, third), start=1):
+                unused.bind(("127.0.0.1", 0))
+                stores = list(nodes[0].stores)
+                stores[at] = msgspec.structs.replace(stores[at], client_addr=f"127.0.0.1:{unused.getsockname()[1]}")
+                nodes[0].stores = tuple(stores)
+
+        remedies = str(status_json(nodes[0], capsys)[1]["problems"])
+
+    assert ("recover" in remedies, "cut off" in remedies) == (are_ports_closed, not are_ports_closed)
+    assert "decommission" not in remedies
 
 
 def test_a_node_with_a_dead_worker_makes_the_cluster_degraded(

@@ -25,7 +25,7 @@ from nokv.proto.ids import ClusterId, StoreId
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DENIED, EXIT_UNREACHABLE, EXIT_USAGE
 from nokv.runtime.topology import with_listed_addresses
-from nokv.status.answers import KEY_REFUSED, Unasked, heard_stores
+from nokv.status.answers import KEY_REFUSED, Unasked, Unconfirmed, heard_stores, is_port_closed
 lazy from nokv.node.settings import read_topology
 lazy from nokv.runtime.key_files import KeyFileError, read_key_file
 lazy from nokv.status.server.tokens import TokenFileError
@@ -174,7 +174,7 @@ class Reach:
         """
 
         ask = partial(self._statuses, regions=regions, timeout_ms=timeout_ms, summary=summary, current=current)
-        return with_current_heartbeats(stores, ask)
+        return _with_doubts(with_current_heartbeats(stores, ask))
 
     def _statuses(
         self, stores: Sequence[StoreInfo], *, regions: bool, timeout_ms: int, summary: bool, current: bool
@@ -250,6 +250,15 @@ def with_current_heartbeats(
         if isinstance(old := answers[at], StatusReply) and isinstance(new, StatusReply):
             answers[at] = replace(old, node=replace(old.node, peers_seen_ms=new.node.peers_seen_ms))
     return answers
+
+
+def _with_doubts(answers: dict[str, StatusReply | str]) -> dict[str, StatusReply | str]:
+    """Mark the silent nodes as unconfirmed if this machine may be cut off together with the few nodes that answer."""
+    answering = sum(isinstance(one, StatusReply) for one in answers.values())
+    if not answering or 2 * answering > len(answers):
+        return answers
+    silent = {at: one for at, one in answers.items() if not isinstance(one, StatusReply | Unasked)}
+    return answers | {at: Unconfirmed(reason) for at, reason in silent.items() if not is_port_closed(at)}
 
 
 def why_unasked(answers: Iterable[StatusReply | str]) -> str:

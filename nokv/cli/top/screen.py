@@ -72,6 +72,7 @@ class Top(App[None]):
     #head { height: 1; text-style: bold; }
     #trend { height: 1; }
     #health { display: none; height: auto; max-height: 6; color: $warning; }
+    #health.failing { color: $error; }
     #health.shown { display: block; }
     #note { height: auto; max-height: 8; border-top: solid $surface-lighten-2; }
     #entry { display: none; border: none; height: 1; padding: 0; }
@@ -252,6 +253,7 @@ class Top(App[None]):
         """Show the problems of the cluster and their remedies, or nothing if it is healthy."""
         shown = self.query_one("#health", Static)
         shown.set_class(health.state is not HealthState.HEALTHY, "shown")
+        shown.set_class(health.requests_fail, "failing")
         shown.update("\n".join([f"{health.state.value}  {health.sentence}", *map(complete, problem_lines(health))]))
 
     def _show_table(self, rows: list[Row]) -> None:

@@ -8,6 +8,8 @@
   `replicated`, the wanted voters of every region and of the control plane. The prefix `no-` omits such a condition.
 """
 
+import re
+import secrets
 from collections.abc import Callable, Mapping
 from functools import partial
 from importlib.resources import files
@@ -90,6 +92,11 @@ class Api:
         self._boot_ms: Final = boot_ms
         self._assets: Final = load_assets()
 
+        self._epoch: Final = secrets.token_hex(4)
+        """Tells the cursors of this process from those of an earlier one."""
+        self.updated_ms: int | None = None
+        """The time of the sample that a status page has last asked for."""
+
         self.sample: Sample | None = None
         self.heat: Final = HeatMap()
         self.series: Final = Series()
@@ -117,6 +124,8 @@ class Api:
             return self._metrics(sample)
         if path == STATUS_PAGE_PATH:
             return self._status_page(sample)
+        if path == "/api/v1/update":
+            return self._update(sample, query.removeprefix("after="))
         if path == "/api/v1/config":
             return _json({"schema": "nokv.config.v1", "config": self._config})
         if path == "/api/v1/events":
@@ -149,6 +158,35 @@ class Api:
         )
         return Response(200, _MSGPACK, msgspec.msgpack.encode(page))
 
+    def _update(self, sample: Sample | None, cursor: str) -> Response:
+        """What a status page shows: the present, and the history after the cursor of the page's last update.
+
+        Pages poll, because a browser has only six connections to a server, and each tab's stream would keep one.
+        """
+        if sample is None or sample.view is None:
+            return Response(503, _TEXT, b"the node is starting\n")
+        if fault := readiness(sample)["loop"]:
+            return Response(503, _TEXT, f"{fault}\n".encode())
+        self.updated_ms = sample.monitor.now_ms
+
+        known = re.fullmatch(rf"{self._epoch}\.([0-9]{{1,18}})\.([0-9]{{1,18}})", cursor)
+        seconds, events = map(int, known.groups()) if known else (0, 0)
+        first = max(0, len(self.heat.columns) - self.heat.added + seconds)
+        continues = first > 0
+        columns = list(self.heat.columns)[first:]
+        known_rows = self.heat.columns[first - 1].rows if 0 < first <= len(self.heat.columns) else 0
+        return _json(
+            {
+                **_present(sample.view),
+                "cursor": f"{self._epoch}.{self.heat.added}.{self.events.added}",
+                "continues": continues,
+                "points": list(self.series.points)[first:],
+                "columns": [column_row(column) for column in columns],
+                "rows": [rows for rows in self.heat.rows() if rows.number > known_rows],
+                "events": [msgspec.structs.asdict(one) for one in self.events.since(events if continues else 0)],
+            }
+        )
+
     # ---- documents --------------------------------------------------------------------------------------------------
 
     def event_rows(self) -> list[Json]:
@@ -171,13 +209,9 @@ class Api:
         `rows` is the set of rows of the heat map to which `column` refers.
         """
         assert self.sample is not None and self.sample.view is not None
-        view = self.sample.view
         return msgspec.json.encode(
             {
-                "status": status_document(view),
-                "nodes": nodes_document(view)["nodes"],
-                "workers": workers_document(view)["workers"],
-                "txns": txns_document(view),
+                **_present(self.sample.view),
                 "point": msgspec.structs.asdict(self.series.points[-1]),
                 "column": column_row(column),
                 "rows": msgspec.structs.asdict(rows) if rows is not None else None,
@@ -307,10 +341,25 @@ def _cluster_lines(sample: Sample | None) -> list[str]:
     return [f"cluster: {health.state.value}  {health.sentence}", *problem_lines(health)]
 
 
+def _present(view: ClusterView) -> Json:
+    return {
+        "status": status_document(view),
+        "nodes": nodes_document(view)["nodes"],
+        "workers": workers_document(view)["workers"],
+        "txns": txns_document(view),
+    }
+
+
 def column_row(column: Column) -> Json:
     """A column of the heat map for JSON, without the zeros at the end of each metric."""
     values = {metric: trimmed(found) for metric, found in column.values.items()}
-    return {"wall_ms": column.wall_ms, "rows": column.rows, "values": values, "ticks": column.ticks}
+    return {
+        "wall_ms": column.wall_ms,
+        "rows": column.rows,
+        "values": values,
+        "ticks": column.ticks,
+        "leaders": column.leaders,
+    }
 
 
 def load_assets() -> dict[str, Response]:

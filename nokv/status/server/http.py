@@ -30,7 +30,7 @@ from nokv.status.server.tokens import Tokens
 CONNECTIONS_MAX: Final = 64
 """Maximum number of open connections: enough for some browsers with six connections each, and monitoring systems."""
 STREAMS_MAX: Final = 16
-"""Maximum number of open event streams. Each open status page uses one stream."""
+"""Maximum number of open event streams."""
 HEAD_BYTES_MAX: Final = 16 << 10
 """Maximum size of the request line and the headers."""
 BODY_BYTES_MAX: Final = 16 << 10

@@ -22,11 +22,14 @@ from nokv.events import processes, serving
 from nokv.events.writer import EventWriter, log_event
 from nokv.proto.ids import StoreId
 from nokv.proto.stats import Event
+from nokv.status.answers import is_port_closed
 from nokv.status.cluster_state import ClusterState, StatusExchange
 from nokv.status.events import EventDetector
 from nokv.status.health import CachedUnhealthyCount
+from nokv.status.history import ROWS_MAX
 from nokv.status.node_monitor import NodeMonitor
 from nokv.status.problems import ProblemDetector
+from nokv.status.process_status import DialFault
 from nokv.status.server.api import Api, Sample
 from nokv.status.server.http import HttpServer
 from nokv.status.server.tokens import Tokens
@@ -42,6 +45,8 @@ REFRESH_MS: Final = 250
 IDLE_REFRESH_MS: Final = 1000
 """Time between two updates while no status page is open. Updates cannot stop, because heartbeats, /metrics and commands
 need the metrics of the last second."""
+WATCHED_MS: Final = 3000
+"""A status page counts as open for this long after its last request."""
 SECOND_MS: Final = 1000
 """Time between two entries of the history and two stream messages. A change of the health is sent at once."""
 BIND_RETRY_S: Final = 2.0
@@ -76,6 +81,8 @@ class StatusService:
 
         self._count_unhealthy: Final = CachedUnhealthyCount()
         self._problems: Final = ProblemDetector()
+        self._closed: frozenset[StoreId] = frozenset()
+        """The stores whose peer ports were closed at the last attempt."""
         self._next_second_ms = 0
         self._last_shown = ""
         self._new_events: list[dict[str, object]] = []
@@ -111,16 +118,35 @@ class StatusService:
 
     async def _main(self) -> None:
         serving = asyncio.ensure_future(self._serve()) if self._server is not None else None
+        probing = asyncio.ensure_future(self._probe_ports())
         while not self._stopped.is_set():
             self.refresh(clocks.boot_ms(), clocks.wall_ms())
-            watched = self._server is not None and self._server.streams
+            if probing.done():
+                probing = asyncio.ensure_future(self._probe_ports())
+            watched = self._is_watched()
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._stopped.wait(), (REFRESH_MS if watched else IDLE_REFRESH_MS) / 1000)
+        probing.cancel()
         if serving is not None and self._server is not None:
             serving.cancel()
             await self._server.close()
         for reader in self._readers.values():
             reader.close()
+
+    def _is_watched(self) -> bool:
+        asked_ms = self._api.updated_ms
+        has_page = asked_ms is not None and self._monitor.now_ms - asked_ms < WATCHED_MS
+        return has_page or (self._server is not None and self._server.streams > 0)
+
+    async def _probe_ports(self) -> None:
+        """Find the stores whose peer ports are closed. ZeroMQ does not say why it gets no connection."""
+        cluster = self._exchange.cluster
+        manifest = self._monitor.status("manifest")
+        if cluster is None or manifest is None:
+            return
+        failing = [store for store in cluster.stores if manifest.dials.reasons.get(store.id) is DialFault.NO_ANSWER]
+        results = await asyncio.gather(*(asyncio.to_thread(is_port_closed, store.peer_addr) for store in failing))
+        self._closed = frozenset(store.id for store, is_closed in zip(failing, results, strict=True) if is_closed)
 
     async def _serve(self) -> None:
         """Bind the address; try again while it is in use."""
@@ -151,7 +177,9 @@ class StatusService:
         monitor.update({name: reader.read() for name, reader in self._readers.items()}, now_ms, wall_ms, kernel)
         cluster = self._exchange.cluster
         # After a pause, the state of the cluster is old, and all other nodes would seem silent.
-        self._collect_events(api.events.add(self._events.detect(monitor, None if was_paused else cluster)))
+        self._collect_events(
+            api.events.add(self._events.detect(monitor, None if was_paused else cluster, self._closed))
+        )
         self._writer.write(self._events.journal.take(), now_ms)
         self._writer.summarize(now_ms)
         own = monitor.summary(api.events.of(self._store_id), _disk_bytes(self._config.node.data_dir))
@@ -159,7 +187,7 @@ class StatusService:
         self._exchange.children = own.children
         if cluster is not None:
             self._exchange.problems = self._problems.detect(monitor, cluster)
-        view = view_of(cluster, own, now_ms, self._count_unhealthy) if cluster is not None else None
+        view = view_of(cluster, own, now_ms, self._count_unhealthy, self._closed) if cluster is not None else None
         if view is not None:
             self._collect_events(api.events.add(event for summary in view.summaries for event in summary.events))
         api.sample = Sample(monitor, cluster, view)
@@ -178,7 +206,8 @@ class StatusService:
         shown = f"{view.health.sentence} {[node.alive for node in view.nodes]}"
         if due:
             self._next_second_ms = now_ms + SECOND_MS
-            api.heat.add(view.wall_ms, cluster.routes, view.traffic(), self._ticks)
+            leaders = view.servers() if len(cluster.routes) <= ROWS_MAX else {}
+            api.heat.add(view.wall_ms, cluster.routes, view.traffic(), self._ticks, leaders)
             api.series.add(view)
             self._ticks.clear()
         elif shown == self._last_shown or not api.series.points:

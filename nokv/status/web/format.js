@@ -38,8 +38,9 @@ export const nodeColour = (storeId) => `var(--n${((storeId - 1) % 7) + 1})`;
 export function h(tag, attributes = {}, ...children) {
   const made = document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) {
+    if (value === undefined || value === false) continue;
     if (name === "colour") made.style.setProperty("--node", value);
-    else if (value !== undefined && value !== false) made.setAttribute(name, value);
+    else made.setAttribute(name, value);
   }
   made.append(...children.filter((child) => child !== null && child !== undefined));
   return made;
@@ -48,18 +49,52 @@ export function h(tag, attributes = {}, ...children) {
 // An element with a formatted value. The exact value is in its attribute data-value.
 export const metric = (id, text, value = text, tag = "span") => h(tag, { "data-testid": id, "data-value": String(value) }, text);
 
+// Give an element new content, but keep its nodes where possible: a new node would lose the focus, a click that has
+// begun, and the selection. Children with a data-key or data-testid are matched by it, and the others by their order.
 export function replace(id, ...children) {
-  document.getElementById(id).replaceChildren(...children);
+  patchChildren(document.getElementById(id), h("div", {}, ...children));
+}
+
+const keyOf = (node) => `${node.nodeName} ${node.dataset?.key ?? node.dataset?.testid ?? ""}`;
+
+function patchChildren(shown, wanted) {
+  const unused = Map.groupBy([...shown.childNodes].reverse(), keyOf);
+  const nodes = [...wanted.childNodes].map((node) => {
+    const old = unused.get(keyOf(node))?.pop();
+    if (old) patch(old, node);
+    return old ?? node;
+  });
+  for (const node of [...unused.values()].flat()) node.remove();
+  let next = shown.firstChild;
+  for (const node of nodes) {
+    if (node === next) next = next.nextSibling;
+    else shown.insertBefore(node, next);
+  }
+}
+
+function patch(shown, wanted) {
+  if (shown.isEqualNode(wanted)) return;
+  if (shown instanceof Text) {
+    let same = 0;
+    while (shown.data[same] === wanted.data[same]) same += 1;
+    shown.replaceData(same, shown.length - same, wanted.data.slice(same));
+    return;
+  }
+  for (const name of shown.getAttributeNames()) if (!wanted.hasAttribute(name)) shown.removeAttribute(name);
+  for (const { name, value } of wanted.attributes) {
+    if (shown.getAttribute(name) === value) continue;
+    if (name === "style") shown.style.cssText = value; // the content security policy forbids to set the attribute
+    else shown.setAttribute(name, value);
+  }
+  patchChildren(shown, wanted);
 }
 
 // A row of buttons, one of which is pressed.
 export function switcher(id, names, chosen, choose) {
-  const buttons = names.map((name) => h("button", { type: "button", "data-testid": `${id}-${name}`, "aria-pressed": String(name === chosen) }, name));
-  for (const button of buttons) {
-    button.addEventListener("click", () => {
-      for (const other of buttons) other.setAttribute("aria-pressed", String(other === button));
-      choose(button.textContent);
-    });
-  }
-  replace(id, ...buttons);
+  replace(id, ...names.map((name) => h("button", { type: "button", "data-testid": `${id}-${name}`, "aria-pressed": String(name === chosen) }, name)));
+  document.getElementById(id).onclick = ({ target }) => {
+    if (!target.matches("button")) return;
+    switcher(id, names, target.textContent, choose);
+    choose(target.textContent);
+  };
 }

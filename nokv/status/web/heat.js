@@ -1,5 +1,6 @@
 // The key heat map. Each column is a second, each row is a region, and the brightness is the logarithm of the traffic.
 import { bytes, clock, h, int, replace, span, switcher } from "./format.js";
+import { keyElement } from "./keys.js";
 
 const COLUMNS_MAX = 360;
 const COLUMNS_MIN = 60;
@@ -13,7 +14,6 @@ let metric = "writes";
 let chosenByHand = false;
 let columns = [];
 let rows = new Map();
-let regions = new Map();
 
 export function colour(share) {
   const at = Math.min(1, Math.max(0, share)) * (STOPS.length - 1);
@@ -21,23 +21,15 @@ export function colour(share) {
   return STOPS[low].map((from, channel) => Math.round(from + (STOPS[low + 1][channel] - from) * (at - low)));
 }
 
-export function load(document) {
-  columns = document.columns;
-  rows = new Map(document.rows.map((one) => [one.number, one]));
-  draw();
-}
-
-export function add(column, newRows) {
-  if (newRows) rows.set(newRows.number, newRows);
-  if (columns.length && columns[columns.length - 1].wall_ms >= column.wall_ms) return;
-  columns.push(column);
-  if (columns.length > COLUMNS_MAX) columns.shift();
-  draw();
-}
-
-export function setRegions(list) {
-  regions = new Map(list.map((region) => [region.region_id, region]));
-  describeBusiest();
+export function add(update) {
+  if (!update.continues) {
+    columns = [];
+    rows = new Map();
+  }
+  for (const one of update.rows) rows.set(one.number, one);
+  columns = [...columns, ...update.columns].slice(-COLUMNS_MAX);
+  for (const number of rows.keys()) if (number < columns[0]?.rows) rows.delete(number);
+  if (update.columns.length) draw();
 }
 
 const show = (value) => (metric === "bytes" ? bytes(value) : int(value) + " ") + UNITS[metric];
@@ -80,8 +72,8 @@ function draw() {
     }
   }
   context.putImageData(image, 0, 0);
-  document.getElementById("heat-scale").textContent = `Brightest: ${show(max)}.`;
-  document.getElementById("heat-from").textContent = `${span(width * 1000)} ago`;
+  replace("heat-scale", `Brightest: ${show(max)}.`);
+  replace("heat-from", `${span(width * 1000)} ago`);
   replace("heat-ticks", ...columns.flatMap((column, at) => column.ticks.map((kind) => {
     const tick = h("i", { class: kind, title: `${kind} ${clock(column.wall_ms)}` });
     tick.style.left = `${(100 * (left + at)) / width}%`;
@@ -92,13 +84,13 @@ function draw() {
 
 function describe(column, row) {
   const set = rows.get(column.rows);
-  if (!set) return "";
-  const ids = set.regions[row];
-  const known = regions.get(ids[0]);
-  const end = set.starts[row + 1] ?? "+inf";
+  const ids = set?.regions[row];
+  if (!ids) return [];
   const name = ids.length === 1 ? `region ${ids[0]}` : `regions ${ids[0]} to ${ids[ids.length - 1]}`;
-  const leader = known ? `, leader node ${known.leader_store || "none"}, worker ${known.worker_id ?? "?"}` : "";
-  return `[${set.starts[row]}, ${end}) ${name}${leader}: ${show(valuesOf(column)[row] || 0)}`;
+  const [store, worker] = column.leaders[row] ?? [];
+  const leader = store ? `, leader node ${store}, worker ${worker ?? "?"}` : column.leaders.length ? ", no leader" : "";
+  const range = ["[", keyElement(row ? set.starts[row] : "", "-inf"), ", ", keyElement(set.starts[row + 1], "+inf")];
+  return [...range, `) ${name}${leader}: ${show(valuesOf(column)[row] || 0)}`];
 }
 
 function describeBusiest() {
@@ -107,12 +99,12 @@ function describeBusiest() {
   const values = column ? valuesOf(column) : [];
   const max = Math.max(0, ...values);
   if (!max) {
-    target.textContent = `no ${metric} in the last second`;
+    replace("heat-now", `no ${metric} in the last second`);
     target.dataset.value = "";
     return;
   }
   const row = values.indexOf(max);
-  target.textContent = `busiest now: ${describe(column, row)}`;
+  replace("heat-now", "busiest now: ", ...describe(column, row));
   target.dataset.value = String(rows.get(column.rows)?.regions[row] ?? "");
 }
 
@@ -120,11 +112,10 @@ function hover(event) {
   const box = canvas.getBoundingClientRect();
   const x = Math.floor(((event.clientX - box.left) / box.width) * widthOf());
   const column = columns[x - (widthOf() - columns.length)];
-  const target = document.getElementById("heat-hover");
-  if (!column) { target.textContent = "no data from this time"; return; }
+  if (!column) { replace("heat-hover", "no data from this time"); return; }
   const size = sizeOf(column);
   const row = Math.min(size - 1, Math.max(0, Math.floor(((event.clientY - box.top) / box.height) * size)));
-  target.textContent = `${clock(column.wall_ms)} ${describe(column, row)}`;
+  replace("heat-hover", `${clock(column.wall_ms)} `, ...describe(column, row));
 }
 
 function drawSwitch() {

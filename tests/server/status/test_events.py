@@ -47,6 +47,16 @@ def test_a_silent_node_causes_one_event_when_it_is_down_and_one_when_it_is_back(
     assert texts(watch.detect(monitor, cluster_state(down_ms, heard={2: down_ms, 3: down_ms}))) == ["node 2 is up"]
 
 
+def test_a_node_that_hears_nobody_reports_that_it_is_cut_off_and_not_that_the_others_are_down() -> None:
+    monitor, watch = NodeMonitor(2), EventDetector(S1)
+    found = []
+    for now_ms in (1000, 9000, 10_000):
+        healthy(monitor, now_ms)
+        found.append(texts(watch.detect(monitor, cluster_state(now_ms, heard={2: 1000, 3: 1000}))))
+
+    assert found[1:] == [["this node is cut off: it receives no heartbeats from nodes 2, 3"], []]
+
+
 def test_a_new_leader_causes_an_event_and_many_at_once_cause_only_one() -> None:
     monitor, watch = NodeMonitor(2), EventDetector(S1)
     healthy(monitor, 1000)

@@ -7,7 +7,7 @@ from nokv.proto.control import RegionRoute, StatusReply
 from nokv.proto.formats import NodeFormats
 from nokv.proto.ids import StoreId, WorkerId
 from nokv.proto.stats import ChildStatus, NodeStatus, NodeSummary, Problem, WorkerStats, WorkerStatus
-from nokv.status.answers import NOT_ASKED, Unasked
+from nokv.status.answers import NOT_ASKED, Unasked, Unconfirmed
 from nokv.status.health import (
     NODE_DOWN,
     REPAIR_NOTED_MS,
@@ -138,6 +138,8 @@ REFUSED = Unasked("it refuses the key", "use another key")
         ((status(1, peers_seen_ms=((2, 900), (3, 0))), "no answer", "no answer"), ["up", "unknown", "unknown"]),
         ((status(1, problems=(problem(REFUSES, 2),)), "no answer", "no answer"), ["up", "unknown", "DOWN"]),
         ((status(1, joining=(2,)), "no answer", "no answer"), ["up", "unknown", "DOWN"]),
+        ((status(1), Unconfirmed("silent"), Unconfirmed("silent")), ["up", "DOWN", "DOWN"]),
+        ((status(1, router_pid=0), "no answer", "no answer"), ["degraded", "DOWN", "DOWN"]),
         (("no answer",) * 3, ["DOWN"] * 3),
     ],
 )

@@ -2,6 +2,7 @@
 of the command."""
 
 import msgspec
+import pytest
 
 from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
@@ -66,11 +67,55 @@ def test_a_silent_node_and_its_workers_are_down_and_its_regions_have_no_leader()
 
 
 def test_a_store_without_any_heartbeat_has_a_row() -> None:
-    view = view_of(cluster_state(1000), summary(1), 1000)
+    view = view_of(cluster_state(1000), summary(1), 1000, closed={StoreId(2)})
     rows = nodes_document(view)["nodes"]
-    assert [(row["store_id"], row["state"]) for row in rows] == [(1, "up"), (2, "DOWN"), (3, "DOWN")]
+    assert [(row["store_id"], row["state"]) for row in rows] == [(1, "up"), (2, "DOWN"), (3, "unknown")]
     assert rows[1]["note"] == "no heartbeat so far"
     assert all(not row["quorum"] for row in regions_document(view)["regions"])
+
+
+@pytest.mark.parametrize(
+    ("heard", "closed", "states", "advice"),
+    [
+        ({2: 1000, 3: 1000}, (), ["unknown", "unknown"], ""),
+        ({}, (), ["unknown", "unknown"], ""),
+        ({2: 1000, 3: 1000}, (2,), ["DOWN", "unknown"], ""),
+        ({2: 1000, 3: 1000}, (2, 3), ["DOWN", "DOWN"], "recover"),
+        ({2: 7000, 3: 8000}, (), ["unknown", "up"], ""),
+        ({2: 1000, 3: 10_000}, (), ["DOWN", "up"], ""),
+        ({2: 1000, 3: 10_000}, (2,), ["DOWN", "up"], "decommission"),
+    ],
+    ids=["cut off", "restarted", "one has ended", "both have ended", "heartbeats expire", "one link", "one of three"],
+)
+def test_silence_alone_leads_to_no_drastic_advice(
+    heard: dict[int, int], closed: tuple[StoreId, ...], states: list[str], advice: str
+) -> None:
+    health = view_of(cluster_state(10_000, heard=heard), summary(1), 10_000, closed=closed).health
+
+    remedies = " ".join(problem.remedy for problem in health.problems)
+    assert [row.state for row in health.nodes[1:]] == states
+    assert "".join(word for word in ("recover", "decommission") if word in remedies) == advice
+    assert health.sentence.startswith("this node is cut off") == ("unknown" in states and "up" not in states)
+    assert health.requests_fail or "up" in states
+
+
+@pytest.mark.parametrize(
+    ("client", "http", "page"),
+    [
+        ("10.0.0.2:6658", "127.0.0.1:6660", ""),
+        ("10.0.0.2:6658", "", ""),
+        ("10.0.0.2:6658", "0.0.0.0:6660", "10.0.0.2:6660"),
+        ("10.0.0.2:6658", "10.1.0.2:80", "10.1.0.2:80"),
+        ("127.0.0.1:6668", "127.0.0.1:6670", "127.0.0.1:6670"),
+    ],
+)
+def test_a_page_on_the_loopback_of_another_machine_has_no_link(client: str, http: str, page: str) -> None:
+    state = cluster_state(1000, heard={2: 1000}, summaries={2: summary(1, http_addr=http)})
+    stores = (state.stores[0], msgspec.structs.replace(state.stores[1], client_addr=client))
+
+    view = view_of(msgspec.structs.replace(state, stores=stores), summary(1), 1000)
+
+    assert nodes_document(view)["nodes"][1]["page_addr"] == page
 
 
 def test_with_a_dead_worker_the_cluster_is_degraded() -> None:
@@ -93,7 +138,7 @@ def test_the_old_transactions_of_a_returned_node_do_not_count_as_new() -> None:
         assert series.add(view).committed_per_s == 0
 
 
-def test_an_idle_region_of_another_store_has_no_worker() -> None:
+def test_the_worker_of_a_region_is_unknown_until_its_store_reports_a_load() -> None:
     now_ms = 10_000
     drawn = cluster_state(now_ms, leaders={1: 1, 2: 2}, heard={2: now_ms, 3: now_ms})
     rows = {row["region_id"]: row for row in regions_document(view_of(drawn, summary(0, region=9), now_ms))["regions"]}

@@ -76,6 +76,32 @@ def test_readyz_says_what_is_missing(drawing: dict[str, object], fault: str) -> 
     assert fault in response.body.decode()
 
 
+def test_an_update_has_the_history_after_its_cursor_or_all_of_it() -> None:
+    api = api_at()
+    first = json.loads(api.get("/api/v1/update").body)
+    api.heat.add(2, api.sample.cluster.routes, [], [])
+    api.series.add(api.sample.view)
+
+    def update(cursor: str) -> tuple[bool, list[int], int, int]:
+        found = json.loads(api.get("/api/v1/update", f"after={cursor}").body)
+        return (
+            found["continues"],
+            [one["wall_ms"] for one in found["columns"]],
+            len(found["points"]),
+            len(found["rows"]),
+        )
+
+    assert update(first["cursor"]) == (True, [2], 1, 0)
+    assert update(json.loads(api_at().get("/api/v1/update").body)["cursor"]) == (False, [1, 2], 2, 1)
+    assert update(first["cursor"] + "x") == (False, [1, 2], 2, 1)
+
+
+def test_a_page_gets_no_update_from_a_manifest_that_hangs() -> None:
+    response = api_at(drawn_ms=10_000 - STATUS_FRESH_MS).get("/api/v1/update")
+
+    assert (response.status, b"silent" in response.body) == (503, True)
+
+
 def test_readyz_fails_without_a_router_or_a_working_loop() -> None:
     assert api_at(drawn_ms=10_000 - STATUS_FRESH_MS).get("/readyz").status == 503
     api = api_at()

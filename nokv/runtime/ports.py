@@ -1,5 +1,5 @@
 """Finds the addresses on which a server can listen. Lets the routers of a node listen on the same TCP port, and keeps
-other processes off that port.
+other processes off that port. Also tests whether a port accepts connections.
 
 Each router has its own listening socket with SO_REUSEPORT, and the kernel spreads new connections evenly over the
 routers that run. But that option would also admit the routers of a second node of the same user. So the supervisor of
@@ -15,9 +15,16 @@ a node with several routers first claims the port:
 
 import errno
 import socket
+import struct
 import sys
 from _socket import getaddrinfo  # gevent replaces the function in `socket`
 from contextlib import suppress
+from typing import Final
+
+GREETING_S: Final = 1.0
+"""Longest wait for the first byte from a port. A router sends it at once."""
+REFUSAL_S: Final = 0.5
+"""How long `is_port_closed` waits for a refusal."""
 
 
 def family_of(host: str) -> socket.AddressFamily:
@@ -123,3 +130,27 @@ def can_share(address: tuple[str, int]) -> bool:
     except OSError:
         return False
     return True
+
+
+def try_connection(address: tuple[str, int], timeout_s: float) -> None:
+    """Connect, and reset the connection after a router's greeting, so that the router counts no failed handshake.
+
+    Raises:
+        OSError: no connection can be made.
+    """
+    host, port = address
+    with socket.create_connection((host.strip("[]"), port), timeout=timeout_s) as connection:
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        connection.settimeout(min(timeout_s, GREETING_S))
+        with suppress(OSError):
+            connection.recv(1)
+
+
+def is_port_closed(address: str) -> bool:
+    """Whether the machine at host:port refuses a connection, as it does after its node has ended."""
+    host, _, port = address.rpartition(":")
+    try:
+        try_connection((host, int(port)), REFUSAL_S)
+    except (OSError, ValueError) as error:
+        return isinstance(error, ConnectionRefusedError)
+    return False

@@ -10,7 +10,6 @@ Silence proves nothing to an observer that is cut off itself. So silence counts 
 majority of the nodes, or if the node's machine refuses connections to its port.
 """
 
-import socket
 from collections.abc import Iterable, Mapping
 from typing import Final, Self
 
@@ -24,8 +23,6 @@ NOT_ASKED: Final = "not-asked"
 """A node may run, but the command cannot get its status for another reason."""
 CUT_OFF: Final = "cut-off"
 """The node that serves a status page receives no heartbeats, and cannot tell whether the other nodes run."""
-CONNECT_S: Final = 0.5
-"""How long `is_port_closed` waits for a refusal."""
 
 Answers = Mapping[str, StatusReply | str]
 """The status of each node by client address, or the reason why there is none."""
@@ -50,18 +47,6 @@ class Unconfirmed(str):
     No remedy suggests removing such a node."""
 
     __slots__ = ()
-
-
-def is_port_closed(address: str) -> bool:
-    """Whether the machine at host:port refuses a connection, as it does after the node has ended. Blocks."""
-    host, _, port = address.rpartition(":")
-    try:
-        socket.create_connection((host.strip("[]"), int(port)), CONNECT_S, all_errors=True).close()
-    except ExceptionGroup as errors:  # one error for each address of the host
-        return errors.subgroup(ConnectionRefusedError) is not None
-    except OSError, ValueError:
-        return False
-    return False
 
 
 def reply_of(store: StoreInfo, answers: Answers) -> StatusReply | str:

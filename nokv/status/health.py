@@ -8,8 +8,8 @@ The entry point is the pure function `assess_health`.
   its voters are on live nodes. A region has a leader if its known leader is on a live node. A region is
   under-replicated if any of its nodes is not alive.
 - A node without a status is DOWN only if nothing shows that it runs (answers.py). Otherwise its state is unknown.
-- A remedy suggests removing nodes as lost only if the directory of regions is known, no node has an unknown state, and
-  the silence of the others is confirmed: a node with a running router answers, and no reason is `Unconfirmed`.
+- A remedy suggests removing nodes as lost only if the directory of regions is known, no node has an unknown state,
+  at least one node is alive, and if no node's silence is `Unconfirmed`.
 - A node acknowledges writes if all its processes are up, its disk has space, and no node reports a problem about it
   whose kind is in PREVENTS_WRITES. Only such nodes count for `ready` and for the failures that the cluster survives.
 - HEALTHY: all nodes answer, all their workers are up, the control plane and every region have a leader, and no node
@@ -242,8 +242,7 @@ def liveness_of(stores: Sequence[StoreInfo], answers: Answers) -> Liveness:
             replies[at] = Unasked(reply, refusing[store.id].remedy)
         elif store.id in joining:
             replies[at] = Unasked("it has just joined, and is starting", "wait a few seconds; then read its log")
-    has_witness = any(isinstance(reply, StatusReply) and reply.node.router_pid for reply in replies)
-    return Liveness(tuple(replies), frozenset(alive), is_certain and has_witness)
+    return Liveness(tuple(replies), frozenset(alive), is_certain and bool(alive))
 
 
 class _Facts(Struct, frozen=True):

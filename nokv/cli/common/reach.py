@@ -24,8 +24,9 @@ from nokv.proto.control import RegionRoute, RoutesReply, StatusPage, StatusReply
 from nokv.proto.ids import ClusterId, StoreId
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DENIED, EXIT_UNREACHABLE, EXIT_USAGE
+from nokv.runtime.ports import is_port_closed
 from nokv.runtime.topology import with_listed_addresses
-from nokv.status.answers import KEY_REFUSED, Unasked, Unconfirmed, heard_stores, is_port_closed
+from nokv.status.answers import KEY_REFUSED, Unasked, Unconfirmed, heard_stores
 lazy from nokv.node.settings import read_topology
 lazy from nokv.runtime.key_files import KeyFileError, read_key_file
 lazy from nokv.status.server.tokens import TokenFileError

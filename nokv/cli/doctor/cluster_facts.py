@@ -5,11 +5,8 @@ Nothing is changed, every request has a timeout, and a node that does not answer
 error.
 """
 
-import socket
-import struct
 import time
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 from typing import Final
 
 from nokv.cli.common.reach import address_of, answers_of, with_current_heartbeats
@@ -27,14 +24,13 @@ from nokv.proto.control import (
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import physical_ms
 from nokv.proto.settings import SettingsReply, SettingsRequest
+from nokv.runtime.ports import try_connection
 from nokv.runtime.topology import with_listed_addresses
 
 SETTLE_S: Final = 3.0
 """How long a gap or an overlap in the directory must last to be reported. Nodes of earlier versions list the parts of
 a split one after the other, which can take a second."""
 POLL_S: Final = 0.1
-GREETING_S: Final = 1.0
-"""Longest wait for the first byte from a port. A router sends it at once."""
 
 
 def cluster_facts(
@@ -116,16 +112,10 @@ def _directory(admin: AdminClient, addresses: Iterable[Address], timeout_ms: int
 
 
 def connection_error(address: str, timeout_s: float) -> str:
-    """Why no TCP connection can be made; "" if it can. The connection is reset after the router's greeting, so that the
-    router does not count a failed handshake."""
+    """Why no TCP connection can be made; "" if it can."""
     try:
-        host, port = parse_address("address", address)
-        with socket.create_connection((host.strip("[]"), port), timeout=timeout_s) as connection:
-            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-            connection.settimeout(min(timeout_s, GREETING_S))
-            with suppress(OSError):
-                connection.recv(1)
-            return ""
+        try_connection(parse_address("address", address), timeout_s)
+        return ""
     except ConfigError as error:
         return error.reason
     except OSError as error:

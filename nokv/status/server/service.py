@@ -22,7 +22,7 @@ from nokv.events import processes, serving
 from nokv.events.writer import EventWriter, log_event
 from nokv.proto.ids import StoreId
 from nokv.proto.stats import Event
-from nokv.status.answers import is_port_closed
+from nokv.runtime.ports import is_port_closed
 from nokv.status.cluster_state import ClusterState, StatusExchange
 from nokv.status.events import EventDetector
 from nokv.status.health import CachedUnhealthyCount

@@ -75,7 +75,7 @@ function pageOf(node) {
 
 function nodeCard(node) {
   const id = `node-${node.store_id}`;
-  const down = node.state === "DOWN" || node.state === "unknown";
+  const down = ["DOWN", "unknown"].includes(node.last_state ?? node.state);
   const unlessDown = (text) => (down ? "–" : text);
   const entry = (name, text, value, key) => h("div", {}, h("dt", {}, name), metric(`${id}-${key}`, text, value, "dd"));
   const ended = node.children.filter((child) => child.state !== "running").map((child) => `${child.name} is ${child.state}, ended with ${child.last_end}`);
@@ -271,7 +271,7 @@ function drawUnknown(cause) {
   if (!latest) return;
   document.getElementById("connection").hidden = false;
   replace("connection", `No data from this node since ${clock(latestMs)}. The dimmed values are from that time.`);
-  const unknown = (one) => ({ ...one, state: "unknown", note: "", rtt_us: {} });
+  const unknown = (one) => ({ ...one, state: "unknown", last_state: one.state, note: "", rtt_us: {} });
   drawNodes(latest.nodes.map(unknown), latest.workers.map(unknown));
 }
 

@@ -139,7 +139,6 @@ REFUSED = Unasked("it refuses the key", "use another key")
         ((status(1, problems=(problem(REFUSES, 2),)), "no answer", "no answer"), ["up", "unknown", "DOWN"]),
         ((status(1, joining=(2,)), "no answer", "no answer"), ["up", "unknown", "DOWN"]),
         ((status(1), Unconfirmed("silent"), Unconfirmed("silent")), ["up", "DOWN", "DOWN"]),
-        ((status(1, router_pid=0), "no answer", "no answer"), ["degraded", "DOWN", "DOWN"]),
         (("no answer",) * 3, ["DOWN"] * 3),
     ],
 )

@@ -2,7 +2,8 @@
 
 const assert = require("node:assert/strict");
 const { promisify } = require("node:util");
-const { RedisStore } = require("connect-redis");
+// connect-redis exports itself only for `import`, which does not search NODE_PATH.
+const { RedisStore } = require(`${process.env.NODE_PATH}/connect-redis/dist/connect-redis.js`);
 const { createClient } = require("redis");
 const journal = require("./journal");
 

@@ -133,7 +133,17 @@ def test_commands_read_write_and_show_the_cluster(cluster: Harness) -> None:
 
 def test_the_gateway_serves_redis_clients(cluster: Harness, db: nokv.Client) -> None:
     lease = PortLease(1)
-    line = [sys.executable, "-m", "nokv.cli.node", "redis", "--url", cluster.url, "--metrics-addr", ""]
+    line = [
+        sys.executable,
+        "-m",
+        "nokv.cli.node",
+        "redis",
+        "--url",
+        cluster.url,
+        "--no-require-auth",
+        "--metrics-addr",
+        "",
+    ]
     with subprocess.Popen([*line, "--addr", f"127.0.0.1:{lease.ports[0]}"], stdout=subprocess.PIPE) as gateway:
         assert gateway.stdout is not None and gateway.stdout.readline()
         with redis.Redis(port=lease.ports[0]) as other:

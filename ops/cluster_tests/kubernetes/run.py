@@ -144,7 +144,7 @@ class Operator:
         for region in range(1, REGIONS):
             self._db.cluster.split(b"%d" % region)
         with (self._root / "gateway.log").open("w") as output:
-            command = [sys.executable, "-m", "nokv.cli.node", "redis", "--url", self._url]
+            command = [sys.executable, "-m", "nokv.cli.node", "redis", "--url", self._url, "--no-require-auth"]
             subprocess.Popen(command, stdout=output, stderr=output)
         threading.Thread(target=self._keep_writing, daemon=True).start()
 

@@ -191,7 +191,8 @@ def test_the_metrics_show_for_how_long_a_store_has_been_silent(cluster: LocalClu
     other.pause()
     try:
         wait_for("the silence in the metrics", lambda: silence_s() > SHOWN_WITHIN_S)
-        wait_for("the node to be called down", lambda: document(node, "nodes")["nodes"][1]["state"] == "DOWN")
+        wait_for("the node to doubt itself", lambda: document(node, "status")["cut_off"])  # it hears no majority
+        assert document(node, "nodes")["nodes"][1]["state"] == "unknown"
     finally:
         other.resume()
     wait_for("it to be heard again", lambda: silence_s() < SHOWN_WITHIN_S)

@@ -13,6 +13,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from nokv.access.hiding import shown_report
+from nokv.access.rights import NO_RIGHTS
 from nokv.config import NodeConfig, client_addr, http_addr, peer_addr
 from nokv.control.leader.tso import Oracle
 from nokv.control.replicated.state import ControlSeedError
@@ -154,7 +156,7 @@ def run(config: NodeConfig) -> bool:
     loop.install_signals()
     process.on_reload(loop.apply_settings)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    status = StatusService(config, started.identity.workers, exchange)
+    status = StatusService(config, started.identity.workers, exchange, partial(shown_report, readable=NO_RIGHTS.read))
     status.start()
     gc.freeze()  # without this call, Python's garbage collector would visit all modules and delay timestamps by 20 ms
     try:

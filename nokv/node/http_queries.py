@@ -57,7 +57,11 @@ def token_headers() -> dict[str, str]:
 
 
 def read_pages(
-    addresses: Mapping[str, str], *, timeout_ms: int, headers: Mapping[str, str] | None = None
+    addresses: Mapping[str, str],
+    *,
+    timeout_ms: int,
+    headers: Mapping[str, str] | None = None,
+    path: str = STATUS_PAGE_PATH,
 ) -> dict[str, StatusPage]:
     """Read status pages. `addresses` maps each node's client address to its HTTP address. Returns the fresh pages by
     client address, after `timeout_ms` at the latest.
@@ -69,7 +73,7 @@ def read_pages(
     wanted = {client: page for client, page in addresses.items() if page}
 
     def read(client: str) -> None:
-        found.put((client, _read(client, wanted[client], headers or {}, timeout_ms / 1000)))
+        found.put((client, _read(client, wanted[client], path, headers or {}, timeout_ms / 1000)))
 
     for client in wanted:
         threading.Thread(target=read, args=(client,), daemon=True).start()
@@ -93,11 +97,11 @@ def status_of(page: StatusPage) -> StatusReply:
     return msgspec.structs.replace(page.own, node=msgspec.structs.replace(page.own.node, workers=workers))
 
 
-def _read(client: str, address: str, headers: Mapping[str, str], timeout_s: float) -> StatusPage | None:
+def _read(client: str, address: str, path: str, headers: Mapping[str, str], timeout_s: float) -> StatusPage | None:
     host, _, port = address.rpartition(":")
     connection = http.client.HTTPConnection(host.strip("[]"), int(port), timeout=timeout_s)
     try:
-        connection.request("GET", STATUS_PAGE_PATH, headers=headers)
+        connection.request("GET", path, headers=headers)
         answer = connection.getresponse()
         body = answer.read(PAGE_BYTES_MAX) if answer.status == http.HTTPStatus.OK else b""
         page = _decoder.decode(body)

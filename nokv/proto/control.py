@@ -476,6 +476,8 @@ class StoreHeartbeat(Struct, array_like=True, frozen=True):
 
 STATUS_PAGE_PATH: Final = "/api/v1/self"
 """The path at which a node's HTTP server returns its StatusPage."""
+KEYLESS_PAGE_PATH: Final = "/api/v1/self-without-keys"
+"""The same without any key of the data, for commands that need only the health."""
 STATUS_FRESH_MS: Final = 3_000
 """If the status is older than this, the manifest's loop counts as hanging. A node whose manifest hangs is not ready,
 and tools ask other nodes."""

@@ -271,6 +271,7 @@ def test_the_status_page_without_a_token_serves_only_metrics(users: Users) -> No
             return error.code
 
     wait_until(lambda: status_of("/api/v1/regions") == 403, "the page to learn of the rights")
+    wait_until(lambda: status_of("/api/v1/self-without-keys") == 403, "the health to need a token, too")
     assert [status_of(path) for path in ("/api/v1/self", "/api/v1/stream", "/metrics", "/livez")] == [
         403,
         403,

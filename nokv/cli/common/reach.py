@@ -20,7 +20,15 @@ from nokv.config import ConfigError
 from nokv.node.admin import Address, AdminClient, AdminError, ConnectionFault, status_request
 from nokv.node.http_queries import page_address, read_pages, status_of, token_headers
 from nokv.proto.access import RIGHTS_UNKNOWN, is_denial
-from nokv.proto.control import RegionRoute, RoutesReply, StatusPage, StatusReply, StoreInfo
+from nokv.proto.control import (
+    KEYLESS_PAGE_PATH,
+    STATUS_PAGE_PATH,
+    RegionRoute,
+    RoutesReply,
+    StatusPage,
+    StatusReply,
+    StoreInfo,
+)
 from nokv.proto.ids import ClusterId, StoreId
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DENIED, EXIT_UNREACHABLE, EXIT_USAGE
@@ -50,8 +58,11 @@ class Cluster(Struct, frozen=True):
 class Reach:
     """Access to the nodes of a cluster. Close it, or use it as a context manager."""
 
-    def __init__(self, url: str, topology: str) -> None:
+    def __init__(self, url: str, topology: str, *, needs_keys: bool = True) -> None:
         """Read the addresses. The URL may contain `topology`, too.
+
+        Without `needs_keys`, a node whose client port gives no answer is asked for a page in which all keys of the
+        data are hidden. So the health is available on the node's machine without a CURVE key or a token.
 
         Raises:
             CommandError: the URL, the topology file, the key file or the token file is invalid.
@@ -68,6 +79,7 @@ class Reach:
         self.seeds = config.keyed_seeds
         """The hosts of the URL, with their public keys."""
         self.admin = AdminClient(keys)
+        self._needs_keys: Final = needs_keys
         self.seed_stores: Final = tuple(StoreInfo(StoreId(0), seed, "", "", key) for seed, key in self.seeds.items())
         """The hosts of the URL as stores without further details."""
         self._known = stores or self.seed_stores
@@ -93,16 +105,22 @@ class Reach:
         Raises:
             CommandError: the key has no rights.
         """
-        pages = self._read_pages(self._ask_order, timeout_ms=timeout_ms // 2)
-        for store in self._ask_order:
-            page = pages.get(store.client_addr)
-            if page is not None and not page.more:
-                return self._found(store, page.own.node.cluster_id, page.stores, page.routes)
+        if (cluster := self._find_in_pages(STATUS_PAGE_PATH, timeout_ms // 2)) is not None:
+            return cluster
         for store in self._ask_order:
             directory = self._routes_of(store, timeout_ms=timeout_ms)
             if directory is not None:
                 return self._found(store, directory.cluster_id, directory.stores, directory.regions)
-        return Cluster(self._known, ())
+        cluster = None if self._needs_keys else self._find_in_pages(KEYLESS_PAGE_PATH, timeout_ms // 2)
+        return cluster or Cluster(self._known, ())
+
+    def _find_in_pages(self, path: str, timeout_ms: int) -> Cluster | None:
+        pages = self._read_pages(self._ask_order, timeout_ms=timeout_ms, path=path)
+        for store in self._ask_order:
+            page = pages.get(store.client_addr)
+            if page is not None and not page.more:
+                return self._found(store, page.own.node.cluster_id, page.stores, page.routes)
+        return None
 
     def _found(
         self, store: StoreInfo, cluster_id: ClusterId, stores: tuple[StoreInfo, ...], routes: tuple[RegionRoute, ...]
@@ -168,7 +186,8 @@ class Reach:
     ) -> dict[str, StatusReply | str]:
         """The status of every store by its client address, or the error. All are asked at the same time.
 
-        With `current`, only the client port is used, because a status page can be a few seconds old.
+        With `current`, a status page is used only if the client port refuses the key, because a page can be a few
+        seconds old.
 
         Raises:
             CommandError: the key lacks the right to monitor.
@@ -187,14 +206,19 @@ class Reach:
             if store.client_addr not in pages
         }
         asked = self.admin.request_all(requests, StatusReply, timeout_ms=timeout_ms) if requests else {}
+        if not self._needs_keys:
+            failed = [store for store in stores if _may_use_page(asked.get(store.client_addr), current=current)]
+            pages |= self._read_pages(failed, timeout_ms=timeout_ms // 2, path=KEYLESS_PAGE_PATH)
         answers = answers_of(asked | {key: status_of(page) for key, page in pages.items()})
         return {store.client_addr: answers[store.client_addr] for store in stores}
 
-    def _read_pages(self, stores: Sequence[StoreInfo], *, timeout_ms: int) -> dict[str, StatusPage]:
+    def _read_pages(
+        self, stores: Sequence[StoreInfo], *, timeout_ms: int, path: str = STATUS_PAGE_PATH
+    ) -> dict[str, StatusPage]:
         """Fetch the status pages of the stores, and return the replies by client address. Each page also lists the HTTP
         addresses of the other nodes, which are stored for the next call."""
         addresses = {store.client_addr: self._pages.get(store.client_addr) or page_address(store) for store in stores}
-        pages = read_pages(addresses, timeout_ms=timeout_ms, headers=self._headers)
+        pages = read_pages(addresses, timeout_ms=timeout_ms, headers=self._headers, path=path)
         for page in pages.values():
             clients = {store.id: store.client_addr for store in page.stores}
             self._pages |= {clients[store_id]: address for store_id, address in page.pages if store_id in clients}
@@ -208,6 +232,13 @@ class Reach:
                 raise CommandError(error.reason, EXIT_DENIED) from error
             self._failures[store.client_addr] = error
             return None
+
+
+def _may_use_page(reply: StatusReply | AdminError | None, *, current: bool) -> bool:
+    """Whether a node's page may replace what its client port has answered."""
+    if not isinstance(reply, AdminError) or reply.detail is not None:
+        return False
+    return not current or (reply.fault is not None and reply.fault.is_final)
 
 
 def answers_of(asked: Mapping[str, StatusReply | AdminError]) -> dict[str, StatusReply | str]:

@@ -39,7 +39,7 @@ REFUSED_S = 3.0
 @json_option
 def status(url: str, topology: str, cluster: bool, watch: float | None, timeout: float, as_json: bool) -> int:
     """Show the state of the cluster; exit code 0 healthy, 3 degraded, 4 unreachable."""
-    with Reach(url, topology) as reach:
+    with Reach(url, topology, needs_keys=False) as reach:
         while True:
             health = ask_health(reach, cluster=cluster, timeout_ms=int(timeout * 1000))
             show(health, as_json=as_json)
@@ -85,7 +85,7 @@ def wait_ready(
 
     began = time.monotonic()
     unrefused_at = began
-    with Reach(url, topology) as reach:
+    with Reach(url, topology, needs_keys=False) as reach:
         while True:
             health, faults = _poll(reach, cluster=cluster, replicated=replicated, caught_up=caught_up)
             now = time.monotonic()

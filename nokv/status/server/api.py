@@ -19,7 +19,7 @@ from zlib import crc32
 import msgspec
 from msgspec import Struct
 
-from nokv.proto.control import STATUS_FRESH_MS, STATUS_PAGE_PATH, StatusPage
+from nokv.proto.control import KEYLESS_PAGE_PATH, STATUS_FRESH_MS, STATUS_PAGE_PATH, StatusPage
 from nokv.proto.stats import SERVING
 from nokv.status.buckets import trimmed
 from nokv.status.cluster_state import ClusterState
@@ -60,6 +60,8 @@ _TYPES: Final = {
     "svg": "image/svg+xml",
 }
 
+WithoutKeys = Callable[[StatusPage], StatusPage]
+
 
 class Response(Struct, frozen=True):
     """An HTTP reply. If `etag` is empty, clients must not cache the reply."""
@@ -81,15 +83,22 @@ class Sample(Struct, frozen=True):
 class Api:
     """Answers GET requests from the newest sample."""
 
-    def __init__(self, config: Mapping[str, object], boot_ms: Callable[[], int] | None = None) -> None:
+    def __init__(
+        self,
+        config: Mapping[str, object],
+        boot_ms: Callable[[], int] | None = None,
+        without_keys: WithoutKeys | None = None,
+    ) -> None:
         """Load the files of the status page, and begin without a sample.
 
         Args:
             config: the effective configuration as sections of plain values.
             boot_ms: the boot clock. Default: the time of the newest sample.
+            without_keys: removes the keys from a page. Without it, KEYLESS_PAGE_PATH does not exist.
         """
         self._config: Final = config
         self._boot_ms: Final = boot_ms
+        self._without_keys: Final = without_keys
         self._assets: Final = load_assets()
 
         self._epoch: Final = secrets.token_hex(4)
@@ -124,6 +133,8 @@ class Api:
             return self._metrics(sample)
         if path == STATUS_PAGE_PATH:
             return self._status_page(sample)
+        if path == KEYLESS_PAGE_PATH and self._without_keys is not None:
+            return self._status_page(sample, self._without_keys)
         if path == "/api/v1/update":
             return self._update(sample, query.removeprefix("after="))
         if path == "/api/v1/config":
@@ -139,7 +150,7 @@ class Api:
             return Response(503, _TEXT, b"starting\n")
         return _json(document(sample.view))
 
-    def _status_page(self, sample: Sample | None) -> Response:
+    def _status_page(self, sample: Sample | None, shown: WithoutKeys = lambda page: page) -> Response:
         if sample is None or sample.cluster is None:
             return Response(503, _TEXT, b"starting\n")
         cluster = sample.cluster
@@ -156,7 +167,7 @@ class Api:
                 (store_id, one.http_addr) for store_id, one in summaries.items() if one is not None and one.http_addr
             ),
         )
-        return Response(200, _MSGPACK, msgspec.msgpack.encode(page))
+        return Response(200, _MSGPACK, msgspec.msgpack.encode(shown(page)))
 
     def _update(self, sample: Sample | None, cursor: str) -> Response:
         """What a status page shows: the present, and the history after the cursor of the page's last update.

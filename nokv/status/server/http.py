@@ -72,7 +72,7 @@ class HttpServer:
         *,
         hosts_setting: str = "listen.http_hosts",
         tokens: Tokens | None = None,
-        is_private: Callable[[], bool] = bool,
+        is_private: Callable[[bytes], bool] = lambda _path: False,
     ) -> None:
         """Create the server. `start` binds its address.
 
@@ -82,7 +82,7 @@ class HttpServer:
             get: returns the reply to a path and query.
             hosts_setting: the setting with these names, for error messages.
             tokens: requests need one of these tokens. With None, requests need no token.
-            is_private: whether a server without tokens must now refuse everything except metrics and probes.
+            is_private: whether a server without tokens must now refuse a path. A probe then gets only its status.
         """
         self._host, _, port = address.rpartition(":")
         self._port: Final = int(port)
@@ -193,7 +193,7 @@ class HttpServer:
     def _has_token(self, request: h11.Request) -> bool:
         """Whether the request has a valid token, or needs none."""
         if self._tokens is None:
-            return not self._is_private() or request.target.partition(b"?")[0] == b"/metrics"
+            return not self._is_private(request.target.partition(b"?")[0])
         values = [value for name, value in request.headers if name == b"authorization"]
         return len(values) == 1 and self._tokens.accepts(values[0])
 

@@ -20,6 +20,7 @@ import msgspec
 from nokv.config import NodeConfig, http_addr, router_count
 from nokv.events import processes, serving
 from nokv.events.writer import EventWriter, log_event
+from nokv.proto.control import KEYLESS_PAGE_PATH
 from nokv.proto.ids import StoreId
 from nokv.proto.stats import Event
 from nokv.runtime.ports import is_port_closed
@@ -30,7 +31,7 @@ from nokv.status.history import ROWS_MAX
 from nokv.status.node_monitor import NodeMonitor
 from nokv.status.problems import ProblemDetector
 from nokv.status.process_status import DialFault
-from nokv.status.server.api import Api, Sample
+from nokv.status.server.api import Api, Sample, WithoutKeys
 from nokv.status.server.http import HttpServer
 from nokv.status.server.tokens import Tokens
 from nokv.status.status_file import StatusFileReader
@@ -59,7 +60,7 @@ JOIN_S: Final = 5.0
 class StatusService:
     """Runs the status thread, which owns the node's metrics, the view of the cluster and the HTTP server."""
 
-    def __init__(self, config: NodeConfig, workers: int, exchange: StatusExchange) -> None:
+    def __init__(self, config: NodeConfig, workers: int, exchange: StatusExchange, without_keys: WithoutKeys) -> None:
         """Prepare the thread without starting it. `workers` is the number of workers of the node."""
         self._config: Final = config
         self._exchange: Final = exchange
@@ -70,7 +71,7 @@ class StatusService:
         self._writer: Final = EventWriter(log, only_logs=True)
         self._store_id: Final = store_id
         self._readers: Final = {name: StatusFileReader(config.node.run_dir, name) for name in self._monitor.names}
-        self._api: Final = Api(msgspec.to_builtins(config), clocks.boot_ms)
+        self._api: Final = Api(msgspec.to_builtins(config), clocks.boot_ms, without_keys)
         self._server: HttpServer | None = None
         if self._address:
             token_file = config.listen.http_token_file
@@ -102,10 +103,14 @@ class StatusService:
             self._loop.call_soon_threadsafe(self._stopped.set)
             self._thread.join(JOIN_S)
 
-    def _is_private(self) -> bool:
-        """Whether the client port hides the cluster's keys from some accounts. The page must then hide them, too."""
+    def _is_private(self, path: bytes) -> bool:
+        """Whether a path needs a token, because the client port hides its content from some accounts."""
+        has_curve = bool(self._config.curve.dir)
         cluster = self._exchange.cluster
-        return bool(self._config.curve.dir) or (cluster is not None and cluster.may_have_access_rights)
+        has_access_control = has_curve if cluster is None else cluster.may_have_access_rights
+        if path == KEYLESS_PAGE_PATH.encode():
+            return has_access_control
+        return path != b"/metrics" and (has_curve or has_access_control)
 
     # ---- the thread -------------------------------------------------------------------------------------------------
 

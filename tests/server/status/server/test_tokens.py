@@ -7,14 +7,16 @@ from base64 import b64encode
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import msgspec
 import pytest
 
+import nokv
 from nokv.cli.common import entry
 from nokv.cli.node import node
 from nokv.config import ListenSection, NodeConfig
 from nokv.node.http_queries import TOKEN_FILE_VARIABLE, read_pages, token_headers
 from nokv.node.startup.preflight import check_bind
-from nokv.proto.control import STATUS_PAGE_PATH
+from nokv.proto.control import KEYLESS_PAGE_PATH, STATUS_PAGE_PATH, StatusPage
 from nokv.runtime.exit_codes import EXIT_CONFIG
 from nokv.status.server.api import STREAM_PATH, load_assets
 from nokv.status.server.http import HttpServer
@@ -22,6 +24,7 @@ from nokv.status.server.tokens import REREAD_MS, TokenFileError, Tokens, read_to
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.ports import PortLease
 from tests.server.status.node_maker import api_at
+from tests.server.status.server.live import wait_for
 
 TOKEN, NEXT_TOKEN = "0123456789abcdef:g", "fedcba9876543210"
 DOCUMENTS = ("status", "workers", "regions", "nodes", "txns", "events", "heat", "config")
@@ -167,11 +170,23 @@ def test_commands_refuse_a_missing_token_file(
 
 @pytest.mark.processes
 @pytest.mark.slow
-def test_a_node_with_keys_but_without_access_control_serves_only_metrics_and_probes_without_a_token() -> None:
+def test_a_node_with_keys_but_without_access_control_shows_its_health_but_no_key_without_a_token() -> None:
     wanted = {"/api/v1/regions": 403, "/api/v1/self": 403, "/api/v1/stream": 403, "/metrics": 200, "/livez": 200}
     with LocalCluster(1, 1, regions=2, curve=True, http=True) as cluster:
         port = int(cluster.nodes[0].http_addr.rpartition(":")[2])
 
+        with nokv.Client(cluster.url) as db:
+            db.cluster.split(b"secret", b"secret\xff")
+        keyless = ["--topology", str(cluster.topology_path)]
+
+        def page() -> bytes:
+            return asyncio.run(ask(port, KEYLESS_PAGE_PATH))[1]
+
+        wait_for("the node to know its access rights", lambda: asyncio.run(ask(port, KEYLESS_PAGE_PATH))[0] == 200)
+        wait_for("the splits", lambda: len(msgspec.msgpack.decode(page(), type=StatusPage).routes) == 4)
+        assert b"secret" not in page() and b"secret".hex().encode() not in page()
+        assert entry.run(node, "nokv-node", ["wait-ready", *keyless]) == 0
+        assert entry.run(node, "nokv-node", ["regions", *keyless]) != 0
         assert {path: asyncio.run(ask(port, path))[0] for path in wanted} == wanted
         status, body, _schemes = asyncio.run(ask(port, "/readyz?replicate"))
         assert (status, body.startswith(b"unknown option 'replicate'")) == (400, True)

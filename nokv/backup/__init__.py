@@ -3,7 +3,8 @@
 A backup is a directory, on a disk or in an object store, and may be encrypted (locations/)::
 
     backup.json        cluster, timestamp, list of parts, and the parent of an incremental backup (index.py)
-    cluster.json       the settings of the cluster, and on request its users and roles (setup.py)
+    cluster.json       the settings, users and roles of the cluster (setup.py)
+    access.json        whether access control was enabled
     part-00001.nkb     one key range in key order, in blocks with checksums (blocks.py)
     part-00002.nkb     ...
 

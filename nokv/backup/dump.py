@@ -19,6 +19,7 @@ import nokv
 from nokv.access.rights import KeySet
 from nokv.backup.blocks import Change, Pair, in_blocks, offsets_of, size_of, sizes_of
 from nokv.backup.clocks import ClusterTime, cluster_time
+from nokv.backup.continuous.archive import STATE_NAME
 from nokv.backup.errors import BackupRefusedError
 from nokv.backup.files import Chain, Directory, PartWriter, chain, state_in, verify_chain
 from nokv.backup.index import (
@@ -59,7 +60,7 @@ async def back_up(
     since: Path | Location | None = None,
     at: ClusterTime | None = None,
     selection: Selection = ALL,
-    with_users: bool = False,
+    with_users: bool | None = None,
     jobs: int = 4,
     progress: Progress | None = None,
     warn: Warn = lambda _text: None,
@@ -70,9 +71,9 @@ async def back_up(
         since: an earlier backup of this cluster; only the differences to it are stored.
         at: the moment of a new backup, by default now.
         selection: the keys to back up.
-        with_users: also store all users and roles.
+        with_users: whether to store all users and roles. By default they are stored if the user may read them.
         jobs: number of ranges read at once.
-        warn: is called before a new backup begins if the selection is implausible.
+        warn: is called if the selection is implausible, or the user may not read the users.
 
     Raises:
         BackupRefusedError: the directory contains a complete backup, or one of another cluster or with another parent.
@@ -84,8 +85,10 @@ async def back_up(
     assert jobs > 0
     directory = Directory(path)
     earlier = None if since is None else await in_thread(Directory(since).read_index)
-    if earlier and earlier.format == CONTINUOUS_FORMAT:
-        raise BackupRefusedError(f"{since} is a continuous backup, which pruning changes: give an ordinary backup")
+    if earlier and since and (earlier.format == CONTINUOUS_FORMAT or await in_thread(_is_base, located(since))):
+        raise BackupRefusedError(
+            f"{since} belongs to a continuous backup, which pruning changes: give an ordinary backup"
+        )
     # Resolve symbolic links in the parent's path, because a link such as `latest` will soon point to another backup.
     parents = await in_thread(chain, Directory(located(since).resolve())) if since is not None else []
     if len(parents) >= CHAIN_MAX:
@@ -93,8 +96,8 @@ async def back_up(
     # Download or decrypt the parents now, in a thread. Doing so during the scan would block the event loop.
     if parents and parents[-1][0].path.plain is None:
         await in_thread(partial(verify_chain, parents, keep=True))
-    setup = await setup_of(db, with_users=with_users)
-    index = await _index(db, directory, setup, parents, at, selection, warn)
+    setup = await setup_to_store(db, warn, with_users=with_users)
+    index = await _index(db, directory, parents, at, selection, warn)
     await in_thread(setup.write, directory.path)
     indexes = asyncio.Lock()
     queue = [part for part in index.parts if not part.done]
@@ -119,10 +122,23 @@ async def back_up(
     return index
 
 
+async def setup_to_store(db: nokv.AsyncClient, warn: Warn, *, with_users: bool | None) -> Setup:
+    """Like `setup_of`, and tells the operator if the backup will lack the users."""
+    setup = await setup_of(db, with_users=with_users)
+    if setup.policy is None and with_users is None:
+        warn("this user may not read the users and roles, so the backup lacks them: grant its role --gateway")
+    return setup
+
+
+def _is_base(path: Location) -> bool:
+    """Whether a backup is a base in a span of a continuous backup."""
+    resolved = path.resolve()
+    return resolved.name.startswith("base-") and bool((resolved / "..").entries(STATE_NAME).files)
+
+
 async def _index(
     db: nokv.AsyncClient,
     directory: Directory,
-    setup: Setup,
     parents: Chain,
     at: ClusterTime | None,
     selection: Selection,
@@ -143,7 +159,7 @@ async def _index(
             await first_key_in(db, wanted)
         await selection.check("the cluster", partial(first_key_in, db), warn)
 
-        await in_thread(setup.make_directory, directory.path)
+        await in_thread(directory.path.make)
         regions = [route.region for route in await db.cluster.regions()]
         now = at or await cluster_time(db)
         number = FORMAT if keys.is_everything else PARTIAL_FORMAT
@@ -163,7 +179,7 @@ def _parent_of(directory: Directory, parents: Chain, cluster_id: int, keys: KeyS
 
     base_dir, base = parents[-1]
     if base.format == SALVAGE_FORMAT:
-        raise BackupRefusedError(f"{base_dir.path} was read from damaged files: make a full backup")
+        raise BackupRefusedError(f"{base_dir.path} may lack acknowledged writes: make a full backup")
     if base.cluster_id != cluster_id:
         raise BackupRefusedError(f"{base_dir.path} is a backup of cluster {base.cluster_id}, not {cluster_id}")
     if not keys.is_everything and base.ranges != ranges_in(keys):

@@ -218,7 +218,7 @@ class PartWriter:
             pass
         self.last_key = scan.last_key
         self.changes = scan.changes
-        self._file = TemporaryFile() if path is None else open(path, "a+b")  # noqa: SIM115  # closed by finish or close
+        self._file = TemporaryFile() if path is None else self._target.append()  # noqa: SIM115  # closed by finish or close
         self._file.truncate(scan.good_bytes)
         self._file.seek(scan.good_bytes)
         if not scan.good_bytes:

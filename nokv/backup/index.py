@@ -25,7 +25,8 @@ PARTIAL_FORMAT: Final = 2
 CONTINUOUS_FORMAT: Final = 3
 """The directory has a continuous backup (continuous/). It has parts only if it continues an ordinary backup."""
 SALVAGE_FORMAT: Final = 4
-"""The backup was read from damaged files, and may lack keys or have older values (stopped.py)."""
+"""The backup was read from damaged files or too few replicas, and may lack keys or have older values
+(stopped.py)."""
 LOSSES_NAME: Final = "losses.json"
 """The file in which a backup of SALVAGE_FORMAT lists what it may lack, for the operator."""
 BOOK_NAME: Final = "backup.json"

@@ -42,7 +42,7 @@ from nokv.backup.restore_plan import (
     timing_of,
 )
 from nokv.backup.selection import ALL, Selection, Warn
-from nokv.backup.setup_restore import change_policy, change_settings
+from nokv.backup.setup_restore import DEFAULT_SETUP, SetupOptions, begin_setup, finish_setup
 from nokv.client.key_range import prefix_end
 from nokv.client.limits import Limits
 from nokv.client.lookup import Query
@@ -76,8 +76,7 @@ async def restore(
     selection: Selection = ALL,
     jobs: int = 8,
     renaming: Renaming = UNCHANGED,
-    with_users: bool = False,
-    with_settings: bool = False,
+    setup: SetupOptions = DEFAULT_SETUP,
     overwrite: bool = False,
     replace: bool = False,
     reset_clock: bool = False,
@@ -94,8 +93,7 @@ async def restore(
             at=at,
             selection=selection,
             renaming=renaming,
-            with_users=with_users,
-            with_settings=with_settings,
+            setup=setup,
             overwrite=overwrite,
             replace=replace,
             reset_clock=reset_clock,
@@ -120,8 +118,7 @@ async def carry_out(
         OSError: the disk failed.
     """
     assert jobs > 0
-    await change_settings(db, plan.setup)
-    await change_policy(db, plan.setup.before)
+    await begin_setup(db, plan.setup)
     # Compare the clocks again, because the operator may have taken a long time to confirm the plan.
     source_ms, shift_ms, jump_ms = await timing_of(db, plan.source, is_own=plan.is_own, reset_clock=plan.reset_clock)
     live = LivePairs(plan.source.chain, plan.ranges, source_ms, plan.renaming)
@@ -146,7 +143,7 @@ async def carry_out(
     with Flagged(LOW_PRIORITY_TRACE | PASSES_TRACE):
         deleted = await _delete_lacking(db, live, set(plan.stale)) if plan.expected.deleted else 0
     await writer.write(batches(live.blocks(SWEEPS, prefix_end(SWEEPS)), boundaries, limits))
-    await change_policy(db, plan.setup.after)
+    await finish_setup(db, plan.setup)
     return structs.replace(
         plan.expected,
         keys=writer.keys,

@@ -26,10 +26,9 @@ from nokv.backup.locations.threads import in_thread
 from nokv.backup.renaming import UNCHANGED, Renaming
 from nokv.backup.restore_order import definitions_in, is_definition, may_have_collections
 from nokv.backup.restore_space import NeededSpace
-from nokv.backup.restore_tables import TableMerge
+from nokv.backup.restore_tables import TableMerge, check_whole_tables
 from nokv.backup.selection import ALL, Selection, Warn, first_key_in
-from nokv.backup.setup import Setup, read_setup, restore_warnings, setup_of
-from nokv.backup.setup_restore import SetupPlan, plan_setup
+from nokv.backup.setup_restore import DEFAULT_SETUP, SetupOptions, SetupPlan, plan_setup_of
 from nokv.backup.source import Source, open_source
 from nokv.client.key_range import EVERYTHING, KeyRange, successor
 from nokv.client.limits import Limits
@@ -170,8 +169,7 @@ async def plan_restore(
     at: Ts | None = None,
     selection: Selection = ALL,
     renaming: Renaming = UNCHANGED,
-    with_users: bool = False,
-    with_settings: bool = False,
+    setup: SetupOptions = DEFAULT_SETUP,
     overwrite: bool = False,
     replace: bool = False,
     reset_clock: bool = False,
@@ -185,15 +183,16 @@ async def plan_restore(
         at: the moment to restore, by default the newest one in the backup.
         selection: the keys to restore. Other keys are neither written nor deleted, and may exist already.
         renaming: another prefix for the keys. All selected keys must have its old prefix.
-        with_users, with_settings: also add the users and roles, or the settings, that the cluster lacks.
+        setup: whether to add the users, roles and settings that the cluster lacks.
         overwrite: replace existing keys, and continue an interrupted restore. Keys that are not in the backup stay.
         replace: like `overwrite`, but keys that are not in the backup are deleted.
         reset_clock: do not move the oracle above the timestamp of the backup.
-        accept_loss: accept a backup that was read from damaged files.
-        warn: is called if the selection is implausible, or the cluster lacks rights or settings that the backup notes.
+        accept_loss: accept a backup of stopped nodes that may lack writes.
+        warn: is called if the selection is implausible, or users or settings of the cluster differ from the backup.
 
     Raises:
-        BackupRefusedError: the backup lacks the moment, the cluster contains keys, or its oracle must not be moved.
+        BackupRefusedError: the backup lacks the moment, the cluster contains keys, its oracle must not be moved,
+            a table would be damaged, or the keys would lose their protection.
         BackupDamagedError: the backup is damaged.
         SelectionError: the selection is misspelt.
         nokv.NokvError: the cluster failed, the user lacks a right, or a key or value is above a limit.
@@ -205,30 +204,32 @@ async def plan_restore(
     _check_loss(directory, source, accept_loss=accept_loss)
     origin, now = await history_of(db)
     is_own = bool(origin) and origin == source.origin and now > source.newest.ts
-    if at is None and is_own:
+    if at is None and (is_own or source.follows_other_history):
         _check_default_moment(source)
 
     index = source.chain[-1][1]
     ranges = [renaming.range(keys) for keys in _selected(selection, index.ranges)]
     await _check_selection(db, directory, source, selection, ranges, warn)
+    if renaming.old == renaming.new:
+        selection.check_table_names()
+        await check_whole_tables(db, _selected(selection, [EVERYTHING]) if accept_loss else ranges)
     if not (overwrite or replace):
         await _check_empty(db, ranges)
 
     access = await db.access.read()
     rights = own_rights(access)
     space = NeededSpace(access)
-    if (with_users or with_settings) and not rights.admin:
-        raise nokv.PermissionDeniedError("--with-users and --with-settings need the right admin")
-    setup = await _plan_users_and_settings(db, source, warn, is_own=is_own, users=with_users, settings=with_settings)
+    is_full = selection.keys.is_everything and renaming == UNCHANGED
+    is_in_place = index.cluster_id == await db.cluster.id() and origin <= index.ts < now
+    planned = await plan_setup_of(db, source, setup, warn, is_full=is_full, is_in_place=is_in_place)
     timing = await timing_of(db, source, is_own=is_own, reset_clock=reset_clock)
     if timing.jump_ms and not rights.admin:
         raise _jump_denied(timing.jump_ms)
 
     live = LivePairs(source.chain, ranges, timing.source_ms, renaming)
-    limits = setup.limits(db.limits)
+    limits = planned.limits(db.limits)
     writes = await asyncio.to_thread(_check_pairs, space.counting(live.blocks()), rights.write, limits)
     expired = live.expired  # read now, because the comparison below counts expired pairs again
-    _check_gap(source, writes, warn)
 
     changes = await _compare_with_cluster(db, live, writes, timing, rights.write, space, replace=replace)
     await _check_life_outside(db, ranges, timing.jump_ms)
@@ -255,7 +256,7 @@ async def plan_restore(
         overwritten=changes.overwritten,
         first_deleted=changes.first_deleted,
         renaming=renaming,
-        setup=setup,
+        setup=planned,
         heads=writes.heads,
         unchanged=changes.unchanged,
         stale=changes.stale,
@@ -299,8 +300,12 @@ def _keys_in(db: nokv.AsyncClient, keys: KeyRange, *, keys_only: bool = True) ->
 
 
 def _check_default_moment(source: Source) -> None:
-    """Refuse a restore into the backup's own cluster if the operator has chosen no moment, and the newest moment is not
-    a safe default. `_continuous` in source.py decides this by setting `Source.choices`."""
+    """Refuse a restore without a chosen moment if the newest moment is not a safe default (see Source)."""
+    if source.follows_other_history:
+        raise BackupRefusedError(
+            "the backup has several histories, because its cluster was rebuilt, recovered or rolled back, and the "
+            f"newest may lack the data: choose a moment with --at; the backup covers {source.choices}"
+        )
     if source.choices:
         raise BackupRefusedError(
             "the newest moment of the backup is from this cluster, and may have the mistake or loss that you want "
@@ -311,18 +316,9 @@ def _check_default_moment(source: Source) -> None:
 def _check_loss(directory: Directory, source: Source, *, accept_loss: bool) -> None:
     if source.chain[-1][1].format == SALVAGE_FORMAT and not accept_loss:
         raise BackupRefusedError(
-            f"{directory.path} was read from damaged files, and {LOSSES_NAME} lists what it may lack: "
-            "give --accept-loss to restore it"
+            f"{directory.path} may lack acknowledged writes, which {LOSSES_NAME} lists: prefer a complete backup, or "
+            "give --accept-loss"
         )
-
-
-def _check_gap(source: Source, writes: _Writes, warn: Warn) -> None:
-    """Warn if the newest moment follows a gap in the backup, or refuse if that moment also has no key to restore."""
-    if source.gap:
-        text = f"follows a gap ({source.gap}): --at chooses a moment; the backup covers {source.choices}"
-        if not writes.keys:
-            raise BackupRefusedError(f"the newest moment has no key to restore, and {text}")
-        warn(f"the newest moment {text}")
 
 
 # ---- the selection --------------------------------------------------------------------------------------------------
@@ -374,20 +370,6 @@ def _first_in_backup(directory: Directory, source: Source, selected: KeySet, key
 
 
 # ---- the present state of the cluster -------------------------------------------------------------------------------
-
-
-async def _plan_users_and_settings(
-    db: nokv.AsyncClient, source: Source, warn: Warn, *, is_own: bool, users: bool, settings: bool
-) -> SetupPlan:
-    """Plan which users, roles and settings to add. If the backup is from another cluster, warn of what this cluster
-    will still lack afterwards."""
-    present = await setup_of(db, with_users=users)
-    wanted = await in_thread(read_setup, source.setup_directory) if users or settings else Setup()
-    setup = plan_setup(wanted, present, warn, users=users, settings=settings)
-    if not is_own:
-        for warning in restore_warnings(source.setup_directory, setup.applied_to(present)):
-            warn(warning)
-    return setup
 
 
 async def _compare_with_cluster(

@@ -1,6 +1,7 @@
-"""Keeps a table consistent when `--overwrite` combines its restored records with newer records."""
+"""Keeps a table consistent when a restore combines restored keys with newer ones, because it has `--overwrite` or
+selects only a part of the table."""
 
-from collections.abc import Container
+from collections.abc import Container, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -8,7 +9,39 @@ from msgspec import structs
 
 import nokv
 from nokv.backup.errors import BackupRefusedError
+from nokv.backup.index import outside
+from nokv.client.key_range import KeyRange, prefix_end
+from nokv.region.structures import StructureKind, structures_cut_by
 from nokv.tables.definition import Definition, Layout
+
+
+async def check_whole_tables(db: nokv.AsyncClient, ranges: Sequence[KeyRange]) -> None:
+    """Refuse to restore ranges that separate records of a table in the cluster from their index entries.
+
+    Raises:
+        BackupRefusedError, nokv.NokvError.
+    """
+    cuts = [structures_cut_by(bound) for keys in ranges for bound in (keys.start, keys.end)]
+    for start in sorted({cut[0].start for cut in cuts if cut and cut[0].kind is StructureKind.TABLE}):
+        layout = Layout(start.split(b"/")[1].decode())
+        if (raw := await db.get(layout.definition)) is None:
+            continue
+        cuts_partition = any(len(cut) > 1 and cut[0].start == start for cut in cuts)
+        for name, index in layout.decoded(raw).indexes.items():
+            if cuts_partition if index.local else _separates(ranges, layout.records, layout.entries(name)):
+                raise BackupRefusedError(
+                    f"the restore has only a part of the table {layout.name}, so its index {name} would differ from "
+                    f"the records: restore the whole table with --table {layout.name}, or beside it with --to-table"
+                )
+
+
+def _separates(ranges: Sequence[KeyRange], *prefixes: bytes) -> bool:
+    """Whether the ranges have some of the keys with these prefixes, but not all of them."""
+
+    def touches(some: Sequence[KeyRange]) -> bool:
+        return any(not keys.within(prefix, prefix_end(prefix)).is_empty for keys in some for prefix in prefixes)
+
+    return touches(ranges) and touches(outside(ranges))
 
 
 def _records_fit(now: Definition, then: Definition, dropped: Container[str]) -> bool:

@@ -5,12 +5,11 @@ compares each prefix with the keys that exist:
 
 - A table that does not exist is refused. A prefix without keys is refused if a similar spelling has keys.
 - Any other prefix without keys gets a warning, because it may be right and only be empty today.
-- A prefix gets a warning if it covers only a part of a table, or selects tables by the beginning of their names.
 """
 
 import re
 import shlex
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Final
 
@@ -18,13 +17,13 @@ import nokv
 from nokv.access.rights import KeySet
 from nokv.client.key_range import KeyRange, prefix_end
 from nokv.proto.key_text import encode
+from nokv.proto.table_keys import unfinished_table_name
 from nokv.tables.definition import TABLES, Layout
 
 Warn = Callable[[str], None]
 FirstKey = Callable[[KeyRange], Awaitable[bytes | None]]
 """Finds the lowest key in a range; None if the range has no key."""
 
-TABLES_SHOWN_MAX: Final = 5
 
 _WILDCARD: Final = re.compile(rb"\.?\*|[?%\[]")
 _QUOTED: Final = re.compile(rb"""b?(["'])(.*)\1""")
@@ -63,7 +62,6 @@ class Selection:
                 warn("--prefix is empty, so it selects all keys")
                 continue
             if await source(_range_of(prefix)) is not None:
-                await _check_tables(prefix, [source] if target is None else [source, target], warn)
                 continue
             fault = f"{name} has no key with the prefix {_shown(prefix)}"
             fault += ", and a prefix is no pattern" if _WILDCARD.search(prefix) else ""
@@ -74,6 +72,14 @@ class Selection:
             if likely and (target is None or await target(_range_of(prefix)) is None):
                 raise SelectionError(f"{fault}: give {likely}")
             warn(f"{fault}; you may have meant {likely}" if likely else fault)
+
+    def check_table_names(self) -> None:
+        """Raise SelectionError if a prefix ends inside the name of a table."""
+        for prefix in self._prefixes:
+            if name := unfinished_table_name(prefix):
+                raise SelectionError(
+                    f"--prefix {_shown(prefix)} covers every table whose name begins with {name}: give --table {name}"
+                )
 
 
 ALL: Final = Selection()
@@ -117,29 +123,3 @@ async def _likely_option(prefixes: Iterable[bytes], source: FirstKey) -> str:
 
 def _table_of(key: bytes) -> bytes:
     return key.removeprefix(TABLES).partition(b"/")[0]
-
-
-async def _check_tables(prefix: bytes, places: Sequence[FirstKey], warn: Warn) -> None:
-    if not prefix.startswith(TABLES) or prefix == TABLES:
-        return
-    table, slash, inside = prefix.removeprefix(TABLES).partition(b"/")
-    if inside:
-        warn(f"--prefix {_shown(prefix)} has only a part of a table and its indexes: give --table {_shown(table)}")
-    elif not slash:
-        covered = {name for place in places for name in await _tables_in(_range_of(prefix), place)}
-        if others := sorted(covered - {table})[:TABLES_SHOWN_MAX]:
-            also = "also " if table in covered else ""
-            names = ", ".join(map(_shown, others))
-            warn(
-                f"--prefix {_shown(prefix)} {also}covers every table with a longer name, such as {names}: "
-                f"--table {_shown(table) if table in covered else 'NAME'} selects a single table"
-            )
-
-
-async def _tables_in(keys: KeyRange, place: FirstKey) -> list[bytes]:
-    """The names of the first tables in a range, enough to show TABLES_SHOWN_MAX besides the wanted table."""
-    names: list[bytes] = []
-    while len(names) <= TABLES_SHOWN_MAX and not keys.is_empty and (key := await place(keys)) is not None:
-        names.append(_table_of(key))
-        keys = KeyRange(prefix_end(b"%s%s/" % (TABLES, names[-1])), keys.end)
-    return names

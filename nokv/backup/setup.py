@@ -1,13 +1,9 @@
-"""cluster.json: how the cluster of a backup was set up. A restore applies it on request (setup_restore.py), and
-otherwise warns of what the new cluster lacks. Above all, keys that access rights have protected must not become
-readable unnoticed.
+"""cluster.json: the settings, users and roles of a backup's cluster, which a restore applies (setup_restore.py).
 
-The setup has its own file, because older versions refuse unknown fields in the index. A backup is complete even without
-this file.
+The setup has its own file, because older versions refuse unknown fields in the index. The keys can be restored without
+it, but then nothing says whether access control has protected them. So access.json repeats this one fact.
 """
 
-import json
-from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final
 
@@ -21,69 +17,59 @@ from nokv.backup.locations.location import Location
 from nokv.proto.access import AccessPolicy
 
 SETUP_NAME: Final = "cluster.json"
+ACCESS_NAME: Final = "access.json"
+SETUP_NAMES: Final = (SETUP_NAME, ACCESS_NAME)
+_VERSIONS_WITHOUT_SETUP: Final = ("0.1.", "0.2.", "0.3.0.dev")
 
 
 class Setup(Struct, frozen=True):
-    """The content of the file."""
+    """The content of the files."""
 
     access_enabled: bool = False
     settings: dict[str, Any] | None = None
     """The settings that are stored in the control plane, or None if they could not be read."""
     policy: AccessPolicy | None = None
-    """All users and roles, with the hashes of the passwords. None if the backup was made without --with-users."""
-
-    def make_directory(self, path: Location) -> None:
-        """Create the directory of a backup unless it exists. Raises OSError.
-
-        If access rights protect the keys, or the backup contains users, only the owner can access the new directory.
-        """
-        path.make(private=self.access_enabled or self.policy is not None)
+    """All users and roles, with the hashes of the passwords. None if the backup was made without them."""
 
     def write(self, directory: Location) -> None:
-        """Replace the file durably. Raises OSError."""
-        (directory / SETUP_NAME).update(lambda _present: msgspec.json.format(msgspec.json.encode(self)) + b"\n")
+        """Replace the files durably. Raises OSError."""
+        (directory / ACCESS_NAME).update(lambda _present: _encoded(Setup(self.access_enabled)))
+        (directory / SETUP_NAME).update(lambda _present: _encoded(self))
 
 
-async def setup_of(db: nokv.AsyncClient, *, with_users: bool = False) -> Setup:
-    """The setup of a running cluster. Raises NokvError."""
+def _encoded(setup: Setup) -> bytes:
+    return msgspec.json.format(msgspec.json.encode(setup)) + b"\n"
+
+
+async def setup_of(db: nokv.AsyncClient, *, with_users: bool | None = None) -> Setup:
+    """The setup of a running cluster. By default it has the users if this user may read them. Raises NokvError."""
     settings = None
     # The settings stay unknown if the user lacks the right monitor, or the nodes are too old for this request.
     with suppress(nokv.PermissionDeniedError, nokv.ProtocolError):
         settings = await db.cluster.settings()
     reply = await db.access.read()
-    if with_users and not own_rights(reply).gateway:
+    sees_users = own_rights(reply).gateway
+    if with_users and not sees_users:
         raise nokv.PermissionDeniedError("this user sees only itself: --with-users needs the right gateway or admin")
-    return Setup(reply.policy.enabled, settings, reply.policy if with_users else None)
+    return Setup(reply.policy.enabled, settings, reply.policy if sees_users and with_users is not False else None)
 
 
-def read_setup(directory: Location) -> Setup:
-    """The setup in a backup. Returns an empty Setup if the file is missing. Raises BackupDamagedError and OSError."""
-    content, _version = (directory / SETUP_NAME).read()
-    try:
-        return Setup() if content is None else msgspec.json.decode(content, type=Setup)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise BackupDamagedError(f"{directory / SETUP_NAME}: {error}") from error
+def read_setup(directory: Location, version: str) -> tuple[Setup, str]:
+    """As much of a backup's setup as can be read, and the fault of cluster.json ("" if it has none). If both files are
+    lost, the keys count as protected. `version` has made the backup.
 
-
-def restore_warnings(directory: Location, target: Setup) -> Iterator[str]:
-    """Warnings about access rights and settings that `target` lacks. A damaged file does not prevent a restore."""
-    try:
-        source = read_setup(directory)
-    except (OSError, BackupDamagedError) as error:
-        yield f"{directory / SETUP_NAME} cannot be read ({error}): check the access rights and settings of this cluster"
-        return
-    if source.access_enabled and not target.access_enabled:
-        remedy = "Give --with-users" if source.policy else "Add the users, and run `nokv-node access enable`"
-        yield (
-            "the backup's cluster had access rights enabled, and this cluster has not: every client that can connect "
-            f"may read and change the restored keys. {remedy}"
-        )
-    if source.settings and target.settings is not None:
-        lacking = [
-            f"{path} {json.dumps(value)}" for path, value in source.settings.items() if path not in target.settings
-        ]
-        if lacking:
-            yield (
-                f"the backup's cluster had settings that this cluster lacks: {', '.join(lacking)}. "
-                "Give --with-settings, or use `nokv-node config set --cluster`"
-            )
+    Raises:
+        OSError: the storage failed.
+    """
+    faults: list[str] = []
+    for name in SETUP_NAMES:
+        try:
+            content, _version = (directory / name).read()
+            if content is not None:
+                return msgspec.json.decode(content, type=Setup), "".join(faults)
+            if version.startswith(_VERSIONS_WITHOUT_SETUP):
+                return Setup(), ""
+            faults.append(f"{directory / name} is missing")
+        except (msgspec.DecodeError, UnicodeDecodeError, BackupDamagedError, PermissionError) as error:
+            faults.append(f"{directory / name} cannot be read ({error})")
+    return Setup(access_enabled=True), faults[0]

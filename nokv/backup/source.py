@@ -10,14 +10,14 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from nokv.access.rights import KeySet
-from nokv.backup.continuous.archive import Archive, Span, covered
+from nokv.backup.continuous.archive import ROLLED_BACK, Archive, Span, covered
 from nokv.backup.continuous.moments import time_of
 from nokv.backup.continuous.replay import chain_at, span_at
 from nokv.backup.errors import BackupRefusedError
 from nokv.backup.files import Chain, Directory, chain, verify_chain
 from nokv.backup.index import BackupIndex
 from nokv.backup.locations.location import Location
-from nokv.backup.setup import SETUP_NAME
+from nokv.backup.setup import SETUP_NAMES
 from nokv.proto.ids import Ts
 
 
@@ -39,9 +39,8 @@ class Source(NamedTuple):
     into the same cluster. `_check_default_moment` in restore_plan.py then refuses such a restore. The newest moment is
     unsafe in two cases. If a follower runs, it has also recorded the mistake that the operator wants to undo. If the
     backup has a gap, the operator may want the state before the gap."""
-    gap: str = ""
-    """The reason for the gap before the newest moment. It is set only if no moment was chosen, and the backup still has
-    moments before the gap."""
+    follows_other_history: bool = False
+    """Whether no moment was chosen, and the backup has, or may have, earlier moments of another history."""
 
 
 def open_source(files: ExitStack, directory: Directory, at: Ts | None, keys: KeySet) -> Source:
@@ -67,10 +66,20 @@ def _continuous(files: ExitStack, archive: Archive, at: Ts | None, keys: KeySet,
         (other.state for other in (span, *spans) if other.state.origin == state.origin), key=attrgetter("position")
     )
     newest = replace(found[-1][1], ts=last.position, made=last.time_at(last.position).made)
-    has_gap = at is None and len(archive.span_numbers()) - sum(other.first is None for other in spans) > 1
-    choices = covered(spans) if has_gap or (at is None and archive.is_followed()) else ""
-    setup_directory = span.path if span.path.entries(SETUP_NAME).files else found[-2][0].path
-    return Source(found, newest, setup_directory, state.origin, state.lead_ms, choices, state.gap if has_gap else "")
+    earlier = [other for other in spans if other.number < span.number and other.first is not None]
+    has_unreadable = len(archive.span_numbers()) > len(spans)
+    is_other = has_unreadable or any(not _is_one_history(spans, other, span) for other in earlier)
+    choices = covered(spans) if at is None and (earlier or is_other or archive.is_followed()) else ""
+    has_setup = any(span.path.entries(name).files for name in SETUP_NAMES)
+    setup_directory = span.path if has_setup else found[-2][0].path
+    return Source(found, newest, setup_directory, state.origin, state.lead_ms, choices, at is None and is_other)
+
+
+def _is_one_history(spans: list[Span], first: Span, last: Span) -> bool:
+    """Whether the cluster of `last` had all commits of `first`. A cluster that was started from older disks keeps its
+    origin."""
+    gaps = [span.state.gap for span in spans if first.number < span.number <= last.number]
+    return first.state.origin == last.state.origin and ROLLED_BACK not in gaps
 
 
 def _ordinary(directory: Directory, at: Ts | None, keys: KeySet) -> Source:

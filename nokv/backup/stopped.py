@@ -4,8 +4,10 @@ It makes the plan of a recovery (nokv.recovery) in memory: the logs are replayed
 is taken from its most advanced replica, and each transaction lock is committed or ignored. So the backup has the keys
 that a recovery of these nodes would have. The index has no part for a range that none of the nodes has.
 
-`salvage_stopped` also reads damaged directories (nokv.recovery.salvage). If the damage has cost anything, the backup
-has SALVAGE_FORMAT, and no part for the missing ranges. So a restore leaves the keys of these ranges alone.
+`salvage_stopped` also reads damaged directories (nokv.recovery.salvage).
+
+A backup that may lack an acknowledged write has SALVAGE_FORMAT, and lists the losses. It has no part for a missing
+range, so a restore leaves the keys of such a range alone.
 """
 
 import json
@@ -28,7 +30,7 @@ from nokv.backup.files import Directory, write_part
 from nokv.backup.index import LOSSES_NAME, PARTIAL_FORMAT, SALVAGE_FORMAT, BackupIndex, Part, numbered_parts, parts_of
 from nokv.backup.locations.location import Location
 from nokv.backup.selection import Warn
-from nokv.backup.setup import SETUP_NAME, Setup
+from nokv.backup.setup import SETUP_NAMES, Setup
 from nokv.client.key_range import KeyRange
 from nokv.mvcc.key_state import newest_version, outcome_of, read_value
 from nokv.mvcc.records import decode_commit, decode_lock
@@ -39,6 +41,7 @@ from nokv.proto.region import Region
 from nokv.recovery.control_plane import backup_timestamp, load_state
 from nokv.recovery.directory import read_node, survey_node
 from nokv.recovery.plan import Loss, Plan, make_plan
+from nokv.recovery.report import report_of
 from nokv.recovery.salvage.sources import Salvage, combine
 from nokv.recovery.salvage.store import salvage_store
 from nokv.settings.cluster import settings_in
@@ -51,6 +54,7 @@ Ranges = Sequence[tuple[Region, Engine]]
 FINDINGS_SHOWN_MAX: Final = 10
 """Number of damages that are shown to the operator. LOSSES_NAME lists all."""
 
+_RANGE_FIELDS: Final = ("start", "end", "stores", "loss", "complete_until_ts", "complete_until", "unconfirmed_entries")
 _LOCK: Final = ColumnFamily.LOCK
 
 
@@ -59,7 +63,7 @@ def back_up_stopped(
     path: Location,
     progress: Progress,
     *,
-    with_users: bool = False,
+    with_users: bool = True,
     warn: Warn = lambda _text: None,
 ) -> tuple[BackupIndex, Plan]:
     """Back up stopped nodes into a directory. Returns the index, and the plan that says what the backup may lack.
@@ -92,8 +96,9 @@ def back_up_stopped(
         parts = tuple(part for part, planned in all_parts if planned.loss is not Loss.ALL)
         made = ClusterTime(ts, plan.wall_ms).made
         index = BackupIndex(PARTIAL_FORMAT, plan.cluster_id, ts, made, nokv.__version__, parts)
-        setup = _setup_of(plan.control.records, with_users=with_users)
-        _begin(directory, index, setup)
+        if any(planned.loss is not Loss.NONE for planned in plan.ranges):
+            index = replace(index, format=SALVAGE_FORMAT)
+        _begin(directory, index, _setup_of(plan.control.records, with_users=with_users), planned_losses(plan))
         return _write_parts(directory, index, [engine for _region, engine in ranges], progress), plan
 
 
@@ -102,7 +107,7 @@ def salvage_stopped(
     path: Location,
     progress: Progress,
     *,
-    with_users: bool = False,
+    with_users: bool = True,
     warn: Warn = lambda _text: None,
 ) -> tuple[BackupIndex, Salvage]:
     """Like `back_up_stopped`, but skips damage. Returns the index, and the salvage that says what the backup may lack.
@@ -121,13 +126,21 @@ def salvage_stopped(
         parts = numbered_parts([KeyRange(source.start, source.end) for source in salvage.sources])
         made = ClusterTime(salvage.ts, salvage.wall_ms).made
         index = BackupIndex(PARTIAL_FORMAT, salvage.cluster_id, salvage.ts, made, nokv.__version__, parts)
-        if salvage.findings and (index.missing or salvage.doubtful or salvage.control is None):
+        if index.missing or salvage.doubtful or (salvage.findings and salvage.control is None):
             index = replace(index, format=SALVAGE_FORMAT)
         setup = None if salvage.control is None else _setup_of(salvage.control.records, with_users=with_users)
-        _begin(directory, index, setup)
-        if index.format == SALVAGE_FORMAT:
-            (path / LOSSES_NAME).update(lambda _present: json.dumps(losses_of(index, salvage), indent=2).encode())
+        _begin(directory, index, setup, losses_of(index, salvage))
         return _write_parts(directory, index, [source.replica.engine for source in salvage.sources], progress), salvage
+
+
+def planned_losses(plan: Plan) -> dict[str, object]:
+    """What a backup of intact directories may lack, as in the report of a recovery."""
+    report = report_of(plan)
+    return {
+        "ranges": [{name: fields[name] for name in _RANGE_FIELDS} for fields in report["ranges"]],
+        "transactions": report["transactions"],
+        "unlisted_until_ts": report["unlisted_until_ts"],
+    }
 
 
 def losses_of(index: BackupIndex, salvage: Salvage) -> dict[str, object]:
@@ -149,19 +162,18 @@ def _setup_of(control_records: Iterable[tuple[bytes, bytes]], *, with_users: boo
     return Setup(is_enabled(records), settings_in(records), policy_of(records) if with_users else None)
 
 
-def _begin(directory: Directory, index: BackupIndex, setup: Setup | None) -> None:
+def _begin(directory: Directory, index: BackupIndex, setup: Setup | None, losses: dict[str, object]) -> None:
     """Write the first files of a backup, and remove those of an interrupted backup. `setup` is None if it is lost."""
     path = directory.path
-    if setup is None:
-        path.make(private=True)  # access rights may have protected the keys
-    else:
-        setup.make_directory(path)
+    path.make()
     directory.write_index(index)
-    for prefix in ("part-", LOSSES_NAME, SETUP_NAME):
+    for prefix in ("part-", LOSSES_NAME, *SETUP_NAMES):
         for interrupted in path.entries(prefix).files:
             (path / interrupted).remove()
     if setup is not None:
         setup.write(path)
+    if index.format == SALVAGE_FORMAT:
+        (path / LOSSES_NAME).update(lambda _present: json.dumps(losses, indent=2).encode())
 
 
 def _write_parts(

@@ -41,7 +41,7 @@ from nokv.client.key_range import KeyRange
 from nokv.proto.key_text import TextError as CodedTextError
 from nokv.proto.key_text import coded, decode, encode, text_of
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_UNEXPECTED
-from nokv.runtime.files import copy_owner, exclusive_file
+from nokv.runtime.files import Owner, copy_owner, exclusive_file
 from nokv.system.paths import exists, is_file
 from nokv.tables.definition import TABLES
 from nokv.tables.records.versions import Versions
@@ -204,7 +204,7 @@ def opened(path: Path | None) -> Iterator[IO[str]]:
         whole = path.resolve()
         with _replacement(whole) as part:
             if exists(whole):
-                copy_owner(whole.stat(), part.fileno())
+                copy_owner(Owner.of(whole), part.fileno())
             sink = gzip.GzipFile(whole.name, "wb", fileobj=part) if path.name.lower().endswith(".gz") else part
             with io.TextIOWrapper(sink, "utf-8", newline="") as text:
                 yield text

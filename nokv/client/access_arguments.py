@@ -6,6 +6,7 @@ from nokv.client.errors import UsageError
 from nokv.client.limits import BytesLike, as_bytes
 from nokv.proto.access import LIMIT_MAX, Role
 from nokv.proto.public_keys import NOT_PUBLIC, is_secret_or_mistyped
+from nokv.proto.table_keys import unfinished_table_name
 
 
 def role_of(
@@ -13,6 +14,16 @@ def role_of(
 ) -> Role:
     flags = bool(monitor), bool(admin), bool(gateway)
     return Role(as_text("the role", name), _prefixes("read", read), _prefixes("write", write), *flags)
+
+
+def new_rights(role: Role) -> Role:
+    """Check rights that a role is about to get. Raises UsageError if a prefix would cover the neighbours of a table."""
+    for prefix in role.read + role.write:
+        if name := unfinished_table_name(prefix):
+            raise UsageError(
+                f"the prefix _table/{name} covers every table whose name begins with {name}: give _table/{name}/"
+            )
+    return role
 
 
 def as_limit(argument: str, limit: int) -> int:

@@ -43,3 +43,10 @@ def local_index_of(key: bytes, records: bytes) -> str | None:
         return None
     mark = _INDEX_MARK.match(key, end) if (end := column_end(key, at)) else None
     return None if mark is None else mark[1].decode()
+
+
+def unfinished_table_name(prefix: bytes) -> str:
+    """NAME if a prefix is `_table/NAME` and ends with no separator, so that it covers tables with longer names too.
+    Otherwise ""."""
+    found = re.fullmatch(rb"_table/([A-Za-z0-9_.-]*[A-Za-z0-9])", prefix)
+    return found[1].decode() if found else ""

@@ -8,37 +8,51 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from mmap import mmap
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from nokv.system import files
 
 _READ_BITS: Final = 0o444
 
 
-def copy_owner(model: os.stat_result, handle: int) -> None:
+class Owner(NamedTuple):
+    """The owner, group and mode of a file. An id of -1 leaves the owner or the group as it is."""
+
+    uid: int
+    gid: int
+    mode: int
+
+    @staticmethod
+    def of(path: Path) -> Owner:
+        """The owner of an existing file. Raises OSError."""
+        found = path.stat()
+        return Owner(found.st_uid, found.st_gid, found.st_mode & 0o777)
+
+
+def copy_owner(model: Owner, handle: int) -> None:
     """Give the open file `handle` the owner, group and mode of `model`, as far as this user and the file system allow.
     If `handle` is a directory, users who may read `model` may also enter that directory. Raises OSError."""
     if sys.platform == "win32":
         return
-    mode = model.st_mode & 0o777
+    mode = model.mode
     present = os.fstat(handle)
     if stat.S_ISDIR(present.st_mode):
         mode |= (mode & _READ_BITS) >> 2 | present.st_mode & stat.S_ISGID
     with suppress(OSError):
-        os.fchown(handle, -1, model.st_gid)  # unlike a change of the owner, a change of the group does not need root
+        os.fchown(handle, -1, model.gid)  # unlike a change of the owner, a change of the group does not need root
     with suppress(OSError):
         os.fchmod(handle, mode)
     with suppress(OSError):
-        os.fchown(handle, model.st_uid, -1)
+        os.fchown(handle, model.uid, -1)
 
 
-def copy_owner_to_tree(model: os.stat_result, path: Path) -> None:
+def copy_owner_to_tree(model: Owner, path: Path) -> None:
     """Call `copy_owner` for all files and directories of this user at and below a path. Symbolic and hard links are
     skipped: if root runs the command, a link could make it give away a file outside the tree. Raises OSError."""
     _copy_to_entry(model, str(path), None)
 
 
-def _copy_to_entry(model: os.stat_result, name: str, directory: int | None) -> None:
+def _copy_to_entry(model: Owner, name: str, directory: int | None) -> None:
     if sys.platform == "win32":
         raise NotImplementedError("only nodes need this")
     try:
@@ -57,10 +71,16 @@ def _copy_to_entry(model: os.stat_result, name: str, directory: int | None) -> N
         os.close(handle)
 
 
-def replace_file(path: Path, content: bytes | mmap, *, fresh: Path | None = None) -> None:
-    """Replace a file atomically and durably, and keep its owner and mode.
+def private_opener(path: str, flags: int) -> int:
+    """An `opener` for `open`, with which only the owner can access a new file."""
+    return os.open(path, flags, 0o600)
+
+
+def replace_file(path: Path, content: bytes | mmap, *, fresh: Path | None = None, owner: Owner | None = None) -> None:
+    """Replace a file atomically and durably.
 
     Args:
+        owner: the owner and mode of the new file. The default is those of the replaced file.
         fresh: the temporary file. The default is `path` with its suffix replaced by .new.
 
     Raises:
@@ -68,9 +88,11 @@ def replace_file(path: Path, content: bytes | mmap, *, fresh: Path | None = None
     """
     fresh = fresh or path.with_suffix(".new")
     fresh.unlink(missing_ok=True)  # another user may have left a temporary file that this user cannot write
-    with open(fresh, "xb") as file:
-        with suppress(FileNotFoundError):
-            copy_owner(path.stat(), file.fileno())
+    with suppress(FileNotFoundError):
+        owner = owner or Owner.of(path)
+    with open(fresh, "xb", opener=owner and private_opener) as file:
+        if owner is not None:
+            copy_owner(owner, file.fileno())
         file.write(content)
         file.flush()
         files.sync_file(file.fileno())

@@ -8,10 +8,10 @@ The *follower* is the process `backup --follow`, which writes the log; it has no
     backup.json                 format 3, which older versions refuse. If an ordinary backup was continued, its parts
                                 stay listed here, and it is the first base of the first span
     follow.lock  prune.lock  read.lock
-    pruned-00001-<timestamp>    in an object store: hides the older bases of this span
+    pruned-00001-<timestamp>    hides the older bases of this span: in an object store, or the ordinary backup
     span-00001/                 a time without a gap, in one history of the cluster (archive.py)
         span.json               the position up to which the log is complete, and where the log ends
-        cluster.json            the last known setup of the cluster (nokv.backup.setup)
+        cluster.json            with access.json: the last known setup of the cluster (nokv.backup.setup)
         base-<timestamp>/       an ordinary, complete backup
         base.new/               the base that the follower is writing
         log-<timestamp>.nkl     commits above the timestamp, in commit order (log.py)

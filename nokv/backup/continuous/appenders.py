@@ -13,7 +13,6 @@ from nokv.backup.continuous.log import Log, LogEnd, Segment, SegmentReader, empt
 from nokv.backup.errors import BackupDamagedError, WriteConflictError
 from nokv.backup.locations.location import ABSENT
 from nokv.proto.kv import KeyChange
-from nokv.runtime.files import replace_file
 from nokv.system import files
 from nokv.system.paths import is_missing
 
@@ -91,14 +90,14 @@ class FileAppender:
             return replace(end, offset=file.tell(), checksum=checksum)
 
     def _begin(self, end: LogEnd) -> None:
-        replace_file(self._path / end.last.name, encode_head(end), fresh=self._path / "log.new")
+        (self._log.path / end.last.name).write(encode_head(end), ABSENT)
 
     def _opened_at(self, end: LogEnd) -> BinaryIO:
         path = self._path / end.last.name
         if is_missing(path) or path.stat().st_size < end.offset:
             raise BackupDamagedError(f"{path} is missing or has fewer than {end.offset} bytes")
         os.truncate(path, end.offset)
-        return open(path, "ab")
+        return (self._log.path / end.last.name).append()
 
 
 def _sync(file: BinaryIO) -> None:

@@ -38,6 +38,8 @@ from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.proto.kv import KeyChange
 
 STATE_NAME: Final = "span.json"
+ROLLED_BACK: Final = "the cluster was rolled back to an older state"
+"""A reason for a gap. It is stored, and restores compare it."""
 _MARK: Final = "pruned-"
 WATCH_S: Final = 5.0
 WATCH_PAUSE_S: Final = 0.2

@@ -28,12 +28,12 @@ from msgspec.structs import replace
 import nokv
 from nokv.backup.clocks import ClusterTime, cluster_time
 from nokv.backup.continuous.appenders import appender_of
-from nokv.backup.continuous.archive import Archive, Span, SpanState, Witness
+from nokv.backup.continuous.archive import ROLLED_BACK, Archive, Span, SpanState, Witness
 from nokv.backup.continuous.locks import FOLLOW_LOCK, READ_LOCK
 from nokv.backup.continuous.log import LogEnd
 from nokv.backup.continuous.metrics import FollowerMetrics
 from nokv.backup.continuous.moments import time_of
-from nokv.backup.dump import back_up
+from nokv.backup.dump import back_up, setup_to_store
 from nokv.backup.errors import BackupDamagedError, BackupRefusedError, CredentialsExpiredError, StorageUnavailableError
 from nokv.backup.files import Directory, chain, verify_chain
 from nokv.backup.index import CONTINUOUS_FORMAT, PARTIAL_FORMAT, SALVAGE_FORMAT, BackupIndex
@@ -100,14 +100,14 @@ async def follow(
     tell: Tell,
     *,
     jobs: int = 4,
-    with_users: bool = False,
+    with_users: bool | None = None,
 ) -> None:
     """Begin or continue a continuous backup, until `stop` is set. An ordinary backup becomes the first base.
 
     Args:
         tell: receives a line for each event that the operator should know.
         jobs: number of ranges that are read at once for a base.
-        with_users: also store all users and roles.
+        with_users: whether to store all users and roles. By default they are stored if the user may read them.
 
     Raises:
         BackupRefusedError: the directory has other files, a backup of another cluster, or a follower.
@@ -127,7 +127,8 @@ async def follow(
             _check_cluster(archive, index, await db.cluster.id())
             async with db.watch():
                 pass  # a user who may not read all keys is refused before any file is created
-            await in_thread((await setup_of(db, with_users=with_users)).make_directory, archive.path)
+            await setup_to_store(db, lambda text: tell(f"warning: {text}"), with_users=with_users)
+            await in_thread(archive.path.make)
         # The executor is shut down before the follower's lock is released, so that no write happens without the lock.
         with await in_thread(archive.following), ThreadPoolExecutor(1, "nokv-backup") as disk:
             await _Follower(db, archive, disk, metrics, tell, jobs, with_users).run()
@@ -184,7 +185,7 @@ class _Follower:
     metrics: FollowerMetrics
     tell: Tell
     jobs: int
-    with_users: bool
+    with_users: bool | None
 
     async def run(self) -> NoReturn:
         span = await self._open()
@@ -375,7 +376,7 @@ class _SpanFollower:
         witness = self._witness
         ts = self._read_ts
         if witness is not None and not witness.agrees(await self._tail.value(witness.key, ts), ts):
-            raise _SpanEndedError("the cluster was rolled back to an older state")
+            raise _SpanEndedError(ROLLED_BACK)
 
     async def _write(self) -> NoReturn:
         while True:
@@ -486,9 +487,6 @@ class _SpanFollower:
             if index is not None and index.ts != ts:
                 raise BackupDamagedError(f"{fresh.path} was begun at another timestamp")
             if index is None or not index.complete:
-                # Create the base's directory here, because `back_up` might create it with access for its owner only.
-                # The permissions of the backup's top directory alone must decide who may read.
-                await in_thread(fresh.path.make)
                 await back_up(
                     follower.db,
                     fresh.path,

@@ -13,7 +13,8 @@ from typing import BinaryIO, Final
 
 from nokv.backup.errors import BackupRefusedError
 from nokv.backup.index import BOOK_NAME
-from nokv.runtime.files import copy_owner, copy_owner_to_tree
+from nokv.backup.locations.local import kept_owner, owner_in
+from nokv.runtime.files import Owner, copy_owner, copy_owner_to_tree, private_opener
 from nokv.system.paths import exists, is_missing, matching
 
 FOLLOW_LOCK: Final = "follow.lock"
@@ -23,7 +24,7 @@ LOCK_ATTEMPTS: Final = 20
 LOCK_PAUSE_S: Final = 0.05
 """`Locks.alone` retries a lock for one second, because `is_followed` or a process that was just killed may hold the
 lock for a moment."""
-_OWN_ENTRIES: Final = (BOOK_NAME, "*.lock", "span*")
+_OWN_ENTRIES: Final = (BOOK_NAME, "*.lock", "span*", "pruned-*")
 """Patterns for the permanent entries of the directory that a follower or pruner creates or replaces."""
 
 
@@ -39,16 +40,16 @@ class Locks:
         """Give a new file or directory, with its content, the owner and mode of the backup's files."""
         copy_owner_to_tree(self._model(), path)
 
-    def _model(self) -> os.stat_result:
-        """The status of a file whose owner and mode all files of the backup should have. The follower's lock is
-        preferred, because it is the only file that is never replaced."""
+    def _model(self) -> Owner:
+        """The owner and mode that all files of the backup should have. The owner is taken from the follower's lock if
+        possible, because it is the only file that is never replaced."""
         lock = self.path / FOLLOW_LOCK
-        return (lock if exists(lock) else self.path / BOOK_NAME).stat()
+        return kept_owner(lock if exists(lock) else self.path / BOOK_NAME, self.path)
 
     def _return_files(self) -> None:
         """Transfer all files of the current user to the backup's owner, including the files that an interrupted command
         has left."""
-        if (model := self._model()).st_uid != os.geteuid():
+        if (model := self._model()).uid != os.geteuid():
             for pattern in _OWN_ENTRIES:
                 for path in matching(self.path, pattern):
                     copy_owner_to_tree(model, path)
@@ -77,10 +78,9 @@ class Locks:
         """Open or create the file of an exclusive lock."""
         path = self.path / name
         if is_missing(path):
-            model = self._model() if exists(self.path / BOOK_NAME) else None
-            with suppress(FileExistsError), open(path, "xb") as file:
-                if model is not None:
-                    copy_owner(model, file.fileno())
+            model = self._model() if exists(self.path / BOOK_NAME) else owner_in(self.path)
+            with suppress(FileExistsError), open(path, "xb", opener=private_opener) as file:
+                copy_owner(model, file.fileno())
         try:
             return open(path, "r+b")  # NFS needs write access for the lock
         except PermissionError:

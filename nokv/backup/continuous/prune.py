@@ -3,12 +3,14 @@
 Nothing is removed before all files that stay are verified, because an operator needs the older moments if the newer
 moments are damaged. The state at the timestamp becomes a new base, and then older bases and segments are removed. After
 a crash at any step, all moments from this timestamp on can be restored, and the next run removes what is left.
+
+An ordinary backup that the follower has continued is only hidden, because increments may build on its files.
 """
 
 import errno
 import os
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from shutil import rmtree
@@ -25,7 +27,7 @@ from nokv.backup.errors import BackupDamagedError, BackupRefusedError
 from nokv.backup.files import Directory, chain, state_in, verify_chain, write_part
 from nokv.backup.index import ALL_KEYS, BOOK_NAME, FORMAT, Part
 from nokv.backup.locations.location import Location
-from nokv.backup.setup import SETUP_NAME
+from nokv.backup.setup import SETUP_NAMES, read_setup
 from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.runtime.files import sync_directory
 
@@ -80,7 +82,7 @@ def _plan(archive: Archive, before: Ts, now_ms: int, spans: list[Span]) -> Prune
         if at < newest and (position < before or not bases):
             plan.dropped.append(span)
             plan.lost.extend((begin, position) for begin in bases[:1])
-            plan.files.extend(_all_files(archive, span))
+            plan.files.extend(span.path.walk())
         elif bases:
             first = _first_kept(span, before, is_last=span is spans[-1])
             base_ts = max((ts for ts in bases if ts <= first), default=bases[0])
@@ -93,7 +95,7 @@ def _plan(archive: Archive, before: Ts, now_ms: int, spans: list[Span]) -> Prune
                 plan.files.extend(_files_before(archive, span, first))
 
     _check_rights(_changed_directories(archive, plan))
-    if plan.files:
+    if plan.files or plan.lost:
         for span, base_ts in needed:
             verify_span(span, base_ts)
     return plan
@@ -118,27 +120,15 @@ def _changed_directories(archive: Archive, plan: PrunePlan) -> set[Path | None]:
     return written | {file.local and file.local.parent for file, _size in plan.files}
 
 
-def _all_files(archive: Archive, span: Span) -> Iterator[tuple[Location, int]]:
-    yield from span.path.walk()
-    if archive.directory in span.bases().values():
-        yield from _base_files(archive, archive.directory)
-
-
 def _files_before(archive: Archive, span: Span, first: Ts) -> Iterator[tuple[Location, int]]:
-    for ts, base in span.stored_bases().items():
-        if ts < first:
-            yield from _base_files(archive, base)
+    for base in _bases_before(archive, span, first):
+        yield from base.path.walk()
     yield from span.log.files_up_to(first, span.state.end)
 
 
-def _base_files(archive: Archive, base: Directory) -> list[tuple[Location, int]]:
-    return _own_parts(archive) if base is archive.directory else base.path.walk()
-
-
-def _own_parts(archive: Archive) -> list[tuple[Location, int]]:
-    """The parts of the ordinary backup that the follower has continued."""
-    files = archive.path.entries("part-").files
-    return [(archive.path / name, files[name]) for name in sorted(files) if name.endswith(".nkb")]
+def _bases_before(archive: Archive, span: Span, first: Ts) -> list[Directory]:
+    """The bases to remove, which excludes the ordinary backup in the top directory."""
+    return [base for ts, base in span.stored_bases().items() if ts < first and base is not archive.directory]
 
 
 def _check_rights(directories: set[Path | None]) -> None:
@@ -188,8 +178,8 @@ def prune(archive: Archive, before: Ts, now_ms: int, approve: Callable[[PrunePla
 def _carry_out(archive: Archive, plan: PrunePlan, work: Location) -> None:
     for span in plan.dropped:
         with _removing(archive, span, LATEST):
-            for base in span.stored_bases().values():
-                _remove_base(archive, base, work)
+            for base in _bases_before(archive, span, LATEST):
+                _remove(base.path, work)
             _remove(span.path, work)
     for path in archive.hidden_spans():
         _remove(path, work)
@@ -201,12 +191,6 @@ def _carry_out(archive: Archive, plan: PrunePlan, work: Location) -> None:
             _write_base(archive, span, first, work)
             verify_chain(chain(Directory(span.base_path(first))))
             _remove_before(archive, span, first, work)
-    if archive.is_hidden(1):
-        # An interrupted pruning may have hidden span 1 without removing its base in the top directory.
-        _remove_base(archive, archive.directory, work)
-    if not archive.index().parts:
-        for part, _size in _own_parts(archive):
-            part.remove()
     if archive.locks is None:
         _renew(archive, plan)
 
@@ -215,11 +199,11 @@ def _renew(archive: Archive, plan: PrunePlan) -> None:
     """Upload old files again if they are still needed. Otherwise a lifecycle rule of the bucket could remove them,
     because they can be older than the first moment that is kept."""
     archive.directory.begin(archive.index())
-    files = [span.path / name for span in archive.spans() for name in (SETUP_NAME, span.state.end.last.name)]
+    files = [span.path / name for span in archive.spans() for name in (*SETUP_NAMES, span.state.end.last.name)]
     for span, first, base_ts in plan.cuts:
         if first == base_ts:  # the follower has not advanced, so no new base replaces this base
             for base, index in span.base_for(first):
-                files += [base.path / name for name in (BOOK_NAME, SETUP_NAME, *(part.file for part in index.parts))]
+                files += [base.path / name for name in (BOOK_NAME, *SETUP_NAMES, *(part.file for part in index.parts))]
         if first in (span.state.position, span.state.next_base):
             files += [later.path / STATE_NAME for later in archive.spans() if later.number >= span.number]
             # Leave out the span.json of the last span while a follower runs. A follower of version 0.4 would conclude
@@ -260,34 +244,36 @@ def _write_base(archive: Archive, span: Span, ts: Ts, work: Location) -> None:
         for part in (part for part in index.parts if not part.done):
             pairs = (pair for pair in state_in(state, *part.bounds()) if not 0 < pair[2] <= physical_ms(ts))
             base.add_part(index, write_part(base, part, pairs))
+    setup, fault = read_setup(span.path, index.nokv)
+    if not fault:  # a base can be restored alone
+        setup.write(base.path)
     _give_to_owner(archive, base.path)
     span.base_path(ts).publish(base.path)
 
 
-def _removing(archive: Archive, span: Span, before: Ts) -> AbstractContextManager[None]:
+@contextmanager
+def _removing(archive: Archive, span: Span, before: Ts) -> Iterator[None]:
     """Keep readers from using the files that are about to be removed, which serve only moments before `before`."""
-    # Usually only object stores use marks (files that hide pruned bases). But a local directory that was copied from a
-    # bucket has marks too, and readers obey them, so they must stay up to date.
-    if archive.locks is None or span.mark():
-        archive.mark_pruned(span, before)
-    return nullcontext() if archive.locks is None else archive.locks.removing()
+    # A local directory needs marks (files that hide pruned bases) only to hide the ordinary backup in it, or if it was
+    # copied from a bucket with its marks.
+    with nullcontext() if archive.locks is None else archive.locks.removing():
+        if archive.locks is None or span.mark() or _hides_own_base(archive, span, before):
+            archive.mark_pruned(span, before)
+        yield
+
+
+def _hides_own_base(archive: Archive, span: Span, before: Ts) -> bool:
+    return any(ts < before and base is archive.directory for ts, base in span.stored_bases().items())
 
 
 def _remove_before(archive: Archive, span: Span, base_ts: Ts, work: Location) -> None:
     """Make an existing base the first one of its span."""
-    older = [base for ts, base in span.stored_bases().items() if ts < base_ts]
+    older = _bases_before(archive, span, base_ts)
     with _removing(archive, span, base_ts):
         for base in older:
-            _remove_base(archive, base, work)
+            _remove(base.path, work)
         for segment, _size in span.log.files_up_to(base_ts, span.state.end):
             segment.remove()
-
-
-def _remove_base(archive: Archive, base: Directory, work: Location) -> None:
-    if base is archive.directory:  # the top directory must stay; `_carry_out` removes its parts at the end
-        base.write_index(msgspec.structs.replace(archive.index(), parts=(), parent=None))
-    else:
-        _remove(base.path, work)
 
 
 def _remove(path: Location, work: Location) -> None:

@@ -14,7 +14,7 @@ from io import BytesIO
 from mmap import ACCESS_READ, mmap
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import IO, Final, NamedTuple, Self
+from typing import IO, BinaryIO, Final, NamedTuple, Self
 
 from nokv.backup.errors import BackupRefusedError, StorageUnavailableError, WriteConflictError
 from nokv.backup.locations.cipher import CHUNK_BYTES, MAGIC, Cipher, encrypted_size
@@ -66,8 +66,12 @@ class Location(ABC):
         """The path from another directory to this one; None if it is in another storage."""
 
     @abstractmethod
-    def make(self, *, private: bool = False) -> None:
-        """Make a directory ready for writes. If `private` is set, only its owner can access a new directory."""
+    def make(self) -> None:
+        """Make a directory ready for writes."""
+
+    def append(self) -> BinaryIO:
+        """Open or create a file for reads and appends. REQUIRES: `plain` is set."""
+        raise NotImplementedError
 
     @abstractmethod
     def entries(self, prefix: str = "", after: str = "") -> Listing:

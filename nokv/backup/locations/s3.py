@@ -177,7 +177,7 @@ class S3Location(Location):
             return posixpath.relpath(f"/{self._key}", f"/{start._key}")
         return None
 
-    def make(self, *, private: bool = False) -> None:
+    def make(self) -> None:
         """Refuse a server without conditional writes, because a late request could overwrite newer data there."""
         if fault := (self / PROBE_NAME)._probe():
             raise StorageConfigError(f"{self}: the server {fault}; upgrade it, or back up to a directory and copy that")

@@ -155,8 +155,6 @@ def _prefixes(ctx: click.Context, _param: click.Parameter, texts: tuple[str, ...
     if ctx.command is not revoke_rights:
         for text in texts:
             warn_of_prefix(text)
-            if re.fullmatch(r"_table/[^/]*[A-Za-z0-9]", text):
-                warn(f"{text} covers all tables whose names begin like this: for one table, give {text}/")
     return prefixes
 
 

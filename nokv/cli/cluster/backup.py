@@ -37,7 +37,7 @@ from nokv.backup.renaming import UNCHANGED, Renaming
 from nokv.backup.restore import carry_out, verify
 from nokv.backup.restore_plan import Restored, RestorePlan, plan_restore
 from nokv.backup.selection import Selection, SelectionError
-from nokv.backup.setup_restore import SetupPlan
+from nokv.backup.setup_restore import SetupOptions, SetupPlan
 from nokv.cli.cluster import continuous_backup
 from nokv.cli.common.doubts import warn_of_ignored
 from nokv.cli.common.entry import CommandError
@@ -58,7 +58,7 @@ from nokv.runtime.exit_codes import (
 )
 from nokv.settings.cluster import is_cluster_wide
 from nokv.system import clocks
-lazy from nokv.backup.stopped import losses_of
+lazy from nokv.backup.stopped import losses_of, planned_losses
 lazy from nokv.cli.cluster import stopped_backup
 
 LINE_EVERY_S = 5.0
@@ -68,6 +68,7 @@ jobs_option = click.option(
     "--jobs", type=click.IntRange(1, 64), default=4, show_default=True, help="Parallel requests."
 )
 TIME = "an ISO 8601 time (local time without a zone), an age such as 15min or 7d, or a timestamp"
+FOR_REBUILD = "[default: in an administrator's full restore into another cluster without users]"
 key_option = click.option(
     "--encryption-key-file",
     "key_file",
@@ -155,7 +156,11 @@ def _renaming(prefixes: Sequence[str], tables: Sequence[str], to_prefix: str | N
 )
 @prefix_option
 @table_option
-@click.option("--with-users", is_flag=True, help="Also store all users and roles, with the hashes of their passwords.")
+@click.option(
+    "--with-users/--without-users",
+    default=None,
+    help="Store all users and roles, with the hashes of their passwords.  [default: if this user may read them]",
+)
 @click.option(
     "--verify",
     "verify_only",
@@ -197,7 +202,7 @@ def backup(
     since: Path | S3Url | None,
     prefixes: tuple[str, ...],
     tables: tuple[str, ...],
-    with_users: bool,
+    with_users: bool | None,
     verify_only: bool,
     follow: bool,
     metrics_addr: str | None,
@@ -222,8 +227,8 @@ def backup(
 
     With --follow, every later moment can be restored as well. The same command continues after any interruption.
 
-    With --data-dir, the exit code is 3 if no directory has a replica of some keys. The backup then has all other keys.
-    With --skip-damaged, it is 12 if damage has cost any data.
+    With --data-dir, the exit code is 3 if the directories lack a majority of some region, so that writes may be
+    missing. With --skip-damaged, it is 12 if damage has cost any data. Such a backup needs `restore --accept-loss`.
     """
     form = _only_form(
         {
@@ -252,7 +257,7 @@ def backup(
     with explained_failures():
         if data_dirs:
             back_up_nodes = _salvage_stopped if skip_damaged else _back_up_stopped
-            return back_up_nodes(location, data_dirs, with_users=with_users, as_json=as_json)
+            return back_up_nodes(location, data_dirs, with_users=with_users is not False, as_json=as_json)
         if follow:
             run_with_client(
                 connect,
@@ -273,7 +278,7 @@ def backup(
             code = continuous_backup.show(archive, verify=verify_only, as_json=as_json)
             return EXIT_FINE if exit_zero else code
         elif verify_only:
-            _verify(location, as_json=as_json)
+            return _verify(location, as_json=as_json)
         else:
             parent = None if since is None else open_location(since, location.cipher)
             work = partial(back_up, since=parent, selection=selection, with_users=with_users, jobs=jobs, warn=warn)
@@ -322,26 +327,31 @@ def _check_data_dirs(data_dirs: Sequence[Path], url: str | None, *, skip_damaged
         raise click.UsageError("a data directory is named twice")
 
 
-def _verify(folder: Location, *, as_json: bool) -> None:
+def _verify(folder: Location, *, as_json: bool) -> int:
     indexes = verify(Directory(folder))
-    if indexes[-1][1].format == SALVAGE_FORMAT:
-        warn(f"the backup was read from damaged files, and {LOSSES_NAME} lists what it may lack")
+    newest = indexes[-1][1]
+    has_losses = newest.format == SALVAGE_FORMAT
     if as_json:
-        emit_json("nokv.backup-verify.v1", {"folder": str(folder), "chain": [index.ts for _at, index in indexes]})
+        chain = [index.ts for _at, index in indexes]
+        emit_json("nokv.backup-verify.v1", {"folder": str(folder), "chain": chain, "has_losses": has_losses})
     else:
-        click.echo(f"{folder}: sound; {len(indexes)} backups, newest at timestamp {indexes[-1][1].ts}")
-        for keys in indexes[-1][1].missing:
+        verdict = (
+            f"incomplete: the files are intact, but may lack the writes in {LOSSES_NAME}" if has_losses else "sound"
+        )
+        click.echo(f"{folder}: {verdict}; {len(indexes)} backups, newest at timestamp {newest.ts}")
+        for keys in newest.missing:
             click.echo(f"the backup lacks {range_text(keys.start, keys.end)}")
+    return EXIT_DEGRADED if has_losses else EXIT_FINE
 
 
 def _back_up_stopped(folder: Location, data_dirs: Sequence[Path], *, with_users: bool, as_json: bool) -> int:
     began = time.monotonic()
     with Bars("backup") as bars:
         index, plan = stopped_backup.read_stopped(data_dirs, folder, bars, with_users=with_users)
-    _report(folder, index, began, stopped_backup.losses_json(plan) if as_json else None)
+    _report(folder, index, began, planned_losses(plan) if as_json else None)
     if not as_json:
         stopped_backup.print_losses(plan)
-    return EXIT_DEGRADED if index.missing else EXIT_FINE
+    return EXIT_DEGRADED if index.format == SALVAGE_FORMAT else EXIT_FINE
 
 
 def _salvage_stopped(folder: Location, data_dirs: Sequence[Path], *, with_users: bool, as_json: bool) -> int:
@@ -351,9 +361,9 @@ def _salvage_stopped(folder: Location, data_dirs: Sequence[Path], *, with_users:
     _report(folder, index, began, losses_of(index, salvage) if as_json else None)
     if not as_json:
         stopped_backup.print_salvage(index, salvage)
-    if index.format == SALVAGE_FORMAT:
-        return EXIT_SALVAGED
-    return EXIT_DEGRADED if index.missing else EXIT_FINE
+    if index.format != SALVAGE_FORMAT:
+        return EXIT_FINE
+    return EXIT_SALVAGED if salvage.findings else EXIT_DEGRADED
 
 
 def _report(folder: Location, index: BackupIndex, began: float, more_json: Mapping[str, object] | None) -> None:
@@ -386,9 +396,20 @@ def _report(folder: Location, index: BackupIndex, began: float, more_json: Mappi
 @click.option("--to-prefix", metavar="TEXT", help="Write the keys with this prefix in place of --prefix.")
 @click.option("--to-table", metavar="NAME", help="Write the table of --table under this name.")
 @click.option(
-    "--with-users", is_flag=True, help="Also add the backup's users and roles, and enable rights that it had."
+    "--with-users/--without-users",
+    default=None,
+    help=f"Add the backup's users and roles, and enable access control if it had that.  {FOR_REBUILD}",
 )
-@click.option("--with-settings", is_flag=True, help="Also set the backup's settings that the cluster has not set.")
+@click.option(
+    "--with-settings/--without-settings",
+    default=None,
+    help=f"Set the backup's settings that the cluster has not set.  {FOR_REBUILD}",
+)
+@click.option(
+    "--without-access",
+    is_flag=True,
+    help="Restore keys that access control has protected into a cluster without it, where every client can use them.",
+)
 @click.option(
     "--overwrite",
     is_flag=True,
@@ -400,7 +421,7 @@ def _report(folder: Location, index: BackupIndex, began: float, more_json: Mappi
     is_flag=True,
     help="Keep this cluster's time even if the backup is ahead. Timestamps and fencing tokens then decrease.",
 )
-@click.option("--accept-loss", is_flag=True, help="Accept a backup in which --skip-damaged has skipped data.")
+@click.option("--accept-loss", is_flag=True, help="Accept a backup of stopped nodes that may lack writes.")
 @click.option("--dry-run", is_flag=True, help="Make all checks, and show what would be written and deleted.")
 @yes_option
 @jobs_option
@@ -415,8 +436,9 @@ def restore(
     tables: tuple[str, ...],
     to_prefix: str | None,
     to_table: str | None,
-    with_users: bool,
-    with_settings: bool,
+    with_users: bool | None,
+    with_settings: bool | None,
+    without_access: bool,
     overwrite: bool,
     replace: bool,
     reset_clock: bool,
@@ -448,8 +470,7 @@ def restore(
             at=at,
             selection=selection,
             renaming=renaming,
-            with_users=with_users,
-            with_settings=with_settings,
+            setup=SetupOptions(with_users, with_settings, without_access),
             overwrite=overwrite,
             replace=replace,
             reset_clock=reset_clock,
@@ -480,7 +501,7 @@ def restore(
     if as_json:
         _emit_restored(location, done, plan, dry_run=False)
     else:
-        _print_restored(done, time.monotonic() - began)
+        _print_restored(done, _losses_text(plan), time.monotonic() - began)
         for added in _setup_texts(plan.setup):
             click.echo(f"added {added}")
         if plan.setup.enables_access:
@@ -496,10 +517,14 @@ def _setup_texts(setup: SetupPlan) -> list[str]:
     return [f"{kind}: {', '.join(names)}" for kind, names in _setup_names(setup).items() if names]
 
 
+def _losses_text(plan: RestorePlan) -> str:
+    return f", but may lack the writes in {LOSSES_NAME}" if plan.source.chain[-1][1].format == SALVAGE_FORMAT else ""
+
+
 def _plan_text(plan: RestorePlan) -> str:
     expected = plan.expected
     lines = [
-        f"would restore the state of {time_of(expected.chain[-1])}, timestamp {expected.chain[-1]}",
+        f"would restore the state of {time_of(expected.chain[-1])}, timestamp {expected.chain[-1]}{_losses_text(plan)}",
         f"would write {counted(expected.keys, 'key')}, of which the cluster has {plan.overwritten:,} now",
     ]
     lines += [f"would add {added}" for added in _setup_texts(plan.setup)]
@@ -530,10 +555,10 @@ def _emit_restored(folder: Location, done: Restored, plan: RestorePlan, *, dry_r
     emit_json("nokv.restore.v1", {**fields, **counts, **moment, **planned, **setup, "dry_run": dry_run})
 
 
-def _print_restored(done: Restored, took_s: float) -> None:
+def _print_restored(done: Restored, losses: str, took_s: float) -> None:
     gone = f", {done.expired:,} skipped because they expired" if done.expired else ""
     click.echo(f"{done.keys:,} keys, {done.value_bytes / MIB:.1f} MiB restored in {took_s:.1f} s{gone}")
-    click.echo(f"the state is that of {time_of(done.chain[-1])}, timestamp {done.chain[-1]}")
+    click.echo(f"the state is that of {time_of(done.chain[-1])}, timestamp {done.chain[-1]}{losses}")
     if done.lead_ms > WALL_OFF_MS_MAX:
         click.echo(f"this is the time of the backup's cluster, which was {duration(done.lead_ms)} ahead")
     for keys in done.missing:

@@ -31,7 +31,7 @@ a time."""
 
 
 async def run_follower(
-    db: nokv.AsyncClient, archive: Archive, *, metrics_addr: str, metrics_hosts: str, jobs: int, with_users: bool
+    db: nokv.AsyncClient, archive: Archive, *, metrics_addr: str, metrics_hosts: str, jobs: int, with_users: bool | None
 ) -> None:
     """Follow until Ctrl-C or SIGTERM. Raises like `follow`, and CommandError if the address cannot be used."""
     stop = asyncio.Event()
@@ -113,7 +113,7 @@ def run_pruner(archive: Archive, before: Ts, *, months: int, dry_run: bool, yes:
         if months and lost_ms > DOUBTFUL_LOSS_MS and not (yes or on_terminal()):
             text = f"--prune {months}m is ambiguous and would remove {duration(lost_ms)}, so nothing was removed"
             raise CommandError(text, EXIT_USAGE)
-        if plan.files:
+        if plan.files or plan.lost:
             ask_to_continue(f"{_plan_text(plan)}\nPrune?", yes=yes)
 
     if months:

@@ -19,14 +19,13 @@ from nokv.cli.recover.text import describe_transactions
 from nokv.manifest.identity import IdentityError
 from nokv.proto.key_text import escaped
 from nokv.recovery.plan import Loss, Plan, RecoveryRefusedError
-from nokv.recovery.report import report_of, time_of
+from nokv.recovery.report import time_of
 from nokv.recovery.salvage.sources import Salvage
 from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_DEGRADED
 from nokv.storage.datadir import DamagedDataError, DataDirLockedError, DataDirRefusedError, MissingDataError
 from nokv.storage.engine import REJOIN_REMEDY, CorruptionError, StorageError
 
 SKIP_REMEDY: Final = "; to save the intact data, repeat this backup with --skip-damaged"
-_RANGE_FIELDS: Final = ("start", "end", "stores", "loss", "complete_until_ts", "complete_until", "unconfirmed_entries")
 
 
 def read_stopped(
@@ -83,16 +82,6 @@ def print_salvage(index: BackupIndex, salvage: Salvage) -> None:
         click.echo("missing: the settings, users and roles")
     if not index.missing and not salvage.doubtful:
         click.echo("the backup has every acknowledged write")
-
-
-def losses_json(plan: Plan) -> dict[str, object]:
-    """The ranges and transactions, as in the report of a recovery."""
-    report = report_of(plan)
-    return {
-        "ranges": [{name: fields[name] for name in _RANGE_FIELDS} for fields in report["ranges"]],
-        "transactions": report["transactions"],
-        "unlisted_until_ts": report["unlisted_until_ts"],
-    }
 
 
 def print_losses(plan: Plan) -> None:

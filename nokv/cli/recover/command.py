@@ -69,7 +69,15 @@ _OUTPUT: Final = LocalPath(dir_okay=False, path_type=Path)
 @click.option(
     "--curve-dir",
     type=CheckedPath(exists=True, file_okay=False),
-    help="Keys of a node, to check in an encrypted cluster that no lost node still runs.",
+    help="Keys of a node, which an encrypted cluster needs to check that no lost node still runs.",
+)
+@click.option(
+    "--is-stopped",
+    "stopped",
+    multiple=True,
+    type=click.IntRange(1),
+    metavar="STORE",
+    help="This lost node is stopped, although another program accepts connections at its address; may be repeated.",
 )
 @click.option(
     "--keep-in",
@@ -87,6 +95,7 @@ def recover(
     plan_file: Path | None,
     above: int,
     curve_dir: str | None,
+    stopped: tuple[int, ...],
     keep_in: Path | None,
     no_keep: bool,
     as_json: bool,
@@ -115,7 +124,7 @@ def recover(
         prepared = prepare(data_dirs, source, Ts(above), keep_in, lambda file: _load(file, Plan))
         plan = prepared.plan
         if Step.SETTLE in prepared.next_steps:
-            _refuse_running(plan, curve_dir or "")
+            _refuse_running(plan, curve_dir or "", stopped)
 
         if not as_json:
             click.echo(describe(plan) + "\n")
@@ -233,15 +242,17 @@ def _load[Document: (Survey, Plan)](file: Path, kind: type[Document]) -> Documen
         raise CommandError(f"{file} is not a {what} of nokv-node recover: {error}", EXIT_USAGE) from error
 
 
-def _refuse_running(plan: Plan, curve_dir: str) -> None:
+def _refuse_running(plan: Plan, curve_dir: str, stopped: Sequence[int]) -> None:
     """Refuse the recovery if a node that the plan treats as lost is still running. A node counts as running if it
     answers at its address, or if it refuses our key. Such a refusal identifies the node, because only a holder of the
-    expected server key gets that far in the handshake."""
+    expected server key gets that far in the handshake. Any other program at its address may be the node too, unless the
+    operator has listed the node in `stopped`."""
     with exit_on(KeyFileError, code=EXIT_CONFIG):
         keys = node_keys(curve_dir)
     if keys is None and any(store.server_key for store in plan.lost):
-        click.echo("warning: without --curve-dir it cannot be checked that the lost nodes are stopped", err=True)
-        return
+        raise RecoveryRefusedError(
+            "the keys of a node are needed to check that the lost nodes of this cluster are stopped: give --curve-dir"
+        )
     requests = {store: status_request(Address(store.client_addr, store.server_key)) for store in plan.lost}
     with AdminClient(keys) as admin:
         answers = admin.request_all(requests, StatusReply)
@@ -252,13 +263,16 @@ def _refuse_running(plan: Plan, curve_dir: str) -> None:
                 f"store {store.id} is running at {store.client_addr}, but would be given up: stop it, and name it as a "
                 "survivor if its data is sound"
             )
-        if store.server_key and isinstance(answer, StalledHandshakeError):
+        if store.id not in stopped and isinstance(answer, AdminError) and _has_connected(answer):
             raise RecoveryRefusedError(
-                f"store {store.id} seems to be running, because {store.client_addr} accepts connections: stop it, and "
-                "name it as a survivor if its data is sound. If another program listens there, leave out --curve-dir"
+                f"store {store.id} may be running, because {store.client_addr} accepts connections: stop it, and name "
+                f"it as a survivor if its data is sound. If another program listens there, give --is-stopped {store.id}"
             )
-        if isinstance(answer, AdminError) and (answer.detail or answer.fault not in (None, ConnectionFault.NO_NAME)):
-            click.echo(f"warning: store {store.id} may be running: {answer.reason}", err=True)
+
+
+def _has_connected(error: AdminError) -> bool:
+    is_stalled = isinstance(error, StalledHandshakeError)
+    return is_stalled or error.detail is not None or error.fault not in (None, ConnectionFault.NO_NAME)
 
 
 def _has_handshake(answer: StatusReply | AdminError) -> bool:

@@ -196,24 +196,6 @@ def test_a_misspelt_selection_is_refused_with_the_likely_spelling(run: Run, db: 
     assert files() == before
 
 
-@pytest.mark.parametrize("line", ["backup new", "restore b --replace", "export x"])
-@pytest.mark.parametrize(
-    ("prefix", "warning"),
-    [
-        ("nobody:", "no key with the prefix nobody:"),
-        ("_table/users", "also covers every table with a longer name, such as users_archive: --table users"),
-        ("_table/users/r/", "only a part of a table"),
-    ],
-)
-def test_an_implausible_prefix_gets_a_warning(run: Run, db: MemoryClient, line: str, prefix: str, warning: str) -> None:
-    add_table(db, "users")
-    if line.startswith("restore"):  # the restore would delete the other table
-        run("backup b")
-    add_table(db, "users_archive")
-    code, output = run(line, "--prefix", prefix)
-    assert (code, warning in output) == (0, True), output
-
-
 def test_a_table_is_restored_without_tables_that_have_a_longer_name(run: Run, db: MemoryClient) -> None:
     tables = add_table(db, "users"), add_table(db, "users_archive")
     run("backup b")
@@ -441,12 +423,40 @@ def test_a_table_and_a_queue_work_under_their_new_names(run: Run, db: MemoryClie
         ("--prefix user: --prefix item: --to-prefix old/", "a single --prefix"),
         ("--to-table old", "exactly one --table"),
         ("--with-users --overwrite", "has no users"),
+        ("--prefix _table/users --replace", "give --table users"),
     ],
 )
 def test_a_restore_that_cannot_do_what_is_meant_changes_nothing(
     run: Run, db: MemoryClient, options: str, cause: str
 ) -> None:
     add_table(db, "users")
-    run("backup b")
+    run("backup b --without-users")
     before = dict(db.scan())
     assert (cause in run(f"restore b {options}")[1], dict(db.scan())) == (True, before)
+
+
+@pytest.mark.parametrize("line", ["backup new", "restore b --replace", "export x"])
+def test_a_prefix_without_keys_gets_a_warning(run: Run, line: str) -> None:
+    run("backup b")
+    code, output = run(line, "--prefix", "nobody:")
+    assert (code, "no key with the prefix nobody:" in output) == (0, True), output
+
+
+@pytest.mark.parametrize("indexes", [{}, {"email": nokv.Index("email")}])
+@pytest.mark.parametrize("lines", [("", "--prefix _table/users/r/"), ("--prefix _table/users/r/", "")])
+def test_a_restore_does_not_separate_records_from_their_index(run: Run, db: MemoryClient, indexes, lines) -> None:
+    users = nokv.Table(db, "users", nokv.Json(dict), key="id", indexes=indexes)
+    users.create()
+    users.put({"id": 1, "email": "old"})
+    assert run(f"backup b {lines[0]}")[0] == 0
+    users.put({"id": 1, "email": "new"})
+
+    code, output = run(f"restore b --replace {lines[1]}")
+
+    assert (code, users.get(1)["email"]) == ((3, "new") if indexes else (0, "old")), output
+
+
+def test_a_role_cannot_get_the_neighbours_of_a_table_by_mistake(db: MemoryClient) -> None:
+    for change in (db.access.add_role, db.access.grant):
+        with pytest.raises(nokv.UsageError, match="give _table/users/"):
+            change("shop", read=[b"_table/shop.", b"_table/users"])

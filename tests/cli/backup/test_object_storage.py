@@ -187,7 +187,7 @@ async def test_pruning_keeps_all_later_moments_after_a_failure_at_any_step(
         verify_archive(pruned)
         prune(pruned, moments[1][0], wall_ms())
         assert_sound(pruned.path, moments[1:])
-        assert sum(file.name.endswith(".nkb") for file, _size in pruned.path.walk()) == 2
+        assert sum(file.name.endswith(".nkb") for file, _size in (pruned.path / "span-00002").walk()) == 2
         assert pruned.path.entries().directories == ["span-00002"]
         if is_done:
             break

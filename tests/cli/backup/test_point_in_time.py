@@ -296,7 +296,7 @@ async def test_a_new_history_leaves_a_named_gap_and_keeps_earlier_moments(tmp_pa
             await restored(tmp_path, ts_of(wall_ms() - 500_000))
         with pytest.raises(BackupRefusedError, match="choose a moment with --at"):
             await restore(db, Directory(tmp_path))
-    with pytest.raises(BackupRefusedError, match=r"no key to restore, and follows a gap \(the history.*--at"):
+    with pytest.raises(BackupRefusedError, match=r"several histories.*--at"):
         await restored(tmp_path)
     assert await restored(tmp_path, moments[-1][0]) == {}
 
@@ -317,9 +317,40 @@ async def test_a_cluster_that_starts_from_older_disks_leaves_a_gap(tmp_path: Pat
             assert state_at(tmp_path, await follower.caught_up()) == {b"a": b"1"}
         with pytest.raises(BackupRefusedError, match="choose a moment with --at"):
             await restore(older, Directory(tmp_path), replace=True)
-    async with AsyncMemoryClient() as new:
-        assert (await restore(new, Directory(tmp_path), warn=(warnings := []).append)).keys == 1
-    assert any("follows a gap (the cluster was rolled back" in text for text in warnings)
+    with pytest.raises(BackupRefusedError, match="several histories"):
+        await restored(tmp_path)
+
+
+async def test_pruning_keeps_the_ordinary_backup_on_which_an_increment_builds(db, tmp_path):
+    await db.put(b"a", b"1")
+    await back_up(db, tmp_path / "live")
+    await db.put(b"b", b"2")
+    await back_up(db, tmp_path / "increment", since=tmp_path / "live")
+    moments = await history(db, tmp_path / "live", 3)
+
+    prune(Archive(tmp_path / "live"), moments[-1][0], wall_ms())
+
+    assert await restored(tmp_path / "increment") == {b"a": b"1", b"b": b"2"}
+    assert_sound(tmp_path / "live", moments[-1:])
+    [base] = (tmp_path / "live").glob("span-*/base-*")
+    assert await restored(base) == moments[-1][1]
+    with pytest.raises(BackupRefusedError, match="which pruning changes"):
+        await back_up(db, tmp_path / "other", since=base)
+
+
+@pytest.mark.parametrize(("given", "files"), [(None, 0o600), (0o755, 0o600), (0o2750, 0o640), (0o750, 0o640)])
+async def test_only_the_owner_and_an_invited_group_can_read_a_backup(db, tmp_path, given, files):
+    path = tmp_path / "live"
+    if given:
+        path.mkdir()
+        path.chmod(given)
+    await back_up(db, path)
+    moments = await history(db, path, 3)
+    prune(Archive(path), moments[1][0], wall_ms())
+
+    assert path.stat().st_mode & 0o7777 == (given or 0o700)
+    modes = {(entry.is_dir(), entry.stat().st_mode & 0o777) for entry in path.rglob("*")}
+    assert modes == {(False, files), (True, files | files >> 2 & 0o110)}
 
 
 async def test_timestamps_after_a_restore_exceed_those_after_a_gap(tmp_path: Path) -> None:
@@ -494,7 +525,7 @@ async def test_pruning_keeps_all_later_moments_after_a_crash_at_any_step(
             is_done = True
         assert_sound(path, moments[2:])
         prune(Archive(path), moments[2][0], wall_ms())
-        assert len(list(path.rglob("*.nkb"))) == 1
+        assert len(list(path.glob("span-*/*/*.nkb"))) == 1
         assert len(segments(path)) < len(segments(tmp_path / "whole"))
         with pytest.raises(BackupRefusedError, match="before the beginning"):
             state_at(path, moments[1][0])

@@ -282,7 +282,7 @@ async def test_an_expired_state_before_a_gap_is_reported_and_spares_later_moment
         async with following(founded, place, wait=False) as follower:
             await follower.until(lambda: follower.metrics.gaps and follower.metrics.has_base)
         del bucket.objects["shop/span-00001/span.json"]
-        with pytest.raises(BackupRefusedError, match="no key to restore, and follows a gap"):
+        with pytest.raises(BackupRefusedError, match="several histories"):
             await restored(place)
         [(ts, state)] = await history(founded, place, 1)
     prune(Archive(place), ts, wall_ms())

@@ -1,4 +1,4 @@
-"""A restore names or adds what the cluster lacks of the access rights and settings of the backup's cluster."""
+"""A restore adds the users and settings of the backup, and never opens protected keys by default."""
 
 import asyncio
 from pathlib import Path
@@ -11,8 +11,9 @@ from nokv.backup.errors import BackupRefusedError
 from nokv.backup.files import Directory
 from nokv.backup.locations.local import located
 from nokv.backup.restore import restore
-from nokv.backup.setup import SETUP_NAME, Setup, restore_warnings
-from nokv.backup.setup_restore import plan_setup
+from nokv.backup.selection import Selection
+from nokv.backup.setup import SETUP_NAME, Setup, read_setup
+from nokv.backup.setup_restore import UNFINISHED, SetupOptions, plan_setup
 from nokv.gateway.security.passwords import hash_password
 from nokv.proto.access import AccessPolicy, AddRole, AddUser, Role, SwitchAccess, User
 from nokv.testing.cluster import LocalCluster
@@ -21,24 +22,18 @@ from nokv.testing.users import Users
 PRODUCTION = Setup(access_enabled=True, settings={"gc.lifetime_ms": 60_000, "schedule.leader_zone": "b"})
 
 
-@pytest.mark.parametrize(
-    ("target", "expected"),
-    [
-        (PRODUCTION, []),
-        (Setup(access_enabled=True), []),
-        (Setup(access_enabled=True, settings={"gc.lifetime_ms": 1}), ['lacks: schedule.leader_zone "b".']),
-        (Setup(settings={}), ["nokv-node access enable", "lacks: gc.lifetime_ms 60000, schedule.leader_zone"]),
-    ],
-)
-def test_only_what_the_cluster_is_known_to_lack_is_named(tmp_path: Path, target: Setup, expected: list[str]) -> None:
-    PRODUCTION.write(located(tmp_path))
-    assert all(part in text for part, text in zip(expected, restore_warnings(located(tmp_path), target), strict=True))
-
-
-def test_an_older_backup_gives_no_warning_and_a_damaged_file_only_a_warning(tmp_path: Path) -> None:
-    assert not list(restore_warnings(located(tmp_path), Setup()))
+@pytest.mark.parametrize("is_protected", [True, False])
+def test_a_backup_with_a_damaged_setup_still_knows_whether_it_was_protected(tmp_path, is_protected):
+    Setup(is_protected, {}).write(located(tmp_path))
     (tmp_path / SETUP_NAME).write_bytes(b"{\xff")
-    assert "cannot be read" in next(restore_warnings(located(tmp_path), Setup()))
+    setup, fault = read_setup(located(tmp_path), nokv.__version__)
+    assert setup == Setup(is_protected)
+    assert "cluster.json cannot be read" in fault
+
+
+def test_a_backup_that_has_lost_its_setup_counts_as_protected_unless_its_version_wrote_none(tmp_path):
+    assert read_setup(located(tmp_path), "0.10.0")[0].access_enabled
+    assert read_setup(located(tmp_path), "0.2.0") == (Setup(), "")
 
 
 ROLES = Role("admin", admin=True), Role("shop", write=(b"shop/",))
@@ -50,7 +45,7 @@ def test_rights_are_enabled_before_the_keys_and_programs_are_admitted_afterwards
     plan = plan_setup(WITH_USERS, Setup(), pytest.fail, users=True, settings=False)
     assert plan.before == [AddRole(ROLES[0]), AddUser(USERS[0]), SwitchAccess(True)]
     assert plan.after == [AddRole(ROLES[1]), AddUser(USERS[1])]
-    assert plan_setup(WITH_USERS, WITH_USERS, pytest.fail, users=True, settings=True) == ({}, [], [])
+    assert plan_setup(WITH_USERS, WITH_USERS, pytest.fail, users=True, settings=True) == ({}, [], [], False)
 
 
 def test_users_and_settings_of_the_cluster_stay_and_no_user_gets_other_rights() -> None:
@@ -64,30 +59,58 @@ def test_users_and_settings_of_the_cluster_stay_and_no_user_gets_other_rights() 
 
 
 @pytest.mark.processes
-@pytest.mark.soak
-def test_a_cluster_gets_its_users_roles_and_limits_back(tmp_path: Path) -> None:
-    async def check(cluster: LocalCluster, reader_url: str) -> None:
-        async with nokv.AsyncClient(reader_url, timeout=60) as db:
-            with pytest.raises(nokv.PermissionDeniedError, match="sees only itself"):
-                await back_up(db, tmp_path, with_users=True)
-        async with nokv.AsyncClient(cluster.url, timeout=60) as db:
+@pytest.mark.slow
+def test_a_rebuilt_cluster_gets_its_users_back_and_is_never_open(tmp_path: Path) -> None:
+    full, lacking = tmp_path / "full", tmp_path / "lacking"
+    warnings: list[str] = []
+
+    async def make_backups(url: str, reader_url: str) -> AccessPolicy:
+        async with nokv.AsyncClient(url, timeout=60) as db, nokv.AsyncClient(reader_url, timeout=60) as reader:
             await db.access.set_password_hash("reader", hash_password(b"secret"))
             await db.put(b"large", bytes(1_500_000))
-            await back_up(db, tmp_path, with_users=True)
+            with pytest.raises(nokv.PermissionDeniedError, match="sees only itself"):
+                await back_up(reader, lacking, with_users=True)
+            await back_up(reader, lacking, warn=warnings.append)
+            await back_up(db, full, warn=pytest.fail)
             policy = await db.access.policy()
-            await db.cluster.change_settings({"limits.value_bytes_max": None})
-            await db.delete(b"large")
-            await db.access.disable()
-            for name in ("reader", "admin"):
-                await db.access.remove_user(name)
-                await db.access.remove_role(name)
-        async with nokv.AsyncClient(cluster.url, timeout=60) as db:
-            await restore(db, Directory(tmp_path), with_users=True, with_settings=True, warn=pytest.fail)
-            found = await db.access.policy()
-            assert (found.enabled, found.users, found.roles) == (True, policy.users, policy.roles)
-        async with nokv.AsyncClient(reader_url, timeout=60) as db:
+
+            await db.access.remove_user("reader")
+            await restore(db, Directory(full), replace=True)
+            assert (await db.access.policy()).user("reader") is None, "a restore in place adds no user"
+            return policy
+
+    def interrupt(*_progress: object) -> None:
+        raise InterruptedError
+
+    async def rebuild(url: str, node_url: str) -> AccessPolicy:
+        async with nokv.AsyncClient(url, timeout=60) as db:
+            for backup, options, fault in (
+                (full, {}, "would lock out its own key"),
+                (lacking, {}, "first add the users.*--without-access"),
+                (full, {"selection": Selection([b"large"])}, "give --with-users"),
+                (full, {"setup": SetupOptions(users=False)}, "not enabled in this cluster"),
+            ):
+                with pytest.raises(BackupRefusedError, match=fault):
+                    await restore(db, Directory(backup), **options)
+            assert (await db.access.policy()).roles == ()
+            assert await db.cluster.settings() == {}
+
+            await restore(db, Directory(full), setup=SetupOptions(without_access=True))
             assert await db.get(b"large") == bytes(1_500_000)
+            assert (await db.access.policy()).users == ()
+        async with nokv.AsyncClient(node_url, timeout=60) as db:
+            with pytest.raises(InterruptedError):
+                await restore(db, Directory(full), overwrite=True, progress=interrupt)
+            half = await db.access.policy()
+            assert (half.enabled, half.user("reader"), UNFINISHED in half.roles) == (True, None, True)
+            await restore(db, Directory(full), overwrite=True, warn=pytest.fail)
+            return await db.access.policy()
 
     with LocalCluster(nodes=1, workers=1, regions=1, curve=True) as cluster, Users(cluster) as users:
         users.admin.cluster.change_settings({"limits.value_bytes_max": 2 << 20})
-        asyncio.run(check(cluster, users.add("reader", read=[b""])))
+        before = asyncio.run(make_backups(cluster.url, users.add("reader", read=[b""])))
+    with LocalCluster(nodes=1, workers=1, regions=1, curve=True) as cluster:
+        node_url = cluster.url.replace(str(cluster.keys.client_file), str(cluster.keys.node_dirs[0] / "node.key"))
+        after = asyncio.run(rebuild(cluster.url, node_url))
+    assert (after.enabled, after.users, after.roles) == (True, before.users, before.roles)
+    assert ["--gateway" in text for text in warnings] == [True]

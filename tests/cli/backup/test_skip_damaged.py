@@ -203,12 +203,12 @@ async def test_no_other_backup_builds_on_it_or_overwrites_it(
     index = Directory(backup).need_index()
 
     assert (index.format, index.complete) == (SALVAGE_FORMAT, True)
-    assert run("backup", backup, "--verify") == 0
-    assert "damaged files" in capsys.readouterr().err
+    assert run("backup", backup, "--verify") == 3
+    assert "losses.json" in capsys.readouterr().out
     assert run("backup", backup, "--data-dir", node, "--skip-damaged") == 3
     assert run("backup", backup, "--status") == run("backup", backup, "--prune", "1d", "--yes") == 3
     async with AsyncMemoryClient() as db:
-        with pytest.raises(BackupRefusedError, match="damaged files"):
+        with pytest.raises(BackupRefusedError, match="may lack"):
             await back_up(db, tmp_path / "increment", since=backup)
         with pytest.raises(BackupRefusedError):
             await back_up(db, backup)

@@ -45,6 +45,13 @@ def back_up(path: Path, *data_dirs: Path, options: tuple[str, ...] = ()) -> int:
     return entry.run(node_cli.node, "nokv-node", ["backup", str(path), *sources, *options])
 
 
+async def accepted(path: Path) -> State:
+    """The keys of a backup that may lack writes."""
+    async with AsyncMemoryClient() as db:
+        await restore(db, Directory(path), accept_loss=True)
+        return await state_of(db)
+
+
 def send(cluster: LocalCluster, region: Region, kind: Kind, request: msgspec.Struct) -> None:
     def is_answered() -> bool:
         for peer in region.peers:
@@ -129,7 +136,7 @@ async def test_a_majority_gives_every_commit_and_stays_unchanged(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("stores", "code"), [((1, 2, 3), 0), ((1,), 0), ((3,), 3)])
+@pytest.mark.parametrize(("stores", "code"), [((1, 2, 3), 0), ((1,), 3), ((3,), 3)])
 async def test_skipping_damage_changes_nothing_for_intact_nodes(
     stopped: Stopped, tmp_path: Path, stores: tuple[int, ...], code: int
 ) -> None:
@@ -138,7 +145,7 @@ async def test_skipping_damage_changes_nothing_for_intact_nodes(
     assert back_up(tmp_path / "plain", *data_dirs) == code
     assert back_up(tmp_path / "skipping", *data_dirs, options=("--skip-damaged",)) == code
 
-    assert await restored(tmp_path / "skipping") == await restored(tmp_path / "plain")
+    assert await accepted(tmp_path / "skipping") == await accepted(tmp_path / "plain")
 
 
 async def test_the_command_of_the_manual_reads_one_survivor(
@@ -147,9 +154,14 @@ async def test_the_command_of_the_manual_reads_one_survivor(
     page = "".join(block.text for block in blocks("docs/operate/backup.md", "sh"))
     line = next(line for line in page.splitlines() if "--data-dir" in line)
     line = line.replace("/backup/rescued", str(tmp_path)).replace("/var/lib/nokv", str(stopped.data_dirs[0]))
-    assert entry.run(node_cli.node, "nokv-node", line.split()[1:]) == 0
+    assert entry.run(node_cli.node, "nokv-node", line.split()[1:]) == 3
     assert "may lack writes" in capsys.readouterr().out
-    assert await restored(tmp_path) == stopped.state
+    assert entry.run(node_cli.node, "nokv-node", ["backup", str(tmp_path), "--verify"]) == 3
+    assert "incomplete" in capsys.readouterr().out
+    assert json.loads((tmp_path / "losses.json").read_text())["ranges"][0]["loss"] == "recent"
+    with pytest.raises(BackupRefusedError, match="--accept-loss"):
+        await restored(tmp_path)
+    assert await accepted(tmp_path) == stopped.state
 
 
 async def test_a_missing_range_is_reported_and_a_restore_leaves_its_keys_alone(
@@ -161,7 +173,7 @@ async def test_a_missing_range_is_reported_and_a_restore_leaves_its_keys_alone(
     assert (ranges[-1]["start"], ranges[-1]["loss"]) == ("t", "all")
     async with AsyncMemoryClient() as db:
         await db.put_many({b"b": b"x", b"u": b"x"})
-        done = await restore(db, Directory(tmp_path), replace=True)
+        done = await restore(db, Directory(tmp_path), replace=True, accept_loss=True)
         assert [(keys.start, keys.end) for keys in done.missing] == [(b"t", b"")]
         assert await db.get_many([b"b", b"u"]) == {b"u": b"x"}
         with pytest.raises(BackupRefusedError, match="stopped nodes"):
@@ -178,24 +190,24 @@ async def test_a_commit_that_a_power_failure_left_unfinished_is_undone_in_a_copy
         keep_head(database, file.fileno(), page_bytes)
         file.write(b"torn" * 64)
     before = contents([data_dir])
-    assert back_up(tmp_path / "backup", data_dir) == 0
+    assert back_up(tmp_path / "backup", data_dir) == 3
     assert contents([data_dir]) == before
-    assert await restored(tmp_path / "backup") == stopped.state
+    assert await accepted(tmp_path / "backup") == stopped.state
 
 
 async def test_the_times_of_the_files_do_not_expire_values(stopped: Stopped, tmp_path: Path) -> None:
     data_dir = shutil.copytree(stopped.data_dirs[0], tmp_path / "node")
     for path in data_dir.rglob("*"):
         os.utime(path, (1_700_000_000, 1_700_000_000))
-    assert back_up(tmp_path / "backup", data_dir) == 0
-    assert await restored(tmp_path / "backup") == stopped.state
+    assert back_up(tmp_path / "backup", data_dir) == 3
+    assert await accepted(tmp_path / "backup") == stopped.state
 
 
 def test_a_directory_that_cannot_be_written_is_read(
     stopped: Stopped, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "access", lambda _path, mode: not mode & os.W_OK)  # root may write despite any mode
-    assert back_up(tmp_path, stopped.data_dirs[0]) == 0
+    assert back_up(tmp_path, stopped.data_dirs[0]) == 3
 
 
 async def test_an_interrupted_backup_is_not_restored_and_can_be_repeated(stopped: Stopped, tmp_path: Path) -> None:
@@ -204,8 +216,8 @@ async def test_an_interrupted_backup_is_not_restored_and_can_be_repeated(stopped
     index_path.write_text(index_path.read_text().replace('"done": true', '"done": false'))
     with pytest.raises(BackupDamagedError, match="not complete"):
         await restored(tmp_path)
-    assert back_up(tmp_path, stopped.data_dirs[0]) == 0
-    assert await restored(tmp_path) == stopped.state
+    assert back_up(tmp_path, stopped.data_dirs[0]) == 3
+    assert await accepted(tmp_path) == stopped.state
 
 
 def test_replacing_an_interrupted_backup_gives_a_warning(
@@ -216,7 +228,7 @@ def test_replacing_an_interrupted_backup_gives_a_warning(
     index_path = tmp_path / "backup.json"
     index_path.write_text(index_path.read_text().replace('"done": true', '"done": false'))
 
-    assert back_up(tmp_path, stopped.data_dirs[0]) == 0
+    assert back_up(tmp_path, stopped.data_dirs[0]) == 3
 
     assert "will be replaced" in capsys.readouterr().err
 

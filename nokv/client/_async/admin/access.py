@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from nokv.client._async.request_sender import RequestSender
-from nokv.client.access_arguments import as_limit, as_public_keys, as_text, as_texts, role_of
+from nokv.client.access_arguments import as_limit, as_public_keys, as_text, as_texts, new_rights, role_of
 from nokv.client.calls.call_context import CallContext
 from nokv.client.errors import UsageError
 from nokv.client.limits import BytesLike
@@ -122,7 +122,7 @@ class AsyncAccess:
             max_rate: requests per second of all users of the role together; 0: no limit.
             max_bytes: stored bytes under the prefixes in `write`; 0: no limit.
         """
-        role = role_of(name, read, write, monitor=monitor, admin=admin, gateway=gateway)
+        role = new_rights(role_of(name, read, write, monitor=monitor, admin=admin, gateway=gateway))
         role = replace(role, max_rate=as_limit("max_rate", max_rate), max_bytes=as_limit("max_bytes", max_bytes))
         await self.change("add_role", AddRole(role))
 
@@ -155,7 +155,7 @@ class AsyncAccess:
     ) -> None:
         """Add rights to a role. See `add_role`."""
         await self.change(
-            "grant", GrantRights(role_of(role, read, write, monitor=monitor, admin=admin, gateway=gateway))
+            "grant", GrantRights(new_rights(role_of(role, read, write, monitor=monitor, admin=admin, gateway=gateway)))
         )
 
     async def revoke(

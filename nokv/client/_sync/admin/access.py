@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from nokv.client._sync.request_sender import RequestSender
-from nokv.client.access_arguments import as_limit, as_public_keys, as_text, as_texts, role_of
+from nokv.client.access_arguments import as_limit, as_public_keys, as_text, as_texts, new_rights, role_of
 from nokv.client.calls.call_context import CallContext
 from nokv.client.errors import UsageError
 from nokv.client.limits import BytesLike
@@ -125,7 +125,7 @@ class Access:
             max_rate: requests per second of all users of the role together; 0: no limit.
             max_bytes: stored bytes under the prefixes in `write`; 0: no limit.
         """
-        role = role_of(name, read, write, monitor=monitor, admin=admin, gateway=gateway)
+        role = new_rights(role_of(name, read, write, monitor=monitor, admin=admin, gateway=gateway))
         role = replace(role, max_rate=as_limit("max_rate", max_rate), max_bytes=as_limit("max_bytes", max_bytes))
         self.change("add_role", AddRole(role))
 
@@ -158,7 +158,7 @@ class Access:
     ) -> None:
         """Add rights to a role. See `add_role`."""
         self.change(
-            "grant", GrantRights(role_of(role, read, write, monitor=monitor, admin=admin, gateway=gateway))
+            "grant", GrantRights(new_rights(role_of(role, read, write, monitor=monitor, admin=admin, gateway=gateway)))
         )
 
     def revoke(

@@ -463,7 +463,7 @@ class RouterSection(Struct, frozen=True, forbid_unknown_fields=True):
     reconnect_ms: int = 50
     """Time after which a lost connection to another node is first made again. It doubles with each attempt."""
     reconnect_ms_max: int = 1000
-    """Longest such time."""
+    """Longest such time. A node that bootstraps a cluster alone listens this long for an earlier cluster."""
     io_threads: Annotated[int, Traits(may_be_zero=True)] = 0
     """Threads of each router that read, write and encrypt its connections. 0: 1 if the node has one router, else 2."""
     timestamp_interval_ms: Annotated[int, Traits(may_be_zero=True)] = 0

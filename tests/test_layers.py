@@ -91,6 +91,7 @@ ALLOWED: dict[str, frozenset[str]] = {
             "events",
             "settings.values",
             "runtime.backoff",
+            "runtime.files",
             "runtime.key_files",
             "runtime.socket_events",
             "runtime.ports",
@@ -120,7 +121,7 @@ ALLOWED: dict[str, frozenset[str]] = {
     "otel": frozenset({"client"}),
     "recipes": frozenset({"client", "proto", "runtime.backoff"}),
     "tables": frozenset({"access.rights", "client", "proto"}),
-    "node": OUTSIDE | {"storage.crashes", "storage.datadir", "storage.engine"},
+    "node": OUTSIDE | {"router.probation", "storage.crashes", "storage.datadir", "storage.engine"},
     "testing": OUTSIDE,
     "gateway": frozenset(
         {"client", "proto", "access", "events", "router.refusals", "runtime.backoff", "runtime.ports", "status"}

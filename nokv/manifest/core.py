@@ -194,7 +194,7 @@ class ManifestCore:
             may_join=may_join,
         )
         awaited = founding.awaited(identity.store_id, started.stores)
-        has_founded = started.first_start and not started.joins
+        has_founded = started.first_start and not started.joins and len(started.stores) > 1
         self.founders: Final = Founders(
             identity, awaited, state, engine, host.journal, now_ms=clock_ms(), has_founded=has_founded
         )

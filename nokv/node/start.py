@@ -44,6 +44,7 @@ from nokv.proto.control import StatusReply
 from nokv.proto.formats import NEWEST_FORMAT, SERVING_FORMAT, is_being_raised
 from nokv.proto.ids import StoreId
 from nokv.proto.stats import AWAITS_FOUNDERS, SERVING
+from nokv.router import probation
 from nokv.router.curve import check_allow_files, node_keys
 from nokv.runtime import installation, process
 from nokv.runtime.console import Console
@@ -55,7 +56,7 @@ from nokv.runtime.topology import TopologyError, absent_founders
 from nokv.settings.values import DEFAULT_ORIGIN, DEPENDENT_ORIGIN, RUN_TIME_ORIGIN, flatten
 from nokv.status.process_status import router_name, worker_name
 from nokv.status.server.tokens import TokenFileError, read_tokens
-from nokv.storage.datadir import ENDING_S, DataDir, DataDirRefusedError, begin_start, read_join_record
+from nokv.storage.datadir import ENDING_S, DataDir, DataDirRefusedError, begin_start, read_join_record, read_start
 from nokv.storage.engine import CorruptionError, StorageError
 from nokv.system.paths import is_missing
 
@@ -206,7 +207,9 @@ class _Node:
         run_dir_lock: int | None = None
         ports = ExitStack()
         try:
+            probation.refuse_second_cluster(data.path)
             preflight.refuse_lost_control_plane(data)
+            previous_run = read_start(data.path).count
             self._wait_for_ports()
             ports.enter_context(preflight.claimed_ports(self._config, log=self._warn))
             self._join(data)
@@ -236,7 +239,9 @@ class _Node:
             while above is not None:
                 preflight.refuse_missing(data, children)
                 run = begin_start(data.path, above=above)
+                self._record_probation(data, previous_run, run.count)
                 code = self._supervise(children, data)
+                probation.refuse_second_cluster(data.path)
                 if self._refusal is not None:
                     raise self._refusal
                 if code != CHILD_OUTDATED:
@@ -259,6 +264,13 @@ class _Node:
             ports.close()
             data.close()
             self._pinned.close()
+
+    def _record_probation(self, data: DataDir, previous_run: int, run: int) -> None:
+        is_new = data.owner() is None and self._is_only_node()
+        try:
+            probation.record_run(data.path, is_new=is_new, previous_run=previous_run, run=run)
+        except OSError as error:
+            raise StorageError(f"data directory {data.path}: {error.strerror}") from error
 
     def _settle_pinning(self) -> None:
         """Reserve the planned CPUs. If `auto` does not pin, for example because another node has one of these CPUs,

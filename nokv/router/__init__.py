@@ -16,6 +16,7 @@ router, and each router has a link to each worker and to the manifest. Routers s
 - `queues`        bounded queues for receivers that do not read fast enough (pure)
 - `unread`        counts the bytes of the replies that wait in libzmq
 - `client_hello`  checks the first frame of clients and stores: protocol, cluster and store ids (pure)
+- `probation`     stops a node that has bootstrapped a second cluster
 - `auth`          decides which CURVE keys may connect (pure)
 - `guard`         checks the rights of requests, and hides the keys of others in replies (pure)
 - `curve`         key files and key pairs

@@ -1,7 +1,7 @@
 """`python -m nokv.router --config FILE [--router INDEX]`: a router process, started by the supervisor.
 
 Exit codes: 0: stopped by SIGTERM or SIGINT. 1: refused to start, or failed. 5: invalid configuration or key files. 7:
-an address cannot be bound.
+an address cannot be bound. 8: the node has bootstrapped a second cluster (probation.py).
 """
 
 import argparse
@@ -47,6 +47,8 @@ def main() -> int:
     except BindRefused as refused:
         log_event(log, START_FAILED, cause=str(refused))
         return exit_codes.EXIT_PORT
+    except process.ProcessRefused as refused:  # the supervisor prints the cause
+        return refused.exit_code
     except (ConfigError, KeyFileError) as error:
         log_event(log, START_FAILED, cause=str(error))
         return exit_codes.EXIT_CONFIG
@@ -57,6 +59,7 @@ def serve(config: NodeConfig, index: int) -> int:
 
     Raises:
         BindRefused: an address cannot be bound.
+        ProcessRefused: the node has bootstrapped a second cluster.
         KeyFileError: the node's keys cannot be used.
         ConfigError: other users can access the run directory, or the node has no router with this index.
     """
@@ -78,8 +81,10 @@ def serve(config: NodeConfig, index: int) -> int:
     log_event(
         log, LISTENING, client_address=config.listen.client, peer_address=config.listen.peer, encryption=encrypted
     )
-    loop.run()
-    sockets.close()
+    try:
+        loop.run()
+    finally:
+        sockets.close()
     return exit_codes.EXIT_FINE
 
 

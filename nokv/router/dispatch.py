@@ -268,6 +268,14 @@ class Dispatcher:
         self.counters.client_frames += 1
         self._reply(identity, frame)
 
+    def refuse_while_starting(self, identity: bytes, message: bytes) -> None:
+        """Tell a client to repeat the requests in a message. Malformed frames are dropped."""
+        if len(identity) <= IDENTITY_BYTES_MAX:
+            found = walk(message, 0, {}, FORWARDED_FOR_CLIENTS, self._limits.message_frames_max)
+            self.counters.client_frames += found.frames
+            if found.end:
+                self._refuse(identity, message[: found.end], "starting")
+
     def tell_worker(self, region_id: int, frame: bytes) -> None:
         """Send a one-way frame of this router to the worker of a region, if the node has a replica of it."""
         queue = self._routes.get(region_id)

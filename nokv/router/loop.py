@@ -43,6 +43,7 @@ from nokv.router.curve import CLIENTS_ALLOW, PEERS_ALLOW
 from nokv.router.dispatch import Dispatcher
 from nokv.router.frames import PREFIX
 from nokv.router.guard import REPEATED_MS, Guard
+from nokv.router.probation import Probation
 from nokv.router.queues import Batch
 from nokv.router.refusals import RefusalLog
 from nokv.router.sockets import Socket, Sockets
@@ -94,6 +95,7 @@ class Loop:
         self._dispatcher: Final = dispatcher
         self._gate: Final = gate
         self._guard: Final = Guard(config.router, dispatcher, gate)
+        self._probation: Final = Probation(config, time.monotonic_ns() // 1_000_000)
         self._status_file: Final = status_file
         self._refusals: Final = RefusalLog(config.router.auth_log_ms)
         self._change_requests: Final = RefusalLog(REPEATED_MS)
@@ -145,7 +147,7 @@ class Loop:
         self._wake_up.set()
 
     def run(self) -> None:
-        """Run until `stop` is called."""
+        """Run until `stop` is called. Raises ProcessRefused if the node has bootstrapped a second cluster."""
         poll = self._sockets.poll.poll
         wait_ms = 0
         while not self._stopping:
@@ -211,6 +213,8 @@ class Loop:
             if part.more:
                 _skip(recv, part)
                 guard.from_client_in_parts(identity, key)
+            elif self._probation.is_active and not self._probation.admits(part.bytes, now_ms):
+                dispatcher.refuse_while_starting(identity, part.bytes)
             elif guard.is_active:
                 guard.from_client(identity, key, part.bytes, now_ms)
             else:
@@ -242,6 +246,8 @@ class Loop:
                 _skip(recv, part)
                 refusal = dispatcher.from_peer(b"")
             else:
+                if self._probation.is_active:
+                    self._probation.check_peer(part.bytes)
                 key = str(part.get("User-Id")) if gate.names_senders else ""
                 refusal = dispatcher.from_peer(part.bytes, former=key in gate.former, key=key.encode())
             if refusal:

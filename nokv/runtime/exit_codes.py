@@ -37,7 +37,7 @@ MEANINGS: Final = {
     EXIT_CONFIG: "bad configuration",
     EXIT_DATA_DIR: "data directory in use, of another node, damaged, lost, or of another format",
     EXIT_PORT: "port taken or not allowed",
-    EXIT_RETIRED: "the node has left the cluster for good, or has lost its data",
+    EXIT_RETIRED: "the node has left the cluster for good, has lost its data, or has bootstrapped a second cluster",
     EXIT_DENIED: "permission denied",
     EXIT_SALVAGED: "the backup was written, but has skipped damaged data",
     EXIT_INTERRUPTED: "interrupted",

@@ -128,6 +128,8 @@ class LocalCluster:
         self.topology = self._topology(ports, regions or usual_regions, zones)
 
         self._settings = {**(FIXED_LAYOUT if fixed_layout else {}), **(settings or {})}
+        if nodes == 1:  # no earlier cluster can know this node, so it need not wait for one (nokv.router.probation)
+            self._settings.setdefault("router.reconnect_ms_max", 100)
         self._joined_leases: list[PortLease] = []
         self._relay_lease: PortLease | None = None
         self._store_of: dict[int, int] = {}  # by process id

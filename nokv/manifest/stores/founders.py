@@ -73,7 +73,7 @@ class Founders:
         has_founded: bool,
     ) -> None:
         """`awaited` lists the other founders for which this store waits. `has_founded` is True if this process has
-        founded the store."""
+        founded the store as one of several. A single founder is on probation instead (nokv.router.probation)."""
         self._own: Final = identity.store_id
         self._nonce: Final = identity.nonce
         self._awaited: Final = awaited

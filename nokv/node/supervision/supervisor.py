@@ -324,7 +324,7 @@ class Supervisor:
             return
         give_up = slot.plan_restart(now_ms, code, node_was_ready=self.phase is Phase.SERVING)
         if give_up is not None:
-            if code == EXIT_RETIRED:
+            if code == EXIT_RETIRED and slot.spec.name == "manifest":
                 self._log(processes.STORE_RETIRED)
             elif code == CHILD_OUTDATED:
                 self._log(processes.NODE_OUTDATED)

@@ -109,11 +109,14 @@ def test_every_founder_knows_all_directories_before_any_founder_stops_waiting(se
 
 @pytest.mark.parametrize("is_young", [True, False])
 def test_a_store_that_had_joined_an_earlier_history_is_kept_out(is_young: bool) -> None:
-    cores = founded(1)
+    cores = founded(2)
     joined = cores.join()
-    cores.until(lambda: len(cores.core(joined).machine.state.nonces()) == 2)
-    cores.stop(joined)
+    cores.until(lambda: len(cores.core(joined).machine.state.nonces()) == 3)
+    for at in (2, joined):
+        cores.stop(at)
     cores.lose_data(1)
+    cores.lose_data(2)
+    cores.until(lambda: not any(cores.core(at).founders.is_waiting for at in (1, 2)))
     cores.now_ms += 0 if is_young else YOUNG_MS
     first = cores.core(1)
     cores.start(joined)

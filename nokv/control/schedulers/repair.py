@@ -12,7 +12,7 @@ administrator.
   removed for its age alone, because copying can take hours, and some learners are permanent. But if its store has not
   even begun to copy in time, and another store accepts a replica, the learner is removed.
 - A learner that a scheduler has added is removed if its operation was lost and the region has all its voters, or if the
-  learner's disk is full.
+  learner's disk is full or its store is down.
 - A replica that its store has given up is removed before its replacement is added. A store gives a replica up if its
   files are damaged or its disk is full. When the store asks for the region again, it gets a learner with a new peer id
   (nokv.manifest.repairs). Neither the removal nor the addition waits for `schedule.cooldown_ms`.
@@ -33,6 +33,7 @@ from nokv.control.schedulers.common import (
     had_copy_timeout,
     has_replica,
     has_room,
+    is_fresh,
     pending_copies,
     spread_of,
     stores_to_vacate,
@@ -81,6 +82,7 @@ def repair(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationP
             unfit = dict.fromkeys(filter(view.is_too_small, set(region.abandoned) - set(region.voters)), "is full")
             plan = _learner_plan(region, unfit | bad, stores)
             plan = plan or _cleanup_plan(region, bad, voters_possible(view, settings))
+            plan = plan or _silent_learner_plan(region, stores)
         else:
             plan = _replacement_plan(region, bad, stores, weights, spread)
         if plan is not None:
@@ -184,6 +186,16 @@ def _cleanup_plan(region: RegionView, bad: Mapping[StoreId, str], wanted: int) -
     if not region.abandoned or len(region.voters) < wanted or not bad.keys().isdisjoint(region.voters):
         return None
     why = f"the operation that added the learner on store {region.abandoned[0]} has ended"
+    return OperationPlan(OperationKind.REMOVE_PEER, region.id, (RemovePeer(region.abandoned[0]),), "repair", why)
+
+
+def _silent_learner_plan(region: RegionView, stores: Mapping[StoreId, StoreView]) -> OperationPlan | None:
+    """Remove a scheduler's learner on a store that is down, because it keeps the region from being split. Other
+    learners are promoted first, which a removal would delay."""
+    learners = set(region.stores) - set(region.voters)
+    if not region.abandoned or any(id_ in stores and is_fresh(stores[id_]) for id_ in learners):
+        return None
+    why = f"store {region.abandoned[0]}, which has a learner, sends no heartbeats"
     return OperationPlan(OperationKind.REMOVE_PEER, region.id, (RemovePeer(region.abandoned[0]),), "repair", why)
 
 

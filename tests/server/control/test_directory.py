@@ -166,7 +166,7 @@ def routes_of(directory: Directory) -> list[Region]:
         page, more = directory.routes(start, 2)
         found += [route.region for route in page]
         start = page[-1].region.end
-    assert found == [route.region for route in directory.first(len(found) + 1)]
+    assert found == [route.region for route in directory.status_routes()]
     return found
 
 

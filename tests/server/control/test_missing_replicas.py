@@ -58,7 +58,7 @@ def test_a_region_with_all_possible_replicas_needs_no_reason(stores: int, replic
     ],
 )
 def test_a_store_that_accepts_no_replica_is_named(fields: dict[str, object], reason: str) -> None:
-    view = cluster(3, 1)
+    view = cluster(3, 2)
     store_id = next(id_ for id_ in view.stores if id_ not in view.regions[ONE].stores)
     (missing,) = explain(with_store(view, store_id, **fields))
     assert missing.describe().startswith(f"region 1: store {store_id} {reason}")

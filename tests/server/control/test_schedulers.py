@@ -10,7 +10,16 @@ import pytest
 from nokv.config import MIB, ScheduleSection
 from nokv.control.cluster_view import ClusterView
 from nokv.control.execution.operations import Operation, OperationPlan, OperationQueue
-from nokv.control.execution.steps import AddLearner, GiveVotes, RemovePeer, Replace, Step, TransferLeader, view_after
+from nokv.control.execution.steps import (
+    AddLearner,
+    GiveVotes,
+    RemovePeer,
+    Replace,
+    Step,
+    TransferLeader,
+    step_fault,
+    view_after,
+)
 from nokv.control.schedulers import SCHEDULERS, configured_switches, with_switches
 from nokv.control.schedulers.common import (
     COPIES_MAX,
@@ -551,6 +560,24 @@ def test_add_replicas_reaches_the_configured_number_or_an_odd_one(stores: int, r
     assert voter_counts(model) == {made}
     settle(model, "add-replicas", replicas=1)
     assert voter_counts(model) == {made}, "replicas are never removed"
+
+
+def test_a_joining_store_that_dies_during_its_copy_does_not_delay_the_other_voter() -> None:
+    model = Model(1, stores=3, regions=1, replicas=1)
+    region, settings = model.regions[RegionId(1)], ScheduleSection()
+    alive, dead = (store for store in model.stores if region.peer_on(store) is None)
+    learners = (Peer(PeerId(90 + store), store, PeerRole.LEARNER) for store in (alive, dead))
+    model.regions[region.id] = msgspec.structs.replace(region, peers=(*region.peers, *learners))
+    model.stores[dead] = msgspec.structs.replace(model.stores[dead], age_ms=20_000)
+
+    assert step_fault(GiveVotes((alive, dead)), region.id, model.view()) == f"store {dead} sends no heartbeats"
+    settle(model, "repair", "add-replicas")
+
+    view = model.view()
+    assert set(view.regions[region.id].voters) == {region.peers[0].store_id, alive}
+    left = {region.id: msgspec.structs.replace(view.regions[region.id], abandoned=(dead,))}
+    (plan,) = finish(SCHEDULERS["repair"].plan(ClusterView(view.stores, left), settings))
+    assert plan.steps == (RemovePeer(dead),)
 
 
 def test_a_removed_replica_is_not_added_again_for_an_even_number() -> None:

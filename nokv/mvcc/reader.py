@@ -31,8 +31,12 @@ KEYS_PER_GAP: Final = 128
 keys. The new keys of a large insert are often adjacent, and then need no search (`python -m ops.bench.bulk`)."""
 
 
-def get(reader: Reader, key: bytes, ts: Ts) -> GetReply | KeyIsLocked:
-    """The value of `key` at `ts`. LATEST means the newest committed value."""
+_ABSENT: Final = GetReply(None, NO_TS, 0, NO_TS)
+
+
+def get(reader: Reader, key: bytes, ts: Ts, read_at: bytes = b"") -> GetReply | KeyIsLocked:
+    """The value of `key` at `ts`. LATEST means the newest committed value. A caller with many keys passes
+    `encode_ts(ts)` as `read_at`."""
     encoded = encode_key(key)
     passed_ts = NO_TS
     raw_lock = reader.get(_LOCK, encoded)
@@ -43,9 +47,9 @@ def get(reader: Reader, key: bytes, ts: Ts) -> GetReply | KeyIsLocked:
         if ts == LATEST and lock.kind is not WriteKind.LOCK:
             passed_ts = lock.start_ts
     # `seek_commit` and the usual case of `value_at` are inlined for speed (benchmark `get-many`).
-    commit = reader.seek(_WRITE, encoded if ts == LATEST else encoded + encode_ts(ts))
+    commit = reader.seek(_WRITE, encoded if ts == LATEST else encoded + (read_at or encode_ts(ts)))
     if commit is None or not commit[0].startswith(encoded):
-        return GetReply(None, NO_TS, 0, passed_ts)
+        return GetReply(None, NO_TS, 0, passed_ts) if passed_ts else _ABSENT
     if (value := permanent_short_value(commit[1])) is not None:
         return GetReply(value, decode_ts(commit[0]), 0, passed_ts)
     commit_ts, value, expire_ms = value_at(reader, encoded, commit, ts)
@@ -59,27 +63,27 @@ def batch_get(
 
     Returns LimitExceeded if the values of several keys together are longer than `bytes_max`.
     """
-    values: list[bytes | None] = []
-    expires: list[int] = []
-    passed: list[Ts] = []
+    values: list[bytes | None] = [None] * len(keys)
+    expires = [0] * len(keys)
+    passed = [NO_TS] * len(keys)
+    read_at = encode_ts(ts)
     size = 0
     gap_start = gap_end = b""
     gaps_left = len(keys) // KEYS_PER_GAP
-    for key in keys:
-        if gap_start <= key < gap_end:
-            values.append(None)
-            expires.append(0)
-            passed.append(NO_TS)
+    for at, key in enumerate(keys):
+        if gap_end and gap_start <= key < gap_end:
             continue
-        answer = get(reader, key, ts)
+        answer = get(reader, key, ts, read_at)
         if not isinstance(answer, GetReply):
             return answer
         if gaps_left and answer.value is None:
             gaps_left -= 1
             gap_start, gap_end = _gap_from(reader, key)
-        values.append(answer.value)
-        expires.append(answer.expire_ms)
-        passed.append(answer.passed_ts)
+        if answer is _ABSENT:
+            continue
+        values[at] = answer.value
+        expires[at] = answer.expire_ms
+        passed[at] = answer.passed_ts
         size += len(answer.value or b"")
         if size > bytes_max and len(keys) > 1:
             return LimitExceeded("batch_get_bytes_max", bytes_max, size)

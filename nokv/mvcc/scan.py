@@ -30,7 +30,6 @@ from nokv.storage.keys import (
     after_versions,
     decode_key,
     decode_keys,
-    decode_ts,
     encode_bounds,
     encode_ts,
     successor,
@@ -107,13 +106,20 @@ def scan(
     else:
         versions = versions_up(reader, low, high, skips)
 
-    def page(encoded: bytes) -> ScanReply:
-        """A page that ends before the key `encoded`."""
+    encoded_keys: list[bytes] = []
+    values: list[bytes | None] = []
+    count = len(pairs)
+
+    def page(encoded: bytes = b"") -> ScanReply:
+        """A page that ends before the key `encoded`, or the last page."""
+        found = (*pairs, *zip(decode_keys(encoded_keys), values))  # noqa: B905  # `strict` is slow
+        if not encoded:
+            return ScanReply(found, expiries=tuple(expiries))
         key = decode_key(encoded)
-        return ScanReply(tuple(pairs), True, successor(key) if reverse else key, tuple(expiries))
+        return ScanReply(found, True, successor(key) if reverse else key, tuple(expiries))
 
     for encoded, commit, cost in versions:
-        if len(pairs) >= limit or size >= bytes_max or visited + skips.explored >= visited_max:
+        if count >= limit or size >= bytes_max or visited + skips.explored >= visited_max:
             return page(locks.nearer(encoded))
         while locks.encoded and locks.reached(encoded):
             if visited >= visited_max:
@@ -134,21 +140,22 @@ def scan(
             if expiring_only and not version[1].expire_ms:
                 continue
             if version[1].expire_ms:
-                expiries.append((len(pairs), version[1].expire_ms))
+                expiries.append((count, version[1].expire_ms))
             value = None if keys_only else read_value(reader, encoded, version[1])
         elif keys_only:
             value = None
-        key = decode_key(encoded)
-        pairs.append((key, value))
-        size += len(key) + len(value or b"")
+        encoded_keys.append(encoded)
+        values.append(value)
+        count += 1
+        size += len(encoded) // 9 * 8 + encoded[-1] - 0xFF + len(value or b"")  # the length of the decoded key
     while locks.encoded:
-        if len(pairs) >= limit or size >= bytes_max or visited >= visited_max:
+        if count >= limit or size >= bytes_max or visited >= visited_max:
             return page(locks.encoded)
         blocked = locks.step()
         if blocked is not None:
             return blocked
         visited += 1
-    return ScanReply(tuple(pairs), expiries=tuple(expiries))
+    return page()
 
 
 class _Blocks:
@@ -316,7 +323,7 @@ def versions_up(reader: Reader, low: bytes, high: bytes, skips: Skips) -> Iterat
                 decided = False
                 cost = 0
             cost += 1
-            if not decided and stored >= encoded + read_at:  # newer timestamps sort first
+            if not decided and stored[-TS_BYTES:] >= read_at:  # newer timestamps sort first
                 decided = True
                 yield encoded, commit, cost
                 if is_permanent_put(raw):
@@ -346,16 +353,19 @@ def _versions_that_may_expire(reader: Reader, low: bytes, high: bytes, skips: Sk
 def _versions_down(reader: Reader, low: bytes, high: bytes, skips: Skips) -> Iterator[Found]:
     """Like `versions_up`, but in descending order. One seek finds a key, and another seek finds its version."""
     bound = high
-    ts = skips.ts
+    read_at = encode_ts(skips.ts)
     while True:
         below = reader.seek_back(_WRITE, bound)
         if below is None or below[0] < low:
             return
         bound = encoded = below[0][:-TS_BYTES]
-        if decode_ts(below[0]) > ts:
+        if below[0][-TS_BYTES:] < read_at:  # newer timestamps sort first
             yield encoded, None, 1
             continue
-        found = reader.seek(_WRITE, encoded + encode_ts(ts))
+        found = reader.seek(_WRITE, encoded + read_at)
         assert found is not None
         yield encoded, found, 2
-        bound = skips.beyond(encoded, found[1], reverse=True) or encoded
+        if is_permanent_put(found[1]):
+            skips.dead = 0
+        else:
+            bound = skips.beyond(encoded, found[1], reverse=True) or encoded

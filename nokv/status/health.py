@@ -64,9 +64,9 @@ GATEWAY_DOWN: Final = "gateway-down"
 GATEWAY_CLOSED: Final = "gateway-closed"
 REPORTS_MAX: Final = 2
 """Maximum number of reported problems in the one-sentence summary. `problems` has all of them."""
-ENDED_BY_DAMAGE: Final = frozenset({"code 6", "SIGBUS"})
-"""Exit reasons that mean damaged or lost data: runtime.exit_codes.EXIT_DATA_DIR, or SIGBUS after the database file was
-truncated while it was open."""
+DATA_REFUSED: Final = "code 6"
+"""The exit reason of a process that cannot use its data (runtime.exit_codes.EXIT_DATA_DIR). A crash proves nothing, but
+the next process checks the files."""
 ROUTER_STARTS_MS: Final = 5_000
 """Uptime of a manifest after which a router that has not reported counts as down."""
 REPAIR_NOTED_MS: Final = 7 * 24 * 3_600_000
@@ -657,10 +657,13 @@ def _node_down(row: NodeRow, *, is_certain: bool, lacks_majority: bool) -> Probl
 
 
 def _damaged_node(row: NodeRow) -> ProblemRow:
-    cause = f"node {row.store_id}: the data of {', '.join(row.damaged)} are damaged, so the process is stopped"
+    cause = (
+        f"node {row.store_id}: the data of {', '.join(row.damaged)} are damaged or unusable, so the process is stopped"
+    )
     remedy = (
-        f"the node's log names the damage; replace the node: nokv-node decommission {row.store_id} --force, then start "
-        "the node with --join and an empty data directory; if too few nodes are left, use nokv-node recover"
+        "the node's log names the cause. Only if it reports damage, replace the node: nokv-node decommission "
+        f"{row.store_id} --force, then start the node with --join and an empty data directory; if too few nodes are "
+        "left, use nokv-node recover"
     )
     return ProblemRow("damaged-data", cause, remedy, row.store_id)
 
@@ -751,4 +754,4 @@ def routers_down(node: NodeStatus, only_router: str) -> str:
 
 def _damaged_processes(answer: StatusReply) -> tuple[str, ...]:
     children = () if answer.summary is None else answer.summary.children
-    return tuple(one.name for one in children if one.state != "running" and one.last_end in ENDED_BY_DAMAGE)
+    return tuple(one.name for one in children if one.state != "running" and one.last_end == DATA_REFUSED)

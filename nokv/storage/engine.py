@@ -446,6 +446,15 @@ class Engine(Reader, Protocol):
         """Like `read_block`, but leaves the page cache as it was."""
         ...
 
+    def note_scans(self) -> None:
+        """Remember the ascending scans from now on, until `confirm_scans`. WRITE and LOCK must not change meanwhile."""
+        ...
+
+    def confirm_scans(self) -> None:
+        """Raise CorruptionError if one of these scans has stopped in a page that lies in the wrong place, and so has
+        skipped records. A scan that passes such a page notices it by the order of the keys."""
+        ...
+
     def checking_scans(self) -> AbstractContextManager[None]:
         """Within this context, ascending scans also check the pages that they read.
 

@@ -51,6 +51,8 @@ those of "a\\x00...". The encoding keeps the byte order, and no encoded key is a
 - Every key fits into LMDB's limit of 511 bytes, because user keys have at most KEY_BYTES_MAX bytes.
 """
 
+from collections.abc import Callable, Iterator
+from functools import cache
 from struct import Struct as Layout
 from typing import Final
 
@@ -79,6 +81,7 @@ _DECODINGS: Final = {
 }
 """Indexed by the length and the last marker of an encoded key. Each item has a function that extracts the groups of
 such a key, and the padding and marker with which the key must end."""
+type _Split = Callable[[bytearray], Iterator[tuple[bytes]]]
 _PACK_U32: Final = Layout(">I").pack
 _PACK_U64: Final = Layout(">Q").pack
 _UNPACK_U64: Final = Layout(">Q").unpack_from
@@ -112,16 +115,31 @@ def decode_key(encoded: bytes) -> bytes:
 
 def decode_keys(encoded: list[bytes]) -> list[bytes]:
     """`decode_key` for many keys. Adjacent keys mostly have one length, and are then decoded together."""
-    if len(encoded) > 1 and len(set(map(len, encoded))) == 1:
-        first = decode_key(encoded[0])
+    if len(encoded) > 3 and encoded[0] and len(set(map(len, encoded))) == 1:
         size = len(encoded[0])
+        fixed, split = _batch_decoding(size, encoded[0][-1])
         joined = bytearray().join(encoded)
-        fixed = [*range(_GROUP, size, _GROUP + 1), *range(len(first) + len(first) // _GROUP, size - 1)]
-        if all(joined[at::size].count(joined[at]) == len(encoded) for at in fixed):  # the same markers and padding
+        for at, expected in fixed:
+            if joined[at::size].count(expected) != len(encoded):
+                break
+        else:
             del joined[_GROUP :: _GROUP + 1]
-            layout = Layout(f"{len(first)}s{_GROUP - len(first) % _GROUP}x")
-            return [key for (key,) in layout.iter_unpack(joined)]
+            return [key for (key,) in split(joined)]
     return [decode_key(key) for key in encoded]
+
+
+@cache
+def _batch_decoding(size: int, marker: int) -> tuple[list[tuple[int, int]], _Split]:
+    """For encoded keys of this size and last marker: the places and values of their markers and padding, and a function
+    that extracts the keys once the markers are removed. Raises CorruptionError if no key is encoded like this."""
+    groups = size // (_GROUP + 1)
+    used = marker - 0xFF + _GROUP
+    if size % (_GROUP + 1) or not (0 < groups <= _GROUPS_MAX and 0 <= used < _GROUP):
+        raise InconsistentDataError(f"a stored key has the invalid length {size} or the wrong marker {marker}")
+    length = (groups - 1) * _GROUP + used
+    model = encode_key(b"\1" * length)
+    fixed = [(at, byte) for at, byte in enumerate(model) if byte != 1]
+    return fixed, Layout(f"{length}s{_GROUP - used}x").iter_unpack
 
 
 def decode_own_key(encoded: bytes) -> bytes:

@@ -450,6 +450,12 @@ class MemoryEngine(_Tables):
         """The same as `read_block`, because this engine has no page cache."""
         return self.read_block(cf, start, end, records_max, bytes_max)
 
+    def note_scans(self) -> None:
+        """Do nothing, because this engine has no pages to check."""
+
+    def confirm_scans(self) -> None:
+        """Do nothing, because this engine has no pages to check."""
+
     def checking_scans(self) -> AbstractContextManager[None]:
         """Do nothing, because this engine has no pages to check."""
         return nullcontext()

@@ -10,6 +10,7 @@
 - `guard`       keeps LMDB away from the damaged pages of a file that must stay in use
 - `head`        undoes a commit that a crash has left incomplete
 - `holes`       lends free pages to the file system, so that a compaction fits on a full disk
+- `lock_file`   allocates LMDB's lock file, and keeps LMDB from trusting an outdated one
 - `page_filling` lets ascending keys fill their pages
 - `page_bound`  bounds the disk space that a commit needs
 - `pages`       reads and validates single pages without LMDB

@@ -34,7 +34,7 @@ from nokv.runtime.fault_sites import site
 from nokv.storage.disk import free_bytes, raise_os_error, sync_directory
 from nokv.storage.engine import ColumnFamily, OutOfSpaceError, StorageError
 from nokv.storage.keys import ABOVE_ALL_KEYS
-from nokv.storage.lmdb_engine.head import LOCK_FILE
+from nokv.storage.lmdb_engine.lock_file import LOCK_FILE, own_lock_file
 from nokv.storage.lmdb_engine.page_bound import PageBound, bound_of
 from nokv.system import files
 from nokv.system.paths import matching
@@ -90,6 +90,7 @@ class FileCopy:
         *,
         preallocate_bytes: int,
         keep_free_bytes: int,
+        readers_max: int,
     ) -> None:
         # Each copy gets a new name. The previous copy may still be open as the data file, and some versions of py-lmdb
         # refuse to open its original path again.
@@ -102,6 +103,8 @@ class FileCopy:
             # The rename would replace only the link: the data would move to this disk, and the old file would remain.
             if S_ISLNK(data_file.lstat().st_mode):
                 raise StorageError(f"{data_file} is a symbolic link: link its directory instead")
+            with own_lock_file(Path(f"{self.path}{_LOCK_SUFFIX}"), readers_max):
+                pass  # only allocate it, because no other process knows this name
             env, dbs = open_environment(self.path)
             _copy_permissions(data_file, self.path)
             self.fd: Final = os.open(self.path, os.O_RDWR)
@@ -346,17 +349,22 @@ def _shrink(fd: int, hurry: Event) -> None:
         hurry.wait(monotonic() - began)
 
 
+def leftover_copies(directory: Path) -> list[Path]:
+    """The files of a compaction that a crash has interrupted. Raises OSError."""
+    return matching(directory, f"{COPY_PREFIX}*")
+
+
 def remove_copies(directory: Path) -> None:
-    """Clean up after a compaction that a crash has interrupted. REQUIRES: no process writes to the environment.
+    """Clean up after a compaction that a crash has interrupted.
+
+    REQUIRES: the caller is inside `own_lock_file`, because the lock file may belong to the old data file.
 
     Raises:
         OSError, StorageError: the disk failed.
     """
-    leftovers = matching(directory, f"{COPY_PREFIX}*")
+    leftovers = leftover_copies(directory)
     if leftovers:
-        # The crash may have come just after the copy was renamed to the data file. So remove the lock file, which may
-        # belong to the old data file, and make the rename durable.
-        (directory / LOCK_FILE).unlink(missing_ok=True)
+        # The crash may have come just after the copy was renamed to the data file. So make the rename durable.
         sync_directory(directory)
         for path in leftovers:
             path.unlink()

@@ -61,15 +61,16 @@ from nokv.storage.engine import (
 from nokv.storage.keys import ENGINE_KEY_BYTES_MAX, STAMP_KEYS, TS_BYTES
 from nokv.storage.lmdb_engine.borrowed_pages import BorrowedPages
 from nokv.storage.lmdb_engine.checksums import CHECKSUM_BYTES, misplaced, seal, seal_all
-from nokv.storage.lmdb_engine.compaction import FileCopy, free_file, readers_of, remove_copies
+from nokv.storage.lmdb_engine.compaction import FileCopy, free_file, leftover_copies, readers_of, remove_copies
 from nokv.storage.lmdb_engine.guard import GuardedTransaction
-from nokv.storage.lmdb_engine.head import forget_head, keep_head, restore_head
+from nokv.storage.lmdb_engine.head import forget_head, head_to_restore, keep_head, restore_head
 from nokv.storage.lmdb_engine.holes import CHUNK_BYTES, HolePuncher, fill_holes
+from nokv.storage.lmdb_engine.lock_file import LOCK_FILE, own_lock_file
 from nokv.storage.lmdb_engine.page_bound import FREE_LIST_SHARE, PageBound, bound_of
 from nokv.storage.lmdb_engine.page_filling import LIFTED_PAGES_MAX, parts_of, records_to_lift
 from nokv.storage.lmdb_engine.pages import Pages
 from nokv.storage.lmdb_engine.read_ahead import LONG_VALUE_BYTES, ReadAhead
-from nokv.storage.lmdb_engine.reads import Closed, LmdbReads, database_name, translate
+from nokv.storage.lmdb_engine.reads import Closed, LmdbReads, check_run, database_name, translate
 from nokv.storage.lmdb_engine.tree_check import check_at_rest, check_in_use
 from nokv.storage.lmdb_engine.tree_sample import PAGE_FILL, prefetch_value, sample_tree
 from nokv.system import files
@@ -307,6 +308,8 @@ class LmdbEngine(LmdbReads):
         if self.is_guarded and (pages := self._committed_pages()) is not None:
             txn = GuardedTransaction(txn, pages, {self._dbs[cf]: database_name(cf) for cf in ColumnFamily})
         super()._use(txn)
+        if isinstance(txn, GuardedTransaction):  # the guard compares the keys of each leaf with its place
+            self._has_branches = [False for _ in ColumnFamily]
 
     def _take(self, error: Exception) -> Any:
         txn = super()._take(error)
@@ -734,6 +737,7 @@ class LmdbEngine(LmdbReads):
             self._compaction_thread,
             preallocate_bytes=self._preallocate_bytes,
             keep_free_bytes=keep_free_bytes,
+            readers_max=self._readers_max,
         )
         if copy.page_bytes != self._page_bytes:
             self.cancel_compaction()
@@ -867,17 +871,19 @@ class LmdbEngine(LmdbReads):
         try:
             self._path.mkdir(exist_ok=True)
             existing = self._path / DATA_FILE
-            restore_head(self._path, existing)
-            if has_crashed_repeatedly(self._path) and exists(existing):
-                if warnings := check_at_rest(existing):
-                    log_event(log, disks.DATA_FILE_DOUBTFUL, path=existing, finding=warnings[0])
-                forget_crashes(self._path)
-            remove_copies(self._path)
-            file_bytes = existing.stat().st_size if exists(existing) else 0
-            map_bytes = max(map_bytes_initial, self._rounded(file_bytes + self._margin(file_bytes)))
-            # Open the file once with LMDB's own syncs. Opening may create the databases in a commit, and head.py may
-            # not yet have saved the meta pages that it needs to undo an unsynced commit after a crash.
-            self._environment(self._path, map_bytes, sync=True)[0].close()
+            is_outdated = bool(head_to_restore(self._path, existing) or leftover_copies(self._path))
+            with own_lock_file(self._path / LOCK_FILE, self._readers_max, is_outdated=is_outdated):
+                restore_head(self._path, existing)
+                if has_crashed_repeatedly(self._path) and exists(existing):
+                    if warnings := check_at_rest(existing):
+                        log_event(log, disks.DATA_FILE_DOUBTFUL, path=existing, finding=warnings[0])
+                    forget_crashes(self._path)
+                remove_copies(self._path)
+                file_bytes = existing.stat().st_size if exists(existing) else 0
+                map_bytes = max(map_bytes_initial, self._rounded(file_bytes + self._margin(file_bytes)))
+                # Open the file once with LMDB's own syncs. Opening may create the databases in a commit, and head.py
+                # may not yet have saved the meta pages that it needs to undo an unsynced commit after a crash.
+                self._environment(self._path, map_bytes, sync=True)[0].close()
             self._env, self._dbs = self._environment(self._path, map_bytes, sync=False)
             self._env.reader_check()
             self._data_fd = os.open(existing, os.O_RDWR)
@@ -1067,6 +1073,19 @@ class LmdbEngine(LmdbReads):
             self._borrowed.release()
             if cf in self._checked_trees:
                 self._checked_trees[cf].forget_leaves()  # so that the next block borrows its first leaf again
+
+    def note_scans(self) -> None:
+        """See Engine."""
+        self._scanned = []
+
+    def confirm_scans(self) -> None:
+        """See Engine."""
+        scanned, self._scanned = self._scanned, None
+        try:
+            for cf, first, last, steps in scanned or ():
+                check_run(cf, self._txn.cursor(self._dbs[cf]), first, last, steps)
+        except (lmdb.Error, CorruptionError) as error:
+            raise self._failed(error) from None
 
     @contextmanager
     def checking_scans(self) -> Iterator[None]:

@@ -30,7 +30,6 @@ from nokv.system import files
 from nokv.system.paths import is_missing
 
 HEAD_FILE: Final = "head"
-LOCK_FILE: Final = "lock.mdb"
 PAGES: Final = 2
 _CHECKSUM_BYTES: Final = 4
 
@@ -53,25 +52,20 @@ def forget_head(directory: Path, page_bytes: int) -> None:
 def restore_head(directory: Path, data_file: Path) -> None:
     """Undo the newest commit of the data file, unless that commit is known to be durable.
 
-    REQUIRES: no process writes to the environment.
+    REQUIRES: no process writes to the environment, and the caller is inside `own_lock_file`.
 
     Raises:
         CorruptionError: both copies of the kept head are damaged, or the data file is.
         StorageError: the disk failed, or cannot be written.
     """
     head = head_to_restore(directory, data_file)
-    lock_file = directory / LOCK_FILE
     check_file(data_file, head)
     if not head:
         return
     try:
-        # The lock file stores the number of the last transaction, and LMDB trusts this number while any process has the
-        # file open. Remove the file twice, because a reading process may create it again in between.
-        lock_file.unlink(missing_ok=True)
         with open(data_file, "r+b", buffering=0) as file:
             file.write(head)
             files.sync_data(file.fileno())
-        lock_file.unlink(missing_ok=True)
     except OSError as error:
         raise StorageError(f"returning {data_file} to its last durable state: {error.strerror}") from error
 

@@ -5,10 +5,15 @@ wrong place. So a read that does not find its key verifies that the key is reall
 that place must match their checksums, and the wanted key must lie between them. Values in DEFAULT can be long, so `get`
 and `seek_key` check only the order of the keys in that column family.
 
+A disk can also write a leaf over another leaf, and then all records are intact. But the records of such a leaf have two
+places, and a search from the root leads to the other one. So the neighbours of an absent key, and the last record of a
+scan, are searched again and must have the same neighbours there.
+
 After `_take` has removed the transaction, every read raises an error.
 """
 
 from collections.abc import Iterator
+from itertools import islice
 from typing import Any, ClassVar, Final, NoReturn
 
 import lmdb
@@ -31,6 +36,7 @@ SCAN_BLOCK_BYTES: Final = 256 << 10
 
 _DEFAULT: Final = ColumnFamily.DEFAULT
 _LOCK: Final = ColumnFamily.LOCK
+_WRITE: Final = ColumnFamily.WRITE
 _CORRUPTION: Final = (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.InvalidError, lmdb.PanicError)
 
 
@@ -65,7 +71,17 @@ class LmdbReads:
     The methods update the counters of read_ahead.py inline, because a function call would slow down every request.
     """
 
-    __slots__ = ("_ahead", "_checked_trees", "_cursors", "_dbs", "_empty", "_pages", "_txn")
+    __slots__ = (
+        "_ahead",
+        "_checked_trees",
+        "_cursors",
+        "_dbs",
+        "_empty",
+        "_has_branches",
+        "_pages",
+        "_scanned",
+        "_txn",
+    )
     _txn: Any
     _cursors: list[Any]
     _copies: ClassVar[bool] = False
@@ -76,6 +92,10 @@ class LmdbReads:
         self._ahead = ahead
         self._pages: Pages | None = None
         """The pages of the file. They are set only while scans must check the pages that they read."""
+        self._scanned: list[tuple[ColumnFamily, bytes, bytes, int]] | None = None
+        """The arguments of `check_run` for each scan that has stopped, or None if nobody asks for them."""
+        self._has_branches = [False for _ in ColumnFamily]
+        """Whether each tree had several leaves at the start of the transaction. Later pages are only in memory."""
         self._take(AssertionError("not open"))
 
     def _use(self, txn: Any) -> None:
@@ -84,7 +104,9 @@ class LmdbReads:
         self._checked_trees: dict[ColumnFamily, CheckedTree] = {}
         try:
             # Empty column families need no lookups: LOCK without open transactions, DEFAULT without long values.
-            self._empty = [txn.stat(db)["entries"] == 0 for db in self._dbs]
+            stats = [txn.stat(db) for db in self._dbs]
+            self._empty = [stat["entries"] == 0 for stat in stats]
+            self._has_branches = [stat["depth"] > 1 for stat in stats]
             self._cursors = [txn.cursor(db) for db in self._dbs]
         except lmdb.Error as error:
             raise translate(error, "reading") from error
@@ -116,13 +138,13 @@ class LmdbReads:
             return None
         try:
             if cf is _LOCK:  # most keys have no lock, so begin with the search that verifies an absence
-                found = _find(cf, self._cursors[cf], key)
+                found = _find(cf, self._cursors[cf], key, self._has_branches[cf])
                 return found[1] if found is not None and found[0] == key else None
             if ahead.cold_checks and not ahead.is_on:
                 self._prefetch(cf, key)
             stored = self._txn.get(key, None, self._dbs[cf])
             if stored is None:
-                if _find_key(cf, self._cursors[cf], key) == key:
+                if _find_key(cf, self._cursors[cf], key, self._has_branches[cf]) == key:
                     raise misplaced(cf, key)
                 return None
             ahead.bytes_left -= (size_bytes := len(stored))
@@ -140,7 +162,7 @@ class LmdbReads:
         if ahead.bytes_left < 0:
             ahead.step()
         try:
-            found = _find(cf, self._cursors[cf], key)
+            found = _find(cf, self._cursors[cf], key, self._has_branches[cf])
             if found is not None:
                 ahead.bytes_left -= len(found[0]) + len(found[1])
             return found
@@ -152,7 +174,7 @@ class LmdbReads:
         if self._empty[cf]:
             return None
         try:
-            found = _find_key(cf, self._cursors[cf], key)
+            found = _find_key(cf, self._cursors[cf], key, self._has_branches[cf])
         except (lmdb.Error, CorruptionError) as error:
             raise self._failed(error) from None
         if found is not None:
@@ -162,14 +184,14 @@ class LmdbReads:
     def seek_back(self, cf: ColumnFamily, key: bytes) -> tuple[bytes, bytes] | None:
         """The last pair whose key is < `key` (b"" = the last pair of all), or None."""
         try:
-            cursor = self._cursors[cf]
-            if not _place_before(cf, cursor, key):
+            found, stored = _find_before(cf, self._cursors[cf], key, self._has_branches[cf])
+            if not found:
                 return None
-            found, stored = cursor.item()
-            self._ahead.last_key = found
-            if found[:-TS_BYTES] in self._ahead.paused:
-                self._ahead.resume(found[:-TS_BYTES])
-            return found, unseal(cf, found, stored)
+            ahead = self._ahead
+            ahead.last_key = found
+            if ahead.paused and found[:-TS_BYTES] in ahead.paused:
+                ahead.resume(found[:-TS_BYTES])
+            return found, stored[:-CHECKSUM_BYTES]
         except (lmdb.Error, CorruptionError) as error:
             raise self._failed(error) from None
 
@@ -255,102 +277,159 @@ class LmdbReads:
         if self._empty[cf]:
             return
         ahead = self._ahead
+        has_branches = self._has_branches[cf]
+        scanned = self._scanned if has_branches and not reverse else None
+        first = last = ABOVE_ALL_KEYS if reverse else b""
+        steps = 0
         try:
             cursor = self._txn.cursor(self._dbs[cf])
-            if not (_place_before(cf, cursor, end) if reverse else _place_at(cf, cursor, start)):
+            place = _place_before if reverse else _place_at
+            if not place(cf, cursor, end if reverse else start, has_branches):
                 return
             seeds = SEEDS[cf]
-            last = ABOVE_ALL_KEYS if reverse else b""
-            stored_pairs = cursor.iterprev() if reverse else cursor.iternext()
-            for key, stored in stored_pairs:
+            first = cursor.key()
+            # `steps` is the number of records from `first` to `key`.
+            for steps, (key, stored) in enumerate(cursor.iterprev() if reverse else cursor.iternext()):  # noqa: B007
                 key_bytes = len(key)  # `unseal` is inlined for speed (benchmark `scan`)
                 if key_bytes > ENGINE_KEY_BYTES_MAX or extend(seeds[key_bytes], key + stored) != RESIDUE:
                     _refuse(cf, key, stored)
                 if key >= last if reverse else key <= last:
                     raise misplaced(cf, key)
+                last = key
                 if key < start if reverse else end and key >= end:
                     return
-                ahead.last_key = last = key
-                ahead.bytes_left -= key_bytes + len(stored)
-                if ahead.bytes_left < 0:
+                ahead.last_key = key
+                ahead.bytes_left = bytes_left = ahead.bytes_left - key_bytes - len(stored)
+                if bytes_left < 0:
                     ahead.step()
                 yield key, stored[:-CHECKSUM_BYTES]
         except (lmdb.Error, CorruptionError) as error:
+            steps = 0
             raise self._failed(error) from None
+        finally:
+            if steps and scanned is not None:
+                scanned.append((cf, first, last, steps))
 
 
-def _find(cf: ColumnFamily, cursor: Any, key: bytes) -> tuple[bytes, bytes] | None:
+def check_run(cf: ColumnFamily, cursor: Any, first: bytes, last: bytes, steps: int) -> None:
+    """Verify that `first` lies `steps` records before the place to which the root leads for `last`. `cursor` is new."""
+    if not cursor.set_key(last) or next(islice(cursor.iterprev(values=False), steps, None), None) != first:
+        raise misplaced(cf, first)
+
+
+def _check_gap(cf: ColumnFamily, cursor: Any, below: bytes, above: bytes) -> None:
+    """Verify that two adjacent records are adjacent too where the root leads for each of them. b"" stands for an end of
+    the tree. The cursor moves from `below` to `above`.
+
+    LMDB searches only the cursor's leaf if that leaf has the key. So each search begins at the other record.
+    """
+    if below and above:
+        is_gap = cursor.set_key(above) and cursor.prev() and cursor.key() == below and cursor.next()
+        is_gap = is_gap and cursor.set_key(below) and cursor.next() and cursor.key() == above
+    elif above:
+        is_gap = cursor.last() and cursor.set_key(above) and not cursor.prev() and cursor.first()
+    else:
+        is_gap = cursor.first() and cursor.set_key(below) and not cursor.next()
+    if not is_gap:
+        raise misplaced(cf, below or above)
+
+
+def _find(cf: ColumnFamily, cursor: Any, key: bytes, has_branches: bool) -> tuple[bytes, bytes] | None:
     """The first pair whose key is >= `key`, or None.
 
     Unless the key matches exactly, the preceding record is checked too, to verify that the search has ended at the
-    right place. Every read of a key calls this function, so `unseal` is inlined.
+    right place. Unless the pair is a version of the key, the gap is checked as well. Every read of a key calls this
+    function, so `unseal` is inlined.
     """
     seeds = SEEDS[cf]
     try:
         if cursor.set_range(key):
-            near, stored = cursor.item()
-            if extend(seeds[len(near)], near + stored) != RESIDUE or near < key:
-                _refuse(cf, near, stored)
-            found = near, stored[:-CHECKSUM_BYTES]
-            if near == key or not cursor.prev():
+            above, stored = cursor.item()
+            if extend(seeds[len(above)], above + stored) != RESIDUE or above < key:
+                _refuse(cf, above, stored)
+            found = above, stored[:-CHECKSUM_BYTES]
+            if above == key:
+                return found
+            if not cursor.prev():
+                if has_branches:
+                    _check_gap(cf, cursor, b"", above)
                 return found
         elif cursor.last():
+            above = b""
             found = None
         else:
             return None
-        near, stored = cursor.item()
-        if extend(seeds[len(near)], near + stored) != RESIDUE or near >= key:
-            _refuse(cf, near, stored)
+        below, stored = cursor.item()
+        if extend(seeds[len(below)], below + stored) != RESIDUE or below >= key:
+            _refuse(cf, below, stored)
     except IndexError:
-        _refuse(cf, near, stored)
+        _refuse(cf, *cursor.item())
+    if has_branches and not (cf is _WRITE and above and key.startswith(above[:-TS_BYTES])):
+        _check_gap(cf, cursor, below, above)
     return found
 
 
-def _find_key(cf: ColumnFamily, cursor: Any, key: bytes) -> bytes | None:
+def _find_key(cf: ColumnFamily, cursor: Any, key: bytes, has_branches: bool) -> bytes | None:
     """Like `_find`, but returns only the key and reads no long value."""
     if cf is not _DEFAULT:
-        found = _find(cf, cursor, key)
+        found = _find(cf, cursor, key, has_branches)
         return None if found is None else found[0]
-    above: bytes | None = cursor.key() if cursor.set_range(key) else None
-    has_below = cursor.last() if above is None else cursor.prev()
-    if (above is not None and above < key) or (has_below and cursor.key() >= key):
+    above: bytes = cursor.key() if cursor.set_range(key) else b""
+    below: bytes = cursor.key() if (cursor.prev() if above else cursor.last()) else b""
+    if b"" < above < key or (below and below >= key):
         raise misplaced(cf, key)
-    return above
+    if has_branches and above != key and (below or above):
+        _check_gap(cf, cursor, below, above)
+    return above or None
 
 
-def _place_at(cf: ColumnFamily, cursor: Any, key: bytes) -> bool:
+def _place_at(cf: ColumnFamily, cursor: Any, key: bytes, has_branches: bool) -> bool:
     """Put the cursor on the first key >= `key`.
 
     Returns False if there is no such key. The preceding record is checked to verify the position. The caller checks the
     record at the cursor.
     """
-    placed: bool = cursor.set_range(key)
-    if placed and cursor.key() < key:
+    above: bytes = cursor.key() if cursor.set_range(key) else b""
+    if b"" < above < key:
         raise misplaced(cf, key)
-    if not (cursor.prev() if placed else cursor.last()):
-        return placed and cursor.set_range(key)
-    below, stored = cursor.item()
-    if len(below) > ENGINE_KEY_BYTES_MAX or extend(SEEDS[cf][len(below)], below + stored) != RESIDUE or below >= key:
-        _refuse(cf, below, stored)
-    return placed and cursor.next()
+    below = b""
+    if cursor.prev() if above else cursor.last():
+        below, stored = cursor.item()
+        key_bytes = len(below)
+        if key_bytes > ENGINE_KEY_BYTES_MAX or extend(SEEDS[cf][key_bytes], below + stored) != RESIDUE or below >= key:
+            _refuse(cf, below, stored)
+    if has_branches and (below or above):
+        _check_gap(cf, cursor, below, above)
+    elif above:
+        return bool(cursor.next() if below else cursor.set_range(key))
+    return bool(above)
 
 
-def _place_before(cf: ColumnFamily, cursor: Any, key: bytes) -> bool:
-    """Put the cursor on the last key < `key` (b"": the last of all).
+def _find_before(cf: ColumnFamily, cursor: Any, key: bytes, has_branches: bool) -> tuple[bytes, bytes]:
+    """The last key < `key` (b"": the last of all) with its verified stored value, or empty bytes if there is none. The
+    following record is checked to verify the position."""
+    seeds = SEEDS[cf]
+    above = below = stored = b""
+    try:
+        if key and cursor.set_range(key):
+            above, following = cursor.item()
+            if extend(seeds[len(above)], above + following) != RESIDUE or above < key:
+                _refuse(cf, above, following)
+        if cursor.prev() if above else cursor.last():
+            below, stored = cursor.item()
+            if extend(seeds[len(below)], below + stored) != RESIDUE or (key and below >= key):
+                _refuse(cf, below, stored)
+    except IndexError:
+        _refuse(cf, *cursor.item())
+    if has_branches and (below or above):
+        _check_gap(cf, cursor, below, above)
+    return below, stored
 
-    Returns False if there is no such key. The following record is checked to verify the position.
-    """
-    if key and cursor.set_range(key):
-        above, stored = cursor.item()
-        unseal(cf, above, stored)
-        if above < key:
-            raise misplaced(cf, key)
-        placed: bool = cursor.prev()
-    else:
-        placed = cursor.last()
-    if placed and key and cursor.key() >= key:
-        raise misplaced(cf, key)
-    return placed
+
+def _place_before(cf: ColumnFamily, cursor: Any, key: bytes, has_branches: bool) -> bool:
+    """Put the cursor on the result of `_find_before`. Returns False if there is none."""
+    below, _stored = _find_before(cf, cursor, key, has_branches)
+    return bool(below and cursor.set_key(below))
 
 
 def _refuse(cf: ColumnFamily, key: bytes, stored: bytes) -> NoReturn:

@@ -40,6 +40,7 @@ from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode_body
 from nokv.proto.ids import LATEST, RegionId, Ts
 from nokv.proto.kv import (
     WRITE_DECODERS,
+    BatchGetRequest,
     ChangesRequest,
     CheckedScan,
     GcReply,
@@ -83,6 +84,7 @@ from nokv.workers.state.short_reader import LongValueError, ShortReader
 from nokv.workers.state.stored_state import write_applied, write_region
 from nokv.workers.state.undecided import UndecidedTxns
 
+_POINT_READS: Final = (GetRequest, BatchGetRequest)
 _ANYTHING: Final = Allowance.ANYTHING
 
 TWO_PHASE: Final = frozenset(
@@ -437,7 +439,13 @@ class RegionStateMachine:
             if type(request) is CheckedScan:
                 with self._engine.checking_scans():
                     return self._read(request, allowance)
-            return self._read(request, allowance)
+            if type(request) in _POINT_READS:
+                return self._read(request, allowance)
+            self._engine.note_scans()
+            try:
+                return self._read(request, allowance)
+            finally:
+                self._engine.confirm_scans()
         except CorruptionError as error:
             return self._findings.refusal(error, self.region)
         except LongValueError:

@@ -219,15 +219,15 @@ def test_for_every_node_that_does_not_answer_there_is_a_remedy(down: tuple[int, 
 
 
 @pytest.mark.parametrize("last_end", ["code 6", "SIGBUS"])
-def test_a_worker_that_stopped_because_of_damaged_data_is_named_with_its_remedy(last_end: str) -> None:
+def test_only_a_worker_that_has_refused_its_data_may_need_a_replacement(last_end: str) -> None:
     worker = WorkerStatus(WorkerId(0), 0, "down", 5000, 3, WorkerStats())
     node = msgspec.structs.replace(node_status(StoreId(1)), workers=(worker,), uptime_ms=SETTLED_MS)
     children = (ChildStatus("worker 0", "waiting", 0, 3, 0, last_end), ChildStatus("router", "running", 7))
     reply = StatusReply(node, summary=NodeSummary(0, children=children))
     found = assess_health(STORES[:1], {STORES[0].client_addr: reply}, ())
     (row,) = found.problems
-    assert row.cause == "node 1: the data of worker 0 are damaged, so the process is stopped"
-    assert "nokv-node decommission 1 --force" in row.remedy
+    assert ("the data of worker 0 are damaged" in row.cause) == (last_end == "code 6")
+    assert ("nokv-node decommission 1 --force" in row.remedy) == (last_end == "code 6")
 
 
 def test_writes_fail_if_the_majority_needs_a_replica_whose_log_differs() -> None:

@@ -13,6 +13,7 @@ import pytest
 
 import nokv
 from nokv.backup.dump import back_up
+from nokv.backup.errors import BackupRefusedError
 from nokv.backup.files import Directory
 from nokv.backup.restore import restore
 from nokv.backup.selection import Selection
@@ -175,15 +176,9 @@ def test_an_application_backs_up_and_restores_its_prefix(users: Users, tmp_path:
     users.admin.delete(b"b/kept")
 
 
-def test_a_backup_of_protected_keys_is_private_and_its_restore_warns_without_rights(
+def test_a_backup_of_protected_keys_is_private_and_its_restore_needs_access_control(
     users: Users, tmp_path: Path
 ) -> None:
-    async def warnings_of(path: Path) -> list[str]:
-        warnings: list[str] = []
-        async with AsyncMemoryClient() as target:
-            await restore(target, Directory(path), warn=warnings.append)
-        return warnings
-
     async def check() -> None:
         async with nokv.AsyncClient(users.url("reader")) as db:
             await back_up(db, tmp_path / "prefix", selection=Selection([b"a/"]))
@@ -191,7 +186,9 @@ def test_a_backup_of_protected_keys_is_private_and_its_restore_warns_without_rig
             await follower.until(lambda: list(tmp_path.glob(f"live/span-*/{SETUP_NAME}")))
         for path in (tmp_path / "prefix", tmp_path / "live"):
             assert path.stat().st_mode & 0o777 == 0o700
-            assert ["had access rights enabled" in text for text in await warnings_of(path)] == [True]
+            async with AsyncMemoryClient() as target:
+                with pytest.raises(BackupRefusedError, match="--without-access"):
+                    await restore(target, Directory(path))
 
     asyncio.run(check())
 

@@ -58,9 +58,6 @@ class Selection:
                 likely = await _likely_option([prefix.lower()], source) or f"the name of a table in {name}"
                 raise SelectionError(f"{name} has no table {table}: give {likely}")
         for prefix in self._prefixes:
-            if not prefix:  # perhaps a variable of a script is not set
-                warn("--prefix is empty, so it selects all keys")
-                continue
             if await source(_range_of(prefix)) is not None:
                 continue
             fault = f"{name} has no key with the prefix {_shown(prefix)}"

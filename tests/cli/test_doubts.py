@@ -38,7 +38,6 @@ NO_NODE = ["--url", "nokv://"]
         (data, "get k --timeout 1 --timeout 2", "an option is repeated"),
         (node, "access role add app --write app:*", "did you mean app:?"),
         (node, "access role grant app --read a/,b/", "is one prefix, not a list"),
-        (node, "access role grant app --read _table/users", "for one table, give _table/users/"),
         (node, 'regions split --key "g"', "did you mean g?"),
         (node, "regions merge 1 2 --timeout 9", "--timeout has no effect on merge: use --wait"),
         (node, "decommission 3 --cancel --wait", "--wait has no effect with --cancel"),

@@ -13,7 +13,8 @@ from nokv.cli.cluster.backup import backup
 
 KUBERNETES = Path(__file__).parents[2] / "ops/kubernetes"
 SETTINGS, DEPLOYMENT, CRON_JOB = yaml.safe_load_all((KUBERNETES / "backup.yaml").read_text())
-TOPOLOGY, SERVICE, _BUDGET, NODES = yaml.safe_load_all((KUBERNETES / "nokv.yaml").read_text())
+CLUSTER = {one["kind"]: one for one in yaml.safe_load_all((KUBERNETES / "nokv.yaml").read_text())}
+TOPOLOGY, SERVICE, NODES = (CLUSTER[kind] for kind in ("ConfigMap", "Service", "StatefulSet"))
 FOLLOWER, PRUNING = DEPLOYMENT["spec"]["template"], CRON_JOB["spec"]["jobTemplate"]["spec"]["template"]
 
 

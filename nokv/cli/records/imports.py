@@ -232,8 +232,6 @@ class TableImport:
 
     def _listed(self, edited: Edited) -> Incoming:
         """The record in a line of `find --json`, after its migrations. Raises CodecError or RowError."""
-        if edited.origin is not None and self._options.on_difference == "replace":
-            raise RowError("the line is from --for-edit: write it with nokv table put --if-unchanged")
         schema = self._schema
         given = Printed(edited.version or schema.versions.newest, edited.text)
         record, is_exact = decoded(schema.records, given, schema.codec_name, schema.versions.newest)

@@ -192,6 +192,15 @@ def test_a_replacement_warns_of_the_columns_that_it_resets(users: Users, shell: 
     assert code == 0 and "the file has no column city" in output and users.get(1) == User(1, "b", "Oslo", 2)
 
 
+def test_a_line_of_find_replaces_a_changed_record_only_on_request(users: Users, shell: Shell) -> None:
+    users.put(User(1, "a", "Bern"))
+    listed = shell("table", "find", "users", "--json")[1]
+    users.put(User(1, "a", "Rome"))
+
+    assert shell.imports(users, listed)[0] == 3 and users.get(1) == User(1, "a", "Rome")
+    assert shell.imports(users, listed, "--replace")[0] == 0 and users.get(1) == User(1, "a", "Bern")
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("small_batches")
 @pytest.mark.parametrize("seed", range(4))

@@ -381,7 +381,10 @@ def show_table(name: str, no_count: bool, url: str | None, timeout: float | None
 
 _for_edit_option = click.option("--for-edit", is_flag=True, help="The same as --json, whose output `put` accepts.")
 _key_option = click.option(
-    "--key", multiple=True, metavar="VALUE", help="A value for the next field of the primary key, instead of an index."
+    "--key",
+    multiple=True,
+    metavar="VALUE",
+    help='A value for the next field of the primary key, instead of an index; "" is the empty text.',
 )
 _APP = "The Table or AsyncTable of a program, as in shop.store:users."
 _app_option = click.option("--app", required=True, metavar="MODULE:NAME", help=_APP)
@@ -392,7 +395,7 @@ _RECORD_FORMS = click.Choice(["ndjson", "csv", "postgres"])
 def _bounded[Command: Callable[..., Any]](command: Command) -> Command:
     """Options that limit the field after those with given values."""
     options = (
-        click.option("--start", metavar="VALUE", help="Lowest value of the next field."),
+        click.option("--start", metavar="VALUE", help='Lowest value of the next field; "" is the empty text.'),
         click.option("--end", metavar="VALUE", help="Only lower values of the next field than this one."),
         click.option("--reverse", is_flag=True, help="In the opposite order."),
     )
@@ -498,7 +501,7 @@ def delete_record(key: tuple[str, ...], app: str, url: str | None, timeout: floa
 @click.option("--app", metavar="MODULE:NAME", help=f"{_APP} Its migrations, defaults and types apply.")
 @click.option("--format", "form", type=_RECORD_FORMS, help="[default: by the file's name, else ndjson]")
 @click.option("--index", metavar="INDEX", help="Select and order the records by this index.")
-@click.option("--value", multiple=True, help="A value for the next field of the index.")
+@click.option("--value", multiple=True, help='A value for the next field of the index; "" is the empty text.')
 @_key_option
 @_bounded
 @_reaching

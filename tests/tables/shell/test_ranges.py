@@ -33,6 +33,15 @@ def readings(db: MemoryClient):
     return table
 
 
+def test_the_empty_text_is_a_value(readings, shell: Shell) -> None:
+    readings.put(Reading("", BEGIN, 99))
+
+    for options in (["--key", ""], ["--start", "", "--end", "0"]):
+        assert [line["record"]["level"] for line in shell.listed(readings, *options)] == [99]
+    code, content, _messages = shell.exports(readings, "--index", "local", "--value", "")
+    assert code == 0 and json.loads(content)["level"] == 99
+
+
 @pytest.mark.slow
 def test_a_range_has_the_records_of_the_selection(readings, shell: Shell) -> None:
     random = Random(3)

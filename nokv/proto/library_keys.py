@@ -40,7 +40,11 @@ def is_library_key(key: bytes) -> bool:
 
     The lock's own key has no such form. It is a key that expires, and for which a key with its `lock_prefix` exists.
     """
-    return TABLE.match(key) is not None or _FURTHER_KEY.search(key, 1) is not None
+    if TABLE.match(key):
+        return True
+    # The search visits each byte, so most keys are ruled out by their end first.
+    has_ending = not key[-16:].rstrip(b"0123456789abcdef") or key.endswith((b":attempt", b":held", b":fence"))
+    return has_ending and _FURTHER_KEY.search(key, 1) is not None
 
 
 def lock_prefix(key: bytes) -> bytes:

@@ -8,8 +8,10 @@ import pytest
 
 import nokv
 from nokv.gateway.resp import OK
+from nokv.proto.ids import ts_of
 from nokv.proto.library_keys import is_library_key
 from nokv.recipes import AsyncLock, AsyncQueue
+from nokv.recipes.queue_layout import job_id_at, new_suffix
 from tests.gateway.memory_gateway import MemoryGateway, answers
 
 PLAIN = [
@@ -141,3 +143,8 @@ def test_tickets_of_waiters_and_jobs_of_version_0_3_are_recognised() -> None:
     time = b"%016x" % (1_800_000_000_000 << 18)
     tickets = [b"q:idle-worker:" + time, b"q:idle-worker:" + time + b"0" * 24, b"lock\0nokv:wait:" + time]
     assert all(map(is_library_key, [*tickets, b"q:job:" + time + b"00000001abcdef12"]))
+
+
+def test_the_last_digits_of_a_timestamp_are_arbitrary() -> None:
+    ids = [job_id_at(ts_of(1_800_000_000_000, logical), new_suffix()) for logical in (*range(16), 2**18 - 1)]
+    assert all(is_library_key(b"q:job:" + job_id) for job_id in ids)

@@ -142,11 +142,12 @@ def test_encrypted_survivors_of_separate_plans_refuse_each_other(run: Run) -> No
         assert cluster.keys is not None
         second.start()  # without a leader, it neither accepts nor refuses the key of another node
         wait_until(lambda: cluster.status(second), "node 2")
-        code, text = run(f"{CONFIRM} --curve-dir {cluster.keys.node_dirs[0]}", cluster.data_root / "node-1")
-        assert code == EXIT_DEGRADED and "store 2 seems to be running" in text
+        confirm = f"{CONFIRM} --curve-dir {cluster.keys.node_dirs[0]}"
+        code, text = run(confirm, cluster.data_root / "node-1")
+        assert code == EXIT_DEGRADED and "store 2 may be running" in text
         second.kill()
 
-        assert [run(CONFIRM, cluster.data_root / name)[0] for name in ("node-1", "node-2")] == [0, 0]
+        assert [run(confirm, cluster.data_root / name)[0] for name in ("node-1", "node-2")] == [0, 0]
         first.start()
         second.start()
         wait_until(lambda: first.has_ended() or second.has_ended(), "the end of a survivor")

@@ -1,9 +1,9 @@
 """Decides who may connect. libzmq asks for each connection through the ZAP protocol (ZeroMQ RFC 27), and this module
-answers from two lists of keys: a client's key gives access only to the client plane. A node's key gives access to the
-peer plane, and to the client plane of that node itself.
+answers from two lists of keys: a client's key gives access only to the client plane. The key of a store gives access to
+both planes of all nodes, because a node's gateway and tools are clients of the whole cluster.
 
 - A node with keys accepts only connections whose key is listed. An expired key counts as not listed.
-- While access rights are enabled, the keys of users and of all stores give access to the client plane too.
+- While access rights are enabled, the keys of users give access to the client plane too.
 - A node without keys accepts every unencrypted connection of the current ZMTP version.
 - A request that violates RFC 27 is answered with a refusal.
 - The key of a store that has left the cluster still allows the peer plane. The router recognises that store's messages
@@ -81,7 +81,6 @@ class Gate:
         """Keys of stores that have left, as text: libzmq adds the sender's key to each message in this form. These keys
         give no normal access, even if a file still lists them."""
         self._users: tuple[Allowed, ...] = ()
-        self._with_members = False
         self.is_complete = True
         """Whether the keys of all users are known. While they are not, refusals are temporary, so clients try again."""
 
@@ -108,16 +107,14 @@ class Gate:
         self._merge()
         return bad_clients + bad_peers + bad_former
 
-    def set_users(self, keys: Iterable[str], *, is_complete: bool, with_members: bool = False) -> None:
+    def set_users(self, keys: Iterable[str], *, is_complete: bool) -> None:
         """Set the keys of users.
 
         Args:
             keys: the public keys as Z85 texts.
             is_complete: whether `keys` has the keys of all users.
-            with_members: whether the keys of the cluster's stores may use the client plane too.
         """
         self._users = _decoded(keys)[0]
-        self._with_members = with_members
         self.is_complete = is_complete
         self._merge()
 
@@ -159,8 +156,7 @@ class Gate:
     def _merge(self) -> None:
         own = {self._own: NEVER} if self._own is not None else {}
         merged: dict[bytes, dict[bytes, int]] = {CLIENT_DOMAIN: own, PEER_DOMAIN: {}}
-        members = self._pushed[PEER_DOMAIN] if self._with_members else ()
-        for lists in (self._files, self._pushed, {CLIENT_DOMAIN: (*self._users, *members)}):
+        for lists in (self._files, self._pushed, {CLIENT_DOMAIN: (*self._users, *self._pushed[PEER_DOMAIN])}):
             for domain, entries in lists.items():
                 known = merged[domain]
                 for entry in entries:

@@ -146,7 +146,7 @@ class Guard:
         if policy.enabled and not self._gate.names_senders:
             self.journal.add(ACCESS_WITHOUT_KEYS)
         keys = (key for user in policy.users if policy.enabled for key in user.keys)
-        self._gate.set_users(keys, is_complete=self._freshness is Freshness.CURRENT, with_members=policy.enabled)
+        self._gate.set_users(keys, is_complete=self._freshness is Freshness.CURRENT)
 
     def forget_keys(self, now_s: int) -> None:
         """Drop the cached rights of all keys, because allow lists have changed or keys may have expired.

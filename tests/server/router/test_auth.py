@@ -49,6 +49,15 @@ def test_keys_from_the_manifest_are_added_to_those_from_files(gate: Gate) -> Non
     assert ask(gate, extra, CLIENT_DOMAIN).refusal
 
 
+def test_a_store_is_a_client_of_all_nodes_until_it_leaves(gate: Gate) -> None:
+    member = zmq.curve_keypair()[0]
+    gate.set_pushed([], [member.decode()])
+    assert not ask(gate, member, CLIENT_DOMAIN).refusal
+    assert ask(gate, PEER, CLIENT_DOMAIN).refusal, "a line in peers.allow makes no store"
+    gate.set_pushed([], [], [member.decode()])
+    assert ask(gate, member, CLIENT_DOMAIN).refusal
+
+
 def test_a_store_that_has_left_is_accepted_and_recognised(gate: Gate) -> None:
     left = zmq.curve_keypair()[0]
     anew = zmq.curve_keypair()[0]

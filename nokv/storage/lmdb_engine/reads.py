@@ -278,7 +278,7 @@ class LmdbReads:
             return
         ahead = self._ahead
         has_branches = self._has_branches[cf]
-        scanned = self._scanned if has_branches and not reverse else None
+        scanned = self._scanned if has_branches else None
         first = last = ABOVE_ALL_KEYS if reverse else b""
         steps = 0
         try:
@@ -312,8 +312,9 @@ class LmdbReads:
 
 
 def check_run(cf: ColumnFamily, cursor: Any, first: bytes, last: bytes, steps: int) -> None:
-    """Verify that `first` lies `steps` records before the place to which the root leads for `last`. `cursor` is new."""
-    if not cursor.set_key(last) or next(islice(cursor.iterprev(values=False), steps, None), None) != first:
+    """Verify that `first` lies `steps` records from the place to which the root leads for `last`. `cursor` is new."""
+    back = cursor.iterprev if first < last else cursor.iternext
+    if not cursor.set_key(last) or next(islice(back(values=False), steps, None), None) != first:
         raise misplaced(cf, first)
 
 

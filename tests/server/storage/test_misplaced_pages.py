@@ -17,17 +17,19 @@ def reads(engine, cf, key):
     """The reads at a key, each with its right result."""
     at = KEYS.index(key)
 
-    def page():
+    def page(start, end, reverse):
         engine.note_scans()
         try:
-            return [found for found, _value in islice(engine.scan(cf, key, b""), 4)]
+            return [found for found, _value in islice(engine.scan(cf, start, end, reverse=reverse), 4)]
         finally:
             engine.confirm_scans()
 
     yield lambda: engine.get(cf, key), VALUE
     yield lambda: engine.seek_key(cf, key[:-8]), key
     yield lambda: engine.seek_back(cf, key + b"\0"), (key, VALUE)
-    yield page, KEYS[at : at + 4]
+    yield lambda: page(key, b"", False), KEYS[at : at + 4]
+    yield lambda: page(b"", key, True), KEYS[:at][::-1][:4]
+    yield lambda: page(KEYS[max(at - 3, 0)], key, True), KEYS[:at][::-1][:3]
 
 
 @pytest.mark.parametrize("cf", [ColumnFamily.WRITE, ColumnFamily.LOCK, ColumnFamily.DEFAULT])

@@ -83,9 +83,9 @@ class RetiredError(IdentityError):
 
     def __init__(self, stored: StoreIdentity) -> None:
         super().__init__(
-            f"store {stored.store_id} has left cluster {stored.cluster_id} for good: this data directory is not "
-            "needed any more. To use this node again, empty the directory and start the node with --join, "
-            "without --topology and --store-id"
+            f"store {stored.store_id} has left cluster {stored.cluster_id} for good. To use this node again, start it "
+            "with --join and a new, empty data directory, without --topology and --store-id. If the cluster was "
+            "recovered without this node, keep this directory: `nokv-node backup --data-dir` saves its writes"
         )
 
 

@@ -64,7 +64,8 @@ def refuse_second_cluster(data_dir: Path) -> None:
             f"data directory {data_dir} was empty, so this node has bootstrapped a new cluster, but running nodes know "
             "it as a member of their cluster. It has served no write. Mount the disk with its data. If the data are "
             "lost, run `nokv-node decommission ID --force` in that cluster, empty the directory, and start this node "
-            "with --join. For a new cluster, stop the old peers and empty the directory",
+            "with --join, on other ports while `nokv-node stores` lists the old node. For a new cluster, stop the old "
+            "peers and empty the directory",
             EXIT_RETIRED,
         )
 

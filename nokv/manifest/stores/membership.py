@@ -198,7 +198,7 @@ def _problem(run: RefusedRun) -> Problem:
         return Problem(
             "cloned-store",
             f"the node at {store.client_addr} has a copy of the data of store {store.id} and was told to stop",
-            "delete the data directory of that node, and start the node with --join",
+            "start that node with --join and a new, empty data directory",
             store.id,
         )
     return Problem(

@@ -227,12 +227,14 @@ def _directory(admin: AdminClient, target: ClientConfig) -> RoutesReply:
 def _raise_if_permanent(detail: errors.ErrorDetail | None) -> None:
     """Raise ProcessRefused if the error is permanent."""
     if isinstance(detail, errors.StoreRefused) and detail.code == StoreRefusalReason.COPIED:
-        text = f"{detail.reason}; two nodes must not vote as one store, so remove this data directory"
+        text = f"{detail.reason}; two nodes must not vote as one store, so do not use this data directory"
         raise ProcessRefused(f"{text}; to add a node, start it with an empty data directory and --join", EXIT_RETIRED)
     if isinstance(detail, errors.StoreRefused):
         text = f"the cluster does not let this node join: {detail.reason}"
         if detail.code in (StoreRefusalReason.ID_TAKEN, StoreRefusalReason.ADDRESS_TAKEN):
             text += "; if this node is that store, its data directory is empty: is a disk not mounted?"
+        if detail.code == StoreRefusalReason.ADDRESS_TAKEN:
+            text += " If its data are lost, decommission it, and join on other ports until it has left"
         raise ProcessRefused(text, EXIT_CONFIG)
     if isinstance(detail, errors.ClusterMismatch):
         text = f"node.join leads to cluster {detail.ours}, but cluster {detail.theirs} is expected"

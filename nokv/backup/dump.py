@@ -96,7 +96,8 @@ async def back_up(
     # Download or decrypt the parents now, in a thread. Doing so during the scan would block the event loop.
     if parents and parents[-1][0].path.plain is None:
         await in_thread(partial(verify_chain, parents, keep=True))
-    setup = await setup_to_store(db, warn, with_users=with_users)
+    # The owner of some prefixes must not be advised to get the password hashes of all users.
+    setup = await setup_to_store(db, warn if selection.keys.is_everything else lambda _: None, with_users=with_users)
     index = await _index(db, directory, parents, at, selection, warn)
     await in_thread(setup.write, directory.path)
     indexes = asyncio.Lock()

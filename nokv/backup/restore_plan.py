@@ -37,6 +37,7 @@ from nokv.proto.gateway_keys import MARK, MESSAGES, NAME_BYTES_MAX, STEM, STEM_D
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.key_text import escaped
 from nokv.proto.region import KEY_BYTES_MAX
+from nokv.proto.table_keys import unfinished_table_name
 from nokv.settings.units import duration_text
 
 JUMP_MS_MAX: Final = 3_000
@@ -213,6 +214,10 @@ async def plan_restore(
     if renaming.old == renaming.new:
         selection.check_table_names()
         await check_whole_tables(db, _selected(selection, [EVERYTHING]) if accept_loss else ranges)
+    elif replace and (name := unfinished_table_name(renaming.new)):
+        raise BackupRefusedError(
+            f"--replace would delete every table whose name begins with {name}: give --table and --to-table {name}"
+        )
     if not (overwrite or replace):
         await _check_empty(db, ranges)
 

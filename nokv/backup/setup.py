@@ -25,7 +25,8 @@ _VERSIONS_WITHOUT_SETUP: Final = ("0.1.", "0.2.", "0.3.0.dev")
 class Setup(Struct, frozen=True):
     """The content of the files."""
 
-    access_enabled: bool = False
+    access_enabled: bool
+    """Has no default, so that a damaged file does not pass as that of an open cluster."""
     settings: dict[str, Any] | None = None
     """The settings that are stored in the control plane, or None if they could not be read."""
     policy: AccessPolicy | None = None
@@ -68,7 +69,7 @@ def read_setup(directory: Location, version: str) -> tuple[Setup, str]:
             if content is not None:
                 return msgspec.json.decode(content, type=Setup), "".join(faults)
             if version.startswith(_VERSIONS_WITHOUT_SETUP):
-                return Setup(), ""
+                return Setup(access_enabled=False), ""
             faults.append(f"{directory / name} is missing")
         except (msgspec.DecodeError, UnicodeDecodeError, BackupDamagedError, PermissionError) as error:
             faults.append(f"{directory / name} cannot be read ({error})")

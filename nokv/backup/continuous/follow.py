@@ -55,14 +55,14 @@ BUFFER_BYTES: Final = 16 << 20
 """Maximum size of the changes that are read but not written yet. For an object store, the last transaction may exceed
 this limit, because it is written whole."""
 RETRY_S: Final = 0.5
-"""Pause after a failure."""
+"""Pause after a failure, and between two readings of the cluster's setup."""
 SUSPECT_S: Final = 1.0
 """After this long without an answer, the follower checks whether the cluster was restarted from older disks."""
 HOLD_LIFETIMES: Final = 6
 """The follower's hold on garbage collection lasts this many times `gc.lifetime_ms`, which gives an hour by default, and
 at most `gc.hold_ttl_ms_max`."""
 RENEW_S: Final = 30.0
-"""Longest time between two renewals of the hold, and between two readings of the cluster's clock and setup."""
+"""Longest time between two renewals of the hold, and between two readings of the cluster's clock."""
 LEAD_S: Final = 1.0
 """This value serves both as a threshold and as an interval. If the oracle is more than LEAD_S ahead of the nodes'
 clocks, its lead is measured every LEAD_S instead of every RENEW_S. An oracle that is ahead runs at half speed, so its
@@ -136,7 +136,9 @@ async def follow(
     async def end() -> None:
         await stop.wait()
         asked_at = time.monotonic()
-        while metrics.complete_at < asked_at + CLOCK_STEP_S and time.monotonic() < asked_at + STOP_S:
+        while time.monotonic() < asked_at + STOP_S:
+            if metrics.complete_at >= asked_at + CLOCK_STEP_S and metrics.setup_at >= asked_at:
+                break
             await asyncio.sleep(SYNC_S)
         if metrics.complete_at < asked_at or not metrics.has_base:
             tell("warning: stopping before the last changes can be restored; --status shows the covered times")
@@ -520,8 +522,11 @@ class _SpanFollower:
             await asyncio.sleep(LEAD_S if self._lead_ms > LEAD_S * 1000 else RENEW_S)
 
     async def _note_setup(self) -> NoReturn:
+        """Keep the stored setup about as current as the log, because it says whether the keys are protected."""
         follower = self._follower
+        stored, stored_at = None, 0.0
         while True:
+            read_at = time.monotonic()
             try:
                 setup = await setup_of(follower.db, with_users=follower.with_users)
                 now = Ts(await follower.db.now())
@@ -532,9 +537,12 @@ class _SpanFollower:
                 continue
             # Store the setup only after a later read of changes has succeeded. That read proves that the setup does not
             # come from a cluster that was replaced or rolled back since this span began.
-            await self._wait_for(partial(self._has_read_above, now))
-            await follower.write(partial(setup.write, self._span.path))
-            await asyncio.sleep(RENEW_S)
+            if setup != stored or read_at > stored_at + RENEW_S:  # a renewal replaces lost files
+                await self._wait_for(partial(self._has_read_above, now))
+                await follower.write(partial(setup.write, self._span.path))
+                stored, stored_at = setup, read_at
+            self._metrics.setup_at = read_at
+            await asyncio.sleep(RETRY_S)
 
     def _has_read_above(self, ts: Ts) -> bool:
         return self._read_ts > ts

@@ -16,6 +16,8 @@ class FollowerMetrics(Collector):
     def __init__(self) -> None:
         self.complete_at = time.monotonic()
         """The files have all commits that were acknowledged before this time of the monotonic clock."""
+        self.setup_at = self.complete_at
+        """Like `complete_at`, for changes of users and settings."""
         self.has_base = False
         self.changes = 0
         self.gaps = 0

@@ -37,6 +37,7 @@ from nokv.backup.renaming import UNCHANGED, Renaming
 from nokv.backup.restore import carry_out, verify
 from nokv.backup.restore_plan import Restored, RestorePlan, plan_restore
 from nokv.backup.selection import Selection, SelectionError
+from nokv.backup.setup import read_setup
 from nokv.backup.setup_restore import SetupOptions, SetupPlan
 from nokv.cli.cluster import continuous_backup
 from nokv.cli.common.doubts import warn_of_ignored
@@ -331,6 +332,8 @@ def _verify(folder: Location, *, as_json: bool) -> int:
     indexes = verify(Directory(folder))
     newest = indexes[-1][1]
     has_losses = newest.format == SALVAGE_FORMAT
+    if not has_losses and (fault := read_setup(folder, newest.nokv)[1]):
+        raise BackupDamagedError(f"{fault}: the keys are intact and can be restored, but not the users and settings")
     if as_json:
         chain = [index.ts for _at, index in indexes]
         emit_json("nokv.backup-verify.v1", {"folder": str(folder), "chain": chain, "has_losses": has_losses})

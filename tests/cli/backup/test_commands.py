@@ -102,6 +102,13 @@ def test_a_path_that_is_not_local_is_refused(run: Run, line: str, path: str, cau
     assert (code, cause in output, "secret" in output, os.listdir()) == (2, True, False, [])
 
 
+def test_a_backup_with_damaged_users_is_not_sound(run: Run) -> None:
+    run("backup b")
+    Path("b/cluster.json").write_text("{")
+    code, output = run("backup b --verify")
+    assert (code, "the keys are intact" in output, run("restore b --replace")[0]) == (3, True, 0)
+
+
 def test_an_odd_local_path_can_be_used(run: Run) -> None:
     assert run("backup ./host:/monday")[0] == 0
     code, output = run("backup host:/tuesday")
@@ -424,6 +431,7 @@ def test_a_table_and_a_queue_work_under_their_new_names(run: Run, db: MemoryClie
         ("--to-table old", "exactly one --table"),
         ("--with-users --overwrite", "has no users"),
         ("--prefix _table/users --replace", "give --table users"),
+        ("--prefix _table/users --to-prefix _table/old --replace", "--to-table old"),
     ],
 )
 def test_a_restore_that_cannot_do_what_is_meant_changes_nothing(

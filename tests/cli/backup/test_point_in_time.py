@@ -18,6 +18,7 @@ import pytest
 from nokv.backup.clocks import ClusterTime
 from nokv.backup.continuous import appenders, follow, locks, log, replay
 from nokv.backup.continuous.archive import Archive
+from nokv.backup.continuous.metrics import FollowerMetrics
 from nokv.backup.continuous.moments import last_time_up_to, parse_moment, time_of
 from nokv.backup.continuous.prune import PrunePlan, prune
 from nokv.backup.continuous.replay import verify_span
@@ -26,6 +27,7 @@ from nokv.backup.errors import BackupDamagedError, BackupRefusedError
 from nokv.backup.files import Directory
 from nokv.backup.restore import restore
 from nokv.backup.selection import Selection
+from nokv.backup.setup import Setup, read_setup
 from nokv.cli.cluster.continuous_backup import show
 from nokv.client import tail
 from nokv.proto.ids import TS_STEP, Ts, physical_ms, ts_of
@@ -270,6 +272,21 @@ async def test_an_ordinary_backup_is_continued_and_its_increments_stay_valid(
     for path, since in ((tmp_path / "live", None), (tmp_path / "other", tmp_path / "live")):
         with pytest.raises(BackupRefusedError, match="continuous backup"):
             await back_up(db, path, since=since)
+
+
+async def test_a_stopping_follower_stores_the_last_setup(db, tmp_path, monkeypatch):
+    async def setup_of(*_args, **_options):
+        return setups[-1]
+
+    setups, stop, archive = [Setup(False)], asyncio.Event(), Archive(tmp_path)
+    monkeypatch.setattr(follow, "setup_of", setup_of)
+    running = asyncio.create_task(follow.follow(db, archive, stop, FollowerMetrics(), lambda _line: None))
+    while not any(tmp_path.glob("span-*/cluster.json")):
+        assert not (await asyncio.wait((running,), timeout=0.005))[0]
+    setups.append(Setup(True))
+    stop.set()
+    await running
+    assert read_setup(archive.last_span().path, "") == (Setup(True), "")
 
 
 async def test_a_second_follower_and_a_directory_with_other_files_are_refused(

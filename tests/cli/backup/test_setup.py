@@ -23,9 +23,10 @@ PRODUCTION = Setup(access_enabled=True, settings={"gc.lifetime_ms": 60_000, "sch
 
 
 @pytest.mark.parametrize("is_protected", [True, False])
-def test_a_backup_with_a_damaged_setup_still_knows_whether_it_was_protected(tmp_path, is_protected):
+@pytest.mark.parametrize("content", [b"{\xff", b"{}", b'{"acbess_enabled": true}'])
+def test_a_backup_with_a_damaged_setup_still_knows_whether_it_was_protected(tmp_path, is_protected, content):
     Setup(is_protected, {}).write(located(tmp_path))
-    (tmp_path / SETUP_NAME).write_bytes(b"{\xff")
+    (tmp_path / SETUP_NAME).write_bytes(content)
     setup, fault = read_setup(located(tmp_path), nokv.__version__)
     assert setup == Setup(is_protected)
     assert "cluster.json cannot be read" in fault
@@ -33,7 +34,7 @@ def test_a_backup_with_a_damaged_setup_still_knows_whether_it_was_protected(tmp_
 
 def test_a_backup_that_has_lost_its_setup_counts_as_protected_unless_its_version_wrote_none(tmp_path):
     assert read_setup(located(tmp_path), "0.10.0")[0].access_enabled
-    assert read_setup(located(tmp_path), "0.2.0") == (Setup(), "")
+    assert read_setup(located(tmp_path), "0.2.0") == (Setup(False), "")
 
 
 ROLES = Role("admin", admin=True), Role("shop", write=(b"shop/",))
@@ -42,7 +43,7 @@ WITH_USERS = Setup(True, PRODUCTION.settings, AccessPolicy(True, USERS, ROLES))
 
 
 def test_rights_are_enabled_before_the_keys_and_programs_are_admitted_afterwards() -> None:
-    plan = plan_setup(WITH_USERS, Setup(), pytest.fail, users=True, settings=False)
+    plan = plan_setup(WITH_USERS, Setup(False), pytest.fail, users=True, settings=False)
     assert plan.before == [AddRole(ROLES[0]), AddUser(USERS[0]), SwitchAccess(True)]
     assert plan.after == [AddRole(ROLES[1]), AddUser(USERS[1])]
     assert plan_setup(WITH_USERS, WITH_USERS, pytest.fail, users=True, settings=True) == ({}, [], [], False)
@@ -53,7 +54,7 @@ def test_users_and_settings_of_the_cluster_stay_and_no_user_gets_other_rights() 
     target = Setup(False, {"gc.lifetime_ms": 1}, AccessPolicy(users=(User("ada"),)))
     plan = plan_setup(WITH_USERS, target, warnings.append, users=True, settings=True)
     assert (plan.users, plan.settings, len(warnings)) == (["shop"], {"schedule.leader_zone": "b"}, 2)
-    target = Setup(policy=AccessPolicy(roles=(Role("shop", admin=True),)))
+    target = Setup(False, policy=AccessPolicy(roles=(Role("shop", admin=True),)))
     with pytest.raises(BackupRefusedError, match="user shop would get other rights"):
         plan_setup(WITH_USERS, target, warnings.append, users=True, settings=False)
 
@@ -71,6 +72,7 @@ def test_a_rebuilt_cluster_gets_its_users_back_and_is_never_open(tmp_path: Path)
             with pytest.raises(nokv.PermissionDeniedError, match="sees only itself"):
                 await back_up(reader, lacking, with_users=True)
             await back_up(reader, lacking, warn=warnings.append)
+            await back_up(reader, tmp_path / "part", selection=Selection([b"large"]), warn=pytest.fail)
             await back_up(db, full, warn=pytest.fail)
             policy = await db.access.policy()
 

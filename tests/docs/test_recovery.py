@@ -140,11 +140,11 @@ def test_encrypted_survivors_of_separate_plans_refuse_each_other(run: Run) -> No
             node.kill()
         first, second, _lost = cluster.nodes
         assert cluster.keys is not None
-        second.start()  # without a leader, it neither accepts nor refuses the key of another node
+        second.start()
         wait_until(lambda: cluster.status(second), "node 2")
         confirm = f"{CONFIRM} --curve-dir {cluster.keys.node_dirs[0]}"
         code, text = run(confirm, cluster.data_root / "node-1")
-        assert code == EXIT_DEGRADED and "store 2 may be running" in text
+        assert code == EXIT_DEGRADED and "store 2 is running" in text
         second.kill()
 
         assert [run(confirm, cluster.data_root / name)[0] for name in ("node-1", "node-2")] == [0, 0]

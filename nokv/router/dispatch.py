@@ -268,13 +268,13 @@ class Dispatcher:
         self.counters.client_frames += 1
         self._reply(identity, frame)
 
-    def refuse_while_starting(self, identity: bytes, message: bytes) -> None:
-        """Tell a client to repeat the requests in a message. Malformed frames are dropped."""
+    def refuse_while_starting(self, identity: bytes, message: bytes, left_ms: int) -> None:
+        """Tell a client to repeat the requests in a message after `left_ms`. Malformed frames are dropped."""
         if len(identity) <= IDENTITY_BYTES_MAX:
             found = walk(message, 0, {}, FORWARDED_FOR_CLIENTS, self._limits.message_frames_max)
             self.counters.client_frames += found.frames
             if found.end:
-                self._refuse(identity, message[: found.end], "starting")
+                self._refuse(identity, message[: found.end], "starting", left_ms)
 
     def tell_worker(self, region_id: int, frame: bytes) -> None:
         """Send a one-way frame of this router to the worker of a region, if the node has a replica of it."""
@@ -518,9 +518,9 @@ class Dispatcher:
                 detail = MalformedFrame(f"the frame body is cut short: {left - HEADER_BYTES} of {body_bytes} bytes")
         self._reply(identity, encode(Kind.ERROR, request_id, region_id, encode_error(detail)))
 
-    def _refuse(self, identity: bytes, frames: bytes, reason: str) -> None:
+    def _refuse(self, identity: bytes, frames: bytes, reason: str, wait_ms: int = 0) -> None:
         """Reply with ServerIsBusy to requests that could not be delivered."""
-        body = encode_error(ServerIsBusy(reason, self._limits.retry_after_ms))
+        body = encode_error(ServerIsBusy(reason, max(wait_ms, self._limits.retry_after_ms)))
         answers = []
         at = 0
         while at < len(frames):

@@ -214,7 +214,7 @@ class Loop:
                 _skip(recv, part)
                 guard.from_client_in_parts(identity, key)
             elif self._probation.is_active and not self._probation.admits(part.bytes, now_ms):
-                dispatcher.refuse_while_starting(identity, part.bytes)
+                dispatcher.refuse_while_starting(identity, part.bytes, self._probation.serves_at_ms - now_ms)
             elif guard.is_active:
                 guard.from_client(identity, key, part.bytes, now_ms)
             else:

@@ -76,12 +76,12 @@ class Probation:
     def __init__(self, config: NodeConfig, now_ms: int) -> None:
         self._data_dir: Final = Path(config.node.data_dir)
         self._store_id: Final = config.node.store_id
-        self._serves_at_ms: Final = now_ms + config.router.reconnect_ms_max + HEARTBEAT_MS
+        self.serves_at_ms: Final = now_ms + config.router.reconnect_ms_max + HEARTBEAT_MS
         self.is_active = any(exists(self._data_dir / name) for name in (PROBATION_FILE, REFUSED_FILE))
 
     def admits(self, message: bytes, now_ms: int) -> bool:
         """Whether a client's message may be served. A write ends the probation durably first."""
-        if now_ms < self._serves_at_ms:
+        if now_ms < self.serves_at_ms:
             return False
         with suppress(FrameError):
             if all(frame.kind in _READS for frame in split(message)):

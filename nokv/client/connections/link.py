@@ -217,6 +217,8 @@ class Link:
         objects, which causes a new check."""
         self.replace_at = math.inf
         """When a new link takes the place of this one, because it has reached the wrong node."""
+        self.retry_after_s = 0.0
+        """How long the node has asked to wait, if it was too busy for the handshake."""
         self.ready_at = math.inf
         """When the handshake has succeeded. The owner of the link sets this."""
         self.pending: dict[int, tuple[Deliver, float]] = {}
@@ -358,6 +360,7 @@ class Link:
                 detail = decode_error(body)
                 refusal = error_of(detail)
                 if not isinstance(detail, ProtocolMismatch | ClusterMismatch):
+                    self.retry_after_s = getattr(refusal, "retry_after", 0.0)
                     self.lost(str(refusal))  # e.g. busy because the node is starting
                     return
             else:

@@ -195,5 +195,6 @@ class Links:
             _log.info("no connection to a node: %s", link.refusal)
             if warning := link.take_warning():
                 _log.warning("%s", warning)
-            pause_s = BACKOFF_S_MAX if link.state is LinkState.REFUSED else backoff.next_random(self._settings.random)
+            at_least_s = BACKOFF_S_MAX if link.state is LinkState.REFUSED else link.retry_after_s
+            pause_s = backoff.next_random(self._settings.random, at_least_s)
             self._pauses[link.address] = self._clock() + pause_s, backoff

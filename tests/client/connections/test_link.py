@@ -140,9 +140,10 @@ def test_a_node_that_does_not_match_is_refused_for_good(answer: bytes) -> None:
 
 def test_the_link_to_a_starting_node_is_lost_but_not_refused() -> None:
     link = new_link()
-    link.received(encode(Kind.ERROR, 1, 0, encode_error(ServerIsBusy("starting"))))
+    link.received(encode(Kind.ERROR, 1, 0, encode_error(ServerIsBusy("starting", 900))))
     assert link.state is LinkState.LOST
     assert "starting" in str(link.refusal)
+    assert link.retry_after_s == 0.9
 
 
 def test_a_handshake_without_an_answer_loses_the_link() -> None:

@@ -236,6 +236,12 @@ def test_a_connection_with_a_too_long_identity_is_not_served() -> None:
 # ---- slow and missing workers ---------------------------------------------------------------------------------------
 
 
+def test_a_node_on_probation_says_when_it_will_serve() -> None:
+    d = dispatcher()
+    d.refuse_while_starting(ALICE, get(1, 1), 900)
+    assert replies(d) == {ALICE: [(1, 1, ServerIsBusy("starting", 900))]}
+
+
 def test_requests_for_a_full_queue_are_answered_busy() -> None:
     d = dispatcher(worker_queue_frames_max=4)
     d.from_client(ALICE, b"".join(get(i, 1) for i in range(4)))

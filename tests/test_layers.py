@@ -132,7 +132,8 @@ ALLOWED: dict[str, frozenset[str]] = {
         {"access", "client", "proto", "region.structures", "runtime", "settings", "status", "tables.definition"}
     ),
     "redis_copy": frozenset({"gateway.databases", "proto", "runtime.exit_codes"}),
-    "cli": OUTSIDE | {"backup", "recipes", "redis_copy", "tables"},
+    "exchange": frozenset({"client", "proto", "runtime.files", "runtime.text_files", "tables"}),
+    "cli": OUTSIDE | {"backup", "exchange", "recipes", "redis_copy", "tables"},
 }
 """What each package may import of the others: whole packages, or single modules. A part of a package can have a line of
 its own, which counts instead.
@@ -639,7 +640,7 @@ THREAD_MAINS = frozenset(
 """Modules with the main of a thread or task, which hands every error to its owner or logs that of a job's handler."""
 
 
-RUNS_PROGRAMS = frozenset({"cli.records.edits", "cli.records.imports", "cli.records.program"})
+RUNS_PROGRAMS = frozenset({"cli.records.edits", "exchange.loop", "cli.records.program"})
 """Modules that run a user's code, and report each of its errors."""
 
 

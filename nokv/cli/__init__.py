@@ -14,12 +14,11 @@ Commands of `nokv-node`, whose script begins in linux_only.py:
 
 Commands of `nokv`, besides those in data.py:
 
-    transfer                       `nokv import` and `nokv export`
-    tables/                        reads CSV and JSON files for the imports; unrelated to nokv.tables
-    imported_tables                the warnings of `nokv import` about tables
+    transfer                       the imports and exports of keys and of records
     table_reports                  `nokv table`: whole tables
     records/                       `nokv table`: records
     queue_reports                  `nokv queue`
 
-`common/` has what all commands use: options, output and exit codes. nokv.backup does the work of backups.
+`common/` has what all commands use: options, output and exit codes. nokv.backup does the work of backups,
+and nokv.exchange that of imports and exports.
 """

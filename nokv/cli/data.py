@@ -14,15 +14,23 @@ from datetime import datetime
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Any, Literal, cast
+from typing import Any, Literal
 
 import click
 
 import nokv
-from nokv.cli.common.entry import EXIT_CODES, CommandError, client_failure, exit_code_of, run, standard_input, unread
+from nokv.cli.common.entry import (
+    EXIT_CODES,
+    CommandError,
+    client_failure,
+    exit_code_of,
+    exit_on,
+    run,
+    standard_input,
+    unread,
+)
 from nokv.cli.common.options import NODES, listen_address, prefix_option, table_option
 from nokv.cli.common.output import (
-    counted,
     emit_json,
     from_argument,
     in_json,
@@ -32,7 +40,7 @@ from nokv.cli.common.output import (
 )
 from nokv.cli.common.paths import LocalPath
 from nokv.cli.common.quantities import Duration, timeout_type
-from nokv.cli.common.questions import note, warn, yes_option
+from nokv.cli.common.questions import warn, yes_option
 from nokv.proto.key_text import B64, HEX
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE
 lazy from nokv import Client
@@ -40,12 +48,16 @@ lazy from nokv.backup.continuous.moments import parse_moment, time_of
 lazy from nokv.backup.selection import Selection
 lazy from nokv.cli import queue_reports, redis_keys, table_reports, transfer
 lazy from nokv.cli.common.doubts import warn_of_key, warn_of_prefix
-lazy from nokv.cli.imported_tables import ImportedTables
-lazy from nokv.cli.records import edits, exports, imports, listing, lookups, program
-lazy from nokv.cli.records.exports import Form
+lazy from nokv.cli.records import edits, listing, lookups, program
 lazy from nokv.client.limits import ReadModeName
+lazy from nokv.exchange.formats import Form
+lazy from nokv.exchange.keys import KeyImport
+lazy from nokv.exchange.records.batches import OnDifference
+lazy from nokv.exchange.records.imports import Options, RecordImport
+lazy from nokv.exchange.records.rows import Spelling
+lazy from nokv.exchange.records.texts import check_date_format
+lazy from nokv.exchange.text import Source
 lazy from nokv.recipes.jobs.states import JobState
-lazy from nokv.tables.exchange.batches import OnDifference
 
 FROM_STDIN = "-"
 DOUBTED_TTL_S = 10 * 365 * 86_400
@@ -237,6 +249,11 @@ def watch(
                 break
 
 
+_expiry_option = click.option(
+    "--expiry/--no-expiry", default=None, help="Write the expiry times, or omit them.  [default: if anything expires]"
+)
+
+
 @data.command("export")
 @click.argument("file", required=False, type=LocalPath(dir_okay=False, path_type=Path))
 @prefix_option
@@ -245,13 +262,15 @@ def watch(
     "--format", "form", type=click.Choice(["ndjson", "csv"]), help="[default: by the file's name, else ndjson]"
 )
 @click.option("--records", is_flag=True, help="Add a column with the text of migrated records to CSV.")
+@_expiry_option
 @_reaching
 def export_file(
     file: Path | None,
     prefixes: tuple[str, ...],
     tables: tuple[str, ...],
-    form: str | None,
+    form: Form | None,
     records: bool,
+    expiry: bool | None,
     url: str | None,
     timeout: float | None,
     as_json: bool,
@@ -259,18 +278,12 @@ def export_file(
     """Write all keys and values of one snapshot to FILE or the standard output.
 
     Bytes that are not text are written as hex:... or b64:... In a table, text that a spreadsheet would take for a
-    formula gets a mark, which the import removes. Names that end in .gz are compressed. Expiry times are not exported:
-    imported values do not expire. nokv-node backup keeps them.
+    formula gets a mark, which the import removes. Names that end in .gz are compressed. Expiry times are in the
+    field or column nokv.expires_at.
     """
-    form = transfer.form_of(file, form)
     with _client(url, timeout) as db:
         selection = Selection([key_from_argument(prefix, as_hex=False) for prefix in prefixes], tables)
-        transfer.check_export(db, selection, file, form)
-        with transfer.opened(file) as target:
-            count = transfer.export_pairs(
-                db, selection, form, target, separator=transfer.separator_of(file), records=records
-            )
-    _told("nokv.export.v1", count, file, as_json=as_json and file is not None)
+        transfer.export_pairs(db, selection, transfer.Target(file, form, expiry, as_json), records=records)
 
 
 def _encoding(_ctx: click.Context, _param: click.Parameter, name: str | None) -> str | None:
@@ -284,76 +297,56 @@ def _encoding(_ctx: click.Context, _param: click.Parameter, name: str | None) ->
 
 
 _encoding_option = click.option(
-    "--encoding", callback=_encoding, help="Encoding of the file, such as cp850.  [default: detected]"
+    "--encoding",
+    callback=_encoding,
+    help="Encoding of the file, such as cp1252.  [default: UTF-8, or UTF-16 with its mark]",
 )
 
 
 @data.command("import")
 @click.argument("file", required=False, type=LocalPath(dir_okay=False, path_type=Path))
 @click.option("--format", "form", type=click.Choice(["ndjson", "csv"]), help="[default: by the content and the name]")
-@click.option("--ttl", type=Duration(0.001, doubt_s=DOUBTED_TTL_S), help="Time until the values expire.")
+@click.option(
+    "--ttl", type=Duration(0.001, doubt_s=DOUBTED_TTL_S), help="Lifetime of the values that have no expiry time."
+)
 @click.option("--skip", type=click.IntRange(min=0), default=0, metavar="ROWS", help="Rows to skip at the start.")
 @click.option("--key-column", default="key", show_default=True, help="Column or JSON field that has the keys.")
 @click.option("--value-column", default="value", show_default=True, help="Column or JSON field that has the values.")
 @_encoding_option
-@click.option("--keep-definitions", is_flag=True, help="Stop before a row changes the definition of a table.")
+@click.option(
+    "--keep-definitions", is_flag=True, expose_value=False, help="Never change a table's definition (default)."
+)
 @_reaching
 def import_file(
     file: Path | None,
-    form: str | None,
+    form: Form | None,
     ttl: float | None,
     skip: int,
     key_column: str,
     value_column: str,
     encoding: str | None,
-    keep_definitions: bool,
     url: str | None,
     timeout: float | None,
     as_json: bool,
 ) -> None:
     """Write the keys and values of FILE or the standard input into the cluster.
 
-    FILE is NDJSON or a table with the columns key and value (CSV), as programs save it: with any usual separator,
-    encoding and order of columns, with or without gzip. Texts that begin with hex: or b64: are read as bytes.
-    JSON may also be one array of objects. Other fields are ignored. A value that is not a string is stored as its JSON
-    text.
+    FILE is NDJSON or a table with the columns key and value (CSV), as programs save it: with any usual separator and
+    order of columns, with or without gzip. Texts that begin with hex: or b64: are read as bytes. JSON may also be one
+    array of objects. A value that is not a string is stored as its JSON text. Other fields are ignored, except the
+    expiry time of an export.
 
     The import ends at the first row that cannot be written, and tells how to continue after it has written all rows
     before it. If the cluster stops answering in between, the import waits for it up to 2 minutes.
 
-    An import bypasses the indexes of tables and replaces their definitions, and warns of both. Give --keep-definitions
-    for a live cluster. `nokv table import` writes records through your program's table instead.
+    An import can create a table, but refuses to change the definition of an existing table, or to bypass its indexes.
+    `nokv table import` writes records through your program's table instead.
     """
     if key_column.lower() == value_column.lower():
         warn(f"keys and values are both read from the column {key_column}")
-    source = transfer.Source(file, form, (key_column, value_column), encoding)
-    try:
-        with transfer.opened_source(file) as opened, _client(url, timeout) as db:
-            db.now()  # fail at once if no cluster answers; after this check the import waits out outages
-            total = transfer.count_rows(opened, source)
-            entries = transfer.read_entries(opened, source, note)
-            tables = ImportedTables(db, skip=skip, ttl=ttl, keep_definitions=keep_definitions)
-            try:
-                count = transfer.import_pairs(db, tables.watching(entries), ttl=ttl, skip=skip, total=total)
-            except BaseException:
-                tables.warn(is_complete=False)
-                raise
-            tables.warn(is_complete=True)
-    except transfer.ImportStopped as stopped:
-        if as_json:
-            emit_json(
-                "nokv.import.v1",
-                {"pairs": stopped.written, "file": str(file) if file else None, "error": stopped.message},
-            )
-        raise
-    _told("nokv.import.v1", count, file, as_json=as_json)
-
-
-def _told(schema: str, count: int, file: Path | None, *, as_json: bool) -> None:
-    if as_json:
-        emit_json(schema, {"pairs": count, "file": str(file) if file is not None else None})
-    else:
-        click.echo(f"{count:,} pairs", err=True)
+    with transfer.opened_source(file) as opened, _client(url, timeout) as db:
+        job = KeyImport(db, transfer.tell, (key_column, value_column), ttl, skip)
+        transfer.import_pairs(job, opened, Source(file, form, encoding), as_json=as_json)
 
 
 @data.group()
@@ -504,6 +497,7 @@ def delete_record(key: tuple[str, ...], app: str, url: str | None, timeout: floa
 @click.option("--value", multiple=True, help='A value for the next field of the index; "" is the empty text.')
 @_key_option
 @_bounded
+@_expiry_option
 @_reaching
 def export_records(
     name: str,
@@ -516,6 +510,7 @@ def export_records(
     start: str | None,
     end: str | None,
     reverse: bool,
+    expiry: bool | None,
     url: str | None,
     timeout: float | None,
     as_json: bool,
@@ -524,49 +519,74 @@ def export_records(
 
     CSV has a column for each field, and nested values as JSON. Text that a spreadsheet would take for a formula gets a
     mark, which `nokv table import` removes. The format postgres is CSV without marks. Names that end in .gz are
-    compressed. The command names what the file cannot carry, such as expiry times.
+    compressed. Expiry times are in the field or column nokv.expires_at. The command names what the file cannot carry.
     """
     _check_key_or_index(key, index)
     if value and index is None:
         raise click.UsageError("--value needs --index: give --key for the fields of the primary key")
-    form = cast("Form", transfer.form_of(file, form))
-    transfer.warn_of_ending(file, form)
-    separator = "," if form == "postgres" else transfer.separator_of(file)
     with redirect_stdout(sys.stderr):  # the module may print, and stdout may be the file
-        export = exports.Export(name, None if app is None else program.load_table(app), form, separator)
-    with _client(url, timeout) as db, transfer.opened(file) as target:
-        export.run(db, lookups.Wanted(index, key or value, start, end, reverse), target)
-    for text in export.notes():
-        note(text)
-    if as_json and file is not None:
-        fields = {"records": export.count, "marked": export.marked, "not_carried": export.losses}
-        emit_json("nokv.table.export.v1", {"table": name, "file": str(file), **fields})
-    else:
-        click.echo(counted(export.count, "record"), err=True)
+        program_table = None if app is None else program.load_table(app)
+    with _client(url, timeout) as db:
+        wanted = lookups.Wanted(index, key or value, start, end, reverse)
+        transfer.export_table(db, name, program_table, wanted, transfer.Target(file, form, expiry, as_json))
+
+
+def _date_formats(_ctx: click.Context, _param: click.Parameter, formats: tuple[str, ...]) -> tuple[str, ...]:
+    for form in formats:
+        try:
+            check_date_format(form)
+        except ValueError as error:
+            raise click.BadParameter(f"{form!r:.80} {error}") from None
+    return formats
 
 
 @table.command("import")
 @_file_argument
 @_app_option
 @click.option("--format", "form", type=_RECORD_FORMS, help="[default: by the content and the name]")
-@click.option("--replace", is_flag=True, help="Replace records that exist with other values.")
+@click.option("--replace", is_flag=True, help="Give existing records the values of the file's columns.")
 @click.option("--skip-existing", is_flag=True, help="Keep records that exist with other values.")
 @click.option("--dry-run", is_flag=True, help="Check all rows, and write nothing.")
-@click.option("--ttl", type=Duration(0.001, doubt_s=DOUBTED_TTL_S), help="Time until the written records expire.")
+@click.option(
+    "--ttl",
+    type=Duration(0.001, doubt_s=DOUBTED_TTL_S),
+    help="Lifetime of the written records that have no expiry time.",
+)
 @click.option("--empty-as-text", is_flag=True, help="Store '' for an empty cell if its text field forbids None.")
 @click.option("--decimal-mark", type=click.Choice([".", ","]), help="The sign before a fraction in CSV.  [default: .]")
+@click.option(
+    "--date-format",
+    "date_formats",
+    multiple=True,
+    callback=_date_formats,
+    metavar="FORMAT",
+    help="A form of dates or times, such as %d/%m/%Y.",
+)
+@click.option(
+    "--null", metavar="TEXT", help='The cell that stands for None in CSV, such as NULL; "" is the empty cell.'
+)
+@click.option(
+    "--ignore-column",
+    "ignored",
+    multiple=True,
+    metavar="NAME",
+    help='A column that is not imported; "" is one without a name.',
+)
 @_encoding_option
 @_reaching
 def import_records(
     file: Path | None,
     app: str,
-    form: str | None,
+    form: Form | None,
     replace: bool,
     skip_existing: bool,
     dry_run: bool,
     ttl: float | None,
     empty_as_text: bool,
     decimal_mark: Literal[".", ","] | None,
+    date_formats: tuple[str, ...],
+    null: str | None,
+    ignored: tuple[str, ...],
     encoding: str | None,
     url: str | None,
     timeout: float | None,
@@ -584,17 +604,15 @@ def import_records(
         raise click.UsageError("give either --replace or --skip-existing")
     on_difference: OnDifference = "replace" if replace else "skip" if skip_existing else "refuse"
     target = program.load_table(app)
-    job = imports.TableImport(target, imports.Options(on_difference, ttl, dry_run, empty_as_text, decimal_mark))
-    failure: str | None = "interrupted"
-    try:
-        with transfer.opened_source(file) as opened, _client(url, timeout) as db:
-            job.run(db, partial(_async_client, url, timeout), opened, transfer.Source(file, form, encoding=encoding))
-        failure = None
-    except CommandError as error:
-        failure = error.message
-        raise
-    finally:
-        job.report(failure, as_json=as_json)
+    options = Options(on_difference, ttl, dry_run, Spelling(decimal_mark, date_formats, empty_as_text))
+    with (
+        transfer.opened_source(file) as opened,
+        _client(url, timeout) as db,
+        program.writer_of(target, db, partial(_async_client, url, timeout)) as writer,
+    ):
+        with exit_on(nokv.TableError, code=EXIT_DEGRADED):
+            job = RecordImport(db, transfer.tell, target._schema, writer.put_decided, options)
+        transfer.import_table(job, opened, Source(file, form, encoding, null, ignored), as_json=as_json)
 
 
 @table.command("check")

@@ -2,7 +2,6 @@
 
 import sys
 from collections.abc import Sequence
-from typing import Final
 
 import click
 from msgspec import structs
@@ -11,7 +10,7 @@ import nokv
 from nokv.access.rights import rights_of
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.output import counted, emit_json, table
-from nokv.cli.common.progress import counting
+from nokv.cli.common.progress import Progress
 from nokv.cli.common.questions import ask_to_continue
 from nokv.client._sync.space_calls import Readable
 from nokv.proto.key_text import escaped
@@ -30,8 +29,6 @@ from nokv.tables.definition import (
     checked_name,
 )
 from nokv.tables.errors import subject
-
-RECORD_SCHEMA: Final = "nokv.table.record.v1"
 
 
 def _readable_tables(db: nokv.Client, snapshot: nokv.Snapshot) -> dict[str, Definition]:
@@ -120,8 +117,8 @@ def print_checks(db: nokv.Client, snapshot: nokv.Snapshot, names: Sequence[str],
         click.echo("no tables", err=True)
     is_fine = True
     for layout in layouts:
-        with counting(f"{layout.name}: records and entries read") as add:
-            report = check(snapshot, layout, on_read=add)
+        with Progress(layout.name, "records and entries read") as progress:
+            report = check(snapshot, layout, on_read=progress.add)
         is_fine &= report.ok
         (_print_json if as_json else _print_text)(report)
     return is_fine
@@ -136,8 +133,8 @@ def print_drop(db: nokv.Client, name: str, index: str | None, *, yes: bool, as_j
         raise CommandError(f"{dropped} does not exist: nokv table show {name} shows the indexes", EXIT_DEGRADED)
     ask_to_continue(f"Drop the {dropped}{' with all its records' if index is None else ''}?", yes=yes)
     try:
-        with counting(f"{dropped}: keys deleted") as add, Steps(db, is_resumable=True) as steps:
-            drop(steps, layout, index, add)
+        with Progress(dropped, "keys deleted") as progress, Steps(db, is_resumable=True) as steps:
+            drop(steps, layout, index, progress.add)
     except KeyboardInterrupt:
         click.echo(f"the {dropped} may be partly deleted: run the command again to finish the drop", err=True)
         raise

@@ -49,6 +49,7 @@ from nokv.router.curve import check_allow_files, node_keys
 from nokv.runtime import installation, process
 from nokv.runtime.console import Console
 from nokv.runtime.exit_codes import CHILD_OUTDATED, EXIT_CONFIG, EXIT_DATA_DIR, EXIT_FINE, EXIT_UNEXPECTED
+from nokv.runtime.files import replace_file
 from nokv.runtime.key_files import KeyFileError
 from nokv.runtime.process import ProcessRefused
 from nokv.runtime.text_files import is_utf8
@@ -491,10 +492,8 @@ class _Node:
         described = json.dumps(
             {path: origin.encode(errors="replace").decode() for path, origin in origins.items()}
         ).encode()
-        for path, content in ((self._run_dir / process.ORIGINS_NAME, described), (self._effective, to_json(config))):
-            fresh = path.with_suffix(".new")
-            fresh.write_bytes(content)
-            fresh.replace(path)
+        replace_file(self._run_dir / process.ORIGINS_NAME, described)
+        replace_file(self._effective, to_json(config))
 
     # ---- log lines ----
 

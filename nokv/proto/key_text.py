@@ -15,6 +15,8 @@ from typing import Final
 
 HEX: Final = "hex:"
 B64: Final = "b64:"
+EXPIRY: Final = "nokv.expires_at"
+"""The column or JSON field with an expiry time. The files of other programs have no such name."""
 
 
 def hex_text(data: bytes) -> str:
@@ -48,6 +50,13 @@ def _with_backslashes(data: bytes) -> str:
 
 def _escape(char: str) -> str:
     return "".join(f"\\x{byte:02x}" for byte in char.encode())
+
+
+def one_line(json_text: str) -> str:
+    """Escape characters that JSON allows in strings, but which control a terminal or end a line in some programs."""
+    if json_text.isascii() and "\x7f" not in json_text:
+        return json_text
+    return re.sub(r"[\x7f-\x9f\u2028\u2029]", lambda found: f"\\u{ord(found[0]):04x}", json_text)
 
 
 SHORT_BYTES: Final = 32

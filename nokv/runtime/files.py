@@ -5,10 +5,11 @@ import os
 import stat
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from mmap import mmap
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import BinaryIO, Final, NamedTuple
+lazy import fcntl
 
 from nokv.system import files
 
@@ -76,8 +77,9 @@ def private_opener(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)
 
 
-def replace_file(path: Path, content: bytes | mmap, *, fresh: Path | None = None, owner: Owner | None = None) -> None:
-    """Replace a file atomically and durably.
+@contextmanager
+def replacing(path: Path, *, fresh: Path | None = None, owner: Owner | None = None) -> Iterator[BinaryIO]:
+    """A new file that replaces `path` atomically and durably after the block, unless the block fails.
 
     Args:
         owner: the owner and mode of the new file. The default is those of the replaced file.
@@ -90,53 +92,42 @@ def replace_file(path: Path, content: bytes | mmap, *, fresh: Path | None = None
     fresh.unlink(missing_ok=True)  # another user may have left a temporary file that this user cannot write
     with suppress(FileNotFoundError):
         owner = owner or Owner.of(path)
-    with open(fresh, "xb", opener=owner and private_opener) as file:
-        if owner is not None:
-            copy_owner(owner, file.fileno())
-        file.write(content)
-        file.flush()
-        files.sync_file(file.fileno())
-    os.replace(fresh, path)
+    try:
+        with open(fresh, "xb", opener=owner and private_opener) as file:
+            if owner is not None:
+                copy_owner(owner, file.fileno())
+            yield file
+            file.flush()
+            files.sync_file(file.fileno())
+        os.replace(fresh, path)
+    except BaseException:
+        with suppress(OSError):
+            fresh.unlink()
+        raise
     sync_directory(path.parent)
 
 
-@contextmanager
-def exclusive_file(path: Path) -> Iterator[int | None]:
-    """Create or empty a file, and yield a descriptor for writing. It is locked until the block or the process ends.
-
-    Yields None if another process has the lock or the file cannot be opened, and always on Windows. A file system
-    without locks gives the file to every caller. Raises OSError.
-    """
-    with ExitStack() as stack:
-        handle = None
-        with suppress(FileNotFoundError, PermissionError):
-            handle = _open_locked(path, stack)
-        yield handle
+def replace_file(path: Path, content: bytes | mmap, *, fresh: Path | None = None, owner: Owner | None = None) -> None:
+    """Replace the content of a file; see `replacing`. Raises OSError."""
+    with replacing(path, fresh=fresh, owner=owner) as file:
+        file.write(content)
 
 
-def _open_locked(path: Path, stack: ExitStack) -> int | None:
-    if sys.platform == "win32":
-        return None
-    else:  # noqa: RET505 - type checkers for Windows skip only a branch
-        import fcntl
-
-        handle = os.open(path, os.O_WRONLY | os.O_CREAT, 0o666)
-        stack.callback(os.close, handle)
+def try_lock(file: BinaryIO) -> bool:
+    """Lock a file until it is closed. Returns False if another process has the lock. Windows needs no lock, because it
+    refuses to delete an open file."""
+    if sys.platform != "win32":
         try:
-            fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            if isinstance(error, BlockingIOError):
-                return None
-        if not os.path.samestat(os.fstat(handle), path.stat()):  # the last holder has renamed the file meanwhile
-            return None
-        os.ftruncate(handle, 0)
-        return handle
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:  # a file system without locks gives the file to every caller
+            return not isinstance(error, BlockingIOError)
+    return True
 
 
 def sync_directory(path: str | os.PathLike[str]) -> None:
-    """Make the names in a directory durable. Raises OSError."""
+    """Make the names in a directory durable. Windows has no such call. Raises OSError."""
     if sys.platform == "win32":
-        raise NotImplementedError("only nodes need this")
+        return
     handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         files.sync_file(handle)

@@ -12,7 +12,6 @@ NODE_MODULES: Final = (
     "psutil",
     "setproctitle",
     "textual",
-    "rich",
     "prometheus_client",
     "h11",
 )

@@ -75,7 +75,6 @@ The rules of calls, without I/O:
     visits       loops and updates that write the records which they visit
     jobs         the position of an `update` or `delete` of a selection
     comparison   the comparison of indexes with records, and the search for duplicates
-    exchange/    the rows of files that are exported and imported
     results, errors
 The calls, in `_async`, from which `ops/unasync.py` generates `_sync`:
     table, selection     the public methods

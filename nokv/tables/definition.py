@@ -324,6 +324,11 @@ class Layout:
             return self.record_place
         return LocalPlace(self.records, checked_name("an index", name)) if index.local else Place(self.entries(name))
 
+    def owner_of(self, key: bytes, value: bytes) -> bytes:
+        """The encoded primary key of a record, or of the record that an entry names."""
+        is_record = key.startswith(self.records) and self.record_place.index_of(key) is None
+        return self.record_place.value(key) if is_record else primary_in(value)
+
     def build_position(self, index: str) -> bytes:
         """The key of the BuildPosition of an index."""
         return b"%sb/%s" % (self.prefix, index.encode())

@@ -1,8 +1,8 @@
 """Imports a table in batches, and continues where it was stopped: python ops/examples/import_csv.py FILE [URL]
 
 Shows a typed space, and transactions with many keys. Each batch and the progress are written in the same transaction,
-so after a crash the import continues exactly after the last batch. The file may be saved by any program: `nokv import`
-reads tables with the same functions.
+so after a crash the import continues exactly after the last batch. `nokv import` reads tables with the same
+function.
 """
 
 import csv
@@ -15,8 +15,9 @@ from itertools import islice
 from pathlib import Path
 
 import nokv
-from nokv.cli.tables.rows import Row, read_table
-from nokv.cli.tables.text import read_lines
+from nokv.exchange.csv_rows import Wanted
+from nokv.exchange.reader import read_sheet
+from nokv.exchange.text import Row, Source
 
 BATCH_ROWS = 500
 PATIENCE_S = 120.0
@@ -43,13 +44,13 @@ def load(db: nokv.Client, path: Path, table: str, *, key: str | None = None, bat
 
     total = _count(path)
     with path.open("rb") as file:
-        found = read_table(read_lines(file), (key,) if key else ())
-        place = found.places[0] if found.places else 0
+        found = read_sheet(file, Source(form="csv"), Wanted([key] if key else []))
+        column = key or next(iter(found.names or ()), "")
         for number, rows in enumerate(_batches(islice(found.rows, done, None))):
             if number == batches_max:
                 break
-            valid = [row.fields + [""] * (len(found.columns) - len(row.fields)) for row in rows if not row.fault]
-            batch = {fields[place]: dict(zip(found.columns, fields, strict=False)) for fields in valid}
+            valid = [{name: str(cell or "") for name, cell in row.fields.items()} for row in rows if not row.fault]
+            batch = {record[column]: record for record in valid}
             _patiently(partial(db.run, write, batch, written, written + len(valid)))
             written += len(valid)
             print(f"{written} of {total} rows", file=sys.stderr)
@@ -81,7 +82,7 @@ def _count(path: Path) -> int | str:
     """The number of rows, for the progress."""
     try:
         with path.open("rb") as file:
-            return sum(1 for _ in read_table(read_lines(file)).rows)
+            return sum(1 for _ in read_sheet(file, Source(form="csv"), Wanted()).rows)
     except ValueError:
         return "?"
 

@@ -24,7 +24,7 @@ import pytest
 
 import nokv
 from nokv.client.spaces.hints import members
-from nokv.tables.exchange.columns import Columns
+from nokv.exchange.records.columns import Columns
 from nokv.tables.history import StoredType
 from nokv.tables.records.stored_types import Description
 from nokv.tables.releases.compatibility import obstacles

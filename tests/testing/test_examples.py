@@ -108,12 +108,12 @@ def test_each_row_of_a_csv_file_becomes_a_key(db: MemoryClient, tmp_path: Path) 
 def test_an_import_continues_at_the_row_that_was_invalid(db: MemoryClient, tmp_path: Path) -> None:
     module, path = example("import_csv"), tmp_path / "cities.csv"
     rows = "".join(f"city-{number};{number},5\r\n" for number in range(700))
-    path.write_bytes(f"Cities\r\nName;People\r\n{rows}K\xf6ln\r\nBonn;3\r\n".encode("latin-1"))
+    path.write_bytes(f"Cities\r\nName;People\r\n{rows}K\xf6ln\r\nBonn;3\r\n".encode())
     with pytest.raises(ValueError, match="line 703: has 1 of 2 fields"):
-        module.load(db, path, "cities", key="name")
+        module.load(db, path, "cities", key="Name")
     assert db.get(b"cities:row:city-699") == b'{"Name":"city-699","People":"699,5"}'
     path.write_bytes(path.read_bytes().replace(b"ln\r", b"ln;1\r"))
-    assert module.load(db, path, "cities", key="name") == 2
+    assert module.load(db, path, "cities", key="Name") == 2
     assert db.get("cities:row:Köln".encode()) is not None
 
 

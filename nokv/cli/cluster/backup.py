@@ -1,9 +1,9 @@
 """`nokv-node backup` and `nokv-node restore`: copy all keys at one timestamp to a directory, and write them back (see
 nokv.backup).
 
-Progress goes to stderr: bars on a terminal, otherwise a line now and then. An interrupted command continues when it is
-repeated soon. Exit code 3: the backup is damaged or was refused. Exit code 4: the cluster or the S3 server did not
-answer. Exit code 5: the bucket, the credentials or an extra is missing or wrong.
+Progress goes to stderr. An interrupted command continues when it is repeated soon. Exit code 3: the backup is damaged
+or was refused. Exit code 4: the cluster or the S3 server did not answer. Exit code 5: the bucket, the credentials or
+an extra is missing or wrong.
 """
 
 import asyncio
@@ -11,7 +11,6 @@ import errno
 import os
 import re
 import signal
-import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -20,8 +19,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import click
-lazy from rich.console import Console
-lazy from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
 import nokv
 from nokv.backup.continuous.archive import Archive
@@ -45,6 +42,7 @@ from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import NODES, json_option, listen_address, prefix_option, table_option, timeout_option
 from nokv.cli.common.output import counted, duration, emit_json, key_from_argument, range_text
 from nokv.cli.common.paths import LocalPath, SecretFile
+from nokv.cli.common.progress import Progress
 from nokv.cli.common.questions import ask_to_continue, warn, yes_option
 from nokv.proto.ids import Ts
 from nokv.proto.key_text import encode, escaped
@@ -62,7 +60,6 @@ from nokv.system import clocks
 lazy from nokv.backup.stopped import losses_of, planned_losses
 lazy from nokv.cli.cluster import stopped_backup
 
-LINE_EVERY_S = 5.0
 MIB = 1 << 20
 url_option = click.option("--url", help=f"{NODES}  [default: $NOKV_URL, else the local node]")
 jobs_option = click.option(
@@ -284,8 +281,8 @@ def backup(
             parent = None if since is None else open_location(since, location.cipher)
             work = partial(back_up, since=parent, selection=selection, with_users=with_users, jobs=jobs, warn=warn)
             began = time.monotonic()
-            with Bars("backup") as bars:
-                index = run_with_client(connect, partial(work, path=location, progress=bars))
+            with Progress("backup", "keys") as progress:
+                index = run_with_client(connect, partial(work, path=location, progress=progress.set_part))
             _report(location, index, began, {} if as_json else None)
     return EXIT_FINE
 
@@ -349,8 +346,8 @@ def _verify(folder: Location, *, as_json: bool) -> int:
 
 def _back_up_stopped(folder: Location, data_dirs: Sequence[Path], *, with_users: bool, as_json: bool) -> int:
     began = time.monotonic()
-    with Bars("backup") as bars:
-        index, plan = stopped_backup.read_stopped(data_dirs, folder, bars, with_users=with_users)
+    with Progress("backup", "keys") as progress:
+        index, plan = stopped_backup.read_stopped(data_dirs, folder, progress.set_part, with_users=with_users)
     _report(folder, index, began, planned_losses(plan) if as_json else None)
     if not as_json:
         stopped_backup.print_losses(plan)
@@ -359,8 +356,8 @@ def _back_up_stopped(folder: Location, data_dirs: Sequence[Path], *, with_users:
 
 def _salvage_stopped(folder: Location, data_dirs: Sequence[Path], *, with_users: bool, as_json: bool) -> int:
     began = time.monotonic()
-    with Bars("backup") as bars:
-        index, salvage = stopped_backup.read_damaged(data_dirs, folder, bars, with_users=with_users)
+    with Progress("backup", "keys") as progress:
+        index, salvage = stopped_backup.read_damaged(data_dirs, folder, progress.set_part, with_users=with_users)
     _report(folder, index, began, losses_of(index, salvage) if as_json else None)
     if not as_json:
         stopped_backup.print_salvage(index, salvage)
@@ -482,11 +479,11 @@ def restore(
         )
 
     def tell_unfinished() -> None:
-        if bars.has_begun:
+        if progress.has_begun:
             option = "" if overwrite or replace else " with --overwrite"
             click.echo(f"the cluster may have only a part of the keys: repeat the restore{option}", err=True)
 
-    began, files, bars = time.monotonic(), ExitStack(), Bars("restore")
+    began, files, progress = time.monotonic(), ExitStack(), Progress("restore", "keys")
     with _unless_finished(tell_unfinished, files.close), files:
         plan = run_with_client(connect, check)
         if dry_run:
@@ -499,8 +496,8 @@ def restore(
             asked = time.monotonic()
             ask_to_continue(f"{_plan_text(plan)}\nRestore?", yes=yes)
             began += time.monotonic() - asked
-        with bars:
-            done = run_with_client(connect, lambda db: carry_out(db, plan, jobs=jobs, progress=bars))
+        with progress:
+            done = run_with_client(connect, lambda db: carry_out(db, plan, jobs=jobs, progress=progress.set_part))
     if as_json:
         _emit_restored(location, done, plan, dry_run=False)
     else:
@@ -662,44 +659,3 @@ def first_of(group: ExceptionGroup[Exception]) -> Exception:
     """The first failure of several tasks. The others are its consequences."""
     error = group.exceptions[0]
     return first_of(error) if isinstance(error, ExceptionGroup) else error
-
-
-class Bars:
-    """Shows the progress: a bar for each part on a terminal, otherwise a line every few seconds. A context manager."""
-
-    def __init__(self, what: str) -> None:
-        self._what = what
-        self._totals: dict[str, tuple[int, int]] = {}
-        self._next_line_s = time.monotonic() + LINE_EVERY_S
-        self._bars: Any = None
-        self._tasks: dict[str, Any] = {}
-
-    @property
-    def has_begun(self) -> bool:
-        """Whether any progress was reported."""
-        return bool(self._totals)
-
-    def __enter__(self) -> Bars:
-        if sys.stderr.isatty():
-            columns = (SpinnerColumn(), TextColumn("{task.description}"), TextColumn("{task.fields[shown]}"))
-            self._bars = Progress(*columns, TimeElapsedColumn(), console=Console(stderr=True), transient=True)
-            self._bars.start()
-        return self
-
-    def __exit__(self, *_exc: object) -> None:
-        if self._bars is not None:
-            self._bars.stop()
-
-    def __call__(self, name: str, changes: int, seen_bytes: int) -> None:
-        """Update the progress of a part."""
-        self._totals[name] = (changes, seen_bytes)
-        shown = f"{changes:,} keys  {seen_bytes / MIB:,.1f} MiB"
-        if self._bars is not None:
-            if name not in self._tasks:
-                self._tasks[name] = self._bars.add_task(name, total=None, shown=shown)
-            self._bars.update(self._tasks[name], shown=shown)
-        elif time.monotonic() >= self._next_line_s:
-            self._next_line_s = time.monotonic() + LINE_EVERY_S
-            keys = sum(count for count, _bytes in self._totals.values())
-            size = sum(amount for _count, amount in self._totals.values())
-            click.echo(f"{self._what}: {keys:,} keys, {size / MIB:,.1f} MiB", err=True)

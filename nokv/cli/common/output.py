@@ -11,7 +11,6 @@ JSON objects have `schema` (name and version of the shape) and `ts` (RFC 3339, U
 """
 
 import os
-import re
 import sys
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -20,7 +19,7 @@ lazy import json
 import click
 lazy import msgspec
 
-from nokv.proto.key_text import B64, HEX, TextError, decode, escaped, hex_text, text_of
+from nokv.proto.key_text import B64, HEX, TextError, decode, escaped, hex_text, one_line, text_of
 
 
 def from_argument(text: str, *, as_hex: bool) -> bytes:
@@ -63,13 +62,6 @@ def in_json(data: bytes, *, as_hex: bool) -> str:
         return data.hex()
     text = text_of(data)
     return hex_text(data) if text is None else text
-
-
-def one_line(json_text: str) -> str:
-    """Escape characters that JSON allows in strings, but which control a terminal or end a line in some programs."""
-    if json_text.isascii() and "\x7f" not in json_text:
-        return json_text
-    return re.sub(r"[\x7f-\x9f\u2028\u2029]", lambda found: f"\\u{ord(found[0]):04x}", json_text)
 
 
 def write_line(fields: Sequence[bytes], *, as_hex: bool) -> None:

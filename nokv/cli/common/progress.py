@@ -1,77 +1,88 @@
-"""A line on a terminal that counts the progress of a long command, and disappears at its end. It needs neither a
-library, which clients on Windows and macOS would lack, nor escape sequences, which older consoles print as text."""
+"""Shows the progress of a long command on stderr: on a terminal as one line that disappears at the end, and otherwise
+as a new line every few seconds."""
 
 import os
 import stat
 import sys
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from typing import BinaryIO, Final
+import time
+from contextlib import ExitStack
+from typing import BinaryIO, Final, Self
 
-REDRAW_S: Final = 0.1
-BAR_COLUMNS: Final = 20
-USUAL_COLUMNS: Final = 80
-"""The width of a terminal that reports none."""
+import click
+lazy from rich import console, progress
 
-
-@contextmanager
-def counting(
-    text: str, *, share: Callable[[], float] | None = None, is_shown: bool = True
-) -> Iterator[Callable[[int], None]]:
-    """Show `text` and a sum, and a bar if `share` tells how much is done. Yields a function that adds to the sum, from
-    any thread. Without a terminal, nothing is shown."""
-    if not is_shown or not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
-        yield lambda _count: None
-        return
-    total = 0
-    lock = threading.Lock()
-    ended = threading.Event()
-
-    def add(count: int) -> None:
-        nonlocal total
-        with lock:
-            total += count
-
-    def line() -> str:
-        return f"{text}: {total:,}" + ("" if share is None else _bar(share()))
-
-    def show() -> None:
-        _draw(line())
-        while not ended.wait(REDRAW_S):
-            _draw(line())
-        _draw(line())
-        _draw("")
-
-    thread = threading.Thread(target=show, name="nokv-progress", daemon=True)
-    thread.start()
-    try:
-        yield add
-    finally:
-        ended.set()
-        thread.join()
+LINE_EVERY_S: Final = 5.0
+MIB: Final = 1 << 20
 
 
-def share_read(file: BinaryIO) -> Callable[[], float] | None:
-    """A function that tells how much of a file has been read. Returns None for a pipe, whose size is not known."""
-    try:
-        status = os.fstat(descriptor := file.fileno())
-    except OSError:
-        return None
-    if not stat.S_ISREG(status.st_mode) or not status.st_size:
-        return None
-    return lambda: min(1.0, os.lseek(descriptor, 0, os.SEEK_CUR) / status.st_size)
+class Progress:
+    """A context manager that counts `unit` for `subject`. Any thread may report to it.
+
+    Args:
+        file: the input. If it has a size, the share that has been read is shown too.
+        is_shown: False if the command prints its data on the same terminal.
+    """
+
+    def __init__(self, subject: str, unit: str, *, file: BinaryIO | None = None, is_shown: bool = True) -> None:
+        self._subject = subject
+        self._unit = unit
+        self._file = file
+        self._is_shown = is_shown
+
+        self._lock = threading.Lock()
+        self._parts: dict[str, tuple[int, int]] = {}
+        """The count and the bytes of each part of the work."""
+        self._next_line_s = time.monotonic() + LINE_EVERY_S
+        self._display: progress.Progress | None = None
+        self._stack = ExitStack()
+
+    def __enter__(self) -> Self:
+        if self._is_shown and sys.stderr.isatty():
+            columns = progress.TextColumn("{task.description}", markup=False), progress.BarColumn()
+            terminal = console.Console(stderr=True)
+            display = progress.Progress(*columns, console=terminal, transient=True, redirect_stdout=False)
+            display.add_task(self._subject, total=None)
+            self._display = self._stack.enter_context(display)
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self._stack.close()
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether any progress was reported."""
+        return bool(self._parts)
+
+    def add(self, count: int) -> None:
+        """Count further work."""
+        with self._lock:
+            self._parts[""] = self._parts.get("", (0, 0))[0] + count, 0
+            self._show()
+
+    def set_part(self, name: str, count: int, size_bytes: int) -> None:
+        """Report all work that one of several parts has done."""
+        with self._lock:
+            self._parts[name] = count, size_bytes
+            self._show()
+
+    def _show(self) -> None:
+        if not self._is_shown or (self._display is None and time.monotonic() < self._next_line_s):
+            return
+        count, size_bytes = map(sum, zip(*self._parts.values(), strict=True))
+        share = None if self._file is None else _share_read(self._file)
+        text = f"{self._subject}: {count:,} {self._unit}"
+        text += f", {size_bytes / MIB:,.1f} MiB" if size_bytes else ""
+        text += f" ({share:.0%} of the file)" if share else ""
+
+        if self._display is None:
+            self._next_line_s = time.monotonic() + LINE_EVERY_S
+            click.echo(text, err=True)
+        else:
+            self._display.update(self._display.task_ids[0], description=text, total=share and 1, completed=share)
 
 
-def _bar(share: float) -> str:
-    return f" [{'#' * int(share * BAR_COLUMNS):{BAR_COLUMNS}}] {share:4.0%}"
-
-
-def _draw(line: str) -> None:
-    """Replace the line of the cursor. A line that would wrap loses its beginning, because only one row is erased."""
-    columns = 0
-    with suppress(OSError):
-        columns = os.get_terminal_size(sys.stderr.fileno()).columns
-    width = max(1, (columns or USUAL_COLUMNS) - 1)
-    sys.stderr.write(f"\r{line[-width:]:{width}}\r")
-    sys.stderr.flush()
+def _share_read(file: BinaryIO) -> float | None:
+    """The share of a file that has been read, or None for a pipe."""
+    status = os.fstat(file.fileno())
+    return min(1.0, file.tell() / status.st_size) if stat.S_ISREG(status.st_mode) and status.st_size else None

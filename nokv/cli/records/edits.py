@@ -3,25 +3,27 @@
 import json
 import re
 from collections.abc import Iterator, Sequence
-from typing import Any, BinaryIO, Final, NoReturn
+from io import BufferedReader
+from typing import Final
 
 import click
 
 import nokv
 from nokv.cli.common.entry import CommandError
-from nokv.cli.common.output import counted, emit_json, one_line
+from nokv.cli.common.output import counted, emit_json
 from nokv.cli.common.questions import note
 from nokv.cli.records.lookups import Lookup, Wanted
 from nokv.cli.records.program import AnyTable, Connect, Writer, write_failure, writer_of
-from nokv.cli.table_reports import RECORD_SCHEMA, stored_definition
-from nokv.cli.tables.json_rows import object_of
-from nokv.cli.tables.text import TextError, read_lines
+from nokv.cli.table_reports import stored_definition
+from nokv.exchange.formats import FileError
+from nokv.exchange.text import PADDING, read_text
+from nokv.proto.key_text import one_line
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_USAGE
 from nokv.tables import values
 from nokv.tables.definition import Layout
-from nokv.tables.records.printed import Edited, LossError, Origin
+from nokv.tables.records.envelopes import DECODER, json_text, unwrapped
+from nokv.tables.records.printed import Edited, LossError
 
-_ENVELOPE_FIELDS: Final = frozenset({"schema", "ts", "table", "version", "record", "omitted"})
 _SPACE: Final = re.compile(r"\s*")
 
 
@@ -29,7 +31,7 @@ def put_records(
     table: AnyTable,
     db: nokv.Client,
     connect: Connect,
-    file: BinaryIO,
+    file: BufferedReader,
     *,
     if_unchanged: bool,
     replace: bool,
@@ -113,16 +115,12 @@ def _tell(schema: str, table: str, key: object, result: str, *, as_json: bool) -
 # ---- input ----------------------------------------------------------------------------------------------------------
 
 
-class _Number(str):
-    """A number with its digits as they were written, so that a decimal loses none."""
-
-
-def _records_in(file: BinaryIO, table: str, key_fields: Sequence[str]) -> Iterator[tuple[int, Edited]]:
+def _records_in(file: BufferedReader, table: str, key_fields: Sequence[str]) -> Iterator[tuple[int, Edited]]:
     """Each record with the number of its first line. A record may take several lines, as jq prints it."""
     try:
-        text = "".join(read_lines(file))
-    except TextError as error:
-        raise CommandError(f"line {error.line}: {error}", EXIT_DEGRADED) from error
+        text = "".join(read_text(file)).rstrip(PADDING)
+    except FileError as error:
+        raise CommandError(str(error), EXIT_DEGRADED) from error
 
     end = at = 0
     line = 1
@@ -130,54 +128,10 @@ def _records_in(file: BinaryIO, table: str, key_fields: Sequence[str]) -> Iterat
         line += text.count("\n", at, space.end())
         at = space.end()
         try:
-            document, end = _DECODER.raw_decode(text, at)
-            edited = _unwrapped(document, key_fields, table) or Edited(_as_json(document).encode())
+            document, end = DECODER.raw_decode(text, at)
+            edited = unwrapped(document, key_fields, table) or Edited(json_text(document).encode())
         except json.JSONDecodeError as error:
             raise CommandError(f"line {error.lineno}: no valid JSON: {error.msg}", EXIT_DEGRADED) from error
         except (ValueError, RecursionError) as error:
             raise CommandError(f"line {line}: {error}", EXIT_DEGRADED) from error
         yield line, edited
-
-
-def edited_in(text: bytes, key_fields: Sequence[str]) -> Edited | None:
-    """The record in a line of `find --json` for any table, or None for other JSON. Raises ValueError."""
-    return _unwrapped(_DECODER.decode(text.decode()), key_fields, None)
-
-
-def _unwrapped(document: Any, key_fields: Sequence[str], table: str | None) -> Edited | None:
-    """The record in the output of `get --json`, or None if the document is a record itself. Raises ValueError."""
-    if not isinstance(document, dict) or "record" not in document:
-        return None
-    origin = Origin.parse(document.get("edit"))
-    added = document.keys() - _ENVELOPE_FIELDS - ({"edit"} if origin else set())
-    has_key = any(one.partition(".")[0] in document for one in key_fields)
-    if document.get("schema") != RECORD_SCHEMA and (added or has_key):
-        return None
-
-    if added == {"edit"}:
-        raise ValueError('the field "edit" is not as it was printed')
-    if added:
-        raise ValueError(f'the field {min(added)!r:.80} is outside of "record"')
-    if table is not None and (named := document.get("table", table)) != table:
-        raise ValueError(f'the record is from the table {_as_json(named):.80}, but --app names "{table}"')
-    version = document.get("version")
-    if version is not None and (type(version) is not int or not 0 < version < 10**9):
-        raise ValueError(f"the version must be a whole number from 1, not {_as_json(version):.80}")
-    if not isinstance(omitted := document.get("omitted", []), list):
-        raise ValueError(f'"omitted" must be a list, not {_as_json(omitted):.80}')
-    return Edited(_as_json(document["record"]).encode(), version, tuple(map(str, omitted)), origin)
-
-
-def _refuse_constant(name: str) -> NoReturn:
-    raise ValueError(f"{name} is no valid JSON")
-
-
-_DECODER: Final = json.JSONDecoder(object_pairs_hook=object_of, parse_float=_Number, parse_constant=_refuse_constant)
-
-
-def _as_json(value: object) -> str:
-    if isinstance(value, dict):
-        return f"{{{','.join(f'{json.dumps(name)}:{_as_json(one)}' for name, one in value.items())}}}"
-    if isinstance(value, list):
-        return f"[{','.join(map(_as_json, value))}]"
-    return value if isinstance(value, _Number) else json.dumps(value)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from itertools import chain, islice
-from typing import Final
+from typing import Any, Final
 from uuid import UUID
 
 import msgspec
@@ -21,25 +21,26 @@ from nokv.cli.table_reports import stored_definition
 from nokv.client.key_range import KeyRange, prefix_end
 from nokv.client.lookup import Query
 from nokv.client.results import KV
+from nokv.exchange.keys import any_expires
 from nokv.proto import key_text
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_USAGE
 from nokv.tables import values
+from nokv.tables._sync import definitions
 from nokv.tables._sync.samples import check_types
 from nokv.tables._sync.walks import Walk
 from nokv.tables.bounds import Bounds, selected
 from nokv.tables.definition import DECODE_ERRORS, IndexDefinition, Layout, checked_name, primary_in
 from nokv.tables.errors import subject
-from nokv.tables.indexes import Order
+from nokv.tables.indexes import Order, SearchedOrder
+from nokv.tables.records.envelopes import Stored
 from nokv.tables.records.field_types import UNKNOWN
+from nokv.tables.schema import Schema
 
 CHUNK: Final = 256
 """Maximum number of records that one request reads by their keys."""
 PART_BYTES: Final = 1 << 20
 _decode_json: Final = msgspec.json.Decoder(float_hook=Decimal).decode
-
-Stored = tuple[bytes, bytes, bool]
-"""The encoded primary key of a record, its bytes, and whether it expires."""
 
 
 class Wanted(msgspec.Struct, frozen=True):
@@ -78,6 +79,21 @@ class Lookup:
         while not unread() and (chunk := list(islice(pairs, CHUNK))):
             yield from _in_parts(self._records_of(chunk))
 
+    def any_expires(self) -> bool:
+        """Whether a selected record expires. The range of a local index also has other keys, so the records decide."""
+        ranges = [(keys.start, keys.end) for keys in self._ranges()]
+        return any_expires(self._snapshot, ranges) and any(one[2] for chunk in self.chunks() for one in chunk)
+
+    def check_order(self, schema: Schema[Any, Any]) -> None:
+        """Raises TableError if a program cannot read the table, and CommandError if it would select other records."""
+        index = self._wanted.index
+        order = definitions.order_of(self._snapshot, schema, definitions.read(self._snapshot, schema), index)
+        if isinstance(order, SearchedOrder) or order.name != index:
+            fault = f'a pending migration may change the values of the index "{index}"'
+            raise CommandError(
+                f"{fault}: call migrate() in the program first, or export without --index", EXIT_DEGRADED
+            )
+
     def by_whole_key(self) -> list[Stored]:
         """The records whose primary keys are exactly the values."""
         return self._read(self._rows())
@@ -100,7 +116,7 @@ class Lookup:
         if self.order.name is not None:
             return self._read([primary_in(pair.value) for pair in pairs])
         begin = len(self.layout.records)
-        return [(pair.key[begin:], pair.value, pair.expire_ms != 0) for pair in pairs]
+        return [(pair.key[begin:], pair.value, pair.expire_ms) for pair in pairs]
 
     def _read(self, primaries: list[bytes]) -> list[Stored]:
         keys = [self.layout.records + primary for primary in primaries]
@@ -108,7 +124,7 @@ class Lookup:
             return []
         found = self._snapshot.lookup(Query(list(dict.fromkeys(keys))))
         return [
-            (primary, raw, bool(found.expiries.get(key)))
+            (primary, raw, found.expiries.get(key, 0))
             for primary, key in zip(primaries, keys, strict=True)
             if (raw := found.values[key]) is not None
         ]

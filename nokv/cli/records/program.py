@@ -7,7 +7,7 @@ function. The commands never call `create()`, because that would register the pr
 import asyncio
 import os
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial, reduce
 from importlib import import_module
@@ -20,8 +20,6 @@ from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_USAGE
 from nokv.tables._async import corrections as async_corrections
 from nokv.tables._async import imports as async_imports
 from nokv.tables._sync import corrections, imports
-from nokv.tables.exchange.batches import Import, Tally
-from nokv.tables.exchange.rows import Incoming
 from nokv.tables.records.printed import Correction, Edited, PutMode
 
 AnyTable = nokv.Table[Any, Any] | nokv.AsyncTable[Any, Any]
@@ -61,7 +59,7 @@ class Writer(NamedTuple):
 
     put: Callable[[Edited, PutMode], Correction]
     delete: Callable[[object], bool]
-    import_batch: Callable[[Import, Sequence[Incoming]], Tally]
+    put_decided: imports.Put
 
 
 @contextmanager
@@ -69,7 +67,7 @@ def writer_of(table: AnyTable, db: nokv.Client, connect: Connect) -> Iterator[Wr
     """Blocking writes, also for an asynchronous table."""
     if isinstance(table, nokv.Table):
         yield Writer(
-            partial(corrections.put_printed, table, db), table.on(db).delete, partial(imports.import_batch, table, db)
+            partial(corrections.put_printed, table, db), table.on(db).delete, partial(imports.put_decided, table, db)
         )
         return
     with asyncio.Runner() as runner:
@@ -78,7 +76,7 @@ def writer_of(table: AnyTable, db: nokv.Client, connect: Connect) -> Iterator[Wr
             yield Writer(
                 lambda edited, mode: runner.run(async_corrections.put_printed(table, twin, edited, mode)),
                 lambda key: runner.run(table.on(twin).delete(key)),
-                lambda job, rows: runner.run(async_imports.import_batch(table, twin, job, rows)),
+                lambda *batch: runner.run(async_imports.put_decided(table, twin, *batch)),
             )
         finally:
             runner.run(twin.close())

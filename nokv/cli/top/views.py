@@ -16,9 +16,9 @@ from typing import Any, Final
 from msgspec import Struct
 
 from nokv.cli.common.output import duration
-from nokv.cli.tables.cells import line_of
 from nokv.cli.top.events import Event
 from nokv.cli.top.rows import Board, NodeRow, RegionRow, TxnRow, UserRow, WorkerRow
+from nokv.exchange.writer import Writer
 
 MIB: Final = 1 << 20
 SPARE: Final = ("pid", "proposals", "log", "map", "epoch", "batch", "frames", "rss")
@@ -309,7 +309,7 @@ def as_csv(columns: Sequence[Column], rows: Sequence[Row], *, header: bool = Tru
     column."""
     lines = [[*(["ts"] if ts else []), *(column.name for column in columns)]] if header else []
     lines += ([*([ts] if ts else []), *(_plain(column.of(row)) for column in columns)] for row in rows)
-    return "".join(line_of(line, ",") for line in lines)
+    return "".join(Writer("csv").row([text or None for text in line]) for line in lines)
 
 
 def _plain(value: Value) -> str:

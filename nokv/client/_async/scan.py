@@ -278,6 +278,17 @@ async def next_page(scan: AsyncScan) -> list[tuple[bytes, bytes, int]] | None:
     return page
 
 
+async def has_expiring(scan: AsyncScan) -> bool:
+    """Whether any value of a scan expires. The workers skip ranges without expiries. REQUIRES: as for `next_page`."""
+    while not scan._cursor.done:
+        with scan._begin("scan") as ctx:
+            ts = await scan._page_ts(ctx)
+            reply = await scan._reads.scan_page(ctx, scan._cursor, limit=1, ts=ts, keys_only=True, expiring_only=True)
+        if reply.pairs:
+            return True
+    return False
+
+
 async def count_pairs(pairs: AsyncIterator[KV], records: bytes = b"") -> int:
     """The number of pairs of a new scan, which must not be used afterwards.
 

@@ -205,7 +205,9 @@ class Reads:
         if None in values.values():
             self.check_history(ctx, ts)
 
-    def scan_page(self, ctx: CallContext, cursor: Cursor, *, limit: int, ts: Ts, keys_only: bool) -> ScanReply:
+    def scan_page(
+        self, ctx: CallContext, cursor: Cursor, *, limit: int, ts: Ts, keys_only: bool, expiring_only: bool = False
+    ) -> ScanReply:
         """Read the next page, up to `limit` pairs of one region, and advance the cursor.
 
         Raises:
@@ -217,7 +219,16 @@ class Reads:
         def build(region: Region) -> bytes:
             nonlocal requested
             requested = cursor.clip(region)
-            request = ScanRequest(region.epoch, requested.start, requested.end, limit, ts, cursor.reverse, keys_only)
+            request = ScanRequest(
+                region.epoch,
+                requested.start,
+                requested.end,
+                limit,
+                ts,
+                cursor.reverse,
+                keys_only,
+                expiring_only=expiring_only,
+            )
             return encode_body(request)
 
         locate, at = self.next_region(cursor)

@@ -281,6 +281,17 @@ def next_page(scan: Scan) -> list[tuple[bytes, bytes, int]] | None:
     return page
 
 
+def has_expiring(scan: Scan) -> bool:
+    """Whether any value of a scan expires. The workers skip ranges without expiries. REQUIRES: as for `next_page`."""
+    while not scan._cursor.done:
+        with scan._begin("scan") as ctx:
+            ts = scan._page_ts(ctx)
+            reply = scan._reads.scan_page(ctx, scan._cursor, limit=1, ts=ts, keys_only=True, expiring_only=True)
+        if reply.pairs:
+            return True
+    return False
+
+
 def count_pairs(pairs: Iterator[KV], records: bytes = b"") -> int:
     """The number of pairs of a new scan, which must not be used afterwards.
 

@@ -117,7 +117,7 @@ class Predecessors:
         now = self._now()
         wait_s = 0.0
         for marker in markers:
-            if self._seen.get(marker.key, (0, 0.0))[0] != marker.expire_ms:
+            if marker.key not in self._seen or self._seen[marker.key][0] != marker.expire_ms:
                 self._seen[marker.key] = marker.expire_ms, now
             valid_s = self._seen[marker.key][1] + int(marker.value) / 1000 - now
             wait_s = max(wait_s, min(valid_s, seconds_until(marker.expire_ms, read_ts)))

@@ -1,7 +1,6 @@
 """`nokv import` reads the files of common programs, and loses no valid row."""
 
 import gzip
-import io
 import os
 import re
 import sys
@@ -16,10 +15,12 @@ from hypothesis import strategies as st
 from msgspec import Struct
 
 import nokv
-from nokv.cli import transfer
+from nokv.cli.common import progress
 from nokv.cli.common.entry import run
 from nokv.cli.data import data
+from nokv.exchange import loop
 from nokv.testing import MemoryClient
+from tests.cli.transfer.files import imported
 
 ROWS = {"Köln": "1,5", "a;b|c,d": "x\ty", 'q"uote': "two\nlines", "Bonn": "", "naïve ": " ß"}
 
@@ -76,16 +77,15 @@ PROGRAMS = {
 }
 
 
-def read(content: bytes) -> dict[str, str]:
-    """The pairs that an import would write."""
-    entries = list(transfer.read_entries(io.BytesIO(content), transfer.Source(None)))
-    assert [entry.fault for entry in entries if entry.fault] == []
-    return {entry.pair[0].decode(): entry.pair[1].decode() for entry in entries if entry.pair}
+def read(content: bytes, encoding: str = "utf-8") -> dict[str, str]:
+    """The pairs that an import writes. The encoding is named only if the file does not show it."""
+    named = None if encoding in ("utf-8", "utf-8-sig", "utf-16") else encoding
+    return {key.decode(): value.decode() for key, value in imported(content, named).items()}
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_tables_saved_by_common_programs_can_be_read(program: str) -> None:
-    assert read(PROGRAMS[program].content(ROWS)) == ROWS
+    assert read(PROGRAMS[program].content(ROWS), PROGRAMS[program].encoding) == ROWS
 
 
 def test_concatenated_files_are_read_like_one_file() -> None:
@@ -113,7 +113,7 @@ def test_a_row_that_equals_the_header_is_data() -> None:
     )
 )
 def test_every_combination_of_formats_gives_the_same_pairs(saved: SavedAs) -> None:
-    assert read(saved.content(ROWS)) == ROWS
+    assert read(saved.content(ROWS), saved.encoding) == ROWS
 
 
 @pytest.fixture
@@ -142,25 +142,32 @@ def importing(db: MemoryClient, tmp_path: Path, capsys: pytest.CaptureFixture[st
 @pytest.mark.parametrize(
     ("name", "content", "line", "reason"),
     [
-        ("x.ndjson", '{"key": "a", "value": "b"}\n\n{"key": "a"}\n', 3, "no field is called value: .* are key;"),
+        ("x.ndjson", '{"key": "a", "value": "b"}\n\n{"key": "a"}\n', 3, "no field is called value: .* are 'key';"),
         ("x.ndjson", '{"key": "a", "value": null}\n', 1, "value is null"),
         ("x.ndjson", '{\n  "key": "a",\n', 1, "one object on each line"),
         ("x.json", '[\n{"key": "a",\n"value": 1},\n\n{"key": "a"}]\n', 5, "no field is called value"),
-        ("x.json", '\n[{"key": "a", "value": 1},\n', 2, "in the array that begins here"),
-        ("x.ndjson", "[1]\n", 1, "Expected `object`"),
+        ("x.json", '\n[{"key": "a", "value": 1},\n', 2, "the end of the file"),
+        ("x.ndjson", "[1]\n", 1, "expected an object"),
         ("x", '[{"key": "a"}]\n', 1, "no field is called value"),
         ("x.ndjson", '{"key": "hex:z", "value": ""}\n', 1, "hex:z"),
         ("x.csv", "a,b\n", 1, "the columns are a, b, separated by comma"),
         ("x.csv", "\n\nname;people\nKöln;1,5\n", 3, "separated by semicolon: .*--key-column"),
-        ("x.csv", "key,value,Key\n", 1, "2 columns are called key"),
+        ("x.csv", "key,value,Key\n", 1, "the column 'key' occurs twice"),
         ("x.csv", "key,value\na,b\na\n", 3, "has 1 of 2 fields"),
         ("x.csv", "key,value\na,1,5\n", 2, "quote texts that contain a comma"),
         ("x.csv", 'key,value\n"a,b\nc,d\n', 2, "quote is opened here"),
-        ("x.csv", 'key,value\n"a\nb",1\n"c"d,2\n', 4, "expected after"),
+        ("x.csv", 'key,value\n"a\nb",1\n"c"d,2\n', 4, "quote is opened here and its closing quote is followed by text"),
         ("x.csv", "key,value\na,1\n,2\n", 3, "key is empty"),
         ("x.csv", "key,value\na\0b,2\n", 2, "zero byte"),
         ("x.csv", "key,value\nä,1\n".encode() + b"\xe4,2\n", 3, "not utf-8"),
         ("x.csv", b"key,value\n\x81,2\n", 2, "--encoding"),
+        ("x.csv", "key;value\nимя;1\n".encode("cp1251"), 2, "--encoding cp1252 for Excel"),
+        ("x.csv", "Title\nkey,Stra\xdfe,value\n".encode("cp1252"), 2, "--encoding cp1252"),
+        ("x.csv", "key,value\n".encode("utf-16-le"), 1, "--encoding utf-16-le"),
+        ("x.ndjson", '{"key": "a", "value": "b", "key": "c"}', 1, "occurs twice"),
+        ("x.json", '[{"key": "a", "value": "b"}\n{"key": "c", "value": "d"}]', 2, "expected a comma"),
+        ("x.json", '[{"key": "a", "value": "b"}]\n[{"key": "c", "value": "d"}]', 2, "nothing after the array"),
+        ("x.csv", "key,value,nokv.expires_at\na,b,2030-01-31\n", 2, "no time with a zone"),
         ("x.csv", b"PK\x03\x04...", 1, "save the sheet as CSV"),
         ("x.csv.gz", gzip.compress(b"key,value\na,1\n", mtime=0)[:-9], 3, "damaged or incomplete"),
     ],
@@ -179,7 +186,7 @@ def test_all_rows_before_an_invalid_one_are_written(db: MemoryClient, importing:
     rows = "".join(f"k{number:04},v\n" for number in range(700))
     code, messages = importing(f"key,value\n{rows}broken\nlast,v\n")
     assert code == 3
-    assert "line 702" in messages and "700 of 702 rows were written" in messages and "--skip 700" in messages
+    assert "line 702" in messages and "700 rows were written" in messages and "--skip 700" in messages
     assert sum(1 for _ in db.scan()) == 700
     assert importing(f"key,value\n{rows}broken\nlast,v\n", "--skip", "701") == (0, "1 pairs\n")
     assert db.get(b"last") == b"v"
@@ -202,12 +209,6 @@ def test_other_columns_and_encodings_can_be_named(db: MemoryClient, importing: I
 
 def test_a_file_name_in_any_encoding_is_reported(importing: Import) -> None:
     assert importing("key,value\na,1\n", "--json", name=os.fsdecode(b"caf\xe9.csv")) == (0, "")
-
-
-def test_a_guessed_encoding_is_reported(db: MemoryClient, importing: Import) -> None:
-    code, messages = importing("key;value\nKöln;1\n".encode("latin-1"))
-    assert code == 0
-    assert "cp1252: 'Köln;1'" in messages
 
 
 @pytest.mark.parametrize("name", ["x.CSV", "x.tsv", "x.txt", "x.jsonl", "x"])
@@ -233,18 +234,17 @@ def test_a_pipe_can_be_imported_by_its_path(db: MemoryClient) -> None:
     assert dict(db.scan()) == {b"a": b"1", b"b": b"2"}
 
 
-def test_a_file_on_stdin_is_counted_and_read_from_its_position(
+def test_a_file_on_stdin_is_read_from_its_position(
     db: MemoryClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The rows are counted on the open file, because opening /dev/stdin on macOS shares its position."""
     path = tmp_path / "rows"
     path.write_text("key,value\nskipped,0\nkey,value\na,1\nb,2\n")
-    monkeypatch.setattr(transfer, "PROGRESS_S", 0)
+    monkeypatch.setattr(progress, "LINE_EVERY_S", 0)
     with path.open() as file:
         file.seek(len("key,value\nskipped,0\n"))
         monkeypatch.setattr(sys, "stdin", file)
         assert run(data, "nokv", ["import"]) == 0
-    assert "2 of 2 rows" in capsys.readouterr().err
+    assert "import: 2 rows (100% of the file)" in capsys.readouterr().err
     assert dict(db.scan()) == {b"a": b"1", b"b": b"2"}
 
 
@@ -277,13 +277,13 @@ def test_an_import_survives_the_restart_of_a_node(
     importing: Import, monkeypatch: pytest.MonkeyPatch, db: MemoryClient, away: range
 ) -> None:
     monkeypatch.setattr(Restarting, "away", away)
-    monkeypatch.setattr(transfer, "PAUSE_S", 0)
-    monkeypatch.setattr(transfer, "PROGRESS_S", 0)
+    monkeypatch.setattr(loop, "PAUSE_S", 0)
+    monkeypatch.setattr(progress, "LINE_EVERY_S", 0)
     monkeypatch.setattr(nokv, "Client", lambda _url, **_options: Restarting(db.store))
     code, messages = importing("key,value\n" + "".join(f"k{number},v\n" for number in range(1200)))
     assert code == 0
     assert messages.count("waiting for the cluster") == 1
-    assert "1,000 of 1,200 rows (83%)" in messages
+    assert "import: 1,000 rows" in messages
     assert sum(1 for _ in db.scan()) == 1200
 
 

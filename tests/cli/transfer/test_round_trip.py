@@ -14,13 +14,14 @@ from hypothesis import given, seed
 from hypothesis import strategies as st
 
 import nokv
-from nokv.backup.selection import ALL
-from nokv.cli import transfer
 from nokv.cli.common.entry import run
 from nokv.cli.data import data
+from nokv.exchange.keys import export_keys
+from nokv.exchange.writer import Writer, new_file
 from nokv.proto.key_text import TextError, decode, encode
 from nokv.testing import MemoryClient
 from nokv.testing.cluster import LocalCluster
+from tests.cli.transfer.files import imported
 
 
 @given(st.binary(max_size=80))
@@ -57,15 +58,10 @@ FORMS = [("ndjson", ""), ("csv", ","), ("csv", "\t")]
 def exported(pairs: dict[bytes, bytes], form: str, separator: str) -> str:
     with MemoryClient() as db:
         db.put_many(pairs)
-        target = io.StringIO(newline="")
-        transfer.export_pairs(db, ALL, form, target, separator=separator)  # type: ignore[arg-type]
-    return target.getvalue()
-
-
-def imported(content: str) -> dict[bytes, bytes]:
-    entries = list(transfer.read_entries(io.BytesIO(content.encode()), transfer.Source(None)))
-    assert [entry.fault for entry in entries if entry.fault] == []
-    return dict(entry.pair for entry in entries if entry.pair)
+        with db.snapshot() as snapshot:
+            return "".join(
+                text for text, _count in export_keys(snapshot, [(b"", None)], False, Writer(form, separator))
+            )
 
 
 PARTS = [*"=+-@'\",;| \t\r\n\0\x1a\x85\xa0\u2028\u3000\ufeff\uff1d1a{[", "'\xa0", "hex:", "b64:", "key", "value"]
@@ -127,15 +123,15 @@ def test_an_export_removes_the_file_that_a_killed_export_has_left(tmp_path: Path
     path = tmp_path / "all.ndjson"
     killed = f"""
 import os, pathlib
-from nokv.cli import transfer
-with transfer.opened(pathlib.Path({str(path)!r})) as file:
-    file.write("x" * 100_000)
+from nokv.exchange.writer import new_file
+with new_file(pathlib.Path({str(path)!r})) as file:
+    file.write(b"x" * 100_000)
     os._exit(0)
 """
     subprocess.run([sys.executable, "-c", killed], check=True, timeout=60)
 
-    with transfer.opened(path) as file:
-        file.write("new")
+    with new_file(path) as file:
+        file.write(b"new")
 
     assert {one.name: one.read_text() for one in tmp_path.iterdir()} == {"all.ndjson": "new"}
 
@@ -143,11 +139,11 @@ with transfer.opened(pathlib.Path({str(path)!r})) as file:
 def test_two_exports_to_one_file_do_not_mix_their_lines(tmp_path: Path) -> None:
     path = tmp_path / "all.ndjson"
 
-    with transfer.opened(path) as slow:
-        slow.write("slow")
+    with new_file(path) as slow:
+        slow.write(b"slow")
         slow.flush()
-        with transfer.opened(path) as quick:
-            quick.write("quick export")
+        with new_file(path) as quick:
+            quick.write(b"quick export")
         assert path.read_text() == "quick export"
 
     assert {one.name: one.read_text() for one in tmp_path.iterdir()} == {"all.ndjson": "slow"}
@@ -156,8 +152,8 @@ def test_two_exports_to_one_file_do_not_mix_their_lines(tmp_path: Path) -> None:
 def test_an_export_accepts_a_name_of_250_bytes(tmp_path: Path) -> None:
     path = tmp_path / ("x" * 250)
 
-    with transfer.opened(path) as file:
-        file.write("new")
+    with new_file(path) as file:
+        file.write(b"new")
 
     assert path.read_text() == "new"
 

@@ -1,6 +1,7 @@
 """Loaders, imports and restores create their regions in advance, and only automatic boundaries are merged again."""
 
 import asyncio
+import io
 from pathlib import Path
 
 import pytest
@@ -9,9 +10,11 @@ import nokv
 from nokv.backup.dump import back_up
 from nokv.backup.files import Directory
 from nokv.backup.restore import restore
-from nokv.cli.transfer import Entry, import_pairs
 from nokv.config import MIB
 from nokv.control.schedulers.bulk_loads import WHY
+from nokv.exchange.keys import KeyImport
+from nokv.exchange.text import Source
+from nokv.proto.key_text import encode
 from nokv.proto.placement.scheduling import OperationKind
 from nokv.testing.cluster import LocalCluster
 from tests.processes.waiting import wait_until
@@ -52,7 +55,9 @@ def test_an_import_and_a_restore_write_into_prepared_regions(tmp_path: Path) -> 
         LocalCluster(nodes=1, workers=2, regions=1, settings=SETTINGS) as target,
     ):
         with nokv.Client(source.url, timeout=30) as db:
-            import_pairs(db, (Entry(line, pair) for line, pair in enumerate(PAIRS)))
+            rows = "".join(f"{encode(key)},{encode(value)}\n" for key, value in PAIRS)
+            file = io.BufferedReader(io.BytesIO(f"key,value\n{rows}".encode()))
+            KeyImport(db, print, ("key", "value"), None, 0).run(file, Source())
         asyncio.run(copy(source.url, target.url, tmp_path))
         for cluster in (source, target):
             with nokv.Client(cluster.url, timeout=30) as db:

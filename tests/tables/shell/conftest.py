@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 
 import nokv
-from nokv.testing import AsyncMemoryClient, MemoryClient
+from nokv.testing import AsyncMemoryClient, ManualClock, MemoryClient
 from tests.tables.shell.commands import Shell
 
 
 @pytest.fixture
-def db() -> Any:
-    with MemoryClient(regions=1) as db:
+def db(clock: ManualClock) -> Any:
+    with MemoryClient(regions=1, clock=clock) as db:
         yield db
 
 

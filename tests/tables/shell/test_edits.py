@@ -176,7 +176,7 @@ def test_a_default_that_the_table_adds_for_other_releases_is_no_edit(db: MemoryC
 
 @pytest.mark.slow
 def test_the_commands_need_no_ctypes() -> None:
-    modules = "nokv.cli.transfer, nokv.cli.records.imports, nokv.cli.records.exports"
+    modules = "nokv.cli.transfer, nokv.exchange.records.imports, nokv.exchange.records.exports"
     program = f"import sys; sys.modules['_ctypes'] = None; import {modules}"
 
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0

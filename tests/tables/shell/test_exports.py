@@ -59,7 +59,24 @@ def test_without_the_program_ndjson_has_the_lines_of_find(users: Users, shell: S
         json.loads(content) | {"ts": 0, "edit": 0} == shell.get(users, 1) | {"ts": 0, "edit": 0}
         and "\u2028" not in content
     )
-    assert "the file cannot carry an expiry: 1 record" in messages
+    assert "nokv.expires_at" in json.loads(content) and messages == "1 record\n"
+
+
+def test_csv_has_a_column_for_the_expiry_only_if_a_selected_record_expires(users: Users, shell: Shell) -> None:
+    users.put(User(1, "a"))
+    users.put(User(2, "NULL"), ttl=100)
+
+    assert shell.exports(users, "--format", "csv")[1].startswith("id,email,city,age,nokv.expires_at\n1,a,Oslo,30,\n2,")
+    assert shell.exports(users, "--format", "csv", "--key", 1)[1] == "id,email,city,age\n1,a,Oslo,30\n"
+
+
+def test_the_format_postgres_needs_a_decision_on_expiring_records(users: Users, shell: Shell) -> None:
+    users.put(User(1, "NULL"), ttl=100)
+
+    code, content, messages = shell.exports(users, "--format", "postgres")
+
+    assert (code, content) == (3, "") and "--expiry" in messages and "--no-expiry" in messages
+    assert shell.exports(users, "--format", "postgres", "--no-expiry")[1] == 'id,email,city,age\n1,"NULL",Oslo,30\n'
 
 
 def test_without_the_program_csv_has_the_stored_fields(db: MemoryClient, shell: Shell) -> None:

@@ -3,20 +3,20 @@
 import gzip
 import json
 from dataclasses import dataclass, field
-from datetime import UTC, date, datetime, timedelta
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from ipaddress import IPv4Address
 from random import Random
-from typing import Any
+from typing import Annotated, Any
 from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
 
 import pydantic
 import pytest
 
 import nokv
-from nokv.cli import transfer
-from nokv.cli.records import imports
-from nokv.tables._sync.imports import import_batch
+from nokv.exchange import loop
+from nokv.tables._sync.imports import put_decided
 from nokv.testing import MemoryClient
 from tests.tables.shell.commands import Shell
 from tests.tables.support import User, Users, assert_correct, expiries, ids
@@ -43,6 +43,11 @@ class Item:
     token: UUID = field(default_factory=uuid4)
     home: Home | None = None
     tags: list[str] = field(default_factory=list)
+    clock: time | None = None
+    extra: Any = None
+    times: list[datetime] = field(default_factory=list)
+    amounts: list[Decimal] = field(default_factory=list)
+    labels: set[int] = field(default_factory=set)
 
 
 @pytest.fixture
@@ -54,7 +59,7 @@ def items(db: MemoryClient) -> Any:
 
 @pytest.fixture
 def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(imports, "PART_RECORDS", 3)
+    monkeypatch.setattr(loop, "BATCH_ROWS", 3)
 
 
 @pytest.mark.parametrize(
@@ -78,6 +83,23 @@ def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
         ("took", "3 days", timedelta(days=3)),
         ("data", "\\x00ff", b"\x00\xff"),
         ("home", '"{""zip"": ""007""}"', Home("007")),
+        ("note", '"NULL"', "NULL"),
+        ("name", "NULL", "NULL"),
+        ("ratio", "12.50", 12.5),
+        ("ratio", "0.30000000000000004", 0.1 + 0.2),
+        ("ratio", str(1 << 70), float(1 << 70)),
+        ("day", "2030/01/31", date(2030, 1, 31)),
+        ("day", "31.1.2030", date(2030, 1, 31)),
+        ("day", '"Feb 1, 2030"', date(2030, 2, 1)),
+        ("at", "2030/1/2 8:00", datetime(2030, 1, 2, 8)),
+        ("at", "2030-01-31 24:00:00", datetime(2030, 2, 1)),
+        (
+            "extra",
+            '"[0.1, 12.50, 1e3, ""24:00"", ""0.1234567890123456789""]"',
+            [0.1, 12.5, 1e3, "24:00", "0.1234567890123456789"],
+        ),
+        ("amounts", "[1234567890.1234567890]", [Decimal("1234567890.1234567890")]),
+        ("labels", '"[2, 1]"', {1, 2}),
     ],
 )
 def test_a_cell_is_read_by_the_type_of_its_field(items, shell: Shell, name, cell, value) -> None:
@@ -108,13 +130,27 @@ def test_a_cell_is_read_by_the_type_of_its_field(items, shell: Shell, name, cell
         ("token", "123", "no UUID"),
         ("tags", '"{a,b}"', "to_json()"),
         ("tags", "[1]", "Expected `str`"),
+        ("clock", "24:00:00", "the end of the day"),
+        ("ratio", "0.12345678901234567890", "would be rounded"),
+        ("ratio", "9007199254740993", "would be rounded"),
+        ("ratio", "1e-999", "would be rounded"),
+        ("price", "1e999999999999999999999", "exponent above 4,300"),
+        pytest.param("ratio", "1" * 100_000 + "x", "longer than a number may be", id="long"),
+        pytest.param("extra", "[" * 5000 + "]" * 5000, "more than 100 levels", id="deep"),
+        ("extra", "[0.12345678901234567890]", "would not be stored exactly"),
+        ("extra", "[1e-99999999999999999999]", "exponent above"),
+        ("extra", '"{""a"": 1, ""a"": 2}"', "occurs twice"),
+        ("times", '"[""2030-01-31T08:00:00.123456789Z""]"', "would not be stored exactly"),
+        ("labels", '"[1, 2, 1]"', "has duplicates"),
+        ("note", "NULL", "--null 'NULL' if it stands for None, or --null ''"),
+        ("day", "\\N", "--null '\\N'"),
         ("home", '"{""zip"": ""1"", ""town"": ""Oslo""}"', "no field 'home.town'"),
     ],
 )
 def test_a_doubtful_cell_is_refused_with_its_line_and_column(items, shell: Shell, name, cell, cause) -> None:
     code, output = shell.imports(items, f"id,{name}\n\n1,{cell}\n")
 
-    assert code == 3 and f"line 3: column '{name}': " in output and cause in output
+    assert code == 3 and f"line 3: column '{name}': " in output and cause in output and len(output) < 400
     assert items.count() == 0
 
 
@@ -134,6 +170,11 @@ def test_a_doubtful_cell_is_refused_with_its_line_and_column(items, shell: Shell
         ("id,ratio\n1,NaN\n", "ratio"),
         ('{"name": "a"}\n', "column 'id': it is missing"),
         ('{"id": 1, "nmae": "a"}\n', "column 'nmae'"),
+        ('"id","note"\n"1",""\n', "--null '\"\"'"),
+        ('{"id": 1, "ratio": 9007199254740993}', "would be rounded"),
+        ('{"id": 1, "ratio": 0.12345678901234567890}', "would be rounded"),
+        pytest.param('{"id": 1, "extra": ' + "[" * 5000 + "]" * 5000 + "}", "100 levels", id="deep"),
+        pytest.param('[{"id": 1, "extra": ' + "[" * 5000 + "]" * 5000 + "}]", "100 levels", id="deep array"),
         ('{"id": 1e18}\n', "may be rounded"),
         ('{"id": 1, "ratio": NaN}\n', "at 'NaN}'"),
         ('{"id":1,"id":2}\n', "occurs twice"),
@@ -151,7 +192,10 @@ def test_a_file_that_could_be_misread_is_refused(items, shell: Shell, content, c
     ("content", "options"),
     [
         ("id,name,price\r\n1,\xe4,1.5\r\n".encode("utf-16"), []),
-        ("Items;;\n\nID;Name;Price;\n1;\xe4;1,5;\n;;;\n".encode("cp1252"), ["--decimal-mark", ","]),
+        (
+            "Items;;\n\nID;Name;Price;\n1;\xe4;1,5;\n;;;\n".encode("cp1252"),
+            ["--decimal-mark", ",", "--encoding", "cp1252"],
+        ),
         ('\ufeff"price"\t"id"\t"name"\n\ufeff"price"\t"id"\t"name"\n"1.5"\t"1"\t"\xe4"'.encode(), []),
         (gzip.compress("id, name, price\n1, \xe4, 1.5\n".encode()), []),
         (b'[\n {"id": "1",\n "name": "\\u00e4", "price": 1.5}\n]', []),
@@ -163,11 +207,46 @@ def test_files_as_people_save_them_give_the_same_record(items, shell: Shell, con
     assert [(one.id, one.name, one.price) for one in items.scan()] == [(1, "\xe4", Decimal("1.5"))]
 
 
-@pytest.mark.parametrize(("header", "cell"), [('"id","note"', '""'), ("id,note", "\\N"), ("id,note", "NULL")])
-def test_a_text_that_may_stand_for_none_gets_one_warning(items, shell: Shell, header, cell) -> None:
-    code, output = shell.imports(items, f"{header}\n1,{cell}\n2,{cell}\n")
+@pytest.mark.parametrize(
+    ("options", "notes"),
+    [
+        (["--null", "NULL"], [None, "NULL", "", ""]),
+        (["--null", ""], ["NULL", "NULL", None, ""]),
+        (["--null", '""'], ["NULL", "NULL", None, None]),
+        (["--format", "postgres"], ["NULL", "NULL", None, ""]),
+    ],
+)
+def test_an_option_says_which_cell_stands_for_none(items, shell: Shell, options, notes) -> None:
+    assert shell.imports(items, 'id,note\n1,NULL\n2,"NULL"\n3,\n4,""\n', *options)[0] == 0
 
-    assert code == 0 and output.count("warning") == 1 and "line 2: column 'note'" in output
+    assert [item.note for item in items.scan()] == notes
+
+
+@pytest.mark.parametrize("content", [",id,Row No\n0,1,7\n", '{"id": 1, "row no": 7}'])
+def test_columns_can_be_ignored(items, shell: Shell, content) -> None:
+    assert shell.imports(items, content, "--ignore-column", "", "--ignore-column", "row no") == (
+        0,
+        "1 row: 1 created\n",
+    )
+
+
+def test_a_format_decides_what_a_date_means(items, shell: Shell) -> None:
+    options = ["--date-format", "%m/%d/%Y", "--date-format", "%m/%d/%Y %I:%M %p"]
+
+    code, output = shell.imports(
+        items, "id,day,at\n1,01/02/2030,1/2/2030 8:00 PM\n2,2030-03-04,\n3,13/01/2030,\n", *options
+    )
+
+    assert code == 3 and "line 4: column 'day'" in output
+    assert [(one.day, one.at) for one in items.scan()] == [
+        (date(2030, 1, 2), datetime(2030, 1, 2, 20)),
+        (date(2030, 3, 4), None),
+    ]
+
+
+@pytest.mark.parametrize("form", ["DD/MM/YYYY", "%d/%m", "%d/%M/%Y", "%d/%m/%Y %I:%M", "%Y-%m-%d %Z", "%d%d%m%Y", "%"])
+def test_a_date_format_that_would_lose_something_is_refused(items, shell: Shell, form) -> None:
+    assert shell.imports(items, "id\n1\n", "--date-format", form)[0] == 2
 
 
 def test_the_option_for_empty_texts_leaves_none_where_it_is_allowed(items, shell: Shell) -> None:
@@ -184,12 +263,84 @@ def test_generated_defaults_do_not_stop_a_repetition(items, shell: Shell) -> Non
     assert items.get(1) == first
 
 
-def test_a_replacement_warns_of_the_columns_that_it_resets(users: Users, shell: Shell) -> None:
-    users.put(User(1, "a", "Bern"))
+@pytest.mark.parametrize("content", ["id,email\n1,b\n", '{"id": 1, "email": "b"}'])
+def test_a_replacement_keeps_the_other_fields_and_the_expiry(db, users: Users, shell: Shell, content) -> None:
+    users.put(User(1, "a", "Bern", 2), ttl=100)
+    before = set(expiries(db))
 
-    code, output = shell.imports(users, "id,email,age\n1,b,2\n", "--replace")
+    assert shell.imports(users, content, "--replace") == (0, "1 row: 1 replaced\n")
 
-    assert code == 0 and "the file has no column city" in output and users.get(1) == User(1, "b", "Oslo", 2)
+    assert users.get(1) == User(1, "b", "Bern", 2) and set(expiries(db)) == before
+    assert_correct(users)
+
+
+@dataclass(frozen=True)
+class Plan:
+    id: int
+    owner: str
+    level: str
+    extra: Any = None
+
+
+def test_a_replacement_needs_no_column_for_a_required_field_and_keeps_all_types(db, shell: Shell) -> None:
+    table = nokv.Table(db, "plans", nokv.Msgpack(Plan), key="id")
+    table.create()
+    table.put(Plan(1, "ada", "free", [b"\xff"]))
+
+    code, output = shell.imports(table, "id,level\n1,gold\n2,gold\n", "--replace")
+
+    assert code == 3 and "line 3: Object missing required field `owner`" in output
+    assert table.scan().all() == [Plan(1, "ada", "gold", [b"\xff"])]
+
+
+@pytest.mark.parametrize(
+    ("export", "app"),
+    [([], True), ([], False), (["--format", "csv"], True), (["--format", "postgres", "--expiry"], True)],
+)
+def test_records_and_their_entries_keep_their_expiry_times(db, clock, users: Users, shell: Shell, export, app) -> None:
+    for id_, ttl in enumerate([None, 10, 1000, 2000]):
+        users.put(User(id_, f"m{id_}"), ttl=ttl)
+    content = shell.exports(users, *export, app=app)[1]
+    clock.advance(20)
+    before = expiries(db)
+    users.scan().delete()
+
+    assert shell.imports(users, content) == (0, "4 rows: 3 created, 1 expired\n")
+
+    assert expiries(db) == before
+    assert_correct(users)
+
+
+def test_a_replacement_takes_the_expiry_of_the_file(db, users: Users, shell: Shell) -> None:
+    users.put_many([User(1, "a"), User(2, "b")], ttl=100)
+
+    shell.imports(users, "id,nokv.expires_at\n1,\n2,2030-01-01T00:00:00Z\n", "--replace")
+
+    assert set(expiries(db)) == {0, datetime(2030, 1, 1, tzinfo=UTC).timestamp() * 1000}
+
+
+def only_numbers(value):
+    assert isinstance(value, int)
+    return value
+
+
+class Login(pydantic.BaseModel):
+    id: int
+    address: pydantic.IPvAnyAddress
+    zone: ZoneInfo | None
+    size: Annotated[int, pydantic.PlainValidator(only_numbers)] = 0
+
+
+def test_the_cell_for_another_class_is_a_text(db: MemoryClient, shell: Shell) -> None:
+    table = nokv.Table(db, "t", nokv.Json(Login), key="id")
+    table.create()
+
+    assert shell.imports(table, 'id,address,zone\n1,2001:db8::1,Europe/Oslo\n2,"""192.0.2.1""",\n')[0] == 0
+
+    content = shell.exports(table, "--format", "csv")[1]
+    assert content == "id,address,zone,size\n1,2001:db8::1,Europe/Oslo,0\n2,192.0.2.1,,0\n"
+    assert shell.imports(table, content) == (0, "2 rows: 2 unchanged\n")
+    assert "column 'address': value is not a valid IPv4" in shell.imports(table, "id,address,zone\n3,1.5,\n")[1]
 
 
 def test_a_line_of_find_replaces_a_changed_record_only_on_request(users: Users, shell: Shell) -> None:
@@ -237,7 +388,7 @@ def test_records_and_their_entries_get_the_ttl(db: MemoryClient, users: Users, s
 
 
 def test_an_import_continues_after_an_unknown_commit(users: Users, shell: Shell, monkeypatch) -> None:
-    original, calls = import_batch, []
+    original, calls = put_decided, []
 
     def unconfirmed(*arguments):
         tally = original(*arguments)
@@ -246,8 +397,8 @@ def test_an_import_continues_after_an_unknown_commit(users: Users, shell: Shell,
             raise nokv.TimeoutError("no answer", outcome="unknown")
         return tally
 
-    monkeypatch.setattr("nokv.tables._sync.imports.import_batch", unconfirmed)
-    monkeypatch.setattr(transfer, "PAUSE_S", 0)
+    monkeypatch.setattr("nokv.tables._sync.imports.put_decided", unconfirmed)
+    monkeypatch.setattr(loop, "PAUSE_S", 0)
 
     code, output = shell.imports(users, "id\n1\n2\n", "--json")
 

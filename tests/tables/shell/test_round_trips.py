@@ -22,6 +22,7 @@ from tests.tables.shell.commands import Shell
 
 FORMS = ["csv", "postgres", "ndjson"]
 TRAPS = ["", " ", "+49", "@a", "\\.", "=1+1", "'\xa0=1", "null", "id", '"', "a\r\nb", "\r", "a;b", "\ufeffa", "\0", "{"]
+TRAPS += ["NULL", "\\N", "NA"]
 
 
 class Colour(enum.Enum):

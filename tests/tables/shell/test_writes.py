@@ -10,9 +10,9 @@ import pytest
 from msgspec import Struct
 
 import nokv
-from nokv.cli.table_reports import RECORD_SCHEMA
+from nokv.tables.records.envelopes import SCHEMA
 from nokv.testing import AsyncMemoryClient, MemoryClient
-from tests.tables.shell.commands import Result, Shell
+from tests.tables.shell.commands import Shell
 from tests.tables.support import EMAIL, User, Users, assert_correct, expiries, ids, users_with
 
 # ---- put and delete -------------------------------------------------------------------------------------------------
@@ -83,7 +83,7 @@ def test_a_refused_record_changes_nothing_and_names_its_line(users: Users, shell
         ('{"id": 1, "age": 1, "age": 2}', "line 2: the field 'age' occurs twice"),
         ('{"id": 1, "age": NaN}', "line 2: NaN is no valid JSON"),
         ('{"version": "1", "record": {"id": 1}}', "line 2: the version must be a whole number"),
-        (f'{{"schema": "{RECORD_SCHEMA}", "ttl": 5, "record": {{"id": 1}}}}', "line 2: the field 'ttl' is outside"),
+        (f'{{"schema": "{SCHEMA}", "ttl": 5, "record": {{"id": 1}}}}', "line 2: the field 'ttl' is outside"),
     ],
 )
 def test_invalid_json_writes_no_record(users: Users, shell: Shell, text: str, cause: str) -> None:
@@ -264,95 +264,6 @@ def test_find_lists_by_the_first_fields_of_the_primary_key(db: MemoryClient, she
     assert found("--key", "a") == [("a", 1), ("a", 2)]
     assert found("--key", "ab", "--key", 2) == [("ab", 2)]
     assert [shell("table", "find", "t", *wrong)[0] for wrong in (("--key", "b"), ("n", "--key", "a"))] == [3, 2]
-
-
-# ---- imports --------------------------------------------------------------------------------------------------------
-
-
-@pytest.fixture
-def export(db: MemoryClient, shell: Shell) -> list[str]:
-    """The lines of an export of a table with an index, whose record comes last."""
-    users = users_with(db, email=EMAIL)
-    users.create()
-    users.put(User(1, "old"))
-    shell("export", shell.file)
-    return shell.file.read_text().splitlines(keepends=True)
-
-
-def imported(shell: Shell, lines: list[str], *options: object) -> Result:
-    shell.file.write_text("".join(lines))
-    return shell("import", shell.file, *options)
-
-
-@pytest.mark.parametrize("rows", [slice(None), slice(-1, None)])
-def test_an_import_over_a_table_with_indexes_warns(export: list[str], shell: Shell, rows: slice) -> None:
-    code, output = imported(shell, export[rows])
-
-    assert code == 0 and 'warning: the indexes of table "users" may be wrong' in output
-    assert "nokv table check users" in output and "drop_index()" in output
-
-
-def test_a_new_table_is_checked(export: list[str], db: MemoryClient, shell: Shell) -> None:
-    db.delete_range(prefix=b"_table/")
-    assert "warning" not in imported(shell, export)[1]
-
-    db.delete_range(prefix=b"_table/")
-    code, output = imported(shell, [line.replace('\\"old\\"', '\\"new\\"') for line in export])
-    assert code == 0 and 'the indexes of table "users" do not match its records' in output
-
-
-def test_a_stopped_import_and_its_continuation_warn(export: list[str], db: MemoryClient, shell: Shell) -> None:
-    db.delete_range(prefix=b"_table/")
-
-    stopped = imported(shell, [*export[:-1], "{\n"])
-    continued = imported(shell, [*export, '{"key": "z", "value": ""}\n'], "--skip", len(export))
-
-    assert (stopped[0], continued[0]) == (3, 0)
-    assert "may be wrong" in stopped[1] and "may be wrong" in continued[1]
-
-
-def test_tables_without_indexes_and_other_keys_cause_no_warning(db: MemoryClient, shell: Shell) -> None:
-    users_with(db).create()
-    users_with(db).put(User(1))
-    db.put_many({b"_table/": b"", b"_table/a b/": b"x", b"k": b"v"})
-    shell("export", shell.file)
-
-    assert shell("import", shell.file) == (0, f"{len(list(db.scan()))} pairs\n")
-
-
-def test_an_import_names_a_different_definition_and_its_remedy_works(db: MemoryClient, shell: Shell) -> None:
-    users_with(db).create()
-    users_with(db).put(User(1, "a"))
-    shell("export", shell.file)
-    current = users_with(db, email=EMAIL)
-    current.create()
-    current.put(User(2, "b"))
-
-    code, output = shell("import", shell.file)
-
-    assert code == 0 and 'it lacks the index "email" (unique on email)' in output and "call create()" in output
-    current.create()
-    assert_correct(current)
-    with pytest.raises(nokv.UniqueError):
-        current.insert(User(3, "b"))
-
-
-def test_an_import_can_keep_definitions(export: list[str], db: MemoryClient, shell: Shell) -> None:
-    assert imported(shell, export, "--keep-definitions")[0] == 0
-    nokv.Table(db, "users", nokv.Json(User), key="id", migrations={2: nokv.Migration(changes=())}).migrate()
-    before = list(db.scan())
-
-    code, output = imported(shell, export, "--keep-definitions")
-
-    assert code == 3 and "line 1: " in output and "its version is 1 instead of 2" in output
-    assert list(db.scan()) == before
-    assert "another definition" not in imported(shell, export, "--skip", 1, "--keep-definitions")[1]
-
-
-def test_an_import_warns_if_a_definition_will_expire(export: list[str], shell: Shell) -> None:
-    assert 'the definition of table "users" expires too' in imported(shell, export, "--ttl", "1h")[1]
-    assert imported(shell, export, "--ttl", "1h", "--keep-definitions")[0] == 3
-    assert "expires" not in imported(shell, export[-1:], "--ttl", "1h")[1]
 
 
 class Meeting(Struct):

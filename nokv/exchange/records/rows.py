@@ -6,31 +6,27 @@ A row is refused if any of its values would be lost or guessed, such as a column
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from decimal import Decimal
-from fnmatch import fnmatchcase
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, get_args
 
 import msgspec
 
 from nokv.client.errors import CodecError
+from nokv.exchange.csv_rows import Doubtful
+from nokv.exchange.formats import NULL_WORDS, RowError
+from nokv.exchange.records.columns import Column, Columns, Document, set_defaults
+from nokv.exchange.records.nested import NestedValues
+from nokv.exchange.records.texts import JSON_STARTS, POSTGRES_BYTES, DecimalMark, Kind, Parser, parse_json, parsers
 from nokv.tables.definition import DECODE_ERRORS
-from nokv.tables.exchange.columns import Column, Columns, Document, set_defaults
-from nokv.tables.exchange.texts import POSTGRES_BYTES, DecimalMark, Kind, parsers
-from nokv.tables.records.unknown_fields import unknown_values
+from nokv.tables.records.envelopes import Number
 from nokv.tables.schema import Schema
 
 HEADERS_MAX: Final = 1000
 """The most lists of names whose columns a reader remembers. Each JSON object can have a list of its own."""
 
 _IGNORED_IN_NAMES: Final = re.compile(r"[\s_-]+")
+_NUMBERS: Final = (Kind.INT, Kind.FLOAT, Kind.DECIMAL)
+_decode: Final = msgspec.json.Decoder(float_hook=Number).decode
 _FIELD_IN_MESSAGE: Final = re.compile(r" - at `\$\.([^.\[`]+)")
-
-
-class RowError(ValueError):
-    """A row cannot become a record. The message begins with the column, if that is known."""
-
-    def __init__(self, reason: str, column: str | None = None) -> None:
-        super().__init__(reason if column is None else f"column {column!r:.80}: {reason}")
 
 
 class Incoming(NamedTuple):
@@ -40,6 +36,17 @@ class Incoming(NamedTuple):
     names: Collection[str] | None
     document: Document | None = None
     """What the record was made of."""
+    fault: RowError | None = None
+    """Why the row is no record without the other fields of the stored record."""
+
+
+class Spelling(NamedTuple):
+    """How a file writes its values."""
+
+    decimal_mark: DecimalMark | None = None
+    date_formats: Sequence[str] = ()
+    empty_as_text: bool = False
+    """Whether a missing value becomes the empty text in a text field that forbids None."""
 
 
 Header = dict[str, Column]
@@ -47,24 +54,22 @@ Header = dict[str, Column]
 
 
 class RowReader:
-    """Reads rows for one table.
+    """Reads rows for one table. If it `may_complete` rows from stored records, they may lack required fields."""
 
-    With `empty_as_text`, a missing value becomes the empty text in a text field that forbids None.
-    """
-
-    def __init__(self, schema: Schema[Any, Any], columns: Columns, *, empty_as_text: bool = False) -> None:
+    def __init__(
+        self, schema: Schema[Any, Any], columns: Columns, spelling: Spelling, *, may_complete: bool = False
+    ) -> None:
         self.key_names: Final = [columns.name_of(field.partition(".")[0]) for field in schema.key.fields]
+        self.nested: Final = NestedValues(columns, schema.records.description.fields)
         self._columns = columns
-        self._declared = schema.records.description.fields
-        self._empty_as_text = empty_as_text
-        self._rounds_decimals = columns.is_pydantic
-        """Whether the library reads a JSON number as a float, even for a Decimal."""
-        self._parsers = {mark: parsers(mark) for mark in (".", ",", "unknown")}
+        self._may_complete = may_complete
+        self._empty_as_text = spelling.empty_as_text
+        self._parsers = {mark: parsers(mark, spelling.date_formats) for mark in get_args(DecimalMark)}
         self._headers: dict[tuple[str, ...], Header] = {}
         self._spellings: dict[str, set[str]] = {}
         aliases = [pair for shape in columns.shapes for pair in (shape.attributes | shape.aliases).items()]
-        for spelling, name in [*aliases, *zip(columns.by_name, columns.by_name, strict=True)]:
-            self._spellings.setdefault(_folded(spelling), set()).add(name)
+        for alias, name in [*aliases, *zip(columns.by_name, columns.by_name, strict=True)]:
+            self._spellings.setdefault(_folded(alias), set()).add(name)
 
     def name_of(self, text: str) -> str:
         """The column that a name in a file stands for. It may be the name of the attribute, and may differ in case,
@@ -79,7 +84,9 @@ class RowReader:
             name = self.name_of(text)
             if (column := self._columns.get(name)) is None:
                 fields = ", ".join(self._columns.by_name)
-                raise RowError(f"the record type has no such field, only {fields}: rename or remove the column", text)
+                raise RowError(
+                    f"the record type has no such field, only {fields}: rename it, or give --ignore-column", text
+                )
             if name in header:
                 raise RowError(f"the field {name!r} occurs twice", text)
             header[name] = column
@@ -88,14 +95,18 @@ class RowReader:
                 raise RowError("it is missing, but belongs to the primary key: add it to the file", name)
         return header
 
-    def of_cells(self, header: Header, cells: Sequence[str | None], decimal_mark: DecimalMark) -> Incoming:
-        """The record in a row of a table. None stands for an empty cell without quotes. Raises RowError."""
+    def of_cells(self, header: Header, decimal_mark: DecimalMark, cells: Iterable[str | None]) -> Incoming:
+        """The record in a row of a table. Raises RowError."""
         document: Document = {}
+        parser_of = self._parsers[decimal_mark].get
         for (name, column), cell in zip(header.items(), cells, strict=True):
-            if cell is None or column.kind is Kind.TEXT:
+            parse = parser_of(column.kind)
+            if type(cell) is Doubtful:
+                cell = _as_text(name, column, cell)
+            if cell is None or parse is None or (column.kind is Kind.CLASS and not cell.startswith(JSON_STARTS)):
                 document[name] = cell
             elif (text := cell.strip()) or column.kind is Kind.BYTES:
-                document[name] = self._parsed(name, column, text, decimal_mark)
+                document[name] = _parsed(name, parse, text)
             else:
                 document[name] = None  # some programs quote all cells
         return self._incoming(header, document)
@@ -109,55 +120,64 @@ class RowReader:
         pairs = zip(header.items(), fields.values(), strict=True)
         return self._incoming(header, {name: self._json_value(name, column, raw) for (name, column), raw in pairs})
 
+    def completed(self, row: Incoming, old: object) -> Incoming:
+        """The row with the values of `old` in the columns that it lacks. Raises RowError."""
+        columns = self._columns
+        if row.document is None or row.names is None:
+            return row
+        if len(columns.shapes) > 1 and columns.shape_of(old) not in columns.fitting(_with_plain_scalars(row.document)):
+            return row
+        if not (kept := {name: one for name, one in columns.document(old).items() if name not in row.names}):
+            return row
+        record = self._record(kept | row.document)
+        untyped = [name for name in kept if (column := columns.get(name)) and column.kind is Kind.JSON]
+        return Incoming(columns.with_values_of(record, old, untyped), row.names, kept | row.document)
+
     def _json_value(self, name: str, column: Column, raw: msgspec.Raw) -> object:
-        if column.kind is Kind.JSON:
+        kind = column.kind
+        if kind is Kind.JSON or kind is Kind.CLASS:
             return None if bytes(raw) == b"null" else raw
         try:
-            value = msgspec.json.decode(raw)
+            value = _decode(raw)
         except DECODE_ERRORS as error:
             raise RowError(str(error), name) from error
-        if type(value) is float and column.kind in (Kind.DECIMAL, Kind.INT):
-            value = bytes(raw).decode()  # with all its digits
-        if type(value) is not str or column.kind is Kind.TEXT:
+        if type(value) is Number or (type(value) is int and kind is Kind.FLOAT):
+            return _parsed(name, self._parsers["."][kind if kind in _NUMBERS else Kind.FLOAT], str(value))
+        if type(value) is not str or kind is Kind.TEXT:
             return value
-        if column.kind is Kind.BYTES and not value.startswith(POSTGRES_BYTES):
+        if kind is Kind.BYTES and not value.startswith(POSTGRES_BYTES):
             return value  # the library reads its own form
-        return self._parsed(name, column, value, ".")
-
-    def _parsed(self, name: str, column: Column, text: str, decimal_mark: DecimalMark) -> object:
-        try:
-            return self._parsers[decimal_mark][column.kind](text)
-        except ValueError as error:
-            raise RowError(f"{text!r:.80} {error}", name) from error
+        return _parsed(name, self._parsers["."][kind], value)
 
     def _incoming(self, header: Header, document: Document) -> Incoming:
         if len(self._columns.shapes) > 1 or None in document.values():
             self._fit(header, document)
-        nested = {name: one for name, one in document.items() if type(one) is msgspec.Raw}
-        if self._rounds_decimals:
-            document |= {
-                name: _with_long_numbers_as_texts(one) for name, one in nested.items() if self._has_decimals(name)
-            }
         try:
-            record = self._columns.record(document)
+            return Incoming(self._record(document), header, document)
+        except RowError as error:
+            name = error.column or ""
+            if name in header and header[name].kind is Kind.CLASS and type(document.get(name)) is str:
+                with suppress(ValueError):  # a class that refuses the text may take a number or a boolean
+                    return self._incoming(header, document | {name: parse_json(document[name])})
+            if self._may_complete and not self._columns.by_name.keys() <= header.keys():
+                return Incoming(None, header, document, error)
+            raise
+
+    def _record(self, document: Document) -> Any:
+        columns = self._columns
+        nested = {name: one for name, one in document.items() if type(one) is msgspec.Raw} if columns.has_json else {}
+        try:
+            record = columns.record(document | self.nested.for_library(nested) if nested else document)
         except CodecError as error:
             raise _refusal(error) from error
 
-        if len(self._columns.shapes) > 1:
+        if len(columns.shapes) > 1:
             self._check_class(record, document)
-        if nested or len(document) < len(self._columns.by_name):
+        if nested or len(document) < len(columns.by_name):
             set_defaults(record)
-        if objects := {name: one for name, one in nested.items() if b"{" in bytes(one)}:
-            self._check_nested(objects, record)
-        return Incoming(record, header, document)
-
-    def _has_decimals(self, name: str) -> bool:
-        return any(
-            "Decimal" in kind
-            for path, field in self._declared.items()
-            if path.partition(".")[0] == name
-            for kind in field.types
-        )
+        if nested:
+            self.nested.check(nested, record)
+        return record
 
     def _check_class(self, record: object, document: Document) -> None:
         """Refuse values for the fields that only other classes of a union have."""
@@ -184,35 +204,27 @@ class RowReader:
             else:
                 raise RowError("it has no value, but the field cannot be None: give --empty-as-text to store ''", name)
 
-    def _check_nested(self, nested: Mapping[str, msgspec.Raw], record: object) -> None:
-        """Refuse fields of nested objects that their classes would drop."""
-        known = self._columns.document(record)
-        for name, raw in nested.items():
-            with suppress(msgspec.DecodeError):  # a number that only its declared type can hold
-                given = msgspec.json.decode(raw)
-                kept = msgspec.json.decode(msgspec.json.encode(known.get(name)))
-                for path, _value in unknown_values(given, kept, f"{name}."):
-                    if not self._is_declared(path):
-                        raise RowError(f"the record type has no field {path!r:.80}", name)
-
-    def _is_declared(self, path: str) -> bool:
-        """Whether a path is a field that is omitted as a default, or the key of a dict that has changed its form."""
-        owner = path.rpartition(".")[0]
-        return any(
-            fnmatchcase(path, one) or (fnmatchcase(owner, one) and any(kind.startswith("dict") for kind in field.types))
-            for one, field in self._declared.items()
-        )
-
 
 def _folded(name: str) -> str:
     return _IGNORED_IN_NAMES.sub("", name).casefold()
 
 
-def _with_long_numbers_as_texts(raw: msgspec.Raw) -> msgspec.Raw:
-    def number(text: str) -> object:
-        return msgspec.Raw(text) if Decimal(text) == Decimal(repr(float(text))) else text
+def _parsed(name: str, parse: Parser, text: str) -> object:
+    try:
+        return parse(text)
+    except ValueError as error:
+        raise RowError(f"{text[:80]!r} {error}", name) from error
 
-    return msgspec.Raw(msgspec.json.encode(msgspec.json.Decoder(float_hook=number).decode(raw)))
+
+def _as_text(name: str, column: Column, cell: Doubtful) -> str:
+    """The text of a cell, if it cannot stand for None. Raises RowError."""
+    if column.is_nullable and (cell in NULL_WORDS or column.kind in (Kind.TEXT, Kind.BYTES)):
+        written = cell or '""'
+        remedy = (
+            f"give --null '{written}' if it stands for None, or --null '' if it is a text, as in exports of NoKV 0.10"
+        )
+        raise RowError(f"{written} is ambiguous: {remedy}", name)
+    return str(cell)
 
 
 def _with_plain_scalars(document: Document) -> Document:

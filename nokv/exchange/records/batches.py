@@ -1,110 +1,102 @@
 """Decides which rows of an import are written, and remembers what a dry run would have written."""
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
+lazy import sqlite3
 
+from nokv.client.lookup import Found
+from nokv.exchange.formats import RowError
+from nokv.exchange.loop import Item, Result
+from nokv.exchange.records.columns import Columns
+from nokv.exchange.records.rows import Incoming, RowReader
 from nokv.tables import values
-from nokv.tables.definition import Layout, described, primary_in
+from nokv.tables._sync.imports import Puts
+from nokv.tables.changes import NEVER, Expiry
+from nokv.tables.definition import Layout, described
 from nokv.tables.errors import RecordError
-from nokv.tables.exchange.columns import Columns
-from nokv.tables.exchange.rows import Incoming
 from nokv.tables.records.rounding import ROUNDING_REMEDY, rounded_values
 from nokv.tables.schema import Schema
 
-if TYPE_CHECKING:
-    from sqlite3 import Connection
-
-Result = Literal["created", "replaced", "unchanged", "skipped"]
-Tally = Counter[Result]
-"""The number of rows with each result."""
 OnDifference = Literal["refuse", "replace", "skip"]
 """What happens to a row whose record exists with other values."""
-
-
-class ExistingRecordError(ValueError):
-    """A row contradicts a stored record or an earlier row."""
 
 
 class DryRun:
     """The records and index entries that the earlier batches of a dry run would have written.
 
-    `file` is an empty database. It keeps them on disk, so that the memory does not grow with the number of rows.
+    A temporary database keeps them on disk, so that the memory does not grow with the number of rows.
     """
 
-    def __init__(self, layout: Layout, file: Connection) -> None:
+    def __init__(self, layout: Layout) -> None:
         self._layout = layout
-        self._file = file
+        self.file = file = sqlite3.connect("")
         file.execute("CREATE TABLE written (key BLOB PRIMARY KEY, value BLOB, owner BLOB) WITHOUT ROWID")
         file.execute("CREATE INDEX owners ON written (owner)")
 
     def get(self, key: bytes) -> bytes | None:
         """The value of a key."""
-        found = self._file.execute("SELECT value FROM written WHERE key = ?", (key,)).fetchone()
+        found = self.file.execute("SELECT value FROM written WHERE key = ?", (key,)).fetchone()
         return found[0] if found else None
 
     def add(self, writes: Mapping[bytes, bytes | None]) -> None:
-        """Remember all writes of a batch, or none. Raises ExistingRecordError if another record has a unique value."""
-        rows = [(key, value, self._owner(key, value)) for key, value in writes.items() if value is not None]
+        """Remember all writes of a batch, or none. Raises RowError if another record has a unique value."""
+        rows = [(key, value, self._layout.owner_of(key, value)) for key, value in writes.items() if value is not None]
         owners = {owner for _key, _value, owner in rows}
         for key, _value, owner in rows:
-            if (held := self.get(key)) is not None and (other := self._owner(key, held)) not in owners:
+            if (held := self.get(key)) is not None and (other := self._layout.owner_of(key, held)) not in owners:
                 both = f"{values.shown(other)!r} and {values.shown(owner)!r}"
-                raise ExistingRecordError(f"the records {both} cannot both have {described(key)}")
-        self._file.executemany("DELETE FROM written WHERE owner = ?", [(owner,) for owner in owners])
-        self._file.executemany("INSERT OR REPLACE INTO written VALUES (?, ?, ?)", rows)
-
-    def _owner(self, key: bytes, value: bytes) -> bytes:
-        """The encoded primary key of a record, or of the record that an entry names."""
-        place = self._layout.record_place
-        is_record = key.startswith(place.prefix) and place.index_of(key) is None
-        return place.value(key) if is_record else primary_in(value)
+                raise RowError(f"the records {both} cannot both have {described(key)}")
+        self.file.executemany("DELETE FROM written WHERE owner = ?", [(owner,) for owner in owners])
+        self.file.executemany("INSERT OR REPLACE INTO written VALUES (?, ?, ?)", rows)
 
 
-class Import(NamedTuple):
+class Rules(NamedTuple):
     """The table and the options of an import."""
 
     schema: Schema[Any, Any]
     columns: Columns
+    reader: RowReader
     on_difference: OnDifference
     ttl: float | None
     dry_run: DryRun | None
 
-    def keys_of(self, rows: Sequence[Incoming]) -> list[bytes]:
-        """The stored key of each row. Raises TypeError or CodecError."""
-        schema = self.schema
-        return [schema.layout.records + schema.key.encode(schema.records.key_of(row.record)) for row in rows]
-
-    def decide(
-        self, keys: Sequence[bytes], rows: Sequence[Incoming], stored: Mapping[bytes, bytes]
-    ) -> tuple[list[Any], Tally]:
-        """The records to write, and the results of all rows.
+    def decide(self, items: Sequence[Item[Incoming]], stored: Found) -> tuple[Puts, list[Result]]:
+        """The records to write, and the result of each row.
 
         Raises:
-            ExistingRecordError, RecordError: a row differs from a record, or that record is unreadable.
+            RowError, RecordError: a row differs from a record, or that record is unreadable.
         """
-        records: dict[bytes, Any] = {}
-        tally = Tally()
-        for key, row in zip(keys, rows, strict=True):
-            raw = (self.dry_run and self.dry_run.get(key)) or stored.get(key)
-            result: Result = "created"
-            if key in records:
-                result = self._compared(row, records[key])
-            elif raw is not None:
-                result = self._compared_with_stored(row, key, raw)
-            if result in ("created", "replaced"):
-                records[key] = row.record
-            tally[result] += 1
-        return list(records.values()), tally
+        puts: Puts = {}
+        results: list[Result] = []
+        for row, key, incoming in items:
+            raw = (self.dry_run and self.dry_run.get(key)) or stored.values.get(key)
+            old, expiry = puts.get(key) or (raw and self._stored(key, raw), None)
+            result: Result = "created" if raw is None else "replaced" if self.on_difference == "replace" else "skipped"
+            if old is not None and self.on_difference == "replace":
+                incoming = self.reader.completed(incoming, old)
+            if incoming.fault is not None:
+                raise incoming.fault
+            if old is not None:
+                result = self._compared(incoming, old)
 
-    def _compared_with_stored(self, row: Incoming, key: bytes, raw: bytes) -> Result:
+            has_other_expiry = row.expire_ms not in (None, stored.expiries.get(key, 0))
+            if result == "unchanged" and self.on_difference == "replace" and has_other_expiry:
+                result = "replaced"
+            if row.expire_ms is not None or self.ttl is not None:
+                expiry = Expiry(at_ms=row.expire_ms) if row.expire_ms else Expiry(self.ttl)
+            if result in ("created", "replaced"):
+                puts[key] = incoming.record, NEVER if raw is None and expiry is None else expiry
+            results.append(result)
+        return puts, results
+
+    def _stored(self, key: bytes, raw: bytes) -> object:
+        """The stored record, or None if it is unreadable and an option says what to do."""
         try:
-            old = self.schema.records.typed(self.schema.layout.record_place.value(key), raw)
+            return self.schema.records.typed(self.schema.layout.record_place.value(key), raw)
         except RecordError:
             if self.on_difference == "refuse":
                 raise
-            return "replaced" if self.on_difference == "replace" else "skipped"
-        return self._compared(row, old)
+            return None
 
     def _compared(self, row: Incoming, old: object) -> Result:
         columns = self.columns
@@ -116,7 +108,7 @@ class Import(NamedTuple):
 
         given, kept = columns.document(row.record), columns.document(old)
         for path, number, exact in rounded_values(columns.json_of(given), columns.json_of(kept)):
-            raise ExistingRecordError(f"{number} at `{path}` is the rounded form of {exact}: {ROUNDING_REMEDY}")
+            raise RowError(f"{number} at `{path}` is the rounded form of {exact}: {ROUNDING_REMEDY}")
         if self.on_difference == "replace":
             return "replaced"
         other = f"the record {self.schema.records.key_of(old)!r:.80} in the table or in an earlier row"
@@ -125,7 +117,7 @@ class Import(NamedTuple):
             fault = f"column {name!r}: the row has {ours}, but {other} has {theirs}"
         else:
             fault = f"the row has the class {type(row.record).__name__}, but {other} has {type(old).__name__}"
-        raise ExistingRecordError(f"{fault}: give --replace or --skip-existing")
+        raise RowError(f"{fault}: give --replace or --skip-existing")
 
     def _differs_only_in_defaults(self, row: Incoming, old: object) -> bool:
         """Whether only nested values differ that are generated anew for each record, such as a random id."""

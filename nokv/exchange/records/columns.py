@@ -3,6 +3,7 @@
 A union of classes has the columns of all its members. A dict has no fixed columns.
 """
 
+import copy
 import json
 import math
 from collections.abc import Callable, Collection, Mapping
@@ -18,9 +19,9 @@ from nokv.client.spaces.codecs import Json
 from nokv.client.spaces.hints import DICTS, members
 from nokv.client.spaces.pydantic_types import PydanticJson, input_path, uses_pydantic, written_bytes
 from nokv.client.spaces.round_trip import difference, parts
+from nokv.exchange.records.texts import Kind, float_text
 from nokv.tables.definition import DECODE_ERRORS
 from nokv.tables.errors import call_program
-from nokv.tables.exchange.texts import Kind, float_text
 from nokv.tables.records.stored_types import DICT_NAMES, Description
 
 Document = dict[str, Any]
@@ -38,6 +39,7 @@ _KINDS: Final = {
     "date": Kind.DATE,
     "time": Kind.TIME,
     "timedelta": Kind.DURATION,
+    **dict.fromkeys(("function-plain", "fraction", "complex"), Kind.CLASS),
 }
 """The kind for each name of a type in a `Description`. All other types are JSON."""
 _BINARY: Final = (bytes, bytearray)
@@ -86,8 +88,9 @@ class Columns:
         """The column for any further name, if the records can have undeclared fields."""
         self._by_class = {shape.kind: shape for shape in self.shapes}
         kinds = {one.kind for one in (*self.by_name.values(), self.other) if one}
-        self.has_json: Final = Kind.JSON in kinds
+        self.has_json: Final = not kinds.isdisjoint({Kind.JSON, Kind.CLASS})
         self.is_pydantic: Final = self._model is not None
+        self._has_arrays = any(shape.is_array for shape in self.shapes)
         self._has_floats = Kind.FLOAT in kinds
 
     @property
@@ -177,6 +180,17 @@ class Columns:
                 return name
         return None
 
+    def with_values_of(self, record: Any, old: Any, names: Collection[str]) -> Any:
+        """The record with the values that `old` has in the columns `names`, including their types that JSON lacks."""
+        shape = self.shape_of(record)
+        attributes = dict(zip(names, names, strict=True)) if shape is None else shape.attributes
+        values = {
+            attribute: _value_of(old, attribute)
+            for attribute, name in attributes.items()
+            if name in names and self.first_difference(record, old, [name])
+        }
+        return record | values if isinstance(record, DICTS) else copy.replace(record, **values) if values else record
+
     def _pydantic_json(self, model: PydanticJson[Any], record: object) -> bytes:
         """The form that the codec would store, because only that is known to be readable."""
         try:
@@ -201,7 +215,7 @@ class Columns:
 
     def _arranged(self, document: Document) -> object:
         """The document, or a list of its values if its class is stored as an array."""
-        shape = next(iter(self.fitting(document)), None)
+        shape = next(iter(self.fitting(document)), None) if self._has_arrays else None
         if shape is None or not shape.is_array:
             return document
         if missing := [name for name in shape.columns if name not in document and name not in shape.defaults]:
@@ -312,6 +326,8 @@ def _column(description: Description, node: Any) -> Column:
     members = list(description.members(node))
     names = {one.name if one.constant is UNSET else type(one.constant).__name__ for one in members}
     kinds = {_KINDS.get(name, Kind.JSON) for name in names - {"NoneType"}}
+    if Kind.CLASS in kinds:
+        kinds.discard(Kind.TEXT)
     constants = tuple(one.constant for one in members)
     return Column(
         kinds.pop() if len(kinds) == 1 else Kind.JSON,

@@ -604,7 +604,7 @@ def import_records(
         raise click.UsageError("give either --replace or --skip-existing")
     on_difference: OnDifference = "replace" if replace else "skip" if skip_existing else "refuse"
     target = program.load_table(app)
-    options = Options(on_difference, ttl, dry_run, Spelling(decimal_mark, date_formats, empty_as_text))
+    options = Options(on_difference, ttl, dry_run, Spelling(decimal_mark, date_formats, empty_as_text), bool(ignored))
     with (
         transfer.opened_source(file) as opened,
         _client(url, timeout) as db,

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
-from nokv.exchange.formats import CELL_CHARS_MAX, NEEDS_MARK, NULL_WORDS, ROW_VALUES_MAX, TEXT_MARK, FileError, RowError
+from nokv.exchange.formats import NEEDS_MARK, NULL_WORDS, ROW_VALUES_MAX, TEXT_MARK, FileError, RowError
 from nokv.exchange.text import BLANK, MARK, Row, Sheet, Source, cut_after, split_rows
 from nokv.proto.key_text import EXPIRY
 
@@ -26,7 +26,7 @@ HEAD_CHARS: Final = 200_000
 _SEPARATOR_LINE: Final = re.compile(r'"?sep=([^"\r\n\w ])"?[,;\t]*+\s*', re.IGNORECASE)
 _QUOTE_REMEDY: Final = "close each quote, and double a quote that belongs to the text"
 
-csv.field_size_limit(CELL_CHARS_MAX)
+csv.field_size_limit((1 << 31) - 1)  # the limit of a row applies instead
 
 
 class Doubtful(str):
@@ -42,6 +42,10 @@ class Wanted(NamedTuple):
     takes_others: bool = True
     """Whether each cell counts. Otherwise only the required columns and the expiry are read."""
     remedy: str = "add the column"
+
+    def key_of(self, text: str) -> str:
+        """A text that is equal for all spellings of a column."""
+        return self.name_of(text).casefold()
 
 
 class _Header(NamedTuple):
@@ -93,7 +97,7 @@ def read_table(head: str, texts: Iterator[str], source: Source, wanted: Wanted) 
             raise FileError(title.first, f"this row has data, but the header follows in line {header.first}")
 
     table = _Table(header, "".join(lines[header.first - 1 : header.last]), source, wanted)
-    rows = table.rows(chain([head[sum(map(len, lines[: header.last])) :]], texts))
+    rows = table.rows(chain([head[sum(map(len, lines[: header.last])) :]], texts), source.row_chars_max)
     return Sheet(rows, [name for name in table.places if name != EXPIRY], header.first, header.separator, bool(titles))
 
 
@@ -162,12 +166,12 @@ class _Table:
 
         self.places: dict[str, int] = {}
         self._unnamed: list[int] = []
-        names = header.names
-        ignored = {name if name in names else name.casefold() for name in source.ignored}
-        for at, text in enumerate(names):
-            name = text if text == EXPIRY else wanted.name_of(text)
-            is_used = wanted.takes_others or name == EXPIRY or name in wanted.required
-            if not is_used or text in ignored or (text.casefold() in ignored and text.casefold() not in names):
+        ignored = set(map(wanted.key_of, source.ignored))
+        if unknown := ignored - set(map(wanted.key_of, header.names)) - {""}:
+            raise FileError(header.first, f"the file has no column {min(unknown)!r:.80} to ignore")
+        for at, text in enumerate(header.names):
+            name = EXPIRY if text.casefold() == EXPIRY else wanted.name_of(text)
+            if wanted.key_of(text) in ignored or not (wanted.takes_others or name in (EXPIRY, *wanted.required)):
                 continue
             if name in self.places:
                 raise FileError(header.first, f"the column {name!r:.80} occurs twice: rename one of them")
@@ -177,11 +181,11 @@ class _Table:
                 self._unnamed.append(at)
         self._width_min = max(self.places.values(), default=0) + 1
 
-    def rows(self, texts: Iterator[str]) -> Iterator[Row]:
+    def rows(self, texts: Iterator[str], chars_max: int) -> Iterator[Row]:
         """The rows in the text after the header. Raises FileError."""
         cell = self._spaces + self._cell
         cut = cut_after(rf"{cell}(?:{self._separator}{cell}){{0,{ROW_VALUES_MAX}}}+")
-        for line, text in split_rows(texts, cut, _QUOTE_REMEDY, self._header.last + 1):
+        for line, text in split_rows(texts, cut, chars_max, self._header.last + 1):
             try:
                 if (fields := self._fields(text)) is not None:
                     yield Row(line, text, fields)
@@ -217,8 +221,6 @@ class _Table:
         try:
             return next(csv.reader((text,), self._dialect))  # type: ignore[arg-type]
         except csv.Error as error:
-            if "limit" in str(error):
-                raise RowError(f"a cell has more than {CELL_CHARS_MAX:,} characters: {_QUOTE_REMEDY}") from error
             fault = "never closed" if "unexpected end" in str(error) else "its closing quote is followed by text"
             raise RowError(f"a quote is opened here and {fault}: {_QUOTE_REMEDY}") from error
 
@@ -242,9 +244,10 @@ class _Table:
         written = re.findall(f"{self._separator}{self._spaces}({self._cell})", self._header.separator + text)
         quotes_all = self._quotes_all and all(cell.startswith('"') for cell in written)
         for at, cell in enumerate(written):
-            if cell == self._null:
+            word = cell[1:-1] if quotes_all else cell
+            if self._null in (cell, word or cell):
                 cells[at] = None
-            elif self._null is None and (cell in NULL_WORDS or (cell == '""' and quotes_all)):
-                cells[at] = Doubtful(cell.strip('"'))
+            elif self._null is None and (word in NULL_WORDS or (quotes_all and not word)):
+                cells[at] = Doubtful(word)
             elif not cell and self._null not in (None, '""'):  # as in PostgreSQL
                 cells[at] = ""

@@ -10,10 +10,9 @@ Form = Literal["ndjson", "csv", "postgres"]
 NULL_WORDS: Final = frozenset({"NULL", "\\N", "NA"})
 """What databases and R write for a missing value."""
 
-ROW_CHARS_MAX: Final = 64 << 20
-CELL_CHARS_MAX: Final = 48 << 20
-"""The largest value that a cluster can allow has 42 Mi characters in base64."""
-ROW_VALUES_MAX: Final = 2_000_000
+ROW_CHARS_MAX: Final = 16 << 20
+"""The longest row or cell, unless the cluster allows longer values. Reading takes up to 30 bytes for each character."""
+ROW_VALUES_MAX: Final = 1_000_000
 """The most cells or JSON values in a row. Each becomes an object of up to 200 bytes."""
 NUMBER_DIGITS_MAX: Final = 4300
 """The most digits of a number, and its largest exponent. Python converts longer integers only on request."""

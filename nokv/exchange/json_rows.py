@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from nokv.exchange.formats import CELL_CHARS_MAX, DEPTH_MAX, ROW_VALUES_MAX, FileError, RowError
+from nokv.exchange.formats import DEPTH_MAX, ROW_VALUES_MAX, FileError, RowError
 from nokv.exchange.text import BLANK, Row, cut_after, split_rows
 from nokv.tables.records.envelopes import object_of
 
@@ -22,13 +22,13 @@ _EXPECTED: Final = {"[": "an object", "{": "a comma or ]", ",": "an object", "]"
 _decode_object: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
-def read_objects(head: str, texts: Iterator[str]) -> Iterator[Row]:
+def read_objects(head: str, texts: Iterator[str], chars_max: int) -> Iterator[Row]:
     """The objects of the file that begins with the chunk `head`. Raises FileError."""
     before, bracket, after = head.partition("[")
     if bracket and not before.strip(BLANK):
-        objects = _elements(chain([before + after], texts))
+        objects = _elements(chain([before + after], texts), chars_max)
     else:
-        objects = split_rows(chain([head], texts), cut_after(r"[^\r\n]*+"), _TO_LINES)
+        objects = split_rows(chain([head], texts), cut_after(r"[^\r\n]*+"), chars_max)
     for line, text in objects:
         if text := text.strip(BLANK):
             try:
@@ -45,9 +45,7 @@ def fields_of(text: str) -> dict[str, msgspec.Raw]:
     except msgspec.DecodeError as error:
         position = re.search(r"\(byte ([0-9]+)\)$", str(error))
         place = f", at {text.encode()[int(position[1]) :][:20].decode(errors='replace')!r}" if position else ""
-        raise RowError(f"{error}: {_TO_LINES}" if "truncated" in str(error) else f"{error}{place}") from error
-    if len(text) > CELL_CHARS_MAX and any(len(raw) > CELL_CHARS_MAX for raw in fields.values()):
-        raise RowError(f"a field has more than {CELL_CHARS_MAX:,} characters")
+        raise RowError(f"{error}: {_TO_LINES}" if not text.endswith("}") else f"{error}{place}") from error
     if text.count(":") > len(fields):  # otherwise the text has no further field
         json.loads(text, object_pairs_hook=object_of, parse_int=str, parse_float=str)
     return fields
@@ -65,11 +63,11 @@ def check_size(text: str) -> None:
         raise RowError(f"the JSON text is nested more than {DEPTH_MAX} levels deep")
 
 
-def _elements(texts: Iterator[str]) -> Iterator[tuple[int, str]]:
+def _elements(texts: Iterator[str], chars_max: int) -> Iterator[tuple[int, str]]:
     """The elements of an array whose opening bracket is removed, each with its first line."""
     line = 1
     before = "["
-    for line, text in split_rows(texts, _cut_elements, "close each quote and each bracket"):
+    for line, text in split_rows(texts, _cut_elements, chars_max):
         if not (token := text.strip(BLANK)):
             continue
         kind = "{" if token.startswith("{") else token

@@ -69,7 +69,8 @@ class Import[T](ABC):
 
     def run(self, file: BufferedReader, source: Source, on_rows: Callable[[int], None] = lambda _count: None) -> None:
         """Write all rows. Raises FileError, OSError, and the errors of the cluster."""
-        sheet = read_sheet(file, source, self._wanted())
+        chars_max = max(source.row_chars_max, 4 * self._db.limits.value_bytes_max)
+        sheet = read_sheet(file, source._replace(row_chars_max=chars_max), self._wanted())
         if sheet.has_title:
             self._tell(f"note: the header is in line {sheet.line}, and the text above it is skipped")
         items = self._items(sheet)

@@ -29,15 +29,19 @@ def read_sheet(file: BufferedReader, source: Source, wanted: Wanted) -> Sheet:
     head = next(texts, "")
     seems_json = _JSON_START.match(head) or ending_of(source.path) in JSON_ENDINGS
     is_json = source.form == "ndjson" if source.form else seems_json
-    sheet = Sheet(read_objects(head, texts)) if is_json else read_table(head, texts, source, wanted)
-    return sheet._replace(rows=_with_expiries(sheet, source))
+    sheet = (
+        Sheet(read_objects(head, texts, source.row_chars_max)) if is_json else read_table(head, texts, source, wanted)
+    )
+    return sheet._replace(rows=_with_expiries(sheet, source, wanted))
 
 
-def _with_expiries(sheet: Sheet, source: Source) -> Iterator[Row]:
-    ignored = source.ignored if sheet.names is None else ()
+def _with_expiries(sheet: Sheet, source: Source, wanted: Wanted) -> Iterator[Row]:
+    ignored = set(map(wanted.key_of, source.ignored)) if sheet.names is None else ()
     for row in sheet.rows:
-        for name in ignored:
-            row.fields.pop(name, None)
+        if ignored:
+            row = row._replace(
+                fields={name: one for name, one in row.fields.items() if wanted.key_of(name) not in ignored}
+            )
         yield _with_expiry(row) if EXPIRY in row.fields else row
 
 

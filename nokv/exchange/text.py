@@ -47,6 +47,7 @@ class Source(NamedTuple):
     """The cell that stands for None, with its quotes."""
     ignored: Collection[str] = ()
     """The names of the columns that are not read."""
+    row_chars_max: int = ROW_CHARS_MAX
 
 
 class Row(NamedTuple):
@@ -82,11 +83,12 @@ def read_text(file: BufferedReader, encoding: str | None = None) -> Iterator[str
         for at, text in enumerate(decode_chunks(_chunks(file, is_packed=start.startswith(b"\x1f")), encoding)):
             if at == 0 and "\0" in text[:4]:
                 raise FileError(1, f"the text begins with zero bytes: {_REMEDY}")
+            if encoding is not None:
+                text.encode()  # some codecs let surrogates pass
             line += count_line_ends(text)
             yield text if at else text.lstrip(MARK)
-    except UnicodeDecodeError as error:
-        found = error.object[error.start :][:4].hex(" ")
-        raise FileError(line, f"the bytes {found} are not {encoding or error.encoding} text: {_REMEDY}") from error
+    except UnicodeError as error:
+        raise FileError(line, f"this is not {encoding or getattr(error, 'encoding', '')} text: {_REMEDY}") from error
     except (EOFError, gzip.BadGzipFile, zlib.error) as error:
         raise FileError(line, f"the gzip file is damaged or incomplete: {error}") from error
 
@@ -105,8 +107,8 @@ def _chunks(file: BufferedReader, *, is_packed: bool) -> Iterator[bytes]:
     yield chunk.take_bytes()
 
 
-def split_rows(texts: Iterator[str], cut: Cut, remedy: str, line: int = 1) -> Iterator[tuple[int, str]]:
-    """The first line and the text of each row. Raises FileError, with `remedy` if a row is too long."""
+def split_rows(texts: Iterator[str], cut: Cut, chars_max: int, line: int = 1) -> Iterator[tuple[int, str]]:
+    """The first line and the text of each row. Raises FileError."""
     rest = ""
     while True:
         chunks: list[str] = []
@@ -117,14 +119,14 @@ def split_rows(texts: Iterator[str], cut: Cut, remedy: str, line: int = 1) -> It
             failure = error
         *rows, rest = cut("".join([rest, *chunks]))
         for row in rows:
-            if len(row) > ROW_CHARS_MAX:
+            if len(row) > chars_max:
                 rest = row
                 break
             yield line, row
             line += count_line_ends(row)
 
-        if len(rest) > ROW_CHARS_MAX:
-            raise FileError(line, f"the row has more than {ROW_CHARS_MAX:,} characters: {remedy}")
+        if len(rest) > chars_max:
+            raise FileError(line, f"the row has more than {chars_max:,} characters: is a quote never closed?")
         if failure is not None:
             raise failure
         if not chunks:

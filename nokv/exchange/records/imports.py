@@ -31,6 +31,7 @@ class Options(NamedTuple):
     ttl: float | None = None
     dry_run: bool = False
     spelling: Spelling = Spelling()
+    ignores_columns: bool = False
 
 
 class RecordImport(Import[Incoming]):
@@ -97,6 +98,8 @@ class RecordImport(Import[Incoming]):
 
     def _of_object(self, row: Row) -> Incoming:
         if "record" in row.fields and (edited := unwrapped(DECODER.decode(row.text), self._schema.key.fields, None)):
+            if self.options.ignores_columns:
+                raise RowError("--ignore-column does not apply to stored records: export them with --app")
             self.omitted.update(one for one in edited.omitted if one != "expiry" or row.expire_ms is None)
             return self._of_envelope(edited)
         if not self._columns.has_names:

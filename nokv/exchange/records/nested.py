@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from decimal import Decimal
 from fnmatch import fnmatchcase
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -18,9 +19,20 @@ from nokv.tables.history import TypeField
 from nokv.tables.records.envelopes import Number, object_of
 from nokv.tables.records.unknown_fields import unknown_values
 
-_MAY_CHANGE: Final = re.compile(rb"[{\\]|[0-9.]{16}|[0-9][eE]|\.[0-9]{7}|24:00")
+_MAY_CHANGE: Final = re.compile(rb"[{\\]|[0-9.]{16}|[0-9][eE]|[.,][0-9]{7}|24:00|P[0-9]")
 """Matches each JSON text that may have an object, or a number or time that can be rounded."""
-_DECODER: Final = json.JSONDecoder(object_pairs_hook=object_of, parse_float=Number, parse_int=Number)
+_INEXACT_TIME: Final = re.compile(r"24:00|[+-]?P[0-9.,]+[YM]")
+
+
+def _number(text: str) -> Number:
+    try:
+        check_number(text)
+    except ValueError as error:
+        raise ValueError(f"{text[:80]} {error}") from None
+    return Number(text)
+
+
+_DECODER: Final = json.JSONDecoder(object_pairs_hook=object_of, parse_float=_number, parse_int=_number)
 
 
 class NestedValues:
@@ -30,21 +42,21 @@ class NestedValues:
         self._columns = columns
         self._declared = declared
         self._with_sets = self._columns_with("set[")
+        self._with_floats = self._columns_with("float") | self._columns_with("Any")
         self._with_decimals = self._columns_with("Decimal") if columns.is_pydantic else set()
 
     def for_library(self, nested: Mapping[str, msgspec.Raw]) -> Document:
-        """The columns in which long numbers must be texts, because pydantic reads even a Decimal as a float."""
+        """The columns in which numbers must be texts, because pydantic reads even a Decimal as a float."""
 
-        def number(text: str) -> object:
-            check_number(text)
-            return msgspec.Raw(text) if Decimal(text) == Decimal(repr(float(text))) else text
+        def number(name: str, text: str) -> object:
+            return msgspec.Raw(text) if fits_float(_number(text)) and name in self._with_floats else text
 
         changed = {}
         for name in self._with_decimals.intersection(nested):
             try:
-                changed[name] = msgspec.json.Decoder(float_hook=number).decode(nested[name])
+                changed[name] = msgspec.json.Decoder(float_hook=partial(number, name)).decode(nested[name])
             except ValueError as error:
-                raise RowError(f"a number {error}", name) from error
+                raise RowError(str(error), name) from error
         return changed
 
     def check(self, nested: Mapping[str, msgspec.Raw], record: object) -> None:
@@ -66,17 +78,13 @@ class NestedValues:
             if not self._is_declared(path):
                 raise ValueError(f"the record type has no field {path!r:.80}")
 
-        given_parts = list(_parts(given, name))
-        kept_parts = list(_parts(kept, name))
-        kept_values = {_exact(one) for _path, one in kept_parts if isinstance(one, str)}
-        for _path, one in given_parts:
-            if isinstance(one, str) and _may_be_rounded(one) and _exact(one) not in kept_values:
-                raise ValueError(f"{one[:80]} would not be stored exactly: round it, or declare a type that holds it")
-
-        kept_counts = _element_counts(kept_parts)
-        for path, count in _element_counts(given_parts).items():
-            if 0 < kept_counts[path] < count and not self._with_sets.isdisjoint({name, "*"}):
-                raise ValueError(f"{path!r:.80} has duplicates, which a set would drop: remove them, or declare a list")
+        for value in _doubtful(given) - _doubtful(kept):
+            raise ValueError(f"{value!s:.80} would not be stored exactly: round it, or declare a type that holds it")
+        kept_sizes = _sizes(kept, name)
+        for path, size in _sizes(given, name).items():
+            may_merge = self._is_dict(path[:-2]) if path.endswith("{}") else not self._with_sets.isdisjoint({name, "*"})
+            if may_merge and 0 < kept_sizes[path] < size:
+                raise ValueError(f"{path[:-2]!r:.80} has duplicates, which its set or dict would drop")
 
     def _columns_with(self, type_name: str) -> set[str]:
         paths = (path for path, field in self._declared.items() if any(type_name in one for one in field.types))
@@ -84,41 +92,37 @@ class NestedValues:
 
     def _is_declared(self, path: str) -> bool:
         """Whether a path is a field that is omitted as a default, or the key of a dict that has changed its form."""
-        owner = path.rpartition(".")[0]
-        return any(
-            fnmatchcase(path, one) or (fnmatchcase(owner, one) and any(kind.startswith("dict") for kind in field.types))
-            for one, field in self._declared.items()
-        )
+        return any(fnmatchcase(path, one) for one in self._declared) or self._is_dict(path.rpartition(".")[0])
+
+    def _is_dict(self, path: str) -> bool:
+        fields = (field for one, field in self._declared.items() if fnmatchcase(path, one))
+        return any(kind.startswith("dict") for field in fields for kind in field.types)
 
 
 def _parts(value: object, path: str) -> Iterator[tuple[str, object]]:
-    """A value and all its keys and values, with their paths. The elements of a list share a path."""
+    """A value and all its keys and values, with their paths. The keys of a dict share a path, and so do the elements of
+    a list."""
     yield path, value
     if isinstance(value, dict):
         for key, inner in value.items():
-            yield path, key
+            yield f"{path}{{}}", key
             yield from _parts(inner, f"{path}.{key}")
     elif isinstance(value, list):
         for inner in value:
             yield from _parts(inner, f"{path}[]")
 
 
-def _element_counts(parts: list[tuple[str, object]]) -> Counter[str]:
-    return Counter(path.removesuffix("[]") for path, _value in parts if path.endswith("[]"))
+def _sizes(value: object, name: str) -> Counter[str]:
+    return Counter(path for path, _part in _parts(value, name) if path.endswith(("[]", "{}")))
 
 
-def _may_be_rounded(text: str) -> bool:
-    if type(text) is Number:
-        try:
-            check_number(text)
-        except ValueError as error:
-            raise ValueError(f"{text[:80]} {error}") from None
-    if isinstance(_exact(text), Decimal):
-        return not fits_float(text)
-    return text.startswith("24:00") or BELOW_MICROSECONDS.search(text) is not None
-
-
-def _exact(text: str) -> Decimal | str:
-    """The number that a text spells, or else the text."""
-    found = NUMBER.fullmatch(text)
-    return Decimal(text) if found and len(found[1] or "") < 10 else text
+def _doubtful(value: object) -> Counter[Decimal | str]:
+    """The numbers that a float or a time would round, and the texts that a time would change."""
+    found = Counter[Decimal | str]()
+    for text in (part for _path, part in _parts(value, "") if isinstance(part, str)):
+        if (number := NUMBER.fullmatch(text)) and len(number[1] or "") < 10:
+            if not fits_float(text) or round(float(text), 6) != float(text):
+                found[Decimal(text)] += 1
+        elif _INEXACT_TIME.match(text) or BELOW_MICROSECONDS.search(text):
+            found[text] += 1
+    return found

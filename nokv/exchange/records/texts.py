@@ -66,7 +66,7 @@ _ZONE: Final = r"Z|UTC|[+-][0-9]{2}(?::?[0-5][0-9]){0,2}"
 _DATE: Final = re.compile(rf"({_DAY})(?:[T ]0?0:00(?::00(?:\.0+)?)?)?")
 _TIME: Final = re.compile(rf"({_CLOCK}) ?({_ZONE})?")
 _DATETIME: Final = re.compile(rf"({_DAY})[T ]({_CLOCK}) ?({_ZONE})?")
-BELOW_MICROSECONDS: Final = re.compile(r"\.[0-9]{6}0*[1-9]")
+BELOW_MICROSECONDS: Final = re.compile(r"[.,][0-9]{6}0*[1-9]")
 _INTERVAL: Final = re.compile(r"(?:([+-]?[0-9]+) days?)? ?(?:([+-]?)([0-9]+):([0-5][0-9]):([0-5][0-9](?:\.[0-9]+)?))?")
 _UUID: Final = re.compile(r"\{?[0-9a-f]{8}(?:-?[0-9a-f]{4}){3}-?[0-9a-f]{12}\}?", re.IGNORECASE)
 _MINUTE: Final = timedelta(minutes=1)
@@ -186,19 +186,20 @@ def parse_datetime(formats: Sequence[str], text: str) -> datetime:
 
 
 def _in_formats(formats: Sequence[str], text: str) -> datetime | None:
+    """The only time that a text has in any of the formats."""
+    found = set()
     for form in formats:
         with suppress(ValueError):
-            return datetime.strptime(text, form)
-    return None
+            found.add(datetime.strptime(text, form))
+    return found.pop() if len(found) == 1 else None
 
 
 @lru_cache(50_000)
 def _day(text: str, *, has_formats: bool) -> date | None:
     """The only date that a text can mean. If the user has given formats, numbers must begin with the year."""
     forms = _NAMED_DAY_FORMS if re.search("[A-Za-z]", text) else _DAY_FORMS[:1] if has_formats else _DAY_FORMS
-    words = re.sub("[-/., ]+", " ", text)
-    days = {value.date() for form in forms if (value := _in_formats([form], words))}
-    return days.pop() if len(days) == 1 else None
+    value = _in_formats(forms, re.sub("[-/., ]+", " ", text))
+    return value and value.date()
 
 
 def check_date_format(form: str) -> None:

@@ -54,7 +54,7 @@ def test_damaged_files_give_rows_or_an_error_with_a_line(seed):
             damage = random.choice([random.randbytes(random.randrange(3)), random_text(random, 5).encode()])
             content[at : at + random.choice([0, 1, 5, 1000])] = damage
         content = random.choice([bytes(content)] * 8 + [random.randbytes(30), random_text(random, 40).encode()])
-        encoding = random.choice([None] * 6 + ["cp1252", "utf-16", "shift_jis"])
+        encoding = random.choice([None] * 6 + ["cp1252", "utf-16", "shift_jis", "utf-7"])
         source = Source(
             form=random.choice([None, None, "csv", "ndjson", "postgres"]),
             encoding=encoding,
@@ -89,7 +89,7 @@ def test_rows_and_lines_do_not_depend_on_the_size_of_chunks(seed, monkeypatch):
     ("start", "long_row", "cause"),
     [
         ("key\na\n", "b" * 3000, "the row has more than 2,000 characters"),
-        ("key\na\n", '"b\n' * 1 + "c\n" * 3000, "close each quote"),
+        ("key\na\n", '"b\n' * 1 + "c\n" * 3000, "quote never closed"),
         ("key\na\n", "b" + "," * 300, "more than 100 cells"),
         ('{"key": 1}\n\n', '{"key": [' + "1," * 300 + "1]}", "more than 100 values"),
         ('[{"key": 1},\n\n', '{"key": "' + "b" * 3000 + '"}]', "the row has more than 2,000 characters"),
@@ -98,11 +98,10 @@ def test_rows_and_lines_do_not_depend_on_the_size_of_chunks(seed, monkeypatch):
     ids=range(6),
 )
 def test_a_row_beyond_a_limit_is_refused_after_the_rows_before_it(monkeypatch, start, long_row, cause):
-    monkeypatch.setattr(text, "ROW_CHARS_MAX", 2000)
     for module in (csv_rows, json_rows):
         monkeypatch.setattr(module, "ROW_VALUES_MAX", 100)
 
-    (first, *others), error = read(start + long_row)
+    (first, *others), error = read(start + long_row, Source(row_chars_max=2000))
 
     assert not first.fault
     assert cause in (others[0].fault if others else str(error)) and (others[0] if others else error).line == 3

@@ -171,6 +171,7 @@ def test_a_doubtful_cell_is_refused_with_its_line_and_column(items, shell: Shell
         ('{"name": "a"}\n', "column 'id': it is missing"),
         ('{"id": 1, "nmae": "a"}\n', "column 'nmae'"),
         ('"id","note"\n"1",""\n', "--null '\"\"'"),
+        ('"id","note"\n"1","NULL"\n', "--null 'NULL'"),
         ('{"id": 1, "ratio": 9007199254740993}', "would be rounded"),
         ('{"id": 1, "ratio": 0.12345678901234567890}', "would be rounded"),
         pytest.param('{"id": 1, "extra": ' + "[" * 5000 + "]" * 5000 + "}", "100 levels", id="deep"),
@@ -228,6 +229,24 @@ def test_columns_can_be_ignored(items, shell: Shell, content) -> None:
         0,
         "1 row: 1 created\n",
     )
+
+
+@pytest.mark.parametrize("content", ["id,Is New\n1,true\n", '{"id": 1, "IS_NEW": true}'])
+def test_a_column_is_ignored_in_each_spelling(items, shell: Shell, content) -> None:
+    assert shell.imports(items, content, "--ignore-column", "is_new")[0] == 0 and not items.get(1).is_new
+
+
+def test_an_option_that_cannot_protect_its_field_is_refused(items, shell: Shell) -> None:
+    items.put(Item(1))
+
+    assert "no column 'nmae' to ignore" in shell.imports(items, "id,name\n1,a\n", "--ignore-column", "nmae")[1]
+    assert "with --app" in shell.imports(items, shell.exports(items, app=False)[1], "--ignore-column", "name")[1]
+
+
+def test_a_date_that_two_formats_read_differently_is_refused(items, shell: Shell) -> None:
+    options = ["--date-format", "%d/%m/%Y", "--date-format", "%m/%d/%Y"]
+
+    assert "line 3: column 'day'" in shell.imports(items, "id,day\n1,13/02/2030\n2,03/02/2030\n", *options)[1]
 
 
 def test_a_format_decides_what_a_date_means(items, shell: Shell) -> None:
@@ -314,7 +333,7 @@ def test_records_and_their_entries_keep_their_expiry_times(db, clock, users: Use
 def test_a_replacement_takes_the_expiry_of_the_file(db, users: Users, shell: Shell) -> None:
     users.put_many([User(1, "a"), User(2, "b")], ttl=100)
 
-    shell.imports(users, "id,nokv.expires_at\n1,\n2,2030-01-01T00:00:00Z\n", "--replace")
+    shell.imports(users, "ID,NOKV.EXPIRES_AT\n1,\n2,2030-01-01T00:00:00Z\n", "--replace")
 
     assert set(expiries(db)) == {0, datetime(2030, 1, 1, tzinfo=UTC).timestamp() * 1000}
 
@@ -454,6 +473,41 @@ def test_the_cells_of_a_model_follow_the_same_rules(models, shell: Shell) -> Non
     assert shell.imports(models, 'id,Is Active,prices,host\n1,f,"[12345678901234567.89]",10.0.0.1\n')[0] == 0
     assert models.get(1) == Open(id=1, is_active=False, prices=["12345678901234567.89"], host="10.0.0.1")
     assert "is no time" in shell.imports(models, "id,at\n2,20300131\n")[1]
+
+
+class Mixed(pydantic.BaseModel):
+    ratio: float
+    text: str
+
+
+class Lax(pydantic.BaseModel):
+    id: int
+    prices: list[Decimal] = []
+    spans: list[timedelta] = []
+    times: list[datetime] = []
+    names: dict[int, str] = {}
+    mixed: Mixed | None = None
+
+
+@pytest.mark.parametrize(
+    "field",
+    [
+        '"spans": ["P1M"]',
+        '"spans": [0.0000001]',
+        '"times": ["2030-01-31T08:00:00,123456789Z"]',
+        '"times": [1900000000.1234567]',
+        '"names": {"1": "a", "01": "b"}',
+        '"mixed": {"ratio": 0.12345678901234567890, "text": "0.12345678901234567890"}',
+    ],
+)
+def test_nested_values_that_pydantic_would_change_are_refused(db, shell: Shell, field) -> None:
+    table = nokv.Table(db, "t", nokv.Json(Lax), key="id")
+    table.create()
+    exact = '{"id": 1, "prices": [12.50], "times": [1900000000.5], "mixed": {"ratio": 1e-9, "text": "24:00"}}'
+
+    code, output = shell.imports(table, f'{exact}\n{{"id": 2, {field}}}')
+
+    assert code == 3 and "line 2: column" in output and str(table.get(1).prices[0]) == "12.50"
 
 
 def test_a_nested_generated_default_does_not_stop_a_repetition(models, shell: Shell) -> None:

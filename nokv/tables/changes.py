@@ -102,6 +102,15 @@ class Plan[R]:
             probable[entry] = (EXPIRING if self._schema.layout.records + primary in expiring else PERMANENT) + primary
         return probable
 
+    def to_check(self, written: Container[bytes]) -> list[bytes]:
+        """The old entries that the commit of an assumed write checks. `written` has the entries that the write changes.
+
+        Only damage makes any other entry wrong, and the write does not add to it. A check would involve the entry's
+        region in the commit.
+        """
+        doubtful = self.prepared.doubtful
+        return [entry for (entry, _), indexer in self.old.items() if entry in written or indexer in doubtful]
+
     def missing(self, stored: Values, searched: Primaries[R]) -> Primaries[R]:
         """Find the old records for which a ready index lacks the entry that this program computes.
 

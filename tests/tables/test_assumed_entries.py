@@ -1,9 +1,12 @@
-"""A write in a transaction that takes no new unique value does not read its entries. Its commit checks them."""
+"""A write in a transaction that takes no new unique value does not read its entries.
+
+Its commit checks the entries that it changes, and those of doubtful indexes.
+"""
 
 from collections.abc import Callable
 
 import pytest
-from msgspec.structs import replace
+from msgspec.structs import force_setattr, replace
 
 import nokv
 from nokv.testing import ManualClock, MemoryClient
@@ -29,13 +32,12 @@ def misplace_entry(db: nokv.Client, index: bytes) -> None:
 
 
 @pytest.mark.parametrize("isolation", ["snapshot", "serializable"])
-@pytest.mark.parametrize("index", [b"email", b"place"])
 @pytest.mark.parametrize("damage", [lose_entry, misplace_entry])
 def test_the_commit_repairs_entries_without_a_second_run_of_the_function(
-    db: MemoryClient, users: Users, damage: Callable[[nokv.Client, bytes], None], index: bytes, isolation: str
+    db: MemoryClient, users: Users, damage: Callable[[nokv.Client, bytes], None], isolation: str
 ) -> None:
     users.put_many([ADA, BOB, User(3, "cy")])
-    damage(db, index)
+    damage(db, b"place")
     runs = []
 
     def change(tx: nokv.Txn) -> None:
@@ -50,6 +52,59 @@ def test_the_commit_repairs_entries_without_a_second_run_of_the_function(
     assert [tx.outcome for tx in runs] == ["committed"] and db.get(b"changes") == b"1"
     assert [user.age for user in users.find("place", "Oslo")] == [31, 32]
     assert_correct(users)
+
+
+@pytest.mark.parametrize("damage", [lose_entry, misplace_entry])
+def test_only_a_put_on_a_client_repairs_an_entry_that_it_keeps(
+    db: MemoryClient, users: Users, damage: Callable[[nokv.Client, bytes], None]
+) -> None:
+    users.put(ADA)
+    damage(db, b"email")
+
+    db.run(lambda tx: users.on(tx).put(replace(ADA, age=31)))
+    assert users.get(1).age == 31 and not users.check().ok
+
+    users.put(replace(ADA, age=32))
+    assert_correct(users)
+
+
+@pytest.mark.parametrize("damage", [lose_entry, misplace_entry])
+def test_a_delete_checks_all_entries(
+    db: MemoryClient, users: Users, damage: Callable[[nokv.Client, bytes], None]
+) -> None:
+    users.put_many([ADA, BOB])
+    damage(db, b"email")
+    assert db.run(lambda tx: users.on(tx).delete(1))
+    assert_correct(users)
+
+
+def test_the_commit_repairs_a_kept_entry_of_a_doubtful_index(db: MemoryClient) -> None:
+    class Lowered(User):
+        def __post_init__(self) -> None:
+            force_setattr(self, "city", self.city.lower())
+
+    table = nokv.Table(db, "users", nokv.Json(Lowered), key="id", indexes={"city": nokv.Index("city")})
+    table.create()
+    table.put(Lowered(1, "ada"))
+    lose_entry(db, b"city")
+
+    db.run(lambda tx: table.on(tx).put(Lowered(1, "eve")))
+
+    assert table.find("city", "oslo").all() == [Lowered(1, "eve")] and table.check().ok
+
+
+def test_a_repair_does_not_undo_a_later_write_that_keeps_all_entries(db: MemoryClient) -> None:
+    indexes = {"tag": nokv.Index("tags", each="tags"), "city": nokv.Index("city")}
+    table = nokv.Table(db, "users", nokv.Json(dict), key="id", indexes=indexes)
+    table.create()
+    table.put({"id": 1, "city": "Oslo", "tags": ["a"]})
+    lose_entry(db, b"tag")
+
+    with db.begin() as tx:
+        table.on(tx).put({"id": 1, "city": "Oslo", "tags": []})
+        table.on(tx).put(last := {"id": 1, "city": "Oslo", "tags": [], "age": 3})
+
+    assert table.get(1) == last and table.check().ok
 
 
 def test_a_repair_keeps_the_record_as_it_was_put(db: MemoryClient) -> None:

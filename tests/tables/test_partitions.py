@@ -12,6 +12,7 @@ from nokv.proto.ids import ts_of
 from nokv.tables import values
 from tests.client.fakes.fake_cluster import FakeCluster
 from tests.client.fakes.simulation import LATENCY_S, Simulation
+from tests.tables.support import EMAIL, PLACE, User
 
 RECORDS = b"_table/t/r/"
 INDEXES = {
@@ -92,6 +93,23 @@ def test_calls_for_one_shop_use_one_region_while_the_table_spreads_over_eight_an
     sim.run(scenario())
 
 
+def test_an_update_in_a_transaction_does_not_involve_the_region_of_an_entry_that_it_keeps() -> None:
+    sim = Simulation(FakeCluster(cuts=(b"_table/users/i/email/", b"_table/users/i/place/")))
+
+    async def scenario() -> None:
+        async with sim.client() as db:
+            indexes = {"email": EMAIL, "place": PLACE}
+            users = nokv.AsyncTable(db, "users", nokv.Json(User), key="id", indexes=indexes)
+            await users.create()
+            await users.put(User(1, "ada"))
+            await asyncio.sleep(0.1)
+            sim.cluster.received.clear()
+            await db.run(lambda tx: users.on(tx).put(User(1, "ada", age=31)))
+
+    sim.run(scenario())
+    assert sim.cluster.region_of(b"_table/users/i/email/").id not in {one.region_id for one in sim.cluster.received}
+
+
 @pytest.mark.parametrize("is_damaged", [False, True])
 def test_an_update_in_a_transaction_relies_on_the_lease_of_the_definition(is_damaged: bool) -> None:
     """With a damaged entry, the lease ends too. So the commit is refused twice, and needs three start timestamps."""
@@ -109,7 +127,7 @@ def test_an_update_in_a_transaction_relies_on_the_lease_of_the_definition(is_dam
                 await db.run(change, state)
             await asyncio.sleep(0.1)
             if is_damaged:
-                await db.delete((await anext(db.scan(prefix=RECORDS))).key)
+                await db.delete(await anext(key async for key, _ in db.scan(prefix=RECORDS) if b"state" in key))
                 sim.cluster.rule(end_the_lease)
             sim.cluster.received.clear()
             began_s = sim.now()

@@ -13,6 +13,8 @@ class Assumption(NamedTuple):
     """Writes that are right only if keys have certain stored values, which the transaction has not read."""
 
     values: Mapping[bytes, bytes | None]
+    checked: Collection[bytes]
+    """The keys whose values the commit checks. The other values matter only to later calls of the transaction."""
     written: Collection[bytes]
     """The keys whose writes are taken back if a value is wrong."""
     repair: Callable[[], Any]

@@ -3,9 +3,9 @@
 A write depends on the definition, the old records and their entries.
 
 - In a program's transaction, it reads all these keys. It changes the transaction only after all checks, in one step. So
-  a caller that catches an error can still commit. A write that takes no new unique value does not read its entries if
-  they lie in the region of the record. It *assumes* that they are correct. If the commit finds other entries, `_repair`
-  corrects the write, and the commit is sent again.
+  a caller that catches an error can still commit. A write that takes no new unique value does not read its entries. It
+  *assumes* that they are correct. The commit checks those that the write changes, and those of doubtful indexes. If it
+  finds other entries, `_repair` corrects the write, and the commit is sent again.
 - On a client, the first attempt reads only old records, so an insert reads nothing. The expected values of the other
   keys are conditions of the commit. If a condition fails, the next attempt reads all keys, and reports the reason.
 """
@@ -196,7 +196,8 @@ async def _apply_changes[R](
         nested.note_puts(layout.records, puts)
     if planned.assumed is not None:
         repair = partial(_repair, tx, planned.plan, read.keys, read.expiries)
-        tx.assumptions.append(Assumption(planned.assumed, planned.writes.keys() - read.keys.keys(), repair))
+        written = planned.writes.keys() - read.keys.keys()
+        tx.assumptions.append(Assumption(planned.assumed, planned.plan.to_check(written), written, repair))
 
 
 async def _new_plan[R](

@@ -100,6 +100,7 @@ def _write(
             raise CodecError(f"{fault}: edit the fields of that version, or raise the version too")
     stored_key = schema.layout.records + schema.key.encode(schema.records.key_of(record))
     table.on(tx).put(record, keep_ttl=True)
+    tx.confirm()  # repairs the entries that the record keeps, as a put on a client does
 
     # The write keeps the stored fields that the type lacks, so it would silently ignore a change of such a field.
     written = ignored_fields(schema.records, tx.get(stored_key))

@@ -31,6 +31,15 @@ def test_an_edited_record_keeps_its_expiry_and_gets_the_entries_of_a_function(db
     assert_correct(users)
 
 
+def test_an_edit_repairs_an_entry_that_it_keeps(db: MemoryClient, users: Users, shell: Shell) -> None:
+    users.put(User(1, "a"))
+    db.delete(next(db.scan(prefix=b"_table/users/i/email/")).key)
+
+    assert shell.edit(users, 1, age=31) == (0, "updated 1\n")
+
+    assert_correct(users)
+
+
 def test_an_asynchronous_table_of_another_cluster_writes_to_that_of_the_command(users: Users, shell: Shell) -> None:
     program = nokv.AsyncTable(AsyncMemoryClient(), "users", nokv.Json(User), key="id", indexes={"email": EMAIL})
 

@@ -123,7 +123,7 @@ class AsyncTxn:
         self._checked_keys: list[bytes] = []
         self._conditions: list[Condition] = []
         self.assumptions: list[Assumption] = []
-        """The assumptions that are not confirmed yet. The commit sends their values as conditions."""
+        """The assumptions that are not confirmed yet. The commit sends their `checked` values as conditions."""
         self.before_cleanup: Callable[[], None] | None = None
         """Called if the transaction has committed and its caller still waits for the removal of its locks."""
         self.fence: Fence | None = None
@@ -925,5 +925,5 @@ class AsyncTxn:
             reads = reads.with_keys(self._checked_keys)
         conditions = self._conditions.copy()
         for assumption in self.assumptions:
-            conditions += map(Condition, assumption.values, assumption.values.values(), strict=True)
+            conditions += [Condition(key, assumption.values[key]) for key in assumption.checked]
         return conditions, reads, list(stable.values())

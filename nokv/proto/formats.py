@@ -18,7 +18,10 @@ FIRST_FORMAT: Final = 1
 """The format that a process assumes until it has learned the format of its cluster."""
 SERVING_FORMAT: Final = 7
 """The lowest format at which a cluster accepts writes. Clients assume it, and HOLD_SETTING does not apply below it."""
-NEWEST_FORMAT: Final = 7
+COORDINATING_FORMAT: Final = 8
+"""The format from which leaders coordinate small commits over several regions, prewrites carry conditions, and leases
+on definitions hold in real time."""
+NEWEST_FORMAT: Final = 8
 """The highest format that this version knows."""
 HOLD_SETTING: Final = "node.hold_data_format"
 RAISE_COMMAND: Final = "nokv-node ctl data-format --raise"

@@ -18,7 +18,7 @@ Layout of a node's directory (each part is created when it is first needed):
 Stamp: ASCII text lines in this order. The last two are missing until the directory belongs to a store:
 
     nokv data directory
-    format 7              (of a node: see nokv.proto.formats; of a part: always 1)
+    format 8              (of a node: see nokv.proto.formats; of a part: always 1)
     holds node            (or: manifest, worker)
     cluster 123
     store 1

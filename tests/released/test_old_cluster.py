@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv.proto.formats import SERVING_FORMAT
+from nokv.proto.formats import NEWEST_FORMAT, SERVING_FORMAT
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.ports import PortLease
 from ops.cluster_tests.load import unequal_regions
@@ -57,11 +57,11 @@ def start_without_node_3(cluster: LocalCluster) -> None:
         wait_until(lambda node=node: "store 3 is absent" in node.log_tail(200), "the name of the absent store")
 
 
-def expect_all_data_and_writes(cluster: LocalCluster) -> None:
+def expect_all_data_and_writes(cluster: LocalCluster, data_format: int = SERVING_FORMAT) -> None:
     with nokv.Client(cluster.url, timeout=probes.TIMEOUT_S, connect_timeout=probes.TIMEOUT_S) as db:
         db.put(b"written", b"now")
         assert dict(db.scan()) == STORED | {b"written": b"now"}
-        assert db.cluster.raise_data_format() == SERVING_FORMAT
+        assert max(node.status.formats.cluster for node in db.cluster.status().nodes if node.status) == data_format
 
 
 def test_the_cluster_opens_completely_and_its_lagging_follower_catches_up(cluster: LocalCluster) -> None:
@@ -106,4 +106,4 @@ def test_writes_resume_after_a_recovery_without_the_lost_nodes(cluster: LocalClu
     probes.run_command("recover", "--yes", "--data-dir", str(tmp_path / "node-1"))
     cluster.nodes[0].start()
 
-    expect_all_data_and_writes(cluster)
+    expect_all_data_and_writes(cluster, NEWEST_FORMAT)

@@ -95,7 +95,7 @@ def test_the_directory_gets_the_format_of_the_cluster(
     cluster = Cluster()
     cluster.data_format = data_format
     join(cluster)
-    assert cluster.requests[0].known_format == 7
+    assert cluster.requests[0].known_format == 8
     assert inspect(data.path, DirectoryKind.NODE).format == data_format
 
 

@@ -58,7 +58,7 @@ def assert_refused(
 
 def test_a_missing_directory_is_created(tmp_path: Path) -> None:
     directory = DataDir.open(tmp_path / "a" / "b")
-    assert (tmp_path / "a" / "b" / "VERSION").read_bytes() == b"nokv data directory\nformat 7\nholds node\n"
+    assert (tmp_path / "a" / "b" / "VERSION").read_bytes() == b"nokv data directory\nformat 8\nholds node\n"
     assert directory.stamp == Stamp(FORMAT, DirectoryKind.NODE)
     directory.close()
     directory.close()
@@ -115,8 +115,8 @@ def test_another_cluster_or_store_is_refused(tmp_path: Path, cluster: int, store
 
 
 def test_a_newer_format_is_refused(tmp_path: Path) -> None:
-    (tmp_path / "VERSION").write_bytes(b"nokv data directory\nformat 8\nsomething else that only format 8 has\n")
-    assert_refused(tmp_path, FormatTooNewError, "format 8", "install a newer nokv")
+    (tmp_path / "VERSION").write_bytes(b"nokv data directory\nformat 9\nsomething else that only format 9 has\n")
+    assert_refused(tmp_path, FormatTooNewError, "format 9", "install a newer nokv")
 
 
 @pytest.mark.parametrize("is_full", [False, True])

@@ -20,12 +20,6 @@ from tests.server.manifest.cores import GROUP, TICK_MS, Cores
 OLD_NODE = JoinRequest(store(0, port=9000), b"old", known_format=7)
 
 
-@pytest.fixture(autouse=True)
-def _next_format(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("nokv.manifest.group_zero.data_format.NEWEST_FORMAT", 8)
-    monkeypatch.setattr("tests.server.manifest.cores.NEWEST_FORMAT", 8)
-
-
 def report_workers(cores: Cores, *stores: int, known: int = 8) -> None:
     """Let the workers of these stores report the highest format that they know."""
     heartbeat = WorkerHeartbeat(WorkerId(0), Incarnation(1), 100, (), WorkerStats(state="up"), known_format=known)

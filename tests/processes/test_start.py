@@ -17,7 +17,7 @@ import pytest
 import nokv
 from nokv.config import HTTP_AUTO_STEP
 from nokv.node.admin import Address
-from nokv.proto.formats import NEWEST_FORMAT
+from nokv.proto.formats import NEWEST_FORMAT, SERVING_FORMAT
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DATA_DIR, EXIT_FINE, EXIT_PORT, EXIT_UNEXPECTED, EXIT_USAGE
 from nokv.storage.datadir import DataDir, DirectoryKind, lock_directory
 from nokv.testing.cluster import LocalCluster
@@ -348,7 +348,7 @@ def test_help_and_unknown_commands_have_the_right_exit_codes() -> None:
 
 
 @pytest.mark.slow
-def test_a_cluster_that_is_bootstrapped_without_a_node_has_all_features() -> None:
+def test_a_cluster_that_is_bootstrapped_without_a_node_serves_and_gets_the_newest_format_with_that_node() -> None:
     cluster = LocalCluster(3, 1, regions=1)
     try:
         for node in cluster.nodes[:2]:
@@ -356,10 +356,11 @@ def test_a_cluster_that_is_bootstrapped_without_a_node_has_all_features() -> Non
             node.start()
         with nokv.Client(cluster.url, timeout=120, connect_timeout=120) as db:
             db.put(b"key", b"value")
-            assert db.cluster.raise_data_format() == NEWEST_FORMAT
+            assert cluster.status(cluster.nodes[0]).node.formats.cluster <= SERVING_FORMAT
 
             cluster.nodes[2].start()
             cluster.wait_ready()
+            assert cluster.status(cluster.nodes[0]).node.formats.cluster == NEWEST_FORMAT
             assert db.get(b"key") == b"value"
     finally:
         cluster.stop()

@@ -61,7 +61,8 @@ def expect_all_data_and_writes(cluster: LocalCluster, data_format: int = SERVING
     with nokv.Client(cluster.url, timeout=probes.TIMEOUT_S, connect_timeout=probes.TIMEOUT_S) as db:
         db.put(b"written", b"now")
         assert dict(db.scan()) == STORED | {b"written": b"now"}
-        assert max(node.status.formats.cluster for node in db.cluster.status().nodes if node.status) == data_format
+    first = cluster.nodes[0]
+    wait_until(lambda: cluster.status(first).node.formats.cluster == data_format, f"data format {data_format}")
 
 
 def test_the_cluster_opens_completely_and_its_lagging_follower_catches_up(cluster: LocalCluster) -> None:

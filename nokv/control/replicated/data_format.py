@@ -8,8 +8,8 @@ format is raised only when such an older program can never run again.
    the format in their data directories. From then on an older program refuses to start there. SERVING_FORMAT needs no
    request: a node records it at its start, and asks the other stores to do the same.
 3. When all directories have the format, the leader proposes RaiseFormat. The directories of a new cluster have the
-   newest format from the beginning, so a new cluster skips step 2. It does not wait for founders that have never
-   started.
+   newest format from the beginning, so a new cluster skips step 2. While a founder has never started, the cluster gets
+   only SERVING_FORMAT, because that founder may arrive with an older program.
 4. Workers accept the requests of the format when their manifest has learned that it is recorded.
 
 - The formats of directories and of the cluster never decrease. So an old report is still true, and a new leader or a
@@ -19,7 +19,8 @@ format is raised only when such an older program can never run again.
 - Every store that has not left must have the format. This includes a store without replicas, because it may get
   replicas later.
 - An older program cannot come back with another data directory, which would lack the raised format. Group 0 refuses to
-  let it join, and refuses to readmit it with an older image of a disk.
+  let it join, and refuses to readmit it with an older image of a disk. The nonces in the registry exclude a founder
+  with a new directory.
 """
 
 from collections.abc import Iterable

@@ -169,6 +169,8 @@ class FormatDriver:
             return None
         started = self._started_stores()
         data_format = common_format(started, self._heartbeats) if started else FIRST_FORMAT
+        if self._admits_new_directory():
+            data_format = min(data_format, SERVING_FORMAT)
         return RaiseFormat(data_format, self._stores()) if data_format > self._cluster else None
 
     def _note_problem(self, now_ms: int) -> None:
@@ -198,12 +200,18 @@ class FormatDriver:
     def _started_stores(self) -> tuple[StoreId, ...]:
         """All stores, except the founders that a new cluster does without (`node.found_without`).
 
-        Such a founder has no data directory, so it will create one with the version that it runs then.
+        Such a founder has no data directory, and does not keep the cluster from SERVING_FORMAT.
         """
         if not self._is_new_cluster or self._cluster >= SERVING_FORMAT:
             return self._stores()
         with_directory = dict(self._state.nonces())
         return tuple(one for one in self._stores() if one in with_directory or self._heartbeats.store(one))
+
+    def _admits_new_directory(self) -> bool:
+        """Whether a founder could still appear with a new data directory, because the registry lacks its nonce. No
+        request checks the version of such a founder, and it may know only SERVING_FORMAT."""
+        stores = self._stores()
+        return len(stores) > 1 and not dict(self._state.nonces()).keys() >= set(stores)
 
     def _learn(self, recorded: int) -> None:
         if recorded > max(self._cluster, self._format_at_start):

@@ -107,11 +107,32 @@ def test_an_upgraded_cluster_keeps_its_format_until_a_client_requests_a_higher_o
     assert cores.now_ms - began_ms < 6 * TICK_MS
 
 
-def test_a_new_cluster_gets_the_newest_format_without_a_founder_that_has_never_started() -> None:
+def without_founder_3() -> Cores:
+    """A new cluster that serves, although store 3 has never started."""
     cores = founded(1, 2)
-    cores.until(lambda: recorded(cores) == {8})
+    report_workers(cores, 1, 2)
+    cores.until(lambda: recorded(cores) == {7})
+    cores.run(ABSENT_MS)
+    assert recorded(cores) == {7}
+    return cores
+
+
+def test_a_new_cluster_gets_the_newest_format_when_its_last_founder_has_started() -> None:
+    cores = without_founder_3()
+    assert request(cores, by_operator=True) == FormatTooLow(8, silent=(StoreId(3),))
     cores.start(3)
     cores.until(lambda: recorded(cores) == {8}, within_ms=1500)
+    assert len(cores.core(1).machine.state.nonces()) == 3
+
+
+def test_a_late_founder_with_an_older_version_finds_a_format_that_it_knows() -> None:
+    cores = without_founder_3()
+    cores.nodes[3].data_format = 7
+    cores.start(3)
+    report_workers(cores, 3, known=7)
+    cores.run(1500)
+    assert recorded(cores) == {7}
+    assert request(cores, by_operator=True) == FormatTooLow(8, outdated=(StoreId(3),))
 
 
 def test_directories_of_the_first_format_reach_the_serving_format_although_they_are_held() -> None:

@@ -1,10 +1,12 @@
-"""Builds a Debian package of NoKV with its dependencies and its interpreter. Needs dpkg-deb and micromamba.
+"""Builds a Debian package of NoKV with its dependencies and its interpreter. Needs dpkg-deb and micromamba, and a C
+compiler unless it gets a wheel.
 
     python ops/debian/build.py DIRECTORY [--wheel FILE]      writes nokv_VERSION_ARCH.deb
 
-Contents: /usr/bin/{nokv,nokv-node}; /usr/lib/nokv/site with NoKV and its dependencies as installed in this environment;
-/usr/lib/nokv/python; systemd units for a node and a backup, which are disabled; their settings in /etc/nokv as
-conffiles; manual pages and completions. The unit of the node creates /var/lib/nokv for the data.
+Contents: /usr/bin/{nokv,nokv-node}; /usr/lib/nokv/site with NoKV, its compiled modules, and its dependencies as
+installed in this environment; /usr/lib/nokv/python; systemd units for a node and a backup, which are disabled; their
+settings in /etc/nokv as conffiles; manual pages and completions. The unit of the node creates /var/lib/nokv for the
+data.
 
 The interpreter and the dependencies are included because those of Debian are older than pyproject.toml requires.
 """
@@ -13,9 +15,11 @@ import argparse
 import gzip
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from importlib import metadata
 from pathlib import Path
@@ -94,7 +98,7 @@ Version: {version}
 Section: database
 Priority: optional
 Architecture: {architecture}
-Depends: libc6, ca-certificates
+Depends: libc6 (>= {glibc}), ca-certificates
 Recommends: systemd
 Installed-Size: {kib}
 Maintainer: The NoKV developers <nokv@localhost>
@@ -131,8 +135,8 @@ fi
 """
 
 
-def build(directory: Path, *, level: int = 6, wheel: Path | None = None) -> Path:
-    """Build the package in `directory` and return its path. `level`: compression level, 0 to 9.
+def build(directory: Path, wheel: Path, *, level: int = 6) -> Path:
+    """Build the package of a wheel in `directory` and return its path. `level`: compression level, 0 to 9.
 
     Raises:
         subprocess.CalledProcessError: micromamba or dpkg-deb failed.
@@ -168,13 +172,19 @@ def fitting_wheel(argument: str) -> Path:
     return wheel
 
 
-def add_nokv(site: Path, wheel: Path | None) -> None:
-    """Add NoKV from a wheel, or else as pure Python from this source tree."""
-    if wheel is None:
-        shutil.copytree(ROOT / OURS, site / OURS, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
-    else:
-        with ZipFile(wheel) as archive:
-            archive.extractall(site)
+def compile_wheel(directory: Path) -> Path:
+    """Build the wheel with compiled modules of this source tree in an empty directory. Exits if that fails."""
+    command = [sys.executable, ROOT / "ops/wheel/build.py", directory]
+    if exit_code := subprocess.run(command, check=False, stdout=sys.stderr).returncode:
+        sys.exit(exit_code)
+    (wheel,) = directory.iterdir()
+    return wheel
+
+
+def add_nokv(site: Path, wheel: Path) -> None:
+    """Add the files of NoKV's wheel."""
+    with ZipFile(wheel) as archive:
+        archive.extractall(site)
 
 
 def add_dependencies(site: Path) -> None:
@@ -297,6 +307,7 @@ def add_control(stage: Path) -> None:
     control = CONTROL.format(
         version=debian_version(nokv.__version__),
         architecture=architecture(),
+        glibc=needed_glibc(stage),
         kib=size // 1024,
     )
     directory = stage / "DEBIAN"
@@ -307,6 +318,13 @@ def add_control(stage: Path) -> None:
     for path in (stage, *stage.rglob("*")):
         if not path.is_symlink():  # some files of the interpreter come writable for their group
             path.chmod(0o755 if path.is_dir() else path.stat().st_mode & 0o755)
+
+
+def needed_glibc(stage: Path) -> str:
+    """The oldest glibc that has the symbols of all libraries. For compiled modules, it depends on the build machine."""
+    libraries = (path for path in stage.rglob("*.so*") if path.is_file(follow_symlinks=False))
+    minors = (int(minor) for path in libraries for minor in re.findall(rb"\0GLIBC_2\.(\d+)", path.read_bytes()))
+    return f"2.{max(minors)}"
 
 
 def architecture() -> str:
@@ -332,10 +350,11 @@ def zipped(path: Path) -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description="Build a Debian package of NoKV.")
     parser.add_argument("directory", type=Path, help="where to write it")
-    parser.add_argument("--wheel", type=fitting_wheel, help="take NoKV from this compiled wheel [default: pure Python]")
+    parser.add_argument("--wheel", type=fitting_wheel, help="take NoKV from this wheel [default: compile the sources]")
     options = parser.parse_args()
     os.umask(0o022)
     for program in ("dpkg-deb", "micromamba"):
         if shutil.which(program) is None:
             parser.error(f"{program} was not found: install it")
-    print(build(options.directory, wheel=options.wheel))
+    with tempfile.TemporaryDirectory(prefix="nokv-wheel-") as scratch:
+        print(build(options.directory, options.wheel or compile_wheel(Path(scratch))))

@@ -3,12 +3,18 @@
 #   docker run -p 127.0.0.1:6658:6658 -v nokv:/var/lib/nokv nokv start --data-dir /var/lib/nokv/data \
 #       --listen 0.0.0.0:6658 --advertise 127.0.0.1:6658 --insecure-bind
 FROM python:3.15-slim AS build
+RUN apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev
 WORKDIR /src
 # Dockerfile.dockerignore lists the files.
 COPY . .
-# For compiled modules: --build-arg WHEEL=dist/compiled/FILE.whl. pip refuses a wheel for another Python or platform.
+# --build-arg WHEEL=dist/compiled/FILE.whl saves the compilation. pip refuses a wheel for another Python or platform.
 ARG WHEEL
 RUN python -m venv /opt/nokv && /opt/nokv/bin/pip install --no-cache-dir "${WHEEL:-.}[redis,s3]"
+# build.py checks the compiled modules by importing them, so it needs the dependencies that are installed above.
+RUN if [ -z "$WHEEL" ]; then \
+        /opt/nokv/bin/python ops/wheel/build.py /src/wheel && \
+        /opt/nokv/bin/pip install --no-cache-dir --no-deps --force-reinstall /src/wheel/*.whl; \
+    fi
 
 FROM python:3.15-slim
 RUN useradd --system --uid 6658 --home-dir /var/lib/nokv --create-home nokv

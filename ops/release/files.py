@@ -7,6 +7,8 @@ pip would prefer a compiled wheel, so these stay out of the index. The container
 """
 
 import hashlib
+import json
+import os
 import shlex
 import shutil
 import subprocess
@@ -17,6 +19,9 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final
 from zipfile import ZipFile
+
+from packaging.tags import sys_tags
+from packaging.utils import parse_wheel_filename
 
 from nokv.testing.ports import PortLease
 from ops.cluster_tests.program import log_to_stderr as log
@@ -66,7 +71,7 @@ def build(directory: Path, interpreters: Sequence[str]) -> list[Path]:
             _try_wheel(
                 interpreter, compiled_wheel(interpreter, wheel, downloads), WITH_NODE, work / f"compiled-{number}"
             )
-        _build_debian_package(wheel, downloads, work / "debian")
+        _build_debian_package(downloads, work / "debian")
 
         _write_checksums(work / "files", downloads / "SHA256SUMS")
         shutil.copytree(work / "files", directory, dirs_exist_ok=True)
@@ -76,7 +81,7 @@ def build(directory: Path, interpreters: Sequence[str]) -> list[Path]:
 def _check_needs(directory: Path, interpreters: Sequence[str]) -> None:
     if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
         raise ReleaseError(f"{directory} is not empty, and older files must not be published: remove it")
-    for program in ("dpkg-deb", "micromamba", *interpreters):
+    for program in ("dpkg-deb", "micromamba", os.environ.get("CC", "cc"), *interpreters):
         if shutil.which(program) is None:
             raise ReleaseError(f"{program} was not found: install it")
 
@@ -116,9 +121,12 @@ def _try_client_wheel(wheel: Path, work: Path) -> None:
     _try_wheel(sys.executable, renamed, CLIENT_ONLY, work / "environment")
 
 
-def _build_debian_package(wheel: Path, downloads: Path, unpacked: Path) -> None:
+def _build_debian_package(downloads: Path, unpacked: Path) -> None:
+    """The package takes the compiled wheel for this interpreter. If there is none, its build compiles the modules."""
     log("building the Debian package")
-    _run(sys.executable, ROOT / "ops/debian/build.py", downloads, "--wheel", wheel, is_quiet=True)
+    fitting = [one for one in downloads.glob("*.whl") if not parse_wheel_filename(one.name)[-1].isdisjoint(sys_tags())]
+    options = ("--wheel", fitting[0]) if fitting else ()
+    _run(sys.executable, ROOT / "ops/debian/build.py", downloads, *options, is_quiet=True)
     (package,) = downloads.glob("*.deb")
     _run("dpkg-deb", "--extract", package, unpacked)
     _try_debian_commands(unpacked / "usr/bin", unpacked.with_name("debian-node"))
@@ -132,6 +140,7 @@ def _try_debian_commands(commands: Path, work: Path) -> None:
     node, data = (*bare, commands / "nokv-node"), (*bare, commands / "nokv")
     _check_version(*node)
     _check_version(*data)
+    _check_compiled(*node)
 
     with closing(PortLease(3)) as lease:
         client, peer, redis = (f"127.0.0.1:{port}" for port in lease.ports)
@@ -152,6 +161,12 @@ def _check_version(*command: str | Path) -> None:
     printed = subprocess.run([*command, "--version"], stdout=subprocess.PIPE, text=True, check=True).stdout
     if version_in(ROOT) not in printed.split():
         raise ReleaseError(f"{command[-1]} prints {printed.strip()!r} instead of the version {version_in(ROOT)}")
+
+
+def _check_compiled(*command: str | Path) -> None:
+    printed = subprocess.run([*command, "version", "--json"], stdout=subprocess.PIPE, check=True).stdout
+    if (modules := json.loads(printed)["modules"]) != "compiled":
+        raise ReleaseError(f"the modules of {command[-1]} are {modules} instead of compiled")
 
 
 def _write_checksums(root: Path, path: Path) -> None:

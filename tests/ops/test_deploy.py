@@ -458,7 +458,7 @@ def test_the_container_runs_the_node_directly_and_without_privileges() -> None:
     assert any(line.startswith("HEALTHCHECK") for line in lines) and not any("/readyz'" in line for line in lines)
     copied = [word for line in lines if line.startswith("COPY") and "--from" not in line for word in line.split()[1:-1]]
     copied.remove(".")
-    copied += ["pyproject.toml", "README.md", "LICENSE", "nokv"]  # what pip needs of "."
+    copied += ["pyproject.toml", "README.md", "LICENSE", "nokv", "ops/wheel"]  # what the compiled wheel needs of "."
     assert all((ROOT / name).exists() for name in copied), copied
     needed = (OPS / "docker" / "Dockerfile.dockerignore").read_text().splitlines()
     assert {f"!{name}" for name in copied} <= set(needed)

@@ -1,6 +1,8 @@
 """Manual pages and the Debian package."""
 
 import argparse
+import json
+import re
 import shutil
 import subprocess
 import sys
@@ -15,7 +17,7 @@ from packaging.version import Version
 import nokv
 from nokv.runtime import exit_codes
 from nokv.testing.ports import PortLease
-from ops.debian.build import add_nokv, fitting_wheel
+from ops.debian.build import add_nokv, fitting_wheel, needed_glibc
 
 ROOT = Path(__file__).parents[2]
 DPKG = shutil.which("dpkg-deb")
@@ -122,10 +124,17 @@ def test_the_debian_package_refuses_a_wheel_that_does_not_fit(tmp_path: Path, na
         fitting_wheel(str(tmp_path / name))
 
 
+def test_the_debian_package_needs_the_newest_glibc_that_a_library_names(tmp_path: Path) -> None:
+    (tmp_path / "libz.so.1").write_bytes(b"\0GLIBC_2.2.5\0GLIBC_2.4\0GLIBCXX_3.4.40\0")
+    (tmp_path / "nokv__mypyc.so").write_bytes(b"\0GLIBC_2.14\0GLIBC_2.38\0")
+    assert needed_glibc(tmp_path) == "2.38"
+
+
 @pytest.mark.soak
 @pytest.mark.skipif(DPKG is None or MICROMAMBA is None, reason="dpkg-deb or micromamba is not installed")
 def test_the_debian_package_is_complete_and_runs(tmp_path: Path) -> None:
-    run(sys.executable, "-c", BUILD, ROOT / "ops/debian", tmp_path / "made")
+    run(sys.executable, ROOT / "ops/wheel/build.py", tmp_path / "wheel", "--packages", "raft")
+    run(sys.executable, "-c", BUILD, ROOT / "ops/debian", tmp_path / "made", *(tmp_path / "wheel").iterdir())
     (package,) = (tmp_path / "made").iterdir()
     listed = {line.split(maxsplit=5)[5].split(" -> ")[0]: line for line in run("dpkg-deb", "-c", package).splitlines()}
     assert [name for name in WANTED.split() if name not in listed] == []
@@ -136,7 +145,7 @@ def test_the_debian_package_is_complete_and_runs(tmp_path: Path) -> None:
     assert listed["./usr/bin/nokv-node"].startswith("-rwxr-xr-x")
     assert listed["./etc/nokv/backup.env"].startswith("-rw-------")
     control = run("dpkg-deb", "-f", package)
-    assert "Depends: libc6, ca-certificates\n" in control
+    assert re.search(r"Depends: libc6 \(>= 2\.\d+\), ca-certificates\n", control)
     version = run("dpkg-deb", "-f", package, "Version").strip()
     run("dpkg", "--compare-versions", version, "le", Version(nokv.__version__).base_version)
     assert package.name.startswith(f"nokv_{version}_")
@@ -152,6 +161,7 @@ def test_the_debian_package_is_complete_and_runs(tmp_path: Path) -> None:
     environ = {"PATH": str(tmp_path), "HOME": str(tmp_path)}
     said = run(root / "usr/bin/nokv-node", "version", "--json", environ=environ)
     assert '"nokv"' in said
+    assert json.loads(said)["modules"] == "compiled"
     settings = root / "etc/nokv/nokv.toml"
     settings.write_text(settings.read_text().replace("store_id = 0", "store_id = 1"))
     run(root / "usr/bin/nokv-node", "config", "check", settings)
@@ -177,5 +187,5 @@ BUILD = """
 import pathlib, sys
 sys.path.insert(0, sys.argv[1])
 import build
-build.build(pathlib.Path(sys.argv[2]), level=1)
+build.build(pathlib.Path(sys.argv[2]), pathlib.Path(sys.argv[3]), level=1)
 """

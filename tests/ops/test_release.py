@@ -108,7 +108,7 @@ def test_a_step_after_the_last_one_says_that_the_next_version_has_begun(root: Pa
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1200)
 @pytest.mark.skipif(not shutil.which("dpkg-deb") or not (ROOT / ".git").exists(), reason="needs dpkg-deb and a clone")
 def test_all_files_of_a_release_are_built_and_work(tmp_path: Path) -> None:
     built = files.build(tmp_path, [])

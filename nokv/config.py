@@ -246,8 +246,8 @@ class RaftSection(Struct, frozen=True, forbid_unknown_fields=True):
     hibernate_ticks: Annotated[int, Traits(may_be_zero=True)] = 30
     """0: regions without requests send heartbeats all the time. Otherwise they send none, that is, they hibernate."""
     lease_drift_ms: Annotated[int, Traits(may_be_zero=True)] = 100
-    """Safety margin of leader leases for clock drift and scheduling delays. A lease lasts for the election timeout
-    minus one tick, at most 900 ms, minus this margin."""
+    """Safety margin of leases for clock drift and scheduling delays. A leader lease lasts for the election timeout
+    minus one tick, at most 900 ms, minus this margin. A lease on a table's definition loses it once for each second."""
     leases: bool = True
     """Leaders answer reads and issue timestamps under a lease. false: they ask a quorum each time and trust no clock.
     Use that on virtual machines that are paused from outside, for example by snapshots and live migration: their clocks

@@ -23,6 +23,7 @@ from nokv.mvcc.scan import scan
 from nokv.mvcc.scan_index.range_index import RangeIndex
 from nokv.mvcc.sequence import write_sequence
 from nokv.mvcc.two_phase.commit import commit
+from nokv.mvcc.two_phase.lease import write_lease
 from nokv.mvcc.two_phase.prewrite import prewrite
 from nokv.mvcc.two_phase.prewrite_updates import prewrite_updates
 from nokv.mvcc.two_phase.resolve import resolve
@@ -48,6 +49,7 @@ from nokv.proto.kv import (
     GcRequest,
     GetRequest,
     KvReply,
+    LeaseCommand,
     LookupRequest,
     OnePhaseRequest,
     PrewriteRequest,
@@ -111,6 +113,8 @@ def evaluate(
             )
         case SequenceRequest():
             return write_sequence(engine, request, commit_ts=commit_ts, region_end=region_end, safe_point=safe_point)
+        case LeaseCommand():
+            return write_lease(engine, request, safe_point=safe_point)
         case PrewriteUpdatesRequest():
             return prewrite_updates(engine, request, commit_ts=commit_ts, limits=limits, safe_point=safe_point)
         case PrewriteRequest():

@@ -7,7 +7,6 @@ a locked change is visible. So a lookup at LATEST must be repeated with a timest
 expires, or if the result is incomplete and the client could not read the rest.
 """
 
-from collections.abc import Mapping
 from typing import Final, Protocol
 
 from nokv.mvcc.limits import Limits
@@ -47,9 +46,10 @@ class Leaders(Protocol):
 
     group: int
 
-    @property
-    def value_leases(self) -> Mapping[bytes, ValueLease]: ...
     def issued_ts(self) -> Ts: ...
+    def value_lease(self, key: bytes, ts: Ts) -> ValueLease | None:
+        """The lease that has the value of a key at `ts`, or None. LATEST means the present moment."""
+
     def join(self, key: bytes, ts: Ts) -> Region | None:
         """Begin a read at `ts` in the region of a key, and return the region.
 
@@ -119,8 +119,8 @@ def lookup(
             if start <= key and (not end or key < end):
                 break
         else:
-            lease = leaders.value_leases.get(key) if leaders is not None and key == request.stable else None
-            if lease is not None and lease.since <= ts < lease.until:
+            lease = leaders.value_lease(key, ts) if leaders is not None and key == request.stable else None
+            if lease is not None:
                 values[key], changed_ts, leased_until = lease.value, max(changed_ts, lease.since), lease.until
                 continue
             if leaders is None or (region := leaders.join(key, ts)) is None:

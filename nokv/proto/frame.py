@@ -217,6 +217,10 @@ class Kind(IntEnum):
     COMPACTION = 126
     """A request for a compaction to a worker, or its report to the manifest (compaction.py)."""
 
+    # -- only in the logs of regions: from 128
+    KV_LEASE = 128
+    """A region's leader locks a key for a value lease (kv.LeaseCommand)."""
+
 
 class Plane(IntEnum):
     """The origin of a message. The three planes have different levels of trust."""

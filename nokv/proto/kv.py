@@ -526,6 +526,16 @@ class PrewriteUpdatesReply(PrewriteReply, frozen=True):
     first_expiry: tuple[int, bytes] | None = None
 
 
+class LeaseCommand(PrewriteRequest, frozen=True):
+    """The prewrite of a pinned lock on the primary (nokv.mvcc.two_phase.lease). Needs data format 8.
+
+    It takes the place of the lease whose start_ts is `replaces`. Only a region's leader proposes this command, and no
+    client can send it.
+    """
+
+    replaces: Ts = Ts(0)
+
+
 class CommitRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """The second phase of a commit, for keys of one region."""
 
@@ -990,7 +1000,8 @@ REPLY_DECODERS: Final[dict[int, msgspec.msgpack.Decoder[KvReply]]] = {
 }
 WRITE_DECODERS: Final[dict[int, msgspec.msgpack.Decoder[WriteRequest]]] = {
     kind: msgspec.msgpack.Decoder(REQUEST_OF[kind]) for kind in sorted(WRITE_KINDS)
-}
+} | {Kind.KV_LEASE: msgspec.msgpack.Decoder(LeaseCommand)}
+"""The decoders of all commands in the log of a region."""
 
 
 # ---- integers in values ---------------------------------------------------------------------------------------------

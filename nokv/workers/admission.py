@@ -58,7 +58,7 @@ from nokv.proto.stats import Problem
 from nokv.workers.base.pending_request import PendingRequest
 from nokv.workers.fairness.costs import SMALL_COST_MAX
 from nokv.workers.fairness.reply_budget import Allowance
-from nokv.workers.gc.lock_cleanup import sparing_large_commits
+from nokv.workers.gc.lock_cleanup import sparing_locks
 from nokv.workers.gc.old_versions import LARGE_BYTES
 from nokv.workers.metrics.watchers import Watchers
 from nokv.workers.policies.contention import ContentionPolicy
@@ -374,7 +374,7 @@ class Admission:
         if isinstance(request, PrewriteRequest):
             command = self._timestamps.prewrite_command(write, request)
         elif type(request) is CheckTxnStatusRequest:
-            check = sparing_large_commits(request, write.replica, self._host.undecided, write.now_ms)
+            check = sparing_locks(request, write.replica, self._host.undecided, self._host.pinned_locks, write.now_ms)
             command = encode(frame.kind, frame.request_id, frame.region_id, encode_body(check))
         else:
             command = frame.whole

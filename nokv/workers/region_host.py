@@ -33,6 +33,7 @@ from nokv.workers.region_changes.coordinator import Operation, RegionChanges
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.states import Activity, State
 from nokv.workers.replica_host import READS_PASS_MS, ReplicaHost
+from nokv.workers.state.pinned_locks import PinnedLocks
 from nokv.workers.state.state_machine import RegionStateMachine
 from nokv.workers.state.stored_state import stored_region
 from nokv.workers.state.undecided import UndecidedTxns
@@ -74,8 +75,10 @@ class RegionHost(ReplicaHost):
             StoreId(config.node.store_id), worker_id, incarnation, self.replicas, self.touch
         )
         self.group = worker_id + 1 if config.raft.leases else 0  # see Leaders
-        self.value_leases: Final[dict[bytes, ValueLease]] = {}
-        """The last lease on each key that this worker has got (value_leases.py)."""
+        self.value_leases: Final[dict[bytes, tuple[ValueLease, int]]] = {}
+        """The last lease on each key that this worker has got, and the time until which the lease holds without a
+        timestamp (value_leases.py)."""
+        self.pinned_locks: Final = PinnedLocks(engine, lambda: self.checkpoint.blocks_engine, clock_ms)
         self.undecided: Final = UndecidedTxns(engine, lambda: self.checkpoint.blocks_engine)
         self.search: Final = Search(buckets_of(engine))
         self._led: Final = RouteTable()
@@ -172,6 +175,16 @@ class RegionHost(ReplicaHost):
             self._update_led()
         return self._led.lookup(key) is not None
 
+    def value_lease(self, key: bytes, ts: Ts) -> ValueLease | None:
+        """See Leaders. As in `join`, a pause after the check of the clock does no harm."""
+        if (held := self.value_leases.get(key)) is None:
+            return None
+        lease, certain_until_ms = held
+        if ts != LATEST:
+            return lease if lease.since <= ts < lease.until else None
+        # The reply says that later writes commit above `issued_ts`. The lease promises that only below its `until`.
+        return lease if self._clock_ms() < certain_until_ms and self.issued.limit_ts < lease.until else None
+
     def issued_ts(self) -> Ts:
         """See Leaders."""
         return self.issued.passed_ts()
@@ -260,6 +273,7 @@ class RegionHost(ReplicaHost):
         self._update_led()  # drops the references to stopped replicas, so that their memory is freed
         self.write_timestamps.tick(self.effects, now_ms)
         self.issued.tick(self.effects, now_ms)
+        self.pinned_locks.tick(now_ms)
 
     def _ticking(self, now_ms: int, ticks: int) -> Iterable[Replica]:
         replicas = self.hibernation.tick(self.effects, now_ms, ticks)

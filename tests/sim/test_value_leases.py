@@ -15,6 +15,8 @@ from nokv.mvcc.key_state import read_lock
 from nokv.proto.control import HelloReply
 from nokv.proto.frame import VERSION, Kind, split
 from nokv.proto.replication.link import FROM_CLIENT
+from nokv.workers.replica.reads import PendingRead
+from nokv.workers.replica.replica import Replica
 from nokv.workers.transactions.value_leases import LEASE_MS
 from nokv.workers.worker import Worker
 from tests.sim.environment.loop import US_PER_S
@@ -121,6 +123,24 @@ def test_lookups_alone_get_a_lease_and_leave_no_lock(run: Any) -> None:
         assert shop.requests == {(False, Kind.KV_LOOKUP): 50}
 
     run(scenario)
+
+
+def test_lookups_take_no_timestamp_while_they_renew_their_lease(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(shop: Shop) -> None:
+        await shop.use(table := table_of(shop.admin, "a"), 1)
+        monkeypatch.setattr(Replica, "offer_unstamped", counting)
+        for _ in range(60):
+            assert await table.find("a", 1, 0).first()
+            await asyncio.sleep(0.05)
+
+    def counting(replica: Replica, read: PendingRead) -> object:
+        stamped.append(read)
+        return offer(replica, read)
+
+    stamped: list[PendingRead] = []
+    offer = Replica.offer_unstamped
+    run(scenario)
+    assert len(stamped) <= 1
 
 
 def test_few_lookups_take_no_lease(run: Any) -> None:

@@ -1,6 +1,7 @@
 """Checks the state inside the cluster, during the run and after healing:
 
 - A Raft group has at most one leader in each term, and no new leader while an earlier leader has a lease.
+- A definition is locked as long as any worker may use its value lease without a timestamp.
 - The applied index is never above the commit index, and all replicas apply the same entry at each index.
 - A restarted replica still has the votes and entries that it has acknowledged.
 - Replicas with the same applied index have equal data and equal descriptions of their region.
@@ -17,6 +18,7 @@ from typing import Final
 
 from nokv.config import GcSection
 from nokv.mvcc.garbage import survey
+from nokv.mvcc.key_state import read_lock
 from nokv.mvcc.records import decode_lock
 from nokv.proto.frame import Kind, split
 from nokv.proto.ids import GROUP_ZERO, LogIndex
@@ -29,12 +31,14 @@ from nokv.storage.sizes.buckets import Buckets
 from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.replica import Replica
 from nokv.workers.state.garbage_map import GarbageMap
+from nokv.workers.transactions.value_leases import is_lease
 from tests.server.control.builders import snapshot_of
 from tests.server.storage.sizes.true_changes import missed_by_summaries
 from tests.server.storage.sizes.true_size import true_size
 from tests.sim.cluster import Cluster
 from tests.sim.environment.loop import US_PER_S
 from tests.sim.environment.process import LoopProcess
+from tests.sim.faults.value_leases import trusted_keys
 
 LOOK_EVERY_US: Final = US_PER_S
 NEW_REGION_CHECK_US: Final = 500
@@ -61,6 +65,8 @@ class Watch:
         self._votes: dict[tuple[int, int], tuple[int, int]] = {}
         self._acks: dict[tuple[int, int], tuple[int, int]] = {}
         self._applied: dict[tuple[int, int], int] = {}
+        self._newest_applied: dict[int, int] = {}
+        self._has_value_leases = False
         self.compared = 0
         cluster.net.on_peer_message = self._note_sent
         cluster.after_turn = self._note_turn
@@ -72,7 +78,9 @@ class Watch:
 
     def _note_turn(self, process: LoopProcess) -> None:
         seen_applied = process.seen_applied
-        for peer in process.core.host.replicas.values():
+        host = process.core.host
+        self._has_value_leases |= isinstance(host, RegionHost) and bool(host.value_leases)
+        for peer in host.replicas.values():
             seen = seen_applied.get(peer.region_id)
             if seen is None:
                 self._check_promises(peer)
@@ -81,6 +89,9 @@ class Watch:
             if seen != peer.applied:
                 self._check_entries(peer, peer.applied - 1 if seen is None else seen)
                 seen_applied[peer.region_id] = peer.applied
+                if peer.applied > self._newest_applied.get(peer.region_id, 0):
+                    self._newest_applied[peer.region_id] = peer.applied
+                    self._check_value_leases(process, peer)
             if peer.leads:
                 term = (peer.region_id, peer.term)
                 if term not in self._leaders:
@@ -107,6 +118,16 @@ class Watch:
                 raise Broken(
                     f"r{replica.region_id} peer {elected.peer_id} is elected during the lease of {replica.peer_id}"
                 )
+
+    def _check_value_leases(self, process: LoopProcess, replica: Replica) -> None:
+        """Check that the newest state of a region has a lock for each lease that a worker's clock still allows."""
+        if not self._has_value_leases or replica.region_id == GROUP_ZERO or replica.frozen:
+            return
+        if process.core.host.checkpoint.blocks_engine:
+            return
+        for store_id, key in trusted_keys(self._cluster):
+            if replica.region.covers(key) and not ((lock := read_lock(process.core.engine, key)) and is_lease(lock)):
+                raise Broken(f"the lease on {key!r} of n{store_id} has no lock in r{replica.region_id}")
 
     def _check_entries(self, replica: Replica, seen: int) -> None:
         """Check that the entries that a replica has applied since `seen` are those that other replicas have applied at

@@ -18,7 +18,7 @@ from nokv.mvcc.records import decode_commit, decode_lock, decode_txn_record
 from nokv.proto.frame import DECODE_ERRORS, Kind, trace_text
 from nokv.proto.ids import LogIndex, RegionId, Ts, WorkerId, physical_ms
 from nokv.proto.kv import (
-    REQUEST_DECODERS,
+    WRITE_DECODERS,
     AtomicRequest,
     BatchRollbackRequest,
     CommitRequest,
@@ -277,7 +277,7 @@ def _commands_for(entry: Entry, key: bytes) -> Iterator[tuple[Ts, str]]:
         if entry.type is not EntryType.NORMAL or not entry.data or decode_origin(entry.data).marker != COMMANDS:
             return
         for commit_ts, frame in commands_of(entry.data):
-            request = REQUEST_DECODERS[frame.kind].decode(frame.body)
+            request = WRITE_DECODERS[frame.kind].decode(frame.body)
             what = _effect(request, key)
             if what:
                 yield commit_ts or getattr(request, "start_ts", Ts(0)), f"{what} by {Kind(frame.kind).name}"

@@ -10,6 +10,7 @@ Grammar (integers big-endian; nokv.storage.keys has the keys)::
                                                                 with EXPIRES, value_ttl_ms is the expiry itself
                                    | UPDATE 0x40                kind PUT, format 2: the value is the result of an update
                                    | CLOSED 0x80                format 6: readers cannot raise min_commit_ts any more
+                                   | PINNED 0x01                kind LOCK, format 8: only the leader may end this lease
     WRITE   key@commit_ts  commit := head u8  start_ts u64  [expire_ms u64]  tail
                            head   := kind | INLINE 0x04 | RAISED 0x08 | EXPIRES 0x10
                            tail   := value                      kind PUT with INLINE
@@ -45,7 +46,9 @@ _RAISED: Final = 0x08
 _FIXED: Final = 0x20
 _UPDATE: Final = 0x40
 _CLOSED: Final = 0x80
-_PUT_LOCK_BITS: Final = _INLINE | _RAISED | EXPIRES | _FIXED | _UPDATE
+_PINNED: Final = 0x01
+_LOCK_BITS: Final = (_CLOSED | _INLINE | _RAISED | EXPIRES | _FIXED | _UPDATE, _CLOSED, _CLOSED | _PINNED)
+"""The flags that a lock may have, by its kind."""
 _HEAD_BITS: Final = _KIND_MASK | _INLINE | _RAISED | EXPIRES
 
 _LOCK: Final = struct.Struct(">BBQIQIH")
@@ -72,6 +75,7 @@ def encode_lock(lock: LockRecord) -> bytes:
     flags = (0 if lock.value is None else _INLINE) | (EXPIRES if lifetime else 0)
     flags |= (_RAISED if lock.raised else 0) | (_FIXED if lock.value_expire_ms else 0)
     flags |= (_UPDATE if lock.is_update else 0) | (_CLOSED if lock.is_closed else 0)
+    flags |= _PINNED if lock.is_pinned else 0
     head = _LOCK.pack(
         lock.kind, flags, lock.start_ts, lock.ttl_ms, lock.min_commit_ts, lock.txn_size, len(lock.primary)
     )
@@ -92,7 +96,7 @@ def decode_lock(raw: bytes) -> LockRecord:
     inline = flags & _INLINE
     expires = flags & EXPIRES
     value_at = primary_end + (_U64.size if expires else 0)
-    known = kind < len(_KINDS) and not flags & ~(_CLOSED | (_PUT_LOCK_BITS if kind == WriteKind.PUT else 0))
+    known = kind < len(_KINDS) and not flags & ~_LOCK_BITS[kind]
     if not known or len(raw) < value_at or (not inline and len(raw) > value_at):
         raise InconsistentDataError(f"lock record {raw[:64].hex()} has an unknown format")
     value_ttl_ms = int.from_bytes(raw[primary_end:value_at]) if expires else 0
@@ -116,6 +120,7 @@ def decode_lock(raw: bytes) -> LockRecord:
         raised,
         is_update,
         bool(flags & _CLOSED),
+        bool(flags & _PINNED),
     )
 
 

@@ -52,6 +52,9 @@ class LockRecord(Struct, frozen=True, gc=False):
 
     `is_closed` needs format 6. It says that the lock's owner is fetching its commit timestamp, so readers may no longer
     raise min_commit_ts.
+
+    `is_pinned` needs format 8. It says that the lock is a lease that only the region's leader may end
+    (two_phase/lease.py).
     """
 
     kind: WriteKind
@@ -66,6 +69,7 @@ class LockRecord(Struct, frozen=True, gc=False):
     raised: bool = False
     is_update: bool = False
     is_closed: bool = False
+    is_pinned: bool = False
 
     @property
     def may_be_pushed(self) -> bool:

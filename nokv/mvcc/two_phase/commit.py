@@ -56,6 +56,8 @@ def commit(engine: Engine, request: CommitRequest, *, collected: Ts = NO_TS) -> 
         raw = engine.get(_LOCK, encoded)
         lock = None if raw is None else decode_lock(raw)
         if lock is not None and lock.start_ts == request.start_ts:
+            if lock.is_pinned:
+                return locked_error(key, lock)
             if (low := check_commit_ts(key, lock, request.commit_ts)) is not None:
                 return low
             ready.append((encoded, lock))

@@ -3,7 +3,7 @@ locks on other keys. A reader that finds the lock of a crashed client asks the p
 (txn_status.py) and then resolves the locks. Clients also use ResolveLock for their own transactions, many at once.
 
 - Keys without a lock of the transaction are skipped and get no rollback record. The reply counts only the locks that
-  this request committed or rolled back.
+  this request committed or rolled back. Pinned locks are skipped too (lease.py).
 - A request reads a bounded number of locks and returns the key at which the next request continues.
 - A request resolves all locks that it has found. But if one commit timestamp is too low, it resolves no lock.
 """
@@ -66,7 +66,7 @@ def _find(reader: Reader, decided: TxnOutcome, held: Held) -> None:
     for key in decided.keys:
         encoded = encode_key(key)
         raw = reader.get(ColumnFamily.LOCK, encoded)
-        if raw is not None and (lock := decode_lock(raw)).start_ts == decided.start_ts:
+        if raw is not None and (lock := decode_lock(raw)).start_ts == decided.start_ts and not lock.is_pinned:
             held.setdefault(encoded, (key, lock, decided.commit_ts))
 
 
@@ -82,6 +82,6 @@ def _held_in(
         if visited >= visited_max:
             return held, decode_key(encoded)
         lock = decode_lock(raw)
-        if lock.start_ts == request.start_ts:
+        if lock.start_ts == request.start_ts and not lock.is_pinned:
             held[encoded] = decode_key(encoded), lock, request.commit_ts
     return held, b""

@@ -7,18 +7,18 @@ arrive after the rollback and must be refused, so a rollback leaves a record eve
   a commit record cannot overwrite each other, even if another transaction's commit_ts equals this start_ts.
 """
 
-from nokv.mvcc.key_state import ROLLED_BACK, outcome_of
+from nokv.mvcc.key_state import ROLLED_BACK, locked_error, outcome_of
 from nokv.mvcc.records import ROLLBACK_RECORD, LockRecord, decode_lock
-from nokv.proto.errors import AlreadyCommitted
+from nokv.proto.errors import AlreadyCommitted, KeyIsLocked
 from nokv.proto.ids import Ts
 from nokv.proto.kv import BatchRollbackReply, BatchRollbackRequest
 from nokv.storage.engine import ColumnFamily, Engine
 from nokv.storage.keys import encode_key, encode_ts
 
 
-def rollback(engine: Engine, request: BatchRollbackRequest) -> BatchRollbackReply | AlreadyCommitted:
-    """Roll the transaction back on all its keys. If the transaction is committed on one of these keys, no key is rolled
-    back.
+def rollback(engine: Engine, request: BatchRollbackRequest) -> BatchRollbackReply | AlreadyCommitted | KeyIsLocked:
+    """Roll the transaction back on all its keys. If the transaction is committed on one of these keys, or its lock is
+    pinned (lease.py), no key is rolled back.
 
     REQUIRES: validate(request) found nothing.
     """
@@ -29,6 +29,8 @@ def rollback(engine: Engine, request: BatchRollbackRequest) -> BatchRollbackRepl
         raw = engine.get(ColumnFamily.LOCK, encoded)
         lock = None if raw is None else decode_lock(raw)
         if lock is not None and lock.start_ts == request.start_ts:
+            if lock.is_pinned:
+                return locked_error(key, lock)
             held.append((encoded, lock))
             continue
         outcome = outcome_of(engine, encoded, request.start_ts)

@@ -72,6 +72,11 @@ class LeaseReply(Struct, frozen=True):
     lease: ValueLease | None = None
     left_ms: int = 0
     """About how long the lease still lasts."""
+    certain_ms: int = 0
+    """How long the key certainly stays locked in real time, whatever the oracle's time does. 0 promises nothing.
+
+    It is sent as `min_commit_ts`, which nodes of 0.10 ignore in a lease.
+    """
 
 
 TxnMessage = StatusInquiry | TxnStatus | CommitNotice | LeaseRequest | LeaseReply
@@ -108,7 +113,7 @@ def _from_request(body: PeerTxnStatusRequest) -> StatusInquiry | LeaseRequest:
 
 def _from_reply(body: PeerTxnStatusReply) -> TxnStatus | CommitNotice | LeaseReply:
     if body.lease is not None:
-        return LeaseReply(body.primary, body.start_ts, body.lease, body.lease_ms)
+        return LeaseReply(body.primary, body.start_ts, body.lease, body.lease_ms, body.min_commit_ts)
     if body.keys:
         return CommitNotice(body.start_ts, body.commit_ts, body.keys, body.is_forwarded)
     return TxnStatus(body.start_ts, body.primary, body.commit_ts, body.alive, body.min_commit_ts)
@@ -145,5 +150,7 @@ def _body_of(message: TxnMessage) -> PeerTxnStatusRequest | PeerTxnStatusReply:
             return PeerTxnStatusReply(start_ts, commit_ts, is_alive, primary, min_commit_ts=min_commit_ts)
         case CommitNotice(start_ts, commit_ts, keys, is_forwarded):
             return PeerTxnStatusReply(start_ts, commit_ts, keys=keys, is_forwarded=is_forwarded)
-        case LeaseReply(key, number, lease, left_ms):
-            return PeerTxnStatusReply(Ts(number), Ts(0), alive=True, primary=key, lease=lease, lease_ms=left_ms)
+        case LeaseReply(key, number, lease, left_ms, certain_ms):
+            return PeerTxnStatusReply(
+                Ts(number), Ts(0), alive=True, primary=key, lease=lease, lease_ms=left_ms, min_commit_ts=Ts(certain_ms)
+            )

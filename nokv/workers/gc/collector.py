@@ -106,7 +106,9 @@ class GarbageCollector(Job):
         self._replicas: Final = host.replicas
         self._used: Final = host.tracker.subscribe(Change.VISITED, Change.READ)
         self._garbage: Final = garbage_map_of(engine)
-        self.lock_cleanup: Final = LockCleanup(config, store_id, engine, host.replicas, host.touch, host.undecided)
+        self.lock_cleanup: Final = LockCleanup(
+            config, store_id, engine, host.replicas, host.touch, host.undecided, host.pinned_locks
+        )
 
         self.safe_points = SafePoints()
         """The decisions of group 0 that this node's manifest knows."""

@@ -36,6 +36,7 @@ from nokv.storage.keys import decode_key, encode_bounds
 from nokv.workers.base.effects import Effects, ask_control_plane
 from nokv.workers.replica.proposals import PendingWrite
 from nokv.workers.replica.replica import Replica
+from nokv.workers.state.pinned_locks import PinnedLocks
 from nokv.workers.state.undecided import OVERDUE_MS, UndecidedTxns
 
 QUERIES_MAX: Final = 256
@@ -86,15 +87,18 @@ def _meets_damage(replica: Replica, request: WriteRequest) -> bool:
     return replica.has_damaged_files and replica.damage_refusal(footprint_of(request)) is not None
 
 
-def sparing_large_commits(
-    request: CheckTxnStatusRequest, replica: Replica, undecided: UndecidedTxns, now_ms: int
+def sparing_locks(
+    request: CheckTxnStatusRequest, replica: Replica, undecided: UndecidedTxns, pinned: PinnedLocks, now_ms: int
 ) -> CheckTxnStatusRequest:
-    """Return the status check that the leader proposes for `request`.
+    """Return the status check that the leader proposes for `request`. Each status check must pass this function.
 
-    Within NEW_LEADER_MS, the check of a large transaction gets no `current_ts`, so that it cannot find the lock
-    expired.
+    A check without `current_ts` cannot find the lock expired. This spares a lease until its time is over, and a large
+    transaction within NEW_LEADER_MS.
     """
-    is_spared = now_ms < replica.timestamp_floor.received_ms + NEW_LEADER_MS and undecided.may_be_large(request.primary)
+    is_new = now_ms < replica.timestamp_floor.received_ms + NEW_LEADER_MS
+    is_spared = not pinned.may_expire(request.primary, request.lock_ts) or (
+        is_new and undecided.may_be_large(request.primary)
+    )
     return msgspec.structs.replace(request, current_ts=NO_TS) if is_spared else request
 
 
@@ -152,6 +156,7 @@ class LockCleanup:
         replicas: Mapping[RegionId, Replica],
         touch: Callable[[Replica], None],
         undecided: UndecidedTxns,
+        pinned: PinnedLocks,
     ) -> None:
         """`touch` includes a replica in the next pass of the loop."""
         self.config = config
@@ -160,6 +165,7 @@ class LockCleanup:
         self._replicas: Final = replicas
         self._touch: Final = touch
         self._undecided: Final = undecided
+        self._pinned: Final = pinned
 
         self._scans: dict[RegionId, _LockScans] = {}
         self.reply_addresses: set[bytes] = set()  # addresses of other regions' inquiries that have no reply yet
@@ -373,7 +379,7 @@ class LockCleanup:
         )
         if _meets_damage(replica, command):
             return False
-        command = sparing_large_commits(command, replica, self._undecided, now_ms)
+        command = sparing_locks(command, replica, self._undecided, self._pinned, now_ms)
         if not propose_command(replica, Kind.KV_CHECK_TXN_STATUS, command, now_ms, reply_address=address):
             return False
         self._touch(replica)

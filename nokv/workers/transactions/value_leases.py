@@ -8,8 +8,11 @@ half of the time has passed.
 
 - A lease is a lock that changes nothing and commits no key. Writers wait until it has expired.
 - The lock is removed before its expiry only by the log entry that writes the next lease, which does not end earlier.
-- The end of a lease is a timestamp. A lookup that relies on the lease reads below this timestamp, and a write commits
-  below it (`commit_before`). Clocks only decide when to ask for a lease, and whether a commit is worth a try.
+- The end of a lease is a timestamp. A write that relies on the lease commits below this timestamp (`commit_before`),
+  and a lookup with a timestamp reads below it. They depend on no clock.
+- From COORDINATING_FORMAT on, the lock is pinned, so it also lasts in real time (state/pinned_locks.py). A lookup then
+  needs no timestamp. Like a leader lease, this promise counts on the boot clock from before the request, and ends
+  early by the drift. A node with `raft.leases = false` neither makes such a promise nor relies on it.
 - No lease is renewed while a writer waits for the key, so the writer waits for at most one lease.
 - Only definitions are leased, because a lease lets a user who may only read delay the writers of the key.
 """
@@ -22,12 +25,14 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from nokv.access.shares import LimitedUsers, Shares
+from nokv.config import RaftSection
 from nokv.mvcc.evaluate import NEEDS_COMMIT_TS
 from nokv.mvcc.footprint import Footprint, footprint_of
 from nokv.mvcc.key_state import read_lock
 from nokv.mvcc.reader import get
 from nokv.proto.errors import ErrorDetail, KeyIsLocked, ServerIsBusy
 from nokv.proto.fixed_texts import NO_LEASE, OVERTAKEN
+from nokv.proto.formats import COORDINATING_FORMAT
 from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, LATEST, RegionId, StoreId, Ts, physical_ms, ts_of
 from nokv.proto.kv import (
@@ -35,6 +40,7 @@ from nokv.proto.kv import (
     CommitRequest,
     ConditionalWriteRequest,
     GetReply,
+    LeaseCommand,
     LookupRequest,
     Mutation,
     MutationOp,
@@ -133,8 +139,8 @@ class HeldLeases:
     def for_lookup(self, replica: Replica, lookup: LookupRequest, now_ms: int) -> LookupRequest:
         """Count a lookup that depends on a definition (`lookup.stable`), and renew the lease if it is due.
 
-        Returns the lookup to evaluate. If a lookup at LATEST can rely on a lease, it is changed so that the leader
-        takes a timestamp for it, because the end of a lease is a timestamp.
+        Returns the lookup to evaluate. If a lookup at LATEST can rely on a lease only with a timestamp, it is changed
+        so that the leader takes a timestamp for it.
         """
         key = lookup.stable
         # A lookup at LATEST needs no lease if this worker leads the definition's region, because it can read the
@@ -148,7 +154,9 @@ class HeldLeases:
         holding.reads += 1
         if holding.reads >= READS_MIN:
             self._renew(replica, key, holding, now_ms)
-        return replace(lookup, ts=Ts(0)) if lookup.ts == LATEST and now_ms < holding.ends_ms else lookup
+        if lookup.ts != LATEST or now_ms >= holding.ends_ms or self._host.value_lease(key, LATEST) is not None:
+            return lookup
+        return replace(lookup, ts=Ts(0))
 
     def for_write(self, address: bytes, frame: Frame, footprint: Footprint, arrived_ms: int, now_ms: int) -> None:
         """Admit a KV_LEASED_WRITE as a conditional write that must commit before its leases end."""
@@ -206,7 +214,9 @@ class HeldLeases:
         holding.question = holding.unanswered = 0
         holding.duration_ms = min(max(LEASE_MS, ROUND_TRIPS * (now_ms - holding.asked_ms)), LEASE_MS_MAX)
         if reply.lease is not None:
-            holding.lease = self._host.value_leases[reply.key] = reply.lease
+            certain_ms = min(reply.certain_ms, _certain_ms(reply.left_ms, reply.left_ms, self._host.config.raft))
+            self._host.value_leases[reply.key] = reply.lease, holding.asked_ms + certain_ms
+            holding.lease = reply.lease
             holding.ends_ms = holding.asked_ms + reply.left_ms
         holding.next_question_ms = now_ms + (0 if reply.lease is not None else DECLINED_MS)
 
@@ -292,6 +302,8 @@ class _Grant:
     asked_ms: int
     lease: ValueLease | None = None
     ends_ms: int = 0
+    certain_until_ms: int = 0
+    """The end of the promise that the lock stays in real time."""
     askers: list[LeaseRequest] = field(default_factory=list)
     """The requests that wait for the lock."""
     proposed_ms: int = 0
@@ -324,17 +336,17 @@ class GrantedLeases:
         if not replica.region.covers(key) or not defines_table(key):
             return
         if replica.has_damaged_files or (key not in self.grants and len(self.grants) >= KEYS_MAX):
-            self._answer(request, None, 0)
+            self._decline(request)
             return
         grant = self.grants.setdefault(key, _Grant(now_ms))
         grant.asked_ms = now_ms
         duration_ms = min(request.duration_ms, LEASE_MS_MAX)
         is_over = grant.lease is None or grant.lease.until <= self._host.issued.limit_ts
         if not is_over and 4 * (grant.ends_ms - now_ms) >= 3 * duration_ms:
-            self._answer(request, grant.lease, grant.ends_ms - now_ms)
+            self._grant(request, grant)
             return
         if now_ms < grant.writer_until_ms or self._is_reserved(replica.region_id, key):
-            self._answer(request, None, 0)
+            self._decline(request)
             return
         if grant.askers and now_ms - grant.proposed_ms < LEASE_MS:
             grant.askers.append(request)
@@ -370,7 +382,7 @@ class GrantedLeases:
         write.complete = partial(self._lock, replica, write, key, duration_ms)
         write.on_success = partial(self._locked, key, grant, write)
         if timestamps.is_silent or replica.offer_write(write) is not None:
-            self._answer(grant.askers.pop(), None, 0)
+            self._decline(grant.askers.pop())
         else:
             timestamps.waiting[replica.region_id] = replica
             self._host.touch(replica)
@@ -379,35 +391,69 @@ class GrantedLeases:
         """The command that writes the lock, at the timestamp that the oracle has issued for `write`."""
         start_ts = write.start_ts
         epoch = replica.region.epoch
+        pinned = self._host.pinned_locks
         old = read_lock(self._reader, key)
         assert isinstance(replica.machine, RegionStateMachine)
         safe_point = max(replica.machine.safe_point, self._safe_point())
+
         # Remove the old lease only if the new lock is sure to be accepted in its place. That requires a start_ts above
         # both the old lock and the safe point.
+        old_ts = Ts(0)
         if old is not None and is_lease(old) and max(old.start_ts, safe_point) < start_ts:
-            duration_ms = max(duration_ms, physical_ms(old.start_ts) + old.ttl_ms - physical_ms(start_ts))
-            rollback = BatchRollbackRequest(epoch, (key,), old.start_ts)
+            old_ts = old.start_ts
+            left_ms = physical_ms(old_ts) + old.ttl_ms - physical_ms(start_ts)
+            duration_ms = max(duration_ms, left_ms, pinned.left_ms(key, old_ts))
+
+        mutations = (Mutation(MutationOp.LOCK, key),)
+        if self._host.state.data_format >= COORDINATING_FORMAT:
+            pinned.note_proposal(key, start_ts, duration_ms)
+            command = LeaseCommand(epoch, mutations, key, start_ts, duration_ms, replaces=old_ts)
+            return encode(Kind.KV_LEASE, 0, replica.region_id, encode_body(command))
+        if old_ts:
+            rollback = BatchRollbackRequest(epoch, (key,), old_ts)
             write.preceding = encode(Kind.KV_BATCH_ROLLBACK, 0, replica.region_id, encode_body(rollback))
-        lock = PrewriteRequest(epoch, (Mutation(MutationOp.LOCK, key),), key, start_ts, duration_ms)
+        lock = PrewriteRequest(epoch, mutations, key, start_ts, duration_ms)
         return encode(Kind.KV_PREWRITE, 0, replica.region_id, encode_body(lock))
 
     def _locked(self, key: bytes, grant: _Grant, write: PendingWrite, _reply: bytes) -> None:
         """Answer the waiting workers with the lease that the key has now, whoever has written it."""
-        lock = read_lock(self._reader, key)
-        found = get(self._reader, key, LATEST)
-        lease = None
-        if lock is not None and is_lease(lock) and isinstance(found, GetReply) and not found.expire_ms:
-            until_ms = physical_ms(lock.start_ts) + lock.ttl_ms
-            grant.lease = lease = ValueLease(found.value, found.commit_ts or lock.start_ts, ts_of(until_ms))
-            grant.ends_ms = grant.proposed_ms + until_ms - physical_ms(write.start_ts)
         askers = grant.askers
         grant.askers = []
-        for request in askers:
-            self._answer(request, lease, grant.ends_ms - self._clock_ms())
+        lock = read_lock(self._reader, key)
+        found = get(self._reader, key, LATEST)
+        if lock is None or not is_lease(lock) or not isinstance(found, GetReply) or found.expire_ms:
+            for request in askers:
+                self._decline(request)
+            return
 
-    def _answer(self, request: LeaseRequest, lease: ValueLease | None, left_ms: int) -> None:
-        reply = LeaseReply(request.key, request.number, lease, left_ms)
+        until_ms = physical_ms(lock.start_ts) + lock.ttl_ms
+        grant.lease = ValueLease(found.value, found.commit_ts or lock.start_ts, ts_of(until_ms))
+        grant.ends_ms = grant.proposed_ms + until_ms - physical_ms(write.start_ts)
+        now_ms = self._clock_ms()
+        kept_ms = self._host.pinned_locks.promised_ms(key, write.start_ts)
+        grant.certain_until_ms = now_ms + _certain_ms(kept_ms, lock.ttl_ms, self._host.config.raft)
+        for request in askers:
+            self._grant(request, grant)
+
+    def _grant(self, request: LeaseRequest, grant: _Grant) -> None:
+        now_ms = self._clock_ms()  # the pass may have begun before the request was sent
+        certain_ms = max(0, grant.certain_until_ms - now_ms)
+        self._answer(request, LeaseReply(request.key, request.number, grant.lease, grant.ends_ms - now_ms, certain_ms))
+
+    def _decline(self, request: LeaseRequest) -> None:
+        self._answer(request, LeaseReply(request.key, request.number))
+
+    def _answer(self, request: LeaseRequest, reply: LeaseReply) -> None:
         self._host.effects.to_store(request.store_id, encode_txn_message(reply, request.region_id))
+
+
+def _certain_ms(left_ms: int, duration_ms: int, raft: RaftSection) -> int:
+    """The part of a lease's remaining time for which a node trusts its clock.
+
+    The setting for the drift is meant for leases of about LEASE_MS. Clocks drift further apart during a longer lease.
+    """
+    drift_ms = raft.lease_drift_ms * max(duration_ms, LEASE_MS) // LEASE_MS
+    return max(0, left_ms - drift_ms) if raft.leases else 0
 
 
 def is_lease(lock: KeyIsLocked) -> bool:

@@ -52,6 +52,10 @@ GOLDEN_LOCKS = [
         LockRecord(WriteKind.PUT, b"p", Ts(1), 2, Ts(3), 4, None, 5),
         "00100000000000000001000000020000000000000003000000040001700000000000000005",
     ),
+    (
+        LockRecord(WriteKind.LOCK, b"p", Ts(1), 0, NO_TS, 0, is_pinned=True),
+        "02010000000000000001" + "00" * 16 + "000170",
+    ),
 ]
 GOLDEN_COMMITS = [
     (CommitRecord(WriteKind.PUT, Ts(5), b"v"), "04000000000000000576"),

@@ -40,6 +40,11 @@ LEASE_REPLY = LeaseReply(b"k", 3, ValueLease(b"v", Ts(4), Ts(5)), 900)
             [3, 4, False, b"", [b"k"], True, None, 0, 0],
         ),
         (LEASE_REPLY, Kind.PEER_TXN_STATUS_REPLY, [3, 0, True, b"k", [], False, [b"v", 4, 5], 900, 0]),
+        (
+            LeaseReply(b"k", 3, ValueLease(b"v", Ts(4), Ts(5)), 900, certain_ms=800),
+            Kind.PEER_TXN_STATUS_REPLY,
+            [3, 0, True, b"k", [], False, [b"v", 4, 5], 900, 800],
+        ),
     ],
 )
 def test_a_message_has_the_released_fields_and_keeps_its_type(

@@ -13,7 +13,21 @@ The parts of the simulated cluster (network.py, disk.py, node.py, clock.py) carr
 
 from typing import Final
 
-from tests.sim.faults import admin, clock, disk, leases, members, merges, moves, network, process, site, stores, syncs
+from tests.sim.faults import (
+    admin,
+    clock,
+    disk,
+    leases,
+    members,
+    merges,
+    moves,
+    network,
+    process,
+    site,
+    stores,
+    syncs,
+    value_leases,
+)
 from tests.sim.faults.kinds import FAULTS, Fault, Undo
 
 __all__ = ["FAULTS", "MODULES", "Fault", "Undo", "kinds_of"]
@@ -31,6 +45,7 @@ MODULES: Final = (
     moves,
     stores,
     syncs,
+    value_leases,
 )
 """Importing a module registers its faults."""
 

@@ -32,6 +32,7 @@ from tests.sim.mutants import (
     serializable,
     stores,
     transactions,
+    value_leases,
     watches,
 )
 from tests.sim.mutants.kinds import MUTANTS, Mutant
@@ -57,6 +58,7 @@ MODULES: Final = (
     hibernation,
     availability,
     watches,
+    value_leases,
 )
 """Importing a module registers its bugs."""
 

@@ -72,6 +72,7 @@ ALLOWED: dict[str, frozenset[str]] = {
     "runtime.key_files": frozenset({"proto"}),
     "runtime": frozenset({"config", "events"}),
     "raft": frozenset({"proto"}),
+    "commits": frozenset({"proto"}),
     "region": frozenset({"proto"}),
     "access": frozenset({"proto", "region.structures", "settings.units"}),
     "storage": frozenset({"events", "runtime.fault_sites", "runtime.files", "proto", "raft.errors", "raft.sizes"}),
@@ -79,7 +80,7 @@ ALLOWED: dict[str, frozenset[str]] = {
     "control": frozenset(
         {"proto", "config", "region", "access.rights", "runtime.backoff", "storage.engine", "storage.keys"}
     ),
-    "workers": SERVER,
+    "workers": SERVER | {"commits"},
     "manifest": SERVER | {"workers", "status"},
     "recovery": SERVER | {"workers", "manifest"},
     "router": frozenset(
@@ -103,6 +104,7 @@ ALLOWED: dict[str, frozenset[str]] = {
     "status": frozenset({"events", "proto", "config", "region.route_table", "region.spread", "runtime.ports"}),
     "client": frozenset(
         {
+            "commits",
             "access.rights",
             "proto",
             "region.route_table",
@@ -212,6 +214,7 @@ PURE = [
     "events.journal",
     "workers.replica.leadership_log",
     "proto",
+    "commits",
     "raft",
     "mvcc",
     "region",
@@ -364,8 +367,6 @@ PURE = [
     "client.calls.attempt_timeout",
     "client.base.backoff",
     "client.spaces.codecs",
-    "client.transactions.commit_attempt",
-    "client.transactions.commit_machine",
     "client.transactions.precedence",
     "client.transactions.write",
     "client.transactions.lock_status",

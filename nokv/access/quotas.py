@@ -60,7 +60,7 @@ COUNTED_USERS_MAX: Final = 512
 OTHER_USERS: Final = "(others)"
 
 _READS: Final = frozenset(map(int, kv.READ_KINDS - {Kind.KV_REFRESH}))
-_PREWRITES: Final = frozenset({int(Kind.KV_PREWRITE), int(Kind.KV_PREWRITE_UPDATES)})
+_PREWRITES: Final = frozenset(map(int, kv.PREWRITE_KINDS))
 _WRITES: Final = frozenset(map(int, (*kv.COMMIT_KINDS, *kv.STAMPED_KINDS, *_PREWRITES, Kind.KV_DELETE_RANGE)))
 _FIRST_CONTROL_KIND: Final = int(Kind.TSO)
 

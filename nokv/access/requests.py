@@ -20,6 +20,7 @@ import msgspec
 from nokv.access.rights import KeySet, Rights
 from nokv.proto import kv
 from nokv.proto.control import AllocIdsRequest, ChaosRequest, TransferLeaderRequest, TsoRequest
+from nokv.proto.coordination import CoordinatedRequest
 from nokv.proto.frame import Kind
 from nokv.proto.key_text import escaped
 from nokv.proto.placement.compaction import CompactRequest
@@ -147,6 +148,10 @@ def _conditional_write(rights: Rights, request: kv.ConditionalWriteRequest) -> s
     return lacking or _spans("read", rights.read, (one.span for one in request.conditions))
 
 
+def _coordinated(rights: Rights, request: CoordinatedRequest) -> str:
+    return _conditional_write(rights, request) or _spans("read", rights.read, (one.span for one in request.leased))
+
+
 def _secondaries(rights: Rights, request: kv.DecidingRequest) -> str:
     keys = [key for _store, _region, part in request.secondaries for key in part]
     return _keys("write", rights.write, keys) if keys else ""
@@ -261,12 +266,14 @@ RULES: Final[dict[int, Rule]] = {
     Kind.KV_EXTENDED_ONE_PHASE: _rule(kv.ExtendedOnePhaseRequest, _extended_one_phase),
     Kind.KV_CONDITIONAL_WRITE: _rule(kv.ConditionalWriteRequest, _conditional_write),
     Kind.KV_LEASED_WRITE: _rule(kv.ConditionalWriteRequest, _conditional_write),
+    Kind.KV_COORDINATED: _rule(CoordinatedRequest, _coordinated),
     Kind.KV_SEQUENCE: _rule(kv.SequenceRequest, _sequence),
     Kind.KV_LOOKUP: _rule(kv.LookupRequest, _lookup),
     Kind.KV_ATOMIC: _rule(kv.AtomicRequest, _atomic),
     Kind.KV_ATOMIC_PREFETCHED: _rule(kv.AtomicRequest, _atomic),
     Kind.KV_DELETE_RANGE: _rule(kv.DeleteRangeRequest, _delete_range),
     Kind.KV_PREWRITE: _rule(kv.PrewriteRequest, _prewrite),
+    Kind.KV_CHECKED_PREWRITE: _rule(kv.CheckedPrewriteRequest, _prewrite),
     Kind.KV_PREWRITE_UPDATES: _rule(kv.PrewriteUpdatesRequest, _prewrite),
     Kind.KV_COMMIT: _rule(kv.CommitRequest, _commit),
     Kind.KV_BATCH_ROLLBACK: _rule(kv.BatchRollbackRequest, _write_keys),

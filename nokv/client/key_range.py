@@ -4,8 +4,6 @@
 "ac".
 """
 
-from bisect import bisect_right
-from collections.abc import Sequence
 from typing import Final
 
 from msgspec import Struct
@@ -92,9 +90,3 @@ class Cursor:
         if self.reverse:
             return requested.start <= boundary and bool(boundary) and (not requested.end or boundary < requested.end)
         return requested.start < boundary and (not requested.end or boundary <= requested.end)
-
-
-def range_with(ranges: Sequence[tuple[bytes, bytes]], key: bytes) -> tuple[bytes, bytes] | None:
-    """The range that contains the key. REQUIRES: the ranges are disjoint and in key order."""
-    at = bisect_right(ranges, key, key=lambda one: one[0]) - 1
-    return ranges[at] if at >= 0 and (not ranges[at][1] or key < ranges[at][1]) else None

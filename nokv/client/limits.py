@@ -63,8 +63,6 @@ COMMIT_LIMITS: Final = ("commit_keys_max", "commit_bytes_max", "txn_keys_max", "
 """The names in the errors of `Limits.check_commit`."""
 VALUE_TTL_MS_MAX: Final = 1 << 40
 """Longest TTL of a value: 34 years, as in every store (nokv.mvcc.validate)."""
-BATCH_KEYS_MAX: Final = 1024
-"""The most keys in one prewrite, commit or rollback request."""
 EXPIRY_TS_AGE_S_MAX: Final = 0.1
 """Regions may count a value's TTL from the timestamp in the request. So a request that has waited longer than this
 renews its timestamp before it is sent. Otherwise the value would expire early."""

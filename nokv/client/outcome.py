@@ -107,6 +107,16 @@ class Progress(Struct, gc=False):
             return "committed"
         return "rolled_back" if self.outcome in NEVER_SENT_OR_REFUSED else "unknown"
 
+    @property
+    def is_refused(self) -> bool:
+        """See nokv.commits.machine.Decision."""
+        return self.outcome in NEVER_SENT_OR_REFUSED
+
+    @property
+    def may_be_repeated(self) -> bool:
+        """See nokv.commits.machine.Decision."""
+        return self.outcome is Outcome.BLOCKED
+
     def note(self, event: Event) -> None:
         """Record an event."""
         transitions = TRANSITIONS[self.outcome]

@@ -24,7 +24,7 @@ from nokv.mvcc.scan_index.range_index import RangeIndex
 from nokv.mvcc.sequence import write_sequence
 from nokv.mvcc.two_phase.commit import commit
 from nokv.mvcc.two_phase.lease import write_lease
-from nokv.mvcc.two_phase.prewrite import prewrite
+from nokv.mvcc.two_phase.prewrite import checked_prewrite, prewrite
 from nokv.mvcc.two_phase.prewrite_updates import prewrite_updates
 from nokv.mvcc.two_phase.resolve import resolve
 from nokv.mvcc.two_phase.rollback import rollback
@@ -40,6 +40,7 @@ from nokv.proto.kv import (
     BatchGetRequest,
     BatchRollbackRequest,
     ChangesRequest,
+    CheckedPrewriteRequest,
     CheckedScan,
     CheckTxnStatusRequest,
     CommitRequest,
@@ -73,6 +74,7 @@ NEEDS_COMMIT_TS: Final = frozenset(
         ConditionalWriteRequest,
         SequenceRequest,
         PrewriteRequest,
+        CheckedPrewriteRequest,
         PrewriteUpdatesRequest,
         AtomicRequest,
         DeleteRangeRequest,
@@ -117,6 +119,8 @@ def evaluate(
             return write_lease(engine, request, safe_point=safe_point)
         case PrewriteUpdatesRequest():
             return prewrite_updates(engine, request, commit_ts=commit_ts, limits=limits, safe_point=safe_point)
+        case CheckedPrewriteRequest():
+            return checked_prewrite(engine, request, commit_ts=commit_ts, safe_point=safe_point)
         case PrewriteRequest():
             return prewrite(engine, request, commit_ts=commit_ts, safe_point=safe_point)
         case CommitRequest():

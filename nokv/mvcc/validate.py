@@ -24,6 +24,7 @@ from nokv.proto.kv import (
     BatchGetRequest,
     BatchRollbackRequest,
     ChangesRequest,
+    CheckedPrewriteRequest,
     CheckTxnStatusRequest,
     CommitRequest,
     ConditionalWriteRequest,
@@ -238,6 +239,13 @@ def _prewrite(request: PrewriteRequest, limits: Limits) -> Refusal | None:
     updates = isinstance(request, PrewriteUpdatesRequest)
     if updates and any(mutation.op is not _UPDATE for mutation in request.mutations):
         return InvalidArgument("mutations", "a mutation is not an update")
+    if isinstance(request, CheckedPrewriteRequest):
+        keys = {mutation.key for mutation in request.mutations}
+        for at, condition in enumerate(request.conditions):
+            if condition.end is not None or condition.key not in keys or at >= SPANS_MAX:
+                return InvalidArgument(
+                    f"conditions[{at}]", f"it concerns no locked key, or more than {SPANS_MAX} were given"
+                )
     return (
         _mutations(request.mutations, limits, updates=updates)
         or _key("primary", request.primary)

@@ -13,6 +13,8 @@ ORACLE_IS_SILENT: Final = "the region's leader gets no timestamp from the oracle
 """The reason in ServerIsBusy for a request whose client should ask the oracle itself."""
 NO_LEASE: Final = "the region's leader has no lease that shows the expected value"
 """The reason in ServerIsBusy for a KV_LEASED_WRITE whose client should check the keys of other regions itself."""
+HANDED_BACK: Final = "the coordinator has met an obstacle, and leaves the commit to the client"
+"""The reason in ServerIsBusy for a KV_COORDINATED whose client should continue with the same start_ts."""
 OVERTAKEN: Final = "a later request of the same connection writes one of the keys"
 """The reason in ServerIsBusy for a stamped write that was still waiting when a later transaction or delete_range of
 the same connection wrote one of its keys. The earlier write must not commit after the later one."""

@@ -105,6 +105,9 @@ class Kind(IntEnum):
     KV_LEASED_WRITE = 41
     """KV_CONDITIONAL_WRITE with conditions on keys of other regions, which the leader checks against values that those
     regions have promised not to change (kv.ValueLease)."""
+    KV_COORDINATED = 42
+    """A small commit over several regions, which the leader of its primary coordinates (coordination.py)."""
+    KV_CHECKED_PREWRITE = 43
 
     # -- client plane, control and administration: 48..79. Region id 0 addresses the manifest. TRANSFER_LEADER,
     # REPLICA_HASH, SPLIT_REGION, CHANGE_PEERS and MERGE_REGION go to a worker if they name a data region.
@@ -156,8 +159,10 @@ class Kind(IntEnum):
     CHANGE_ACCESS = 77
     NOTE = 78
 
-    # -- peer plane: 95..111, one-way; a node replies on the same connection only if the sender wanted to reach another
+    # -- peer plane: 94..111, one-way; a node replies on the same connection only if the sender wanted to reach another
     # node (control.PeerHello)
+    PEER_RELAY = 94
+    """A request of a coordinator to the leader of another region, or its reply (coordination.py)."""
     PEER_SCRUB = 95
     """Compares the replicas of a region (replication/scrub.py)."""
     RAFT = 96
@@ -248,7 +253,7 @@ def plane_allows(plane: Plane, kind: int) -> bool:
     if plane is Plane.CLIENT:
         return kind == Kind.HELLO or kind == Kind.PING or 16 <= kind < 80
     if plane is Plane.PEER:
-        return kind == Kind.HELLO or 95 <= kind < 112
+        return kind == Kind.HELLO or 94 <= kind < 112
     return True
 
 

@@ -512,6 +512,12 @@ class PrewriteReply(Struct, array_like=True, frozen=True):
     min_commit_ts: Ts = Ts(0)
 
 
+class CheckedPrewriteRequest(PrewriteRequest, frozen=True):
+    """A prewrite with conditions on its keys. They must hold at `start_ts`, or the reply is ReadConflict."""
+
+    conditions: tuple[Condition, ...] = ()
+
+
 class PrewriteUpdatesRequest(PrewriteRequest, frozen=True):
     """The prewrite of mutations that are all updates. The commit timestamp must come from the oracle afterwards."""
 
@@ -954,6 +960,7 @@ _MESSAGES_OF: Final[dict[int, tuple[type, type]]] = {
     Kind.KV_CHANGES: (ChangesRequest, ChangesReply),
     Kind.KV_EXTENDED_ONE_PHASE: (ExtendedOnePhaseRequest, OnePhaseReply),
     Kind.KV_PREWRITE_UPDATES: (PrewriteUpdatesRequest, PrewriteUpdatesReply),
+    Kind.KV_CHECKED_PREWRITE: (CheckedPrewriteRequest, PrewriteReply),
     Kind.KV_REFRESH: (RefreshRequest, RefreshReply),
     Kind.KV_CONDITIONAL_WRITE: (ConditionalWriteRequest, OnePhaseReply),
     Kind.KV_SEQUENCE: (SequenceRequest, SequenceReply),
@@ -965,6 +972,7 @@ READ_KINDS: Final = frozenset(
     {Kind.KV_GET, Kind.KV_BATCH_GET, Kind.KV_SCAN, Kind.KV_LOOKUP, Kind.KV_CHANGES, Kind.KV_REFRESH}
 )
 WRITE_KINDS: Final = frozenset(REQUEST_OF) - READ_KINDS
+PREWRITE_KINDS: Final = frozenset({Kind.KV_PREWRITE, Kind.KV_CHECKED_PREWRITE, Kind.KV_PREWRITE_UPDATES})
 
 PLAIN_KINDS: Final[dict[int, int]] = {
     Kind.KV_ONE_PHASE_PREFETCHED: Kind.KV_ONE_PHASE,
@@ -975,7 +983,7 @@ PLAIN_KINDS: Final[dict[int, int]] = {
 
 Both kinds have the same request and reply.
 """
-STAMPED_KINDS: Final = frozenset({*PLAIN_KINDS, Kind.KV_CONDITIONAL_WRITE, Kind.KV_SEQUENCE})
+STAMPED_KINDS: Final = frozenset({*PLAIN_KINDS, Kind.KV_CONDITIONAL_WRITE, Kind.KV_SEQUENCE, Kind.KV_COORDINATED})
 """Writes for which the leader requests a fresh timestamp from the oracle, and which commit above that timestamp.
 
 The commit timestamp thus does not depend on a recent start_ts. So a client that has read nothing may use a *prefetched*

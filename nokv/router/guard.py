@@ -32,7 +32,7 @@ from nokv.proto import errors
 from nokv.proto.access import RIGHTS_UNKNOWN, AccessPolicy, Freshness, Role, denial, is_diagnosis
 from nokv.proto.control import Routing
 from nokv.proto.frame import DECODE_ERRORS, DRAINS, HEADER, HEADER_BYTES, MAGIC, VERSION, Kind, encode, encode_body
-from nokv.proto.kv import CheckTxnStatusRequest, PrewriteUpdatesReply
+from nokv.proto.kv import PREWRITE_KINDS, CheckTxnStatusRequest, PrewriteUpdatesReply
 from nokv.proto.replication.link import CALLER_TAG_BYTES, caller_tag, parse_caller_tag
 from nokv.proto.waiting.reservations import ReserveReply, decode_reserve, decode_reserve_reply
 from nokv.router.auth import Gate, Standing
@@ -59,11 +59,7 @@ _UNCHECKED: Final = frozenset({int(Kind.HELLO), int(Kind.PING)})
 _MARK_SHIFT: Final = 48
 _PREWRITE_MARK: Final = 0xFFFE
 _RESERVE_MARK: Final = 0xFFFF
-_MARKS: Final = {
-    int(Kind.KV_PREWRITE): _PREWRITE_MARK,
-    int(Kind.KV_PREWRITE_UPDATES): _PREWRITE_MARK,
-    _RESERVE: _RESERVE_MARK,
-}
+_MARKS: Final = dict.fromkeys(map(int, PREWRITE_KINDS), _PREWRITE_MARK) | {_RESERVE: _RESERVE_MARK}
 """Each kind of request whose result can contain locks has a number, its *mark*. The guard must recognise these results,
 to hide the keys in them that the user may not read.
 

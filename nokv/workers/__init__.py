@@ -66,7 +66,7 @@ The layers, from the lowest to the highest. Each imports only those before it:
     region_host.py      see above
     gc/                 garbage collection of old versions and abandoned locks
     scrub/              checks of all files, and comparisons of replicas
-    transactions/       commits of secondaries, leases on values, and limits of locks
+    transactions/       the coordinator of small commits, commits of secondaries, leases on values, and limits of locks
     policies/           the rules of admission for disk space, timestamps and contended keys
     admission.py        checks the requests of clients
     status_report.py    collects the state of the worker for its status file

@@ -29,7 +29,8 @@ from nokv.mvcc.limits import LIMITS, Limits
 from nokv.mvcc.validate import validate
 from nokv.proto import errors
 from nokv.proto.control import TransferLeaderReply, TransferLeaderRequest
-from nokv.proto.formats import SERVING_FORMAT
+from nokv.proto.coordination import CoordinatedRequest
+from nokv.proto.formats import COORDINATING_FORMAT, SERVING_FORMAT
 from nokv.proto.frame import DECODE_ERRORS, HEADER_BYTES, Frame, Kind, encode, encode_body
 from nokv.proto.ids import LATEST, RegionId, StoreId, Ts
 from nokv.proto.kv import (
@@ -71,6 +72,7 @@ from nokv.workers.replica.reads import PendingRead, StaleRead, reply_frame
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.requests import refuse
 from nokv.workers.state.state_machine import RegionStateMachine
+from nokv.workers.transactions.coordinator import Coordinator
 from nokv.workers.transactions.secondaries import Secondaries
 from nokv.workers.transactions.value_leases import HeldLeases
 
@@ -97,6 +99,7 @@ FIXARRAY: Final = 0x90
 OUTDATED_CLIENT: Final = errors.InvalidArgument(
     "client", "this client or Redis gateway could damage data that it does not know; upgrade it to NoKV 0.10 or later"
 )
+NOT_COORDINATING: Final = errors.ServerIsBusy(f"the region's leader waits for data format {COORDINATING_FORMAT}")
 
 _transfer_decoder: Final = msgspec.msgpack.Decoder(TransferLeaderRequest)
 
@@ -137,6 +140,7 @@ class Admission:
         contention: ContentionPolicy,
         held_leases: HeldLeases,
         secondaries: Secondaries,
+        coordinator: Coordinator,
         watchers: Watchers,
     ) -> None:
         self._host: Final = host
@@ -145,6 +149,7 @@ class Admission:
         self._contention: Final = contention
         self._held_leases: Final = held_leases
         self._secondaries: Final = secondaries
+        self._coordinator: Final = coordinator
         self._watchers: Final = watchers
         self._state: Final = host.state
         self._meter: Final = host.meter
@@ -185,6 +190,37 @@ class Admission:
             refusal = self._write_refusal(write) or self._admit_write(write, arrived_us)
         if refusal is not None:
             self.refuse(address, frame, refusal)
+
+    def admit_coordinated(
+        self, address: bytes, frame: Frame, request: CoordinatedRequest, arrived_ms: int, now_ms: int
+    ) -> None:
+        """Give a commit over several regions to the coordinator, or refuse it. Its parts are admitted one by one."""
+        waited_ms = now_ms - arrived_ms
+        frame.deadline_ms -= waited_ms
+        replica = self._host.replicas.get(RegionId(frame.region_id))
+        primary = tuple([mutation.key for mutation in request.mutations[:1]])
+        refusal = self._request_refusal(address, frame, Footprint(request, primary), replica)
+        if refusal is None:
+            assert replica is not None
+            refusal = self._coordinator_refusal(replica, now_ms) or self._coordinator.refusal(address, request)
+        if refusal is not None:
+            self.refuse(address, frame, refusal)
+            return
+
+        assert replica is not None
+        arrived_us = self._meter.now_us - waited_ms * 1000
+        self._host.pending[address, frame.request_id] = PendingRequest(frame.kind, arrived_us, frame.trace, 1)
+        self._meter.requests += 1
+        self._coordinator.begin(address, frame, request, replica, arrived_ms, now_ms)
+
+    def _coordinator_refusal(self, replica: Replica, now_ms: int) -> errors.ErrorDetail | None:
+        if not replica.leads:
+            return replica.not_leader()
+        if self._state.data_format < COORDINATING_FORMAT:
+            return NOT_COORDINATING
+        if self._state.is_shutting_down and len(replica.region.peers) > 1:
+            return errors.ShuttingDown(self._store_id)
+        return self._timestamps.silent_oracle_refusal(replica, now_ms)
 
     def refuse(self, address: bytes, frame: Frame, detail: errors.ErrorDetail) -> None:
         """Count and answer a request that is not admitted."""
@@ -323,6 +359,8 @@ class Admission:
         replica = write.replica
         if type(write.footprint.request) is GcRequest and not self._host.config.gc.by_clients:
             return errors.InvalidArgument("kind", "gc.by_clients is off, so clients cannot request garbage collection")
+        if self._state.data_format < COORDINATING_FORMAT and write.frame.kind == Kind.KV_CHECKED_PREWRITE:
+            return NOT_COORDINATING
         if refusal := self._space.full_disk_refusal(write):
             return refusal
         if self._state.is_shutting_down and replica.leads and len(replica.region.peers) > 1:

@@ -31,6 +31,7 @@ from nokv.proto.control import (
     Stores,
     WorkerHeartbeat,
 )
+from nokv.proto.coordination import decode_coordinated
 from nokv.proto.errors import ErrorDetail, MalformedFrame, ProtocolMismatch, ServerIsBusy, UnknownKind, encode_error
 from nokv.proto.formats import NEWEST_FORMAT, SERVING_FORMAT
 from nokv.proto.frame import DECODE_ERRORS, VERSION, Frame, FrameError, Kind, encode, encode_body, split
@@ -95,6 +96,8 @@ from nokv.workers.scrub.scrubber import Scrubber
 from nokv.workers.state.state_machine import RegionStateMachine
 from nokv.workers.state.stored_state import stored_region, stored_regions
 from nokv.workers.status_report import ReplicaTotals, WorkerReporter
+from nokv.workers.transactions.coordinator import Coordinator
+from nokv.workers.transactions.relay import FROM_COORDINATOR, Relay
 from nokv.workers.transactions.secondaries import Secondaries
 from nokv.workers.transactions.value_leases import GrantedLeases, HeldLeases
 from nokv.workers.waiting.change_waits import ChangeWaits
@@ -157,6 +160,9 @@ class Worker:
             host, engine, self.wait_queues.is_reserved, lambda: self.gc.safe_points.safe_point, clock_ms
         )
 
+        self._relay: Final = Relay(host, self._client_frame, self.receive, incarnation)
+        self._coordinator: Final = Coordinator(host, self._relay, self.users)
+
         self.old_versions: Final = OldVersions()
         self._watchers: Final = Watchers(host.search, host.journal)
         self._contention: Final = ContentionPolicy(host, self.wait_queues, self._held_leases, self._granted_leases)
@@ -167,6 +173,7 @@ class Worker:
             contention=self._contention,
             held_leases=self._held_leases,
             secondaries=self._secondaries,
+            coordinator=self._coordinator,
             watchers=self._watchers,
         )
 
@@ -270,7 +277,7 @@ class Worker:
     def idle_ticks(self) -> int:
         """See Core."""
         host = self.host
-        has_waiting = host.issued.waiting or self._held_leases.waiting or host.meter.queued
+        has_waiting = host.issued.waiting or self._held_leases.waiting or self._coordinator.running or host.meter.queued
         has_requests = has_waiting or self.wait_queues.regions or self._secondaries.deferred
         has_jobs = self._counts_sizes or (host.jobs.active and self._changes.moves.under_way)
         if has_requests or has_jobs or self.state.is_shutting_down or not self.assigned:
@@ -316,6 +323,10 @@ class Worker:
                         self._refuse(address, frame, ServerIsBusy(NO_MEMORY, self._config.router.retry_after_ms))
                     elif not self._arrivals.holds(address, frame, self._pass_cost, now_ms):
                         self._pass_cost += self._client_frame(address, frame, now_ms, now_ms)
+            elif origin == FROM_COORDINATOR:  # the coordinator's worker has counted the memory of the whole commit
+                for frame in split(message):
+                    if not self._arrivals.holds(address, frame, self._pass_cost, now_ms):
+                        self._pass_cost += self._client_frame(address, frame, now_ms, now_ms)
             elif origin in (FROM_STORE, FROM_ORACLE_LINK):
                 for frame in split(message):
                     self._peer_frame(frame, now_ms)
@@ -359,6 +370,7 @@ class Worker:
         self._large.expire(now_ms)
         self._backpressure.queue.expire(now_ms)
         self._write_budget.expire(now_ms)
+        self._coordinator.tick(now_ms)
         self._held_leases.tick(now_ms)
         self._granted_leases.tick(now_ms)
         if not self.state.findings.is_damaged:
@@ -441,6 +453,8 @@ class Worker:
         host = self.host
         effects = self.host.effects
         if effects.replies:
+            if self._relay.is_used:
+                self._relay.pass_on_replies(effects, self._clock_ms())
             if self._write_budget.writes:
                 self._write_budget.answered(effects.replies)
             if self.gc.lock_cleanup.reply_addresses:
@@ -463,19 +477,26 @@ class Worker:
 
     # ---- clients -----------------------------------------------------------------------------------------------------
 
-    def _client_frame(self, address: bytes, frame: Frame, arrived_ms: int, now_ms: int) -> int:
-        """Handle one request of a client, and return its cost for this pass (see arrivals.Handle)."""
-        decoder = REQUEST_DECODERS.get(PLAIN_KINDS.get(frame.kind, frame.kind))
-        if decoder is None:
-            frame.deadline_ms -= now_ms - arrived_ms
-            self._other_request(address, frame, now_ms)
-            return REQUEST_KEYS
-        try:
-            footprint = footprint_of(decoder.decode(frame.body))
-        except DECODE_ERRORS as error:
-            self.host.meter.count_bad_input()
-            self._refuse(address, frame, MalformedFrame(str(error)))
-            return REQUEST_KEYS
+    def _client_frame(
+        self, address: bytes, frame: Frame, arrived_ms: int, now_ms: int, footprint: Footprint | None = None
+    ) -> int:
+        """Handle one request of a client, and return its cost for this pass (see arrivals.Handle). A coordinator in
+        this worker passes the `footprint`, so that its request is not decoded again."""
+        if footprint is None:
+            decoder = REQUEST_DECODERS.get(PLAIN_KINDS.get(frame.kind, frame.kind))
+            if decoder is None:
+                if frame.kind == Kind.KV_COORDINATED:
+                    return self._coordinated_frame(address, frame, arrived_ms, now_ms)
+                frame.deadline_ms -= now_ms - arrived_ms
+                self._other_request(address, frame, now_ms)
+                return REQUEST_KEYS
+            try:
+                footprint = footprint_of(decoder.decode(frame.body))
+            except DECODE_ERRORS as error:
+                self.host.meter.count_bad_input()
+                self._refuse(address, frame, MalformedFrame(str(error)))
+                return REQUEST_KEYS
+
         self._loads.count(frame, footprint)
         cost = known_cost(footprint, frame.end - frame.start)
         if not self._large.holds(address, frame, footprint, cost, arrived_ms, now_ms):
@@ -486,6 +507,16 @@ class Worker:
                 self._admission.admit(address, frame, footprint, arrived_ms, now_ms)
         # Cap the cost: this pass has only decoded a large request, which is admitted later.
         return REQUEST_KEYS + min(cost, SMALL_COST_MAX)
+
+    def _coordinated_frame(self, address: bytes, frame: Frame, arrived_ms: int, now_ms: int) -> int:
+        try:
+            request = decode_coordinated(frame.body)
+        except DECODE_ERRORS as error:
+            self.host.meter.count_bad_input()
+            self._refuse(address, frame, MalformedFrame(str(error)))
+            return REQUEST_KEYS
+        self._admission.admit_coordinated(address, frame, request, arrived_ms, now_ms)
+        return REQUEST_KEYS + min(len(request.mutations), SMALL_COST_MAX)
 
     def _admit_with_leases(
         self, address: bytes, frame: Frame, footprint: Footprint, arrived_ms: int, now_ms: int
@@ -542,6 +573,8 @@ class Worker:
         effects = self.host.effects
         if frame.kind in (Kind.PEER_TXN_STATUS, Kind.PEER_TXN_STATUS_REPLY):
             taken = self._txn_message(frame, now_ms)
+        elif frame.kind == Kind.PEER_RELAY:
+            taken = self._relay.receive(frame, now_ms)
         elif frame.kind == Kind.PEER_MERGE:
             taken = self._changes.merges.requests.receive(frame)
         elif frame.kind == Kind.PEER_SCRUB:

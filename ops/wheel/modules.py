@@ -15,6 +15,7 @@ SERVER: Final = (
     "region",
     "storage",
     "mvcc",
+    "commits",
     "workers",
     "router",
     "runtime.socket_events",

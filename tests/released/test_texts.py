@@ -7,6 +7,7 @@ from nokv.proto.errors import ServerIsBusy
 RELEASED = {
     "ORACLE_IS_SILENT": "the region's leader gets no timestamp from the oracle",
     "NO_LEASE": "the region's leader has no lease that shows the expected value",
+    "HANDED_BACK": "the coordinator has met an obstacle, and leaves the commit to the client",
     "OVERTAKEN": "a later request of the same connection writes one of the keys",
     "RESERVED": "an older transaction has reserved the key",
     "THROTTLED": "throttled: ",

@@ -28,7 +28,13 @@ from tests.sim.watch import Broken
 
 OPERATOR: Final = 99
 """The number of the operator's client, which no fault affects."""
-AVOIDED_KINDS: Final = (Kind.KV_CONDITIONAL_WRITE, Kind.KV_LEASED_WRITE, Kind.KV_SEQUENCE, Kind.KV_LOOKUP)
+AVOIDED_KINDS: Final = (
+    Kind.KV_CONDITIONAL_WRITE,
+    Kind.KV_LEASED_WRITE,
+    Kind.KV_SEQUENCE,
+    Kind.KV_LOOKUP,
+    Kind.KV_COORDINATED,
+)
 TASKS_EACH: Final = 2
 """Number of tasks of the workload that share a client."""
 OPERATIONS_MAX: Final = 1_000_000

@@ -36,6 +36,7 @@ STEPS_PER_DEATH: Final = 200
 TWO_PHASE_WEIGHT: Final = 8
 """Mean number of steps until the next client dies, and how much more likely it dies at a prewrite or a commit."""
 READS: Final = (Kind.KV_GET, Kind.KV_BATCH_GET, Kind.KV_SCAN, Kind.KV_LOOKUP)
+WRITES: Final = WRITE_KINDS | {Kind.KV_COORDINATED}
 SUCCESSES: Final = 15
 """Operations that succeed after a death, before the next client may die."""
 WAIT_US_MAX: Final = 5 * US_PER_S
@@ -74,13 +75,13 @@ class MortalClient:
 
     def name_request(self, frame: Frame) -> str:
         """Count a request, and return its name in steps. "" if the request is not part of a commit."""
-        if frame.kind not in WRITE_KINDS and not (frame.trace and frame.trace in self._sent):
+        if frame.kind not in WRITES and not (frame.trace and frame.trace in self._sent):
             return ""
         if frame.kind in READS:
             return "a read"
         sent = self._sent.setdefault(frame.trace, Counter())
         sent[frame.kind] += 1
-        is_further = frame.kind in WRITE_KINDS and sent[frame.kind] > 1
+        is_further = frame.kind in WRITES and sent[frame.kind] > 1
         return Kind(frame.kind).name + (", further" if is_further else "")
 
     def survives(self, request: str, moment: str) -> bool:

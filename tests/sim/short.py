@@ -23,8 +23,17 @@ REPLICATED_SHARE: Final = 0.1
 LOCAL_FAULTS: Final = (
     *("split", "merge", "move-worker", "jump", "disk-stall"),
     *("client-loss", "client-cut", "kill-client", "kill-child", "pause-child"),
+    *("kill-in-commit", "pause-in-commit", "cut-in-commit"),
 )
-REPLICATED_FAULTS: Final = ("transfer-leader", "transfer-cut", "slow-link", "loss", "reordering", "leader-cut")
+REPLICATED_FAULTS: Final = (
+    "transfer-leader",
+    "transfer-cut",
+    "slow-link",
+    "loss",
+    "reordering",
+    "leader-cut",
+    "cut-in-commit",
+)
 """The faults for one node and for three nodes. Each of them has an effect within a short run."""
 RATE: Final = 5.0
 """Occurrences of each chosen fault per second."""

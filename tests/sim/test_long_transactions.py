@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import nokv
-from nokv.client.transactions import commit_machine
+from nokv.commits import machine as commit_machine
 from nokv.proto.frame import Kind, split
 from nokv.proto.waiting.reservations import HOLD_MS_MAX, RESERVED_KEYS_MAX
 from nokv.recipes import AsyncLock
@@ -213,7 +213,7 @@ def test_readers_pass_the_locks_of_a_slow_commit_and_do_not_stop_it(
 
         monkeypatch.setattr(Worker, "receive", with_slow_prewrites)
         monkeypatch.setattr(commit_machine, "BATCH_KEYS_MAX", 4)
-        monkeypatch.setattr("nokv.client.transactions.commit_attempt.ONE_PHASE_KEYS_MAX", 4)
+        monkeypatch.setattr("nokv.commits.attempt.ONE_PHASE_KEYS_MAX", 4)
         slow_until_s, reader = world.loop.time() + 8.5, asyncio.create_task(keep_reading())
         async with db.begin(timeout=60, isolation=isolation) as tx:
             await tx.get(b"read")

@@ -17,6 +17,7 @@ from nokv.proto.frame import VERSION, Kind, split
 from nokv.proto.replication.link import FROM_CLIENT
 from nokv.workers.replica.reads import PendingRead
 from nokv.workers.replica.replica import Replica
+from nokv.workers.transactions.relay import Relay
 from nokv.workers.transactions.value_leases import LEASE_MS
 from nokv.workers.worker import Worker
 from tests.sim.environment.loop import US_PER_S
@@ -39,7 +40,7 @@ class Shop:
         self.admin = self.connect()
         self.definition_region = 0
         self.requests = Counter[tuple[bool, Kind]]()
-        """The requests of clients, by whether they went to the definition's region."""
+        """The requests of clients and coordinators, by whether they went to the definition's region."""
 
     def connect(self) -> nokv.AsyncClient:
         return self.world.clients.connect(next(self._seats))
@@ -78,7 +79,13 @@ def run(monkeypatch: pytest.MonkeyPatch) -> Callable[[Scenario], None]:
                     shop.requests[frame.region_id == shop.definition_region, Kind(frame.kind)] += 1
                 receive(worker, address, message, now_ms)
 
+            def relaying(relay: Relay, caller: Any, request: Any, *others: Any) -> int:
+                shop.requests[request.route.region.id == shop.definition_region, Kind(request.kind)] += 1
+                return send(relay, caller, request, *others)
+
+            send = Relay.send
             await (shop := Shop(world)).open()
+            monkeypatch.setattr(Relay, "send", relaying)
             monkeypatch.setattr(Worker, "receive", counting)
             await scenario(shop)
 

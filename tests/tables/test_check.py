@@ -135,8 +135,8 @@ def test_a_terminal_gets_the_count_last_and_the_progress_of_long_commands(
     monkeypatch.setenv("TERM", "xterm")
 
     assert command("show", "users")[1].endswith("ready\n\nrecords  5\n")
-    assert "users: records and entries read: 15" in command("check", "users")[1]
-    assert 'table "users": keys deleted: 17' in command("drop", "users", "--yes")[1]
+    assert "users: 15 records and entries read" in command("check", "users")[1]
+    assert 'table "users": 17 keys deleted' in command("drop", "users", "--yes")[1]
 
 
 def test_a_check_names_unreadable_records_without_an_index_and_errors_of_a_function(db: MemoryClient) -> None:

@@ -23,9 +23,10 @@ from nokv.client.errors import LimitError, SnapshotTooOldError
 from nokv.client.key_range import Cursor, KeyRange, ManyRegionsError
 from nokv.client.lookup import Found
 from nokv.client.routing.fences import Fences, end_if_not_issued
-from nokv.client.routing.retry import OnRefusal, RegionRequest, failure_of
+from nokv.client.routing.retry import OnRefusal, failure_of
 from nokv.client.timestamps import refuse_before_origin
-from nokv.client.transactions.refresh_progress import RefreshProgress
+from nokv.commits.refresh_progress import RefreshProgress
+from nokv.commits.requests import RegionRequest
 from nokv.proto.errors import KeyIsLocked, ReadConflict
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import LATEST, Ts, physical_ms

@@ -70,14 +70,14 @@ from nokv.client.limits import (
 from nokv.client.lookup import PLACEHOLDER_BYTES, Found, Query, refuse_placeholder
 from nokv.client.priority import priority_bits
 from nokv.client.results import CasResult, Change
-from nokv.client.routing.retry import RegionRequest
 from nokv.client.routing.scan_range import scan_range, watch_range
 from nokv.client.spaces.codecs import Codec
-from nokv.client.transactions.commit_attempt import CommitAttempt
 from nokv.client.transactions.open_blocks import OpenBlocks
 from nokv.client.transactions.retry_state import OnRetry
 from nokv.client.transactions.txn_function import take_isolation
 from nokv.client.transactions.write import ConditionError, Declined, PendingWrite, Write, check_size
+from nokv.commits.attempt import CommitAttempt
+from nokv.commits.requests import RegionRequest
 from nokv.proto.frame import Kind
 from nokv.proto.gateway_keys import PLACEHOLDER
 from nokv.proto.ids import LATEST, Ts, physical_ms

@@ -26,10 +26,11 @@ from nokv.client.calls.call_context import CallContext
 from nokv.client.compound import CompoundCall
 from nokv.client.connections.blocking_net import current_owner
 from nokv.client.errors import LimitError, NokvError, UsageError, WrongThreadError
-from nokv.client.limits import BATCH_KEYS_MAX, BytesLike, checked_pair
+from nokv.client.limits import BytesLike, checked_pair
 from nokv.client.outcome import MAY_BE_APPLIED, Event, Outcome
 from nokv.client.priority import low_priority
-from nokv.client.transactions.write import Write, chunks_of
+from nokv.client.transactions.write import Write
+from nokv.commits.content import BATCH_KEYS_MAX, chunks_of
 from nokv.proto.kv import Mutation, MutationOp
 
 ROUND_PAIRS: Final = 16 * BATCH_KEYS_MAX

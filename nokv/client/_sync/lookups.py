@@ -37,8 +37,9 @@ from nokv.client.errors import NokvError
 from nokv.client.key_range import Cursor
 from nokv.client.lookup import NO_RANGE, Found, Query, SharedLookup, are_one_snapshot, missing_keys
 from nokv.client.results import pairs_of
-from nokv.client.routing.retry import Exchange, OnRefusal, RegionRequest
+from nokv.client.routing.retry import Exchange, OnRefusal
 from nokv.client.routing.silent_oracle import NoTimestampError
+from nokv.commits.requests import RegionRequest
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import ErrorDetail
 from nokv.proto.frame import Kind, encode_body

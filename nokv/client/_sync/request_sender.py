@@ -38,18 +38,9 @@ from nokv.client.key_range import KeyRange
 from nokv.client.routing.discovery import Discovery
 from nokv.client.routing.local_reads import LocalReads
 from nokv.client.routing.region_cache import RegionCache, learn_topology
-from nokv.client.routing.retry import (
-    Exchange,
-    Failure,
-    NextStep,
-    OnRefusal,
-    RegionRequest,
-    RetryDecision,
-    classify,
-    failure_of,
-    is_temporary,
-)
+from nokv.client.routing.retry import Exchange, Failure, NextStep, OnRefusal, RetryDecision, classify, failure_of
 from nokv.client.routing.silent_oracle import LeaderTimestamps
+from nokv.commits.requests import RegionRequest, is_temporary
 from nokv.proto.access import is_throttling
 from nokv.proto.control import HelloReply, RegionRoute, RoutesRequest, StoreInfo
 from nokv.proto.errors import KeyIsLocked, NotLeader, OutcomeUnknown, decode_error
@@ -69,9 +60,11 @@ Target = tuple[RegionRoute, StoreId, Endpoint]
 LIMITS_S: Final = 1.0
 """Shortest time between two requests for the limits, and the longest wait for the reply."""
 
-DECODERS: Final[dict[int, Decode[Any]]] = {
-    kind: REPLY_DECODERS[PLAIN_KINDS.get(kind, kind)].decode for kind in (*REPLY_DECODERS, *PLAIN_KINDS)
-} | {Kind.KV_RESERVE: decode_reserve_reply}
+DECODERS: Final[dict[int, Decode[Any]]] = (
+    {kind: REPLY_DECODERS[PLAIN_KINDS.get(kind, kind)].decode for kind in (*REPLY_DECODERS, *PLAIN_KINDS)}
+    | {Kind.KV_COORDINATED: REPLY_DECODERS[Kind.KV_ONE_PHASE].decode}
+    | {Kind.KV_RESERVE: decode_reserve_reply}
+)
 """The decoder of the reply to each kind of request for keys."""
 
 _decode_hello: Final = msgspec.msgpack.Decoder(HelloReply).decode
@@ -305,10 +298,10 @@ class RequestSender:
         """
         return self.call(ctx, kind, self.cache.control, b"", lambda _region: body, decode)
 
-    def refresh_limits(self, ctx: CallContext | None = None) -> None:
+    def refresh_limits(self, ctx: CallContext | None = None, first: StoreId | None = None) -> None:
         """Ask the nodes for the limits, which an operator may have changed since the client has connected. The limits
-        stay as they are if no node answers at once. The leader of group 0 is asked first, because it knows the newest
-        limits and is known to run."""
+        stay as they are if no node answers at once. Without `first`, the leader of group 0 is asked first, because it
+        knows the newest limits and is known to run."""
         now = self.net.now()
         session = self.session
         if now < session.limits_due:
@@ -318,7 +311,7 @@ class RequestSender:
         deadline = min(ctx.deadline, now + LIMITS_S)
         body = encode_body(session.hello())
         control = self.cache.control()
-        leader = None if control is None else control.leader_store
+        leader = first or (None if control is None else control.leader_store)
         stores = sorted(self.cache.stores(), key=lambda store: store.id != leader)
         for endpoint in self.routes.in_turn([_endpoint_of(store) for store in stores], deadline):
             if (now := self.net.now()) >= deadline:

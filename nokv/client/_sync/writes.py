@@ -18,8 +18,8 @@ from nokv.client.errors import NokvError
 from nokv.client.key_range import ManyRegionsError
 from nokv.client.outcome import Progress
 from nokv.client.routing.retry import OnRefusal, WriteStep
-from nokv.client.transactions.commit_attempt import CommitAttempt
 from nokv.client.transactions.write import Declined, Write
+from nokv.commits.attempt import CommitAttempt
 from nokv.proto.errors import ErrorDetail
 from nokv.proto.ids import Ts
 from nokv.proto.kv import (

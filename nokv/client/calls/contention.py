@@ -14,8 +14,8 @@ from enum import Enum
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
-from nokv.client.key_range import range_with, successor
-from nokv.client.limits import BATCH_KEYS_MAX
+from nokv.client.key_range import successor
+from nokv.commits.content import BATCH_KEYS_MAX, range_with
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Span
 from nokv.proto.waiting.reservations import HOLD_MS_MAX, RESERVED_KEYS_MAX, RESERVED_RANGES_MAX, WAIT_MS_MAX

@@ -26,7 +26,7 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum
-from typing import Final, NamedTuple, TypeGuard
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -39,11 +39,12 @@ from nokv.client.outcome import Event, Outcome
 from nokv.client.priority import NO_DISK_WAIT_TRACE
 from nokv.client.routing.region_cache import RegionCache
 from nokv.client.routing.silent_oracle import LeaderTimestamps
+from nokv.commits.requests import RegionRequest, is_failed_update
 from nokv.proto import errors
 from nokv.proto.access import is_throttling
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import REMEDY, ErrorDetail, InvalidArgument, Remedy, SnapshotTooOld, decode_error
-from nokv.proto.fixed_texts import APPEND_LIMIT, NO_LEASE, OVERTAKEN, REFRESH_LIMIT, START_TS
+from nokv.proto.fixed_texts import HANDED_BACK, NO_LEASE, OVERTAKEN, REFRESH_LIMIT, START_TS
 from nokv.proto.frame import Kind, trace_text
 from nokv.proto.ids import StoreId
 from nokv.proto.kv import READ_KINDS, STAMPED_KINDS, KvReply
@@ -87,16 +88,6 @@ class RetryDecision(NamedTuple):
     """The key that an older transaction has reserved."""
 
 
-class RegionRequest(NamedTuple):
-    """One request to one region."""
-
-    kind: int
-    route: RegionRoute
-    body: msgspec.Struct
-    trace: int = 0
-    """The trace id of the request. With 0, the request gets the trace id of the call that sends it."""
-
-
 class Exchange(NamedTuple):
     """A request with its answer."""
 
@@ -123,7 +114,7 @@ class Failure(NamedTuple):
         is_unanswered_write = self.answer[0] in (NO_ANSWER, LOST_ANSWER) and self.kind not in READ_ONLY_KINDS
         if is_unanswered_write or isinstance(self.refusal, errors.OutcomeUnknown):
             return Event.LOST
-        if isinstance(self.refusal, errors.KeyIsLocked | errors.CommitTsTooLow):
+        if isinstance(self.refusal, errors.KeyIsLocked | errors.CommitTsTooLow) or is_handed_back(self.refusal):
             return Event.BLOCKED
         return Event.UNSENT if self.refusal is None else Event.REFUSED
 
@@ -147,7 +138,7 @@ class WriteStep(Enum):
     NEW_STAMP = "send it again, so that it gets a later commit timestamp"
     NEW_START = "send the blind write with a new start timestamp"
     CONTEND = "wait for the lock and send it again, or give up (precedence.py)"
-    TWO_PHASES = "use the general protocol, because one log entry cannot refresh the reads"
+    TWO_PHASES = "use the general protocol, because one log entry cannot refresh the reads, or the coordinator gives up"
     FAIL = "neither this request nor a duplicate can commit"
 
 
@@ -168,6 +159,8 @@ def after_refused_write(
             return WriteStep.NEW_STAMP
         case errors.LimitExceeded() if detail.what == REFRESH_LIMIT:
             return WriteStep.TWO_PHASES
+        case errors.ServerIsBusy() if is_handed_back(detail):
+            return WriteStep.TWO_PHASES
         case errors.WriteConflict() | errors.RolledBack() if is_blind:
             return WriteStep.NEW_START
     if REMEDY[type(detail)] is Remedy.RETRY_TXN or is_failed_update(detail):
@@ -180,21 +173,14 @@ def may_run_again(error: NokvError) -> bool:
     return isinstance(error, TransientError) and error.outcome == "not_applied"
 
 
+def is_handed_back(detail: ErrorDetail | None) -> bool:
+    """Whether a coordinator has left the commit to the client. Its keys may have locks."""
+    return isinstance(detail, errors.ServerIsBusy) and detail.reason == HANDED_BACK
+
+
 def is_stale(detail: ErrorDetail) -> bool:
     """Whether a write was refused for its start_ts: the oracle's clock has jumped, or the cluster was founded again."""
     return isinstance(detail, SnapshotTooOld) or (isinstance(detail, InvalidArgument) and detail.field == START_TS)
-
-
-def is_temporary(result: object) -> TypeGuard[ErrorDetail]:
-    """Whether the same request is sent again, because the answer concerns only its route or the load of a node."""
-    remedies = Remedy.REROUTE, Remedy.BACK_OFF, Remedy.RETRY_SAME
-    return REMEDY.get(type(result)) in remedies or isinstance(result, errors.DeadlineExceeded)
-
-
-def is_failed_update(detail: ErrorDetail) -> bool:
-    """Whether an update was refused because of the value of its key."""
-    is_too_long = isinstance(detail, errors.LimitExceeded) and detail.what == APPEND_LIMIT
-    return is_too_long or isinstance(detail, errors.OutOfBounds | errors.TypeMismatch)
 
 
 def classify(ctx: CallContext, cache: RegionCache, failure: Failure) -> RetryDecision:

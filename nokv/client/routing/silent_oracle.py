@@ -9,6 +9,7 @@ need more round trips.
 | a lookup                  | a request to the oracle, and gets and scans at that timestamp        |
 | a write with conditions   | reads of the keys, and a commit that depends on these reads          |
 | a write with a lease      | a commit in two phases, which checks the table's definition          |
+| a coordinated commit      | the requests that the coordinator would send                         |
 | a request for a sequence  | a write of the appended keys; for a claim, a transaction             |
 """
 
@@ -40,11 +41,16 @@ class LeaderTimestamps:
         """Whether the client may send this kind, because it needs no timestamp that a leader has lacked recently."""
         return kind not in self._avoided_until or self._clock() >= self._avoided_until[kind]
 
+    def avoid(self, kind: int, until: float) -> None:
+        """Do without this kind at least until a time."""
+        self._avoided_until[kind] = max(until, self._avoided_until.get(kind, until))
+
     def learn(self, detail: ErrorDetail) -> bool:
         """Whether a request was refused because its leader gets no timestamp. The client then avoids such requests."""
         if not isinstance(detail, ServerIsBusy) or detail.reason != ORACLE_IS_SILENT:
             return False
-        self._avoided_until.update(dict.fromkeys((*STAMPED_KINDS, Kind.KV_LOOKUP), self._clock() + SILENT_ORACLE_S))
+        for kind in (*STAMPED_KINDS, Kind.KV_LOOKUP):
+            self.avoid(kind, self._clock() + SILENT_ORACLE_S)
         return True
 
     def check(self, detail: ErrorDetail) -> None:

@@ -29,7 +29,7 @@ updates.
 from collections.abc import Set
 from typing import Final
 
-from nokv.client.transactions.commit_attempt import CommitAttempt
+from nokv.commits.attempt import CommitAttempt
 from nokv.proto.errors import KeyIsLocked, ServerIsBusy
 from nokv.proto.ids import Ts
 from nokv.proto.kv import MutationOp

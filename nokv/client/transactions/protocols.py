@@ -7,8 +7,10 @@ from enum import Enum
 
 from nokv.client.limits import Limits
 from nokv.client.routing.silent_oracle import LeaderTimestamps
-from nokv.client.transactions.commit_attempt import CommitAttempt
 from nokv.client.transactions.write import Declined
+from nokv.commits.attempt import CommitAttempt
+from nokv.proto import coordination
+from nokv.proto.formats import COORDINATING_FORMAT
 from nokv.proto.frame import Kind
 from nokv.proto.region import Region
 
@@ -17,7 +19,7 @@ class CommitProtocol(Enum):
     """The ways to commit a write, from the cheapest to the most general."""
 
     ONE_REQUEST = "one log entry checks and applies the write, without locks"
-    LOCKS_WITHOUT_READS = "like LOCKS, but the requests that write also check the conditions, as an insert allows"
+    COORDINATED = "one request; the leader of the primary's region takes the locks and commits"
     LOCKS = "read the conditions, lock the keys in other regions, and commit in one request to the primary's region"
     TWO_PHASES = "read the conditions, lock all keys, take a timestamp, and commit the primary"
 
@@ -43,11 +45,13 @@ def choose_protocol(
     if lacks_lease or declined in (Declined.TOO_LARGE, Declined.TOO_LATE):
         return CommitProtocol.TWO_PHASES
 
-    is_blind_with_conditions = bool(attempt.conditions) and not attempt.snapshot_ts
-    leader_checks_conditions = not attempt.stamp_ts and leader_timestamps.allows(Kind.KV_CONDITIONAL_WRITE)
-    if is_blind_with_conditions and leader_checks_conditions:
-        return CommitProtocol.LOCKS_WITHOUT_READS
-    return CommitProtocol.LOCKS
+    is_small = len(attempt.mutations) <= coordination.KEYS_MAX and attempt.size_bytes <= coordination.BYTES_MAX
+    is_offered = limits.data_format >= COORDINATING_FORMAT and leader_timestamps.allows(Kind.KV_COORDINATED)
+    return (
+        CommitProtocol.COORDINATED
+        if is_small and is_offered and declined is not Declined.NOT_STAMPED
+        else CommitProtocol.LOCKS
+    )
 
 
 def _obstacle_to_one_request(

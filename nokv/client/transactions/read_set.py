@@ -12,10 +12,11 @@ read.
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
 from heapq import nsmallest
 from itertools import chain, pairwise, takewhile
-from typing import Final, NamedTuple
+from typing import Final
 
-from nokv.client.key_range import KeyRange, range_with, successor
-from nokv.proto.kv import SPANS_MAX, Span
+from nokv.client.key_range import KeyRange, successor
+from nokv.commits.content import NO_READS, ReadSpans, range_with
+from nokv.proto.kv import SPANS_MAX
 
 READS_MAX: Final = 100_000
 """Keys and scans that a transaction remembers exactly. They take about 15 MB, and their refresh about a second."""
@@ -104,44 +105,19 @@ class ReadSet:
         return [key for key in keys if key in self.keys or range_with(ranges, key) is not None]
 
 
-class ReadSpans(NamedTuple):
-    """The reads that a commit refreshes."""
-
-    spans: tuple[Span, ...]
-    """Disjoint, in key order."""
-    fits_entry: bool
-    """Whether one log entry can probably refresh all of them."""
-    wide: Sequence[Range] = ()
-    """The ranges of widened reads, which `with_wide` has yet to add to `spans`."""
-
-    def ranges(self) -> list[tuple[bytes, bytes]]:
-        """The ranges that were read, without the single keys."""
-        return [(start, end) for start, end in self.spans if end is not None]
-
-    def with_keys(self, keys: Collection[bytes]) -> ReadSpans:
-        """A copy that also includes these keys."""
-        if not keys:
-            return self
-        ranges = self.ranges()
-        spans = dict(self.spans) | {key: None for key in keys if not ranges or range_with(ranges, key) is None}
-        return ReadSpans(tuple(sorted(spans.items())), self.fits_entry and len(spans) <= SPANS_MAX, self.wide)
-
-    def with_wide(
-        self,
-        readable: Callable[[bytes, bytes | None], Iterable[tuple[bytes, bytes | None]]],
-        skipped: Collection[bytes],
-    ) -> ReadSpans:
-        """A copy whose spans include the `readable` parts of the wide ranges, except for the keys `skipped`."""
-        ranges = self.ranges()
-        for low, high in self.wide:
-            for start, end in readable(low, high or None):
-                holes = sorted(filter(KeyRange(start, end or b"").has, skipped))
-                ranges += zip((start, *map(successor, holes)), (*holes, end or b""), strict=True)
-        filled = _merged(one for one in ranges if not KeyRange(*one).is_empty)
-        return ReadSpans(tuple(filled), False).with_keys([start for start, end in self.spans if end is None])
-
-
-NO_READS: Final = ReadSpans((), True)
+def with_wide(
+    reads: ReadSpans,
+    readable: Callable[[bytes, bytes | None], Iterable[tuple[bytes, bytes | None]]],
+    skipped: Collection[bytes],
+) -> ReadSpans:
+    """A copy of `reads` whose spans include the `readable` parts of the wide ranges, except for the keys `skipped`."""
+    ranges = reads.ranges()
+    for low, high in reads.wide:
+        for start, end in readable(low, high or None):
+            holes = sorted(filter(KeyRange(start, end or b"").has, skipped))
+            ranges += zip((start, *map(successor, holes)), (*holes, end or b""), strict=True)
+    filled = _merged(one for one in ranges if not KeyRange(*one).is_empty)
+    return ReadSpans(tuple(filled), False).with_keys([start for start, end in reads.spans if end is None])
 
 
 def read_spans(sets: Sequence[ReadSet], written: Container[bytes]) -> ReadSpans:

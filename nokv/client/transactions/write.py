@@ -1,33 +1,26 @@
 """The one value that describes a change of the store. Puts, tables, recipes, the loader and transactions each build a
-`Write`, and `_async/transactions/commits.py` sends it in one or more attempts (commit_attempt.py).
+`Write`, and `_async/transactions/commits.py` sends it in one or more attempts (nokv.commits.attempt).
 
 An insert into a table, for example, is::
 
     Write([put of the record, put of its entry], [the record has no value], stable=[the definition is unchanged])
 """
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Sequence
 from enum import Enum
-from operator import attrgetter
-from typing import Final, Protocol
+from typing import Protocol
 
-from msgspec import Struct, field
+from msgspec import field
 
-from nokv.client.errors import LimitError, NokvError
-from nokv.client.limits import BATCH_KEYS_MAX, Limits
+from nokv.client.errors import LimitError, NokvError, error_of
+from nokv.client.limits import Limits
 from nokv.client.outcome import Progress
-from nokv.client.transactions.read_set import NO_READS, ReadSpans
+from nokv.commits.attempt import CommitAttempt
+from nokv.commits.content import BATCH_KEYS_MAX, WriteContent
+from nokv.proto.errors import ErrorDetail, ReadConflict
 from nokv.proto.ids import Ts
-from nokv.proto.kv import Condition, Mutation, MutationOp
+from nokv.proto.kv import Mutation
 from nokv.proto.region import printable
-
-BATCH_BYTES_MAX: Final = 1 << 20
-"""The most bytes in one prewrite, commit or rollback request."""
-WINDOW_BATCHES: Final = 8
-WINDOW_KEYS_MAX: Final = WINDOW_BATCHES * BATCH_KEYS_MAX
-"""The most batches and keys that a commit has in flight. A worker would not admit more at once."""
-
-_TTL: Final = attrgetter("ttl_ms")
 
 
 class ConditionError(NokvError):
@@ -44,51 +37,6 @@ class Fence(Protocol):
     the write has missed its time limit."""
 
     def __call__(self, *, is_late: bool) -> None: ...
-
-
-class WriteContent(Struct, frozen=True):
-    """Mutations that take effect together or not at all, and what they depend on."""
-
-    mutations: Sequence[Mutation]
-    """One or more mutations, each with a different key. Updates come first, in key order. The first key is the
-    *primary*."""
-    conditions: Sequence[Condition] = ()
-    """The conditions are checked either at the snapshot or at the commit. Between these two moments, only the keys in
-    `mutations` and `reads` are protected from changes."""
-    reads: ReadSpans = NO_READS
-    """Keys and ranges that must not change between the snapshot and the commit."""
-    stable: Sequence[Condition] = ()
-    """Keys that seldom change, with the values that they must have at the commit. A write with a snapshot must have
-    read these keys at its snapshot."""
-
-    @property
-    def size_bytes(self) -> int:
-        """The bytes of all keys and values."""
-        total = 0
-        for mutation in self.mutations:
-            total += len(mutation.key) + len(mutation.value)
-        return total
-
-    @property
-    def updates(self) -> list[bytes]:
-        """The keys of the atomic operations."""
-        keys = []
-        for mutation in self.mutations:
-            if mutation.op is not MutationOp.UPDATE:
-                break
-            keys.append(mutation.key)
-        return keys
-
-    @property
-    def conflicting_keys(self) -> Collection[bytes]:
-        """The keys to reserve after a conflict. Keys of updates are left out, so that updates do not wait for each
-        other."""
-        return {mutation.key: None for mutation in self.mutations if mutation.op is not MutationOp.UPDATE}
-
-    @property
-    def has_ttl(self) -> bool:
-        """Whether a value expires. Its lifetime counts from the commit timestamp, which must therefore be recent."""
-        return any(map(_TTL, self.mutations))
 
 
 class Write(WriteContent, frozen=True):
@@ -116,36 +64,45 @@ class Write(WriteContent, frozen=True):
             error.primary, error.start_ts = self.mutations[0].key, self.progress.start_ts
 
 
-def chunks_of(
-    mutations: Iterable[Mutation], keys_max: int, bytes_max: int = BATCH_BYTES_MAX
-) -> Iterator[list[Mutation]]:
-    """Divide mutations into as few parts as possible that each fit into one request."""
-    chunk: list[Mutation] = []
-    chunk_bytes = 0
-    for mutation in mutations:
-        size_bytes = len(mutation.key) + len(mutation.value)
-        if chunk and (len(chunk) == keys_max or chunk_bytes + size_bytes > bytes_max):
-            yield chunk
-            chunk = []
-            chunk_bytes = 0
-        chunk.append(mutation)
-        chunk_bytes += size_bytes
-    yield chunk
-
-
 class Declined(Enum):
-    """Why one request cannot commit a write. Nothing was written."""
+    """Why one request cannot commit a write. Nothing was committed."""
 
     MANY_REGIONS = "its keys lie in several regions"
     SPLIT = "its region was split during the commit"
     NOT_STAMPED = "it needs a stamped request or a lease, which the leader does not offer"
     TOO_LARGE = "one log entry cannot check it"
     TOO_LATE = "it has missed the time limit of its fence"
+    HANDED_BACK = "the leader that has coordinated it has met an obstacle"
     TOO_SLOW = "its locks in other regions need heartbeats"
 
 
 class LateCommitError(NokvError):
     """The commit has come after the end of a lease or after `commit_before`, and its start timestamp is rolled back."""
+
+
+def first_attempt(write: Write) -> CommitAttempt:
+    """The attempt that sends a write as its caller has built it."""
+    return CommitAttempt(
+        write.mutations,
+        write.conditions,
+        write.reads,
+        write.stable,
+        write.snapshot_ts,
+        write.begun_s,
+        write.yields,
+    )
+
+
+def error_for(attempt: CommitAttempt, detail: ErrorDetail) -> NokvError:
+    """The error for a final refusal of a commit in one request."""
+    if isinstance(detail, ReadConflict):
+        has_condition = any(condition.key == detail.key for condition in attempt.conditions)
+        may_be_late = detail.key == attempt.mutations[0].key and not detail.conflict_commit_ts
+        if may_be_late and (attempt.leased or (attempt.commit_before and not has_condition)):
+            return LateCommitError("the commit has come too late")
+        if not attempt.snapshot_ts or has_condition:
+            return ConditionError(detail.key)
+    return error_of(detail)
 
 
 class PendingWrite:

@@ -15,7 +15,7 @@ from sortedcontainers import SortedList
 from nokv.client.errors import LimitError, error_of
 from nokv.client.key_range import KeyRange
 from nokv.client.limits import BytesLike, Limits, checked_key, checked_ttl, checked_value
-from nokv.client.transactions.write import WINDOW_KEYS_MAX
+from nokv.commits.content import WINDOW_KEYS_MAX
 from nokv.proto.kv import INTEGER_MAX, INTEGER_MIN, Mutation, MutationOp
 from nokv.proto.updates import STEPS_MAX, Add, Append, Max, Min, Step, apply_steps, decode_steps, encode_steps
 

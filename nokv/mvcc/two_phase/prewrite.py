@@ -12,12 +12,20 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from nokv.mvcc.key_state import KeyState, committed_keys, locked_error, read_key_state
+from nokv.mvcc.key_state import KeyState, committed_keys, locked_error, read_key_state, seek_commit, value_at
 from nokv.mvcc.records import NO_TS, SHORT_VALUE_BYTES_MAX, LockRecord, WriteKind, encode_lock, encode_value_record
 from nokv.mvcc.runs import RUN_KEYS_MIN, free_run
-from nokv.proto.errors import AlreadyExists, SnapshotTooOld
+from nokv.proto.errors import AlreadyExists, ReadConflict, SnapshotTooOld
 from nokv.proto.ids import Ts
-from nokv.proto.kv import Mutation, MutationOp, PrewriteError, PrewriteReply, PrewriteRequest, Until
+from nokv.proto.kv import (
+    CheckedPrewriteRequest,
+    Mutation,
+    MutationOp,
+    PrewriteError,
+    PrewriteReply,
+    PrewriteRequest,
+    Until,
+)
 from nokv.storage.engine import ColumnFamily, Engine, Reader
 from nokv.storage.keys import encode_key, encode_ts
 
@@ -71,6 +79,26 @@ def prewrite(
     # first request has seen these locks.
     assigned = [state.lock.min_commit_ts for state in states if state.lock is not None]
     return PrewriteReply((), max([*assigned, min_commit_ts] if missing or not assigned else assigned))
+
+
+def checked_prewrite(
+    engine: Engine, request: CheckedPrewriteRequest, *, commit_ts: Ts, safe_point: Ts
+) -> PrewriteReply | SnapshotTooOld | ReadConflict:
+    """Like `prewrite`, but refused if a condition does not hold at start_ts. A key without a conflict has not changed
+    since then, and the lock keeps it so."""
+    start_ts = request.start_ts
+    for condition in request.conditions:
+        encoded = encode_key(condition.key)
+        version_ts, value, expire_ms = value_at(engine, encoded, seek_commit(engine, encoded, start_ts), start_ts)
+        if condition.holds_for(value, expire_ms):
+            continue
+        if start_ts < safe_point:
+            return SnapshotTooOld(start_ts, safe_point)
+        # A lock may hide the true value, and a newer commit makes the write repeat its reads. So report these first.
+        state = read_key_state(engine, condition.key, start_ts)
+        error = _refusal(engine, request, Mutation(_PUT_OP, condition.key), state)
+        return ReadConflict(condition.key, start_ts, version_ts) if error is None else PrewriteReply((error,))
+    return prewrite(engine, request, commit_ts=commit_ts, safe_point=safe_point)
 
 
 def _lock_free_keys(engine: Engine, request: PrewriteRequest, min_commit_ts: Ts) -> bool:

@@ -8,12 +8,12 @@ from typing import Final
 from msgspec import Struct
 
 from nokv.proto.frame import Kind
-from nokv.proto.kv import COMMIT_KINDS, PLAIN_KINDS
+from nokv.proto.kv import COMMIT_KINDS, PLAIN_KINDS, PREWRITE_KINDS
 
 LARGE_BYTES: Final = 16 << 10
 """Size from which a request or reply counts towards a memory budget. For smaller messages, only their number is
 limited."""
-VALUE_KINDS: Final = frozenset({*COMMIT_KINDS, *PLAIN_KINDS, Kind.KV_PREWRITE, Kind.KV_PREWRITE_UPDATES})
+VALUE_KINDS: Final = frozenset({*COMMIT_KINDS, *PLAIN_KINDS, *PREWRITE_KINDS, Kind.KV_COORDINATED})
 """The requests that contain values.
 
 Only these writes wait for memory. Other writes end transactions or keep them alive, so they must not be delayed.

@@ -39,6 +39,7 @@ from nokv.proto.errors import (
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode_body
 from nokv.proto.ids import LATEST, RegionId, Ts
 from nokv.proto.kv import (
+    PREWRITE_KINDS,
     WRITE_DECODERS,
     BatchGetRequest,
     ChangesRequest,
@@ -87,9 +88,7 @@ from nokv.workers.state.undecided import UndecidedTxns
 _POINT_READS: Final = (GetRequest, BatchGetRequest)
 _ANYTHING: Final = Allowance.ANYTHING
 
-TWO_PHASE: Final = frozenset(
-    {Kind.KV_PREWRITE, Kind.KV_PREWRITE_UPDATES, Kind.KV_COMMIT, Kind.KV_BATCH_ROLLBACK, Kind.KV_CHECK_TXN_STATUS}
-)
+TWO_PHASE: Final = frozenset({*PREWRITE_KINDS, Kind.KV_COMMIT, Kind.KV_BATCH_ROLLBACK, Kind.KV_CHECK_TXN_STATUS})
 """Requests that can end a two-phase transaction."""
 
 _OK: Final = int(Kind.OK)

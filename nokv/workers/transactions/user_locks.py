@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from nokv.proto.errors import LimitExceeded
 from nokv.proto.frame import Frame, encode, encode_body
 from nokv.proto.ids import Ts, physical_ms
-from nokv.proto.kv import KvRequest, PrewriteRequest, TxnHeartbeatRequest
+from nokv.proto.kv import KvRequest, PrewriteRequest, PrewriteUpdatesRequest, TxnHeartbeatRequest
 from nokv.workers.state.undecided import UndecidedTxns
 
 LOCK_LIFE_MS_MAX: Final = 25_000
@@ -70,7 +70,7 @@ def above_earlier_reads(frame: Frame, request: PrewriteRequest, limit_ts: Ts, or
     An old transaction gets a min_commit_ts above `limit_ts`, the highest timestamp that the oracle is known to have
     passed (IssuedTimestamps).
     """
-    is_assigned = type(request) is PrewriteRequest and request.assign_min_commit_ts
+    is_assigned = type(request) is not PrewriteUpdatesRequest and request.assign_min_commit_ts
     if is_assigned or oracle_ms - physical_ms(request.start_ts) < OLD_MS:
         return frame.whole
     raised = replace(request, min_commit_ts=max(request.min_commit_ts, Ts(limit_ts + 1)))

@@ -41,6 +41,7 @@ from nokv.proto.fixed_texts import RESERVED
 from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import LATEST, RegionId, Term, Ts
 from nokv.proto.kv import (
+    PREWRITE_KINDS,
     AtomicRequest,
     BatchRollbackRequest,
     CommitRequest,
@@ -79,7 +80,6 @@ LOCK_REPORT_MS: Final = 50
 EXPIRY_CHECK_MS: Final = 25
 """Shortest interval between two checks of all deadlines. An idle worker checks them once in each tick."""
 
-_PREWRITES: Final = (Kind.KV_PREWRITE, Kind.KV_PREWRITE_UPDATES)
 
 _Place = tuple[Ts, str, int]
 """Identifies a reservation and orders it in the queues: its priority, the CURVE key of its caller, and its part."""
@@ -132,7 +132,7 @@ class _Reservation:
 
     def ends_with(self, kind: int) -> bool:
         """Whether the answer to a write of its own call ends this reservation."""
-        refreshes_later = bool(self.ranges) and kind in _PREWRITES
+        refreshes_later = bool(self.ranges) and kind in PREWRITE_KINDS
         return self.request is None and not self.outlasts_writes and not refreshes_later
 
     def first_read(self, keys: tuple[bytes, ...]) -> bytes:
@@ -222,7 +222,7 @@ class _RegionQueues:
         reservation.outlasts_writes = body.outlasts_writes
         self._readers.pop(place, None)
         pending = effects.pending.items() if body.strict else ()
-        reservation.earlier = [write for write, admitted in pending if admitted.kind in _PREWRITES]
+        reservation.earlier = [write for write, admitted in pending if admitted.kind in PREWRITE_KINDS]
         reservation.earlier_until_ms = now_ms + LOCK_REPORT_MS
 
     def _withdraw(self, reservation: _Reservation, effects: Effects) -> None:

@@ -11,7 +11,7 @@ from nokv.client.transactions.write import Write
 from nokv.proto.frame import Kind
 from nokv.proto.kv import COMMIT_KINDS, Condition, Mutation, MutationOp
 from nokv.testing import MemoryClient
-from tests.client.fakes.fake_cluster import FakeCluster, Fault
+from tests.client.fakes.fake_cluster import COORDINATING, FakeCluster, Fault
 from tests.client.fakes.simulation import Simulation
 
 WRITES: dict[str, Callable[[nokv.AsyncClient], Awaitable[object]]] = {
@@ -112,7 +112,7 @@ def test_an_unreadable_reply_leaves_the_outcome_of_a_range_delete_unknown() -> N
 
 
 def test_an_insert_that_times_out_before_the_first_request_of_its_batch_may_still_be_applied() -> None:
-    cluster = FakeCluster(cuts=(b"h",))
+    cluster = FakeCluster(cuts=(b"h",), limits=COORDINATING)
     sim = Simulation(cluster)
 
     def insert(*keys: bytes) -> Write:

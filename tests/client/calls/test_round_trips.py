@@ -11,7 +11,7 @@ from nokv.proto.errors import ServerIsBusy
 from nokv.proto.fixed_texts import ORACLE_IS_SILENT
 from nokv.proto.frame import Kind
 from nokv.recipes import AsyncLock, AsyncQueue
-from tests.client.fakes.fake_cluster import FakeCluster
+from tests.client.fakes.fake_cluster import COORDINATING, FakeCluster
 from tests.client.fakes.simulation import LATENCY_S, Simulation
 
 CALLS = ("get", "find", "page", "insert", "update", "order", "job", "lock")
@@ -144,8 +144,8 @@ def test_calls_in_several_regions_need_no_more_than_in_version_0_3() -> None:
     assert {name: trips for name, trips in counted.items() if trips > IN_VERSION_0_3[name]} == {}
 
 
-def test_an_insert_into_several_regions_sends_one_request_to_each_and_still_finds_duplicates() -> None:
-    sim = Simulation(FakeCluster(cuts=(b"_table/users/r",)))
+def test_an_insert_into_several_regions_sends_one_request_and_still_finds_duplicates() -> None:
+    sim = Simulation(FakeCluster(cuts=(b"_table/users/r",), limits=COORDINATING))
 
     async def scenario() -> None:
         async with sim.client() as db:
@@ -155,7 +155,7 @@ def test_an_insert_into_several_regions_sends_one_request_to_each_and_still_find
             sim.cluster.received.clear()
             await shop.insert()
             await asyncio.sleep(0.05)
-            assert [one.kind for one in sim.cluster.received] == [Kind.KV_PREWRITE, Kind.KV_CONDITIONAL_WRITE]
+            assert [one.kind for one in sim.cluster.received] == [Kind.KV_COORDINATED]
 
             for duplicate in (User(7, "new", "Rome"), User(50, "7@example.com", "Rome")):
                 with pytest.raises(nokv.UniqueError):

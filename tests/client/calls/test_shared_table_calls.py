@@ -9,14 +9,14 @@ import nokv
 from nokv.proto import kv
 from nokv.proto.frame import Kind
 from nokv.proto.region import FIRST_EPOCH
-from tests.client.fakes.fake_cluster import FakeCluster, Fault
+from tests.client.fakes.fake_cluster import COORDINATING, FakeCluster, Fault
 from tests.client.fakes.simulation import Simulation
 
 CUTS = (b"_table/t/i/", b"_table/t/i/mail/", b"_table/t/r/")
 
 
 def run(scenario, **options) -> None:
-    sim = Simulation(FakeCluster(cuts=CUTS))
+    sim = Simulation(FakeCluster(cuts=CUTS, limits=COORDINATING))
 
     async def main() -> None:
         async with sim.client(**options) as db:
@@ -36,13 +36,13 @@ def user(number: int, mail: int | None = None) -> dict:
 
 
 def data_requests(cluster: FakeCluster) -> list[Kind]:
-    return [one.kind for one in cluster.received if one.kind in kv.REQUEST_OF]
+    return [one.kind for one in cluster.received if one.kind in (*kv.REQUEST_OF, Kind.KV_COORDINATED)]
 
 
-def test_concurrent_inserts_send_one_request_to_each_region() -> None:
+def test_concurrent_inserts_share_one_request() -> None:
     async def scenario(table, cluster, db) -> None:
         await asyncio.gather(*(table.insert(user(number)) for number in range(20)))
-        assert data_requests(cluster) == [Kind.KV_PREWRITE, Kind.KV_PREWRITE, Kind.KV_CONDITIONAL_WRITE]
+        assert data_requests(cluster) == [Kind.KV_COORDINATED]
         assert (await table.check()).entries == {"city": 21, "mail": 21}
 
     run(scenario)
@@ -74,7 +74,7 @@ def test_concurrent_inserts_with_duplicates_have_the_results_of_some_order(seed:
 def test_each_insert_with_an_unknown_outcome_resolves_to_its_own_outcome(loss: Fault) -> None:
     async def scenario(table, cluster, db) -> None:
         users = [user(1), user(2), user(3, mail=2), user(4)]
-        cluster.rule(lambda received: loss if received.kind == Kind.KV_CONDITIONAL_WRITE else None)
+        cluster.rule(lambda received: loss if received.kind == Kind.KV_COORDINATED else None)
         errors = await asyncio.gather(*map(table.insert, users), return_exceptions=True)
         cluster.rules.clear()
         outcomes = [error.outcome == "unknown" and bool(await error.resolve()) for error in errors]

@@ -9,11 +9,12 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from dataclasses import replace as changed
 from enum import Enum
 from itertools import pairwise
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from nokv.mvcc.evaluate import evaluate, evaluate_read
 from nokv.mvcc.footprint import footprint_of
@@ -33,6 +34,7 @@ from nokv.proto.control import (
     TsoReply,
     TsoRequest,
 )
+from nokv.proto.coordination import decode_coordinated
 from nokv.proto.errors import (
     ClusterMismatch,
     EpochNotMatch,
@@ -93,6 +95,9 @@ class ReceivedRequest:
         """The decoded body of a read or write."""
         return kv.REQUEST_DECODERS[self.kind].decode(self.body)
 
+
+COORDINATING = {"data_format": NEWEST_FORMAT}
+"""The `limits` with which clients leave their small commits to the leaders."""
 
 Rule = Callable[[ReceivedRequest], object]
 """Returns a Fault, a refusal or a reply instead of the store's, or None."""
@@ -299,6 +304,13 @@ class FakeCluster:
                 keys = msgspec.msgpack.decode(received.body, type=SplitRequest).keys
                 parts = [self.split(key) for key in keys]
                 return SplitReply((self.regions[received.region_id], *parts))
+            case Kind.KV_COORDINATED:  # all regions share one engine, so the commit needs no locks
+                whole = decode_coordinated(received.body)
+                conditions = whole.conditions + whole.leased
+                write = kv.ConditionalWriteRequest(*astuple(whole)[:6], conditions, whole.commit_before)
+                return self._data(
+                    changed(received, kind=Kind.KV_CONDITIONAL_WRITE, body=encode_body(write), is_leased=True)
+                )
             case _ if received.kind in kv.REQUEST_OF:
                 return self._data(received)
             case _:

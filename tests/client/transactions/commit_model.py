@@ -16,6 +16,7 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
+from nokv.client._sync.transactions.background_commits import BackgroundCommits
 from nokv.client._sync.transactions.commits import Commits
 from nokv.client._sync.transactions.locks import LockResolver
 from nokv.client._sync.transactions.one_phase import CommitParts
@@ -24,12 +25,12 @@ from nokv.client.connections.net import WITHDRAWN
 from nokv.client.errors import NokvError, TimeoutError, error_of
 from nokv.client.limits import Limits
 from nokv.client.outcome import Outcome
-from nokv.client.routing.retry import Exchange, Failure, RegionRequest, is_temporary
+from nokv.client.routing.retry import Exchange, Failure
 from nokv.client.routing.silent_oracle import LeaderTimestamps
-from nokv.client.transactions.commit_attempt import first_attempt
-from nokv.client.transactions.commit_machine import KeyGroup
-from nokv.client.transactions.read_set import ReadSpans
-from nokv.client.transactions.write import Write
+from nokv.client.transactions.write import Write, first_attempt
+from nokv.commits.content import ReadSpans
+from nokv.commits.machine import KeyGroup
+from nokv.commits.requests import RegionRequest, is_temporary
 from nokv.mvcc.evaluate import evaluate, evaluate_read
 from nokv.mvcc.footprint import footprint_of
 from nokv.mvcc.key_state import outcome_of
@@ -351,6 +352,8 @@ class ModelClient:
         """The model has no routes to correct, and no time."""
 
     keep_alive = recover
+    _sender = property(lambda self: self)
+    roll_back = BackgroundCommits.roll_back
 
 
 def run_commit(model: CommitModel, mutations: Sequence[Mutation], protocol: str) -> str:

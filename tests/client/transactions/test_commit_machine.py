@@ -9,11 +9,13 @@ from itertools import count
 import pytest
 from msgspec.structs import replace
 
-from nokv.client.limits import BATCH_KEYS_MAX, Limits
+from nokv.client.limits import Limits
 from nokv.client.outcome import Outcome
-from nokv.client.routing.retry import RegionRequest
-from nokv.client.transactions.commit_attempt import ONE_PHASE_KEYS_MAX, first_attempt
-from nokv.client.transactions.commit_machine import (
+from nokv.client.transactions.precedence import Precedence
+from nokv.client.transactions.write import Write, first_attempt
+from nokv.commits.attempt import ONE_PHASE_KEYS_MAX
+from nokv.commits.content import BATCH_BYTES_MAX, BATCH_KEYS_MAX
+from nokv.commits.machine import (
     LOCK_TTL_MS,
     LOCK_TTL_MS_MAX,
     TRANSITIONS,
@@ -22,8 +24,7 @@ from nokv.client.transactions.commit_machine import (
     Trigger,
     lock_ttl_ms,
 )
-from nokv.client.transactions.precedence import Precedence
-from nokv.client.transactions.write import BATCH_BYTES_MAX, Write
+from nokv.commits.requests import RegionRequest
 from nokv.mvcc.footprint import footprint_of
 from nokv.proto import kv
 from nokv.proto.control import RegionRoute
@@ -91,8 +92,8 @@ def test_commits_are_atomic_with_every_pair_of_faults(shape: str, kind: str) -> 
 @pytest.mark.slow
 @pytest.mark.pure_python
 def test_commits_in_several_windows_are_atomic_with_every_pair_of_faults(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("nokv.client.transactions.commit_machine.BATCH_KEYS_MAX", 1)
-    monkeypatch.setattr("nokv.client.transactions.commit_machine.WINDOW_BATCHES", 2)
+    monkeypatch.setattr("nokv.commits.machine.BATCH_KEYS_MAX", 1)
+    monkeypatch.setattr("nokv.commits.machine.WINDOW_BATCHES", 2)
     test_commits_are_atomic_with_every_pair_of_faults("three keys in two regions", "two phases")
 
 
@@ -289,7 +290,7 @@ def test_a_commit_that_takes_long_takes_two_phases() -> None:
 
 def test_a_late_duplicate_that_commits_also_commits_the_other_regions() -> None:
     machine = others_locked(b"a", b"z")
-    machine._progress.outcome = Outcome.BLOCKED
+    machine._decision.outcome = Outcome.BLOCKED
     machine.give_up()
     (undo,) = send_all(machine)
     machine.answered(undo, AlreadyCommitted(b"a", START, Ts(1801)))
@@ -457,7 +458,7 @@ def test_a_secondary_committed_by_another_client_is_done() -> None:
 
 def test_a_one_phase_commit_that_met_a_lock_is_rolled_back() -> None:
     machine = new_commit(b"a")
-    machine._progress.outcome = Outcome.BLOCKED
+    machine._decision.outcome = Outcome.BLOCKED
     machine.give_up()
     (undo,) = send_all(machine)
     assert undo.kind == Kind.KV_BATCH_ROLLBACK

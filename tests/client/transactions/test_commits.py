@@ -7,8 +7,8 @@ from unittest.mock import Mock
 import pytest
 
 import nokv
-from nokv.client.transactions.commit_machine import HEARTBEAT_MS, CommitMachine
 from nokv.client.transactions.write import ConditionError, PendingWrite, Write
+from nokv.commits.machine import HEARTBEAT_MS, CommitMachine
 from nokv.proto.errors import KeyIsLocked, ReadConflict, ServerFault, ServerIsBusy
 from nokv.proto.fixed_texts import NO_LEASE, ORACLE_IS_SILENT
 from nokv.proto.frame import Kind

@@ -4,9 +4,9 @@ import pytest
 
 from nokv.client.limits import Limits
 from nokv.client.routing.silent_oracle import LeaderTimestamps
-from nokv.client.transactions.commit_attempt import ONE_PHASE_KEYS_MAX, CommitAttempt
 from nokv.client.transactions.protocols import CommitProtocol, choose_protocol
 from nokv.client.transactions.write import Declined
+from nokv.commits.attempt import ONE_PHASE_KEYS_MAX, CommitAttempt
 from nokv.proto.errors import ServerIsBusy
 from nokv.proto.fixed_texts import ORACLE_IS_SILENT
 from nokv.proto.ids import RegionId, Ts
@@ -44,13 +44,27 @@ def silent_oracle() -> LeaderTimestamps:
         (put(b"a", b"z"), CommitProtocol.LOCKS),
         (insert(b"a", b"b"), CommitProtocol.ONE_REQUEST),
         (insert(b"a", leased=[Condition(b"z")]), CommitProtocol.ONE_REQUEST),
-        (insert(b"a", b"z"), CommitProtocol.LOCKS_WITHOUT_READS),
+        (insert(b"a", b"z"), CommitProtocol.LOCKS),
         (insert(b"a", b"z", snapshot_ts=Ts(16)), CommitProtocol.LOCKS),
         (insert(b"a", stamp_ts=Ts(16)), CommitProtocol.LOCKS),
     ],
 )
 def test_a_write_takes_the_cheapest_protocol_that_can_commit_it(write: CommitAttempt, protocol: CommitProtocol) -> None:
     assert choose_protocol(write, REGION, Limits(), answering_oracle()) is protocol
+
+
+@pytest.mark.parametrize(
+    ("write", "timestamps", "protocol"),
+    [
+        (put(b"a", b"b"), answering_oracle, CommitProtocol.ONE_REQUEST),
+        (put(b"z", *MANY_KEYS[:63]), answering_oracle, CommitProtocol.COORDINATED),
+        (insert(b"a", b"z", snapshot_ts=Ts(16)), answering_oracle, CommitProtocol.COORDINATED),
+        (put(b"z", *MANY_KEYS[:64]), answering_oracle, CommitProtocol.LOCKS),
+        (put(b"a", b"z"), silent_oracle, CommitProtocol.LOCKS),
+    ],
+)
+def test_a_leader_coordinates_a_small_write_over_several_regions(write, timestamps, protocol) -> None:
+    assert choose_protocol(write, REGION, Limits(data_format=8), timestamps()) is protocol
 
 
 def test_with_a_silent_oracle_the_client_reads_the_conditions_but_commits_a_put_in_one_request() -> None:

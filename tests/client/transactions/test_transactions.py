@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 import nokv
 from nokv.client._async.transactions import background_commits
-from nokv.client.transactions import commit_attempt
-from nokv.client.transactions.commit_machine import HEARTBEAT_MS, LOCK_TTL_MS
+from nokv.commits import attempt as commit_attempt
+from nokv.commits.machine import HEARTBEAT_MS, LOCK_TTL_MS
 from nokv.proto import kv
 from nokv.proto.control import StoreInfo
 from nokv.proto.errors import CommitTsTooLow, KeyIsLocked, LimitExceeded, NotLeader, ServerIsBusy

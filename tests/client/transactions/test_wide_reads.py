@@ -6,9 +6,10 @@ import pytest
 
 import nokv
 from nokv.access.rights import KeySet
-from nokv.client.key_range import KeyRange, range_with
+from nokv.client.key_range import KeyRange
 from nokv.client.transactions import read_set
-from nokv.client.transactions.read_set import WIDE_RANGES_MAX, ReadSet, ScannedRange, read_spans
+from nokv.client.transactions.read_set import WIDE_RANGES_MAX, ReadSet, ScannedRange, read_spans, with_wide
+from nokv.commits.content import range_with
 from nokv.recipes import Lock
 from nokv.testing import MemoryClient
 
@@ -34,7 +35,7 @@ def test_the_spans_cover_every_read_and_only_readable_keys(seed):
             reads.add_key(key, 0)
     assert len(reads.wide) <= WIDE_RANGES_MAX
     skipped = {b"a\x80", b"e1\x80"}
-    spans = read_spans([reads], ()).with_wide(readable.parts_of, skipped)
+    spans = with_wide(read_spans([reads], ()), readable.parts_of, skipped)
     ranges = spans.ranges()
     assert all((key, None) in spans.spans or range_with(ranges, key) for key in seen)
     assert all(readable.has_range(*one) for one in ranges)

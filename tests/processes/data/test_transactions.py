@@ -145,7 +145,7 @@ DIES = """
 import asyncio, os, signal, sys
 import nokv
 from nokv.client._async.transactions.background_commits import BackgroundCommits
-from nokv.client.transactions.commit_machine import CommitMachine
+from nokv.commits.machine import CommitMachine
 
 def die(*_):
     os.kill(os.getpid(), signal.SIGKILL)

@@ -7,6 +7,7 @@ from msgspec import Struct
 
 from nokv.proto import kv
 from nokv.proto.control import TsoRequest
+from nokv.proto.coordination import CoordinatedRequest
 from nokv.proto.formats import RaiseFormatRequest
 from nokv.proto.frame import Kind, Plane, encode_body, plane_allows
 from nokv.proto.ids import LATEST, Ts
@@ -86,6 +87,10 @@ READS: Final[Samples] = {
     ],
 }
 READS[Kind.KV_LEASED_WRITE] = READS[Kind.KV_CONDITIONAL_WRITE]
+READS[Kind.KV_COORDINATED] = lambda key: [
+    *READS[Kind.KV_CONDITIONAL_WRITE](key),
+    CoordinatedRequest(EPOCH, _puts(OWN), TS, leased=(kv.Condition(key),)),
+]
 WRITES: Final[Samples] = {
     Kind.KV_ONE_PHASE: _one_phase,
     Kind.KV_ONE_PHASE_PREFETCHED: _one_phase,
@@ -107,6 +112,7 @@ WRITES: Final[Samples] = {
     Kind.KV_ATOMIC_PREFETCHED: _atomic,
     Kind.KV_DELETE_RANGE: lambda key: [kv.DeleteRangeRequest(EPOCH, key, _after(key), TS, 9)],
     Kind.KV_PREWRITE: _prewrite,
+    Kind.KV_CHECKED_PREWRITE: _prewrite,
     Kind.KV_PREWRITE_UPDATES: _prewrite,
     Kind.KV_COMMIT: lambda key: [
         kv.CommitRequest(EPOCH, (OWN, key), TS, LATER),
@@ -125,7 +131,7 @@ WRITES: Final[Samples] = {
     ],
     Kind.PREPARE_LOAD: lambda key: [PrepareLoadRequest((OWN, key))],
 }
-WRITES[Kind.KV_LEASED_WRITE] = WRITES[Kind.KV_CONDITIONAL_WRITE]
+WRITES[Kind.KV_LEASED_WRITE] = WRITES[Kind.KV_COORDINATED] = WRITES[Kind.KV_CONDITIONAL_WRITE]
 
 FOR_APPLICATIONS: Final = {Kind.TSO, Kind.ROUTES, Kind.ACCESS, Kind.HOLD_SAFE_POINT}
 """The kinds without keys that a user with a prefix may send."""

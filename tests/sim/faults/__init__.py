@@ -16,6 +16,7 @@ from typing import Final
 from tests.sim.faults import (
     admin,
     clock,
+    commits,
     disk,
     leases,
     members,
@@ -46,6 +47,7 @@ MODULES: Final = (
     stores,
     syncs,
     value_leases,
+    commits,
 )
 """Importing a module registers its faults."""
 

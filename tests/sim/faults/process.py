@@ -54,14 +54,14 @@ def power_off_all(cluster: Cluster, rng: Random) -> Undo:
 def pause_child(cluster: Cluster, rng: Random) -> Undo | None:
     """A process is suspended (SIGSTOP) and resumed later."""
     node = cluster.nodes[rng.choice(cluster.stores())]
-    return _pause(cluster, node.store_id, [rng.choice(sorted(node.children))] if node.children else [])
+    return pause(cluster, node.store_id, [rng.choice(sorted(node.children))] if node.children else [])
 
 
 @fault("process")
 def pause_node(cluster: Cluster, rng: Random) -> Undo | None:
     """A whole machine is suspended: it accepts connections, but answers no request."""
     node = cluster.nodes[rng.choice(cluster.stores())]
-    return _pause(cluster, node.store_id, sorted(node.children))
+    return pause(cluster, node.store_id, sorted(node.children))
 
 
 @fault("process")
@@ -98,7 +98,8 @@ def _down(cluster: Cluster, store_id: int, *, power: bool) -> Undo | None:
     return lambda: cluster.start_again(store_id)
 
 
-def _pause(cluster: Cluster, store_id: int, names: list[str]) -> Undo | None:
+def pause(cluster: Cluster, store_id: int, names: list[str]) -> Undo | None:
+    """Suspend some processes of a node."""
     node = cluster.nodes[store_id]
     stopped = [node.children[name] for name in names]
     if not stopped:

@@ -18,6 +18,7 @@ from typing import Final
 from nokv.runtime.variant import variant
 from tests.sim.mutants import (
     availability,
+    coordinator,
     durability,
     found,
     hibernation,
@@ -47,6 +48,7 @@ MODULES: Final = (
     replication,
     transactions,
     secondaries,
+    coordinator,
     serializable,
     regions,
     repairs,

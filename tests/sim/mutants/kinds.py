@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from nokv.client._async.transactions import commits
 from nokv.client.routing.silent_oracle import LeaderTimestamps
-from nokv.client.transactions.commit_attempt import CommitAttempt, first_attempt
-from nokv.client.transactions.write import Write
+from nokv.client.transactions.write import Write, first_attempt
+from nokv.commits.attempt import CommitAttempt
 from nokv.proto.frame import Kind
 from tests.sim.options import SECONDS
 

@@ -1,4 +1,4 @@
-"""Planted bugs of commits that name their secondaries, and of inserts that read nothing."""
+"""Planted bugs of commits that name their secondaries."""
 
 from functools import partial
 from typing import Any
@@ -6,7 +6,6 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from nokv.mvcc.two_phase import prewrite
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.kv import OnePhaseReply
 from nokv.workers.replica.proposals import Pipeline
@@ -57,9 +56,3 @@ def reads_skip_decided_locks() -> Patches:
         return after(self, [replace(one, commit_ts=0) for one in commits])
 
     return [patch.object(RegionStateMachine, "_after", patched)]
-
-
-@short_mutant(workload="table", seed=0)
-def prewrite_ignores_insert() -> Patches:
-    """A prewrite locks the key of an insert although the key has a value."""
-    return [patch.object(prewrite, "NEEDS_ABSENCE", frozenset())]

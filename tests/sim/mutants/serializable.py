@@ -9,10 +9,10 @@ from nokv.client._async.transactions.locking_commit import LockingCommit
 from nokv.client._async.transactions.txn_view import TxnView
 from nokv.client.key_range import KeyRange, successor
 from nokv.client.lookup import Found, Query
-from nokv.client.routing.retry import RegionRequest
-from nokv.client.transactions.commit_machine import KeyGroup
 from nokv.client.transactions.read_set import ReadSet, ScannedRange
-from nokv.client.transactions.refresh_progress import RefreshProgress
+from nokv.commits.machine import KeyGroup
+from nokv.commits.refresh_progress import RefreshProgress
+from nokv.commits.requests import RegionRequest
 from nokv.mvcc import one_phase, refresh
 from nokv.mvcc.key_state import KeyState, read_key_state
 from nokv.mvcc.two_phase import prewrite_updates
@@ -159,7 +159,7 @@ def read_misses_an_expiry() -> Patches:
 @mutant(faults="", workload="serial-lists", anomaly="BoundsError after an outdated read", seed=1, seconds=3)
 def bounds_before_the_refresh() -> Patches:
     """A commit in two phases reports a failed update without a refresh of its reads."""
-    return [patch("nokv.client.transactions.commit_machine.is_failed_update", lambda _detail: False)]
+    return [patch("nokv.commits.machine.is_failed_update", lambda _detail: False)]
 
 
 @mutant(faults="", workload="serial-lists", anomaly="commit after an outdated read", seed=18, seconds=3)

@@ -13,9 +13,9 @@ from nokv.client._async.transactions.reservations import Reservations
 from nokv.client._async.transactions.txn_view import TxnView
 from nokv.client.batching.write_ids import WriteIds
 from nokv.client.calls.call_context import CallContext
-from nokv.client.transactions.commit_attempt import CommitAttempt
-from nokv.client.transactions.commit_machine import CommitMachine
 from nokv.client.transactions.write import Write
+from nokv.commits.attempt import CommitAttempt
+from nokv.commits.machine import CommitMachine
 from nokv.control.replicated.state import ControlState
 from nokv.mvcc import evaluate, key_state, one_phase, reader
 from nokv.mvcc.key_state import ROLLED_BACK, outcome_of

@@ -18,9 +18,12 @@ from nokv.client.base.backoff import BACKOFF_S_MIN
 from nokv.client.base.forks import Forkable
 from nokv.client.calls.call_context import CLOCK_S, CallContext
 from nokv.client.errors import NokvError
-from nokv.client.limits import BATCH_KEYS_MAX
-from nokv.client.routing.retry import Exchange, is_temporary, txn_log
-from nokv.client.transactions.commit_machine import HEARTBEAT_MS, CleanupBatch, CommitMachine, shared_request
+from nokv.client.outcome import Event, Progress
+from nokv.client.routing.retry import Exchange, txn_log
+from nokv.commits.attempt import CommitAttempt
+from nokv.commits.content import BATCH_KEYS_MAX
+from nokv.commits.machine import HEARTBEAT_MS, CleanupBatch, CommitMachine, shared_request
+from nokv.commits.requests import is_temporary
 from nokv.proto.errors import ErrorDetail
 from nokv.proto.frame import TRACE_MASK
 from nokv.proto.kv import CommitRequest
@@ -53,6 +56,15 @@ class BackgroundCommits(Forkable):
         self._finishing.clear()
 
     # ---- cleanup ----------------------------------------------------------------------------------------------------
+
+    def roll_back(self, attempt: CommitAttempt, progress: Progress, trace: int, *, has_locks: bool) -> None:
+        """Make sure that a delayed duplicate of a refused request cannot commit. REQUIRES: the outcome is BLOCKED."""
+        machine = CommitMachine(attempt, progress, None, self._sender.session.limits)
+        if has_locks:
+            machine.inherit_locks()
+        machine.give_up()
+        self.clean_up(machine, trace)
+        progress.note(Event.RULED_OUT)
 
     def clean_up(self, machine: CommitMachine, trace: int) -> bool:
         """End the heartbeats of a decided commit, and queue its cleanup. Returns False if the queue is full."""

@@ -7,7 +7,8 @@ may depend on *stable* keys, which seldom change, such as the definition of a ta
 1. If all keys of the write lie in one region, **one request** checks and commits it (one_phase.py). Stable keys in
    other regions do not count while the leader has leases on their values (nokv.workers.transactions.value_leases).
 2. Otherwise the write takes the **general protocol** with locks (general_protocol.py). So does a write within one
-   region if it is too large for one log entry, or if it has conditions and the leader gets no timestamp.
+   region if it is too large for one log entry, or if it has conditions and the leader gets no timestamp. A small
+   write is still one request, because a leader runs this protocol for it (coordinated_commit.py).
 
 Three objects describe a commit:
 
@@ -22,8 +23,8 @@ A write may have a *fence*: a function that raises an error if the caller no lon
 timestamp is at most FENCE_S after the last call of the fence, however long the client pauses. So a delayed write never
 replaces a later write.
 
-- A commit in one request takes a timestamp, calls the fence, and sets `commit_before`. If the request misses this
-  limit, the write is repeated in two phases, so that even a slow cluster commits the write.
+- A commit in one request, also a coordinated one, takes a timestamp, calls the fence, and sets `commit_before`. If the
+  request misses this limit, the write is repeated in two phases, so that even a slow cluster commits the write.
 - A commit in two phases calls the fence when it has its locks and its commit timestamp. A later writer or snapshot
   waits for the commit, rolls it back, or forces it to take a new timestamp. Only a plain get of the primary ignores the
   lock, and returns the earlier value.
@@ -45,17 +46,17 @@ from nokv.client.errors import (
     NokvError,
 )
 from nokv.client.hooks import Hooks
-from nokv.client.outcome import Event, Outcome, Progress
-from nokv.client.routing.retry import RegionRequest
-from nokv.client.transactions.commit_attempt import CommitAttempt, first_attempt
-from nokv.client.transactions.commit_machine import CommitMachine
+from nokv.client.outcome import Event, Outcome
 from nokv.client.transactions.protocols import CommitProtocol, choose_protocol
 from nokv.client.transactions.write import (
     Declined,
     Fence,
     LateCommitError,
     Write,
+    first_attempt,
 )
+from nokv.commits.attempt import CommitAttempt
+from nokv.commits.requests import RegionRequest
 from nokv.proto.errors import OutcomeUnknown
 from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts, repeated_start_ts, ts_of
@@ -207,7 +208,7 @@ class Commits:
                 result = await OnePhaseCommit(self._parts, ctx, attempt, progress, region=region).run()
             finally:
                 if attempt.snapshot_ts and progress.outcome is Outcome.BLOCKED:
-                    self._roll_back(ctx, attempt, progress)
+                    self._background.roll_back(attempt, progress, ctx.trace, has_locks=False)
             if not isinstance(result, Declined):
                 return
             attempt, declined = await self._after_decline(ctx, attempt, result)
@@ -240,10 +241,3 @@ class Commits:
         else:
             write.fence(is_late=True)
             await self._send(ctx, write, attempt, Declined.TOO_LATE)
-
-    def _roll_back(self, ctx: CallContext, attempt: CommitAttempt, progress: Progress) -> None:
-        """Make sure in the background that a delayed duplicate of a refused request cannot commit."""
-        machine = CommitMachine(attempt, progress, None, self._sender.session.limits)
-        machine.give_up()  # while the outcome is BLOCKED, because only then does the machine send a rollback
-        self._background.clean_up(machine, ctx.trace)
-        progress.note(Event.RULED_OUT)

@@ -6,11 +6,13 @@
 4. The leader of the primary's region asks the other regions to turn their locks into commit records. For a large write
    or an older data format, the client does this in the background (background_commits.py).
 
-For example, `put_many({b"a": 1, b"z": 2})` with a split at "m" takes a timestamp, locks "z", commits "a", and returns.
+For example, `put_many({b"a": 1, b"z": 2})` with a split at "m" locks "z", commits "a", and returns.
 A write instead locks all keys and commits in two phases if it is too large, if step 2 has to wait, or if it has atomic
 updates or serializable reads outside the primary's region.
 
-This module does step 1, and repeats a blind write after a conflict. `LockingCommit` does steps 2 to 4.
+This module does step 1, and repeats a blind write after a conflict. For a small write, the leader of the primary's
+region does steps 2 to 4 (`CoordinatedCommit`). `LockingCommit` does them for a large write, for one that has queued for
+its keys or has been handed back, and at an older data format. Only a leader's prewrites check conditions.
 
 Concurrent blind writes with conditions, such as inserts, first try steps 2 to 4 as one transaction. They then share its
 requests and locks (`python -m ops.bench.scaling.workers`, load `global`). After a refusal, each write continues by
@@ -22,6 +24,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
+from nokv.client._async.transactions.coordinated_commit import CoordinatedCommit
 from nokv.client._async.transactions.locking_commit import LockingCommit, LockingParts
 from nokv.client.batching.async_coalescer import AsyncCoalescer
 from nokv.client.calls.call_context import CallContext
@@ -37,20 +40,22 @@ from nokv.client.key_range import KeyRange
 from nokv.client.lookup import Query
 from nokv.client.outcome import Event, Outcome, Progress
 from nokv.client.routing.retry import OnRefusal
-from nokv.client.transactions.commit_attempt import CommitAttempt, joined
 from nokv.client.transactions.protocols import CommitProtocol
-from nokv.client.transactions.write import (
-    BATCH_BYTES_MAX,
-    ConditionError,
-    Write,
-)
-from nokv.proto.ids import Ts
-from nokv.proto.kv import SECONDARIES_MAX, Condition
+from nokv.client.transactions.write import ConditionError, Write
+from nokv.commits.attempt import CommitAttempt, joined
+from nokv.proto.coordination import BYTES_MAX, KEYS_MAX
+from nokv.proto.formats import COORDINATING_FORMAT
+from nokv.proto.ids import StoreId, Ts
+from nokv.proto.kv import Condition
 
 RECENT_S: Final = 0.25
 """A prefetched timestamp may serve as a snapshot only up to this age. Other clients compute the age of a lock from its
 start timestamp. And older transactions have precedence, so a write with an old timestamp would overtake the
 reservations of these clients."""
+FRESH_S: Final = 10.0
+"""After a prefetched timestamp has caused a conflict, writes without conditions take a new one for this long."""
+FORMAT_S: Final = 10.0
+"""How often a client asks whether the data format allows coordinated commits by now."""
 
 
 class _Insert(NamedTuple):
@@ -69,17 +74,17 @@ class GeneralProtocol:
         self._sender = sender = parts.common.sender
         self._reservations = parts.common.reservations
         self._now = sender.net.now
+        self._fresh_until_s = 0.0
+        self._format_due_s: float | None = None
         self._coalescer: AsyncCoalescer[_Insert, None] = AsyncCoalescer(
-            sender.net, sender.cache, self._try_together, self._try_alone, writes=True
+            sender.net, sender.cache, self._try_together, self._try_singly, writes=True
         )
 
     async def commit_at_snapshot(
         self, ctx: CallContext, write: Write, attempt: CommitAttempt, protocol: CommitProtocol
     ) -> None:
         """Make one attempt that has a snapshot. Raises as `Commits.commit`."""
-        if attempt.conditions:
-            await self.check(ctx, attempt.conditions, attempt.snapshot_ts)
-        await self._lock_and_commit(ctx, write, attempt.after_reads(has_new_snapshot=False), protocol)
+        await self._lock_and_commit(ctx, write, attempt.after_reads(attempt.conditions), protocol)
 
     async def commit_blindly(
         self, ctx: CallContext, write: Write, attempt: CommitAttempt, protocol: CommitProtocol
@@ -93,8 +98,11 @@ class GeneralProtocol:
         delay_s = 0.0
         begun_s = self._now()
         try:
-            if protocol is CommitProtocol.LOCKS_WITHOUT_READS and ctx.reservation is None:
-                await self._try_without_reads(ctx, _Insert(attempt, progress))
+            if protocol is CommitProtocol.COORDINATED and ctx.reservation is None:
+                if attempt.conditions:
+                    await self._try_without_reads(ctx, _Insert(attempt, progress))
+                elif begun_s >= self._fresh_until_s and not await self._try_alone(ctx, _Insert(attempt, progress)):
+                    self._fresh_until_s = begun_s + FRESH_S
             while not progress.commit_ts:
                 if not await self._reserve(ctx) and delay_s:
                     await self._sender.pause(ctx, delay_s)
@@ -162,13 +170,49 @@ class GeneralProtocol:
     async def _lock_and_commit(
         self, ctx: CallContext, write: Write, attempt: CommitAttempt, chosen: CommitProtocol
     ) -> None:
-        """Commit an attempt whose conditions were read."""
-        region = (await self._sender.route_of(ctx, attempt.mutations[0].key)).region
-        ends_in_one_request = chosen is not CommitProtocol.TWO_PHASES and attempt.can_end_in(region)
-        protocol = CommitProtocol.LOCKS if ends_in_one_request else CommitProtocol.TWO_PHASES
-        await LockingCommit(
-            self._parts, ctx, attempt, write.progress, protocol=protocol, region=region, fence=write.fence
-        ).run()
+        """Commit an attempt that has a snapshot and no stable keys."""
+        progress = write.progress
+        route = await self._sender.route_of(ctx, attempt.mutations[0].key)
+        region = route.region
+        last_region = region if chosen is not CommitProtocol.TWO_PHASES and attempt.can_end_in(region) else None
+        if self._sender.session.limits.data_format < COORDINATING_FORMAT:
+            await self._ask_for_format(ctx, route.leader_store)
+
+        try:
+            if chosen is CommitProtocol.COORDINATED and ctx.reservation is None:
+                attempt = await self._after_reading(ctx, attempt, attempt.conditions_to_read(last_region))
+                if write.fence is not None:
+                    write.fence(is_late=False)
+                if await CoordinatedCommit(
+                    self._parts, ctx, attempt, progress, region, has_two_phases=last_region is None
+                ).commit():
+                    return
+            attempt = await self._after_reading(ctx, attempt, attempt.conditions)
+            protocol = CommitProtocol.TWO_PHASES if last_region is None else CommitProtocol.LOCKS
+            await LockingCommit(
+                self._parts, ctx, attempt, progress, protocol=protocol, region=region, fence=write.fence
+            ).run()
+        finally:
+            if progress.outcome is Outcome.BLOCKED:
+                self._parts.background.roll_back(attempt, progress, ctx.trace, has_locks=True)
+
+    async def _ask_for_format(self, ctx: CallContext, store_id: StoreId) -> None:
+        """Now and then, ask a node that the commit needs anyway whether the data format has risen."""
+        due_s = self._format_due_s
+        if due_s is None or self._now() >= due_s:
+            self._format_due_s = self._now() + FORMAT_S
+            if due_s is not None:
+                await self._sender.refresh_limits(ctx, store_id)
+
+    async def _after_reading(
+        self, ctx: CallContext, attempt: CommitAttempt, conditions: Sequence[Condition]
+    ) -> CommitAttempt:
+        """Check some conditions of an attempt at its snapshot, and remove them."""
+        if not conditions:
+            return attempt
+        await self.check(ctx, conditions, attempt.snapshot_ts)
+        read = set(conditions)
+        return attempt.after_reads([one for one in attempt.conditions if one not in read])
 
     # ---- inserts ----------------------------------------------------------------------------------------------------
 
@@ -181,8 +225,8 @@ class GeneralProtocol:
 
         attempt, progress = insert
         # The coalescer joins concurrent writes into one transaction. `weight` is this write's share of the largest
-        # transaction whose secondaries the leaders can still commit without the client.
-        weight = max(len(attempt.mutations) / SECONDARIES_MAX, attempt.size_bytes / BATCH_BYTES_MAX)
+        # transaction that a leader coordinates.
+        weight = max(len(attempt.mutations) / KEYS_MAX, attempt.size_bytes / BYTES_MAX)
         try:
             await self._coalescer.submit(ctx, attempt.mutations[0].key, insert, weight)
         except NokvError as error:
@@ -192,17 +236,21 @@ class GeneralProtocol:
                 progress.add_to(error)
                 raise
 
-    async def _try_alone(self, ctx: CallContext, insert: _Insert) -> None:
+    async def _try_singly(self, ctx: CallContext, insert: _Insert) -> None:
+        await self._try_alone(ctx, insert)
+
+    async def _try_alone(self, ctx: CallContext, insert: _Insert) -> bool:
+        """Try a blind write with a prefetched timestamp as its snapshot. Returns False after a conflict."""
         region = (await self._sender.route_of(ctx, insert.attempt.mutations[0].key)).region
-        attempt = insert.attempt.without_reads(region)
-        if attempt is None or not attempt.can_end_in(region):
-            return
+        if not insert.attempt.needs_no_snapshot(region):
+            return True
 
         begun_s, ts = await self.recent_snapshot(ctx)
-        attempt = attempt.at_snapshot(ts, begun_s, yields=True)
-        protocol = CommitProtocol.LOCKS_WITHOUT_READS
-        with suppress(ConflictError, LockedError, AlreadyExistsError, SnapshotTooOldError):
-            await LockingCommit(self._parts, ctx, attempt, insert.progress, protocol=protocol, region=region).run()
+        attempt = insert.attempt.at_snapshot(ts, begun_s, yields=True)
+        with suppress(ConflictError, ConditionError, AlreadyExistsError, SnapshotTooOldError):
+            await CoordinatedCommit(self._parts, ctx, attempt, insert.progress, region, is_disposable=True).commit()
+            return True
+        return False
 
     async def _try_together(
         self, ctx: CallContext, pending: Callable[[], tuple[_Insert, ...]], _on_refusal: OnRefusal
@@ -225,10 +273,9 @@ class GeneralProtocol:
             member.start_ts = ts
             member.note(Event.HANDED_OVER)
         attempt = attempt.at_snapshot(ts, begun_s, yields=True)
-        protocol = CommitProtocol.LOCKS_WITHOUT_READS
         progress = Progress()
         try:
-            await LockingCommit(self._parts, ctx, attempt, progress, protocol=protocol, region=region).run()
+            await CoordinatedCommit(self._parts, ctx, attempt, progress, region, is_disposable=True).commit()
         finally:
             if progress.state != "unknown":
                 for member in members:

@@ -1,7 +1,6 @@
 """Sends the requests of one attempt that takes locks. `CommitMachine` chooses the requests and interprets their
 answers; this module adds the network, the clock and the waits for other transactions."""
 
-import math
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
@@ -10,20 +9,19 @@ from nokv.client._async.transactions.background_commits import BackgroundCommits
 from nokv.client._async.transactions.one_phase import CommitParts, OnePhaseCommit
 from nokv.client.calls.call_context import CallContext
 from nokv.client.errors import (
-    ConflictError,
     NokvError,
     error_of,
 )
 from nokv.client.outcome import Event, Outcome, Progress, report
-from nokv.client.routing.retry import RegionRequest, is_temporary
-from nokv.client.transactions.commit_attempt import CommitAttempt
-from nokv.client.transactions.commit_machine import HEARTBEAT_MS, CommitMachine, Phase
 from nokv.client.transactions.precedence import Precedence
 from nokv.client.transactions.protocols import CommitProtocol
 from nokv.client.transactions.write import (
     Declined,
     Fence,
 )
+from nokv.commits.attempt import CommitAttempt
+from nokv.commits.machine import HEARTBEAT_MS, CommitMachine, Phase
+from nokv.commits.requests import RegionRequest, is_temporary
 from nokv.proto.errors import ErrorDetail, KeyIsLocked, OutcomeUnknown
 from nokv.proto.ids import RegionId, Ts
 from nokv.proto.kv import PrewriteUpdatesRequest
@@ -56,7 +54,7 @@ class LockingCommit:
         region: Region,
         fence: Fence | None = None,
     ) -> None:
-        """`region` is the region of the primary."""
+        """`region` is the region of the primary. REQUIRES: the attempt has no conditions."""
         self._parts, self._lookups, self._background, self._unknown_error = parts
         self._sender: Final = self._parts.sender
         self._now: Final = self._sender.net.now
@@ -69,11 +67,10 @@ class LockingCommit:
         last_region = None if protocol is CommitProtocol.TWO_PHASES else region
         self._machine: Final = CommitMachine(attempt, progress, last_region, self._limits)
         self._precedence: Final = Precedence(attempt, self._machine.locked)
-
-        self._has_read_conditions: Final = protocol is not CommitProtocol.LOCKS_WITHOUT_READS
-        self._two_phases_at_s: Final = self._now() + HEARTBEAT_MS / 1000 if self._has_read_conditions else math.inf
-        """A commit that still waits at this time changes to two phases. A commit that has not read its conditions would
-        have to start again for that, which adds load, so it keeps waiting."""
+        if progress.may_be_repeated:  # a coordinator has handed the commit back
+            self._machine.inherit_locks()
+        self._two_phases_at_s: Final = self._now() + HEARTBEAT_MS / 1000
+        """A commit that still waits at this time changes to two phases."""
 
     async def run(self) -> None:
         """Commit the attempt. The progress has the outcome, also if this raises.
@@ -125,8 +122,6 @@ class LockingCommit:
                 case Phase.ONE_PHASE:
                     await self._commit_last_region()
                 case Phase.PREWRITE:
-                    if not self._has_read_conditions:
-                        raise ConflictError("two phases need the conditions to be read", key=machine.primary)
                     self._background.keep_alive(machine)
                     await self._run_round()
                 case Phase.TIMESTAMP:

@@ -22,9 +22,9 @@ from nokv.client.connections.net import WITHDRAWN
 from nokv.client.errors import LockedError, NokvError, ProtocolError, UnreachableError, error_of
 from nokv.client.outcome import MAY_COMMIT_LATER, Event, Outcome, Progress, report
 from nokv.client.routing.retry import Failure, WriteStep, after_refused_write, is_stale
-from nokv.client.transactions.commit_attempt import CommitAttempt
 from nokv.client.transactions.precedence import Precedence
-from nokv.client.transactions.write import Declined
+from nokv.client.transactions.write import Declined, error_for
+from nokv.commits.attempt import CommitAttempt
 from nokv.proto import kv
 from nokv.proto.errors import ErrorDetail, KeyIsLocked, RolledBack
 from nokv.proto.frame import Kind
@@ -112,6 +112,11 @@ class OnePhaseCommit:
         except BaseException:
             progress.note(Event.ABANDONED)
             raise
+        finally:
+            if progress.outcome is Outcome.UNKNOWN and not self._attempt.snapshot_ts:
+                # The request may still arrive, and the caller may write the same keys again. A leader keeps the order
+                # of the writes of one connection, but a coordinator's requests would take another way.
+                self._parts.sender.leader_timestamps.avoid(Kind.KV_COORDINATED, ctx.deadline)
 
     async def _begin(self) -> Declined | None:
         """Choose the kind and the timestamps of the first request."""
@@ -219,7 +224,7 @@ class OnePhaseCommit:
                 await self._start_anew()
             case WriteStep.FAIL:
                 self._progress.note(Event.RULED_OUT)
-                raise self._attempt.error_for(refusal)
+                raise error_for(self._attempt, refusal)
         return None
 
     async def _wait_before_retry(self, failure: Failure) -> None:

@@ -38,7 +38,8 @@ from nokv.client.calls.contention import (
     is_nested,
 )
 from nokv.client.errors import RESERVE_HINT, BusyError, ConflictError, NokvError, UnreachableError
-from nokv.client.routing.retry import Failure, RegionRequest, is_temporary, learn
+from nokv.client.routing.retry import Failure, learn
+from nokv.commits.requests import RegionRequest, is_temporary
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import REMEDY, EpochNotMatch, KeyIsLocked, Remedy
 from nokv.proto.frame import Kind

@@ -25,9 +25,10 @@ from nokv.client.calls.call_context import CallContext
 from nokv.client.errors import NokvError
 from nokv.client.key_range import Cursor, KeyRange
 from nokv.client.lookup import Found
-from nokv.client.routing.retry import RegionRequest, learn
+from nokv.client.routing.retry import learn
 from nokv.client.timestamps import check_position
 from nokv.client.watching.window import Window
+from nokv.commits.requests import RegionRequest
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import KeyIsLocked
 from nokv.proto.frame import Kind, encode_body

@@ -28,11 +28,12 @@ from nokv.client.calls.contention import WAIT_MS_MIN
 from nokv.client.errors import NokvError, TimeoutError, UnavailableError, error_of
 from nokv.client.limits import BytesLike, checked_key
 from nokv.client.results import TxnStatus
-from nokv.client.routing.retry import RegionRequest, txn_log
+from nokv.client.routing.retry import txn_log
 from nokv.client.timestamps import checked_ts, refuse_unix_time
 from nokv.client.transactions.lock_status import LiveLock, StatusWithheldError, TxnNotFoundError, raise_if_not_found
 from nokv.client.transactions.precedence import Precedence
-from nokv.client.transactions.write import WINDOW_KEYS_MAX
+from nokv.commits.content import WINDOW_KEYS_MAX
+from nokv.commits.requests import RegionRequest
 from nokv.proto.errors import KeyIsLocked
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts, physical_ms

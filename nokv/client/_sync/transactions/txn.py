@@ -41,9 +41,7 @@ from nokv.client.errors import (
     WrongThreadError,
 )
 from nokv.client.hooks import observed_transaction
-from nokv.client.key_range import range_with
 from nokv.client.limits import (
-    BATCH_KEYS_MAX,
     BytesLike,
     Isolation,
     checked_integer,
@@ -57,11 +55,12 @@ from nokv.client.limits import (
 from nokv.client.lookup import PLACEHOLDER_BYTES, Found, Query, refuse_placeholder
 from nokv.client.outcome import Progress
 from nokv.client.routing.scan_range import scan_range
-from nokv.client.transactions.commit_machine import LARGE_TXN_BYTES, lock_ttl_ms
-from nokv.client.transactions.read_set import WRITTEN_READS_MAX, ReadSet, ReadSpans, read_spans
+from nokv.client.transactions.read_set import WRITTEN_READS_MAX, ReadSet, read_spans, with_wide
 from nokv.client.transactions.txn_content import Assumption, TxnState
-from nokv.client.transactions.write import WINDOW_KEYS_MAX, ConditionError, Fence, Write
+from nokv.client.transactions.write import ConditionError, Fence, Write
 from nokv.client.transactions.write_buffer import WriteBuffer, mutations_of, updated, value_of
+from nokv.commits.content import BATCH_KEYS_MAX, WINDOW_KEYS_MAX, ReadSpans, range_with
+from nokv.commits.machine import LARGE_TXN_BYTES, lock_ttl_ms
 from nokv.proto.gateway_keys import PLACEHOLDER
 from nokv.proto.ids import physical_ms, repeated_start_ts
 from nokv.proto.kv import Condition, GetReply, Mutation, MutationOp, Until, WithExpiry
@@ -890,7 +889,7 @@ class Txn:
             # conflict in every attempt.
             readable = own_rights(self._parts.access.read()).read
             renewed = {put.key for puts in list(self._parts.renewals.values()) for put in puts()}
-            reads = reads.with_wide(readable.parts_of, renewed)
+            reads = with_wide(reads, readable.parts_of, renewed)
         depends = conditions, reads, stable
         ordered = buffer.mutations()
         mutations = list(islice(ordered, WINDOW_KEYS_MAX))

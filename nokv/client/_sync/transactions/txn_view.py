@@ -27,7 +27,7 @@ from nokv.client.results import ExpiringKV
 from nokv.client.transactions.expiring_reads import ExpiringReads
 from nokv.client.transactions.open_blocks import OpenBlocks
 from nokv.client.transactions.read_set import ReadSet, ScannedRange
-from nokv.client.transactions.write import WINDOW_KEYS_MAX
+from nokv.commits.content import WINDOW_KEYS_MAX
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Mutation
 

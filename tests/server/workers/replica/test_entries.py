@@ -54,6 +54,9 @@ def one_of_each_kind(cluster: Cluster) -> dict[int, kv.KvRequest]:
         Kind.KV_SEQUENCE: kv.SequenceRequest(FIRST_EPOCH, b"receipt", cluster.timestamp(), b"item:", ((b"", b"v"),)),
         Kind.KV_LOOKUP: kv.LookupRequest(FIRST_EPOCH, (b"k",), Ts(0), b"item:", b"item;", 10),
         Kind.KV_PREWRITE_UPDATES: kv.PrewriteUpdatesRequest(FIRST_EPOCH, (add,), b"sum", cluster.timestamp(), 3000),
+        Kind.KV_CHECKED_PREWRITE: kv.CheckedPrewriteRequest(
+            FIRST_EPOCH, (put,), b"locked", cluster.timestamp(), 3000, conditions=(kv.Condition(b"locked"),)
+        ),
     }
 
 

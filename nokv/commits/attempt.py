@@ -5,8 +5,8 @@ An attempt is a plain value without an outcome, so background work can keep it. 
 
     first_attempt(write)
       with_time_limit, with_leases               preparations, if the write needs them; one request can send the result
-        at_snapshot, then after_reads            the general protocol, after the client has read the conditions
-        without_reads or joined, at_snapshot     the general protocol, if its requests can check the conditions
+        at_snapshot, then after_reads            the general protocol, after the client has read some conditions
+        joined, at_snapshot                      the same for inserts, whose conditions the regions can check
           last_request                           the keys that the primary's region commits without locks
 """
 
@@ -17,10 +17,8 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from nokv.client.errors import NokvError, error_of
-from nokv.client.transactions.write import ConditionError, LateCommitError, Write, WriteContent
+from nokv.commits.content import WriteContent
 from nokv.proto import kv
-from nokv.proto.errors import ErrorDetail, ReadConflict
 from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts
 from nokv.proto.kv import SPANS_MAX, Condition, MutationOp, Secondaries, are_within
@@ -31,6 +29,7 @@ ONE_PHASE_BYTES_MAX: Final = 4 << 20
 """Larger transactions take two phases even inside one region, because one large log entry delays all other writes."""
 
 _SPAN: Final = attrgetter("key", "end")
+_WITHOUT_CONDITIONS: Final = (MutationOp.UPDATE, MutationOp.CHECK_NOT_EXISTS)
 
 
 class CommitAttempt(WriteContent, frozen=True):
@@ -86,6 +85,30 @@ class CommitAttempt(WriteContent, frozen=True):
         spans = (*[(key, None) for key in self.updates], *self.reads.spans)
         return self.fits_entry and are_within(spans, region.start, region.end)
 
+    def conditions_to_read(self, last_region: Region | None) -> list[Condition]:
+        """The conditions that no write can check, because they concern neither a locked key nor the region that
+        commits in one phase."""
+        if not self.conditions:
+            return []
+        locked = {one.key for one in self.mutations if one.op not in _WITHOUT_CONDITIONS}
+        others = [one for one in self.conditions if one.end is not None or one.key not in locked]
+        if last_region is None:
+            return others
+        return [one for one in others if not are_within((one.span,), last_region.start, last_region.end)]
+
+    def needs_no_snapshot(self, region: Region) -> bool:
+        """Whether a blind write may take an older timestamp as its snapshot, and end in the region without a read.
+
+        A prewrite checks its conditions at the snapshot. A value may have expired since, but an absent value can appear
+        only through a commit, which is a conflict.
+        """
+        for one in self.conditions:
+            if one.value is not None and not region.covers(one.key):
+                return False
+        if self.stable and not region.covers_all([one.key for one in self.stable]):
+            return False
+        return not self.reads.spans and self.can_end_in(region) and not self.conditions_to_read(region)
+
     # ---- steps ------------------------------------------------------------------------------------------------------
 
     def with_time_limit(self, commit_before: Ts) -> CommitAttempt:
@@ -104,8 +127,9 @@ class CommitAttempt(WriteContent, frozen=True):
         """Use another snapshot, which is also the start timestamp of the locks. With 0, the attempt is blind."""
         return replace(self, snapshot_ts=snapshot_ts, begun_s=begun_s, yields=yields)
 
-    def after_reads(self, *, has_new_snapshot: bool) -> CommitAttempt:
-        """Drop the conditions, because they hold at the snapshot. The stable keys then count as ordinary reads.
+    def after_reads(self, unread: Sequence[Condition] = (), *, has_new_snapshot: bool = False) -> CommitAttempt:
+        """Keep only the `unread` conditions, because the others hold at the snapshot. The stable keys then count as
+        ordinary reads.
 
         A snapshot that the commit has taken itself also serves as `stamp_ts`, unless the exact time matters.
         """
@@ -113,34 +137,19 @@ class CommitAttempt(WriteContent, frozen=True):
         if has_new_snapshot:
             needs_leader_ts = self.has_ttl or self.leased or self.commit_before
             stamp_ts = Ts(0) if needs_leader_ts else self.snapshot_ts
-        reads = self.reads.with_keys([one.key for one in self.stable])
-        return replace(self, conditions=(), stable=(), reads=reads, stamp_ts=stamp_ts)
-
-    def without_reads(self, region: Region) -> CommitAttempt | None:
-        """Let the requests that write also check the conditions. Returns None if a condition needs a read.
-
-        The last request checks the conditions inside `region`. Outside the region, a prewrite can check only that the
-        key of a put has no value. Any other condition outside the region needs a read.
-        """
-        inside = [one for one in self.conditions if are_within((_SPAN(one),), region.start, region.end)]
-        absent = {one.key for one in self.conditions if one.value is one.end is None and not region.covers(one.key)}
-        inserts = {
-            one.key: replace(one, op=MutationOp.INSERT)
-            for one in self.mutations
-            if one.op is MutationOp.PUT and one.key in absent
-        }
-        if len(inside) + len(inserts) < len(self.conditions) or self.reads.spans:
-            return None
-        if self.stable and not region.covers_all([one.key for one in self.stable]):
-            return None
-        return replace(self, mutations=[inserts.get(one.key, one) for one in self.mutations], conditions=inside)
+        reads = self.reads.with_keys([one.key for one in self.stable]) if self.stable else self.reads
+        return replace(self, conditions=unread, stable=(), reads=reads, stamp_ts=stamp_ts)
 
     def last_request(self, locked: Set[bytes], min_commit_ts: Ts, secondaries: Secondaries) -> CommitAttempt:
-        """Keep the keys without a lock. Only a request that the leader stamps can name secondaries."""
-        unlocked = [mutation for mutation in self.mutations if mutation.key not in locked]
-        stamp_ts = Ts(0) if secondaries else self.stamp_ts
+        """Keep the keys without a lock, and the conditions that no prewrite has checked. Only a request that the leader
+        stamps can name secondaries."""
         return replace(
-            self, mutations=unlocked, min_commit_ts=min_commit_ts, stamp_ts=stamp_ts, secondaries=secondaries
+            self,
+            mutations=[mutation for mutation in self.mutations if mutation.key not in locked],
+            conditions=[one for one in self.conditions if one.key not in locked or one.end is not None],
+            min_commit_ts=min_commit_ts,
+            stamp_ts=Ts(0) if secondaries else self.stamp_ts,
+            secondaries=secondaries,
         )
 
     # ---- a commit in one request ------------------------------------------------------------------------------------
@@ -172,30 +181,6 @@ class CommitAttempt(WriteContent, frozen=True):
             return kv.ExtendedOnePhaseRequest(*common, self.reads.spans)
         return kv.OnePhaseRequest(*common)
 
-    def error_for(self, detail: ErrorDetail) -> NokvError:
-        """The error for a final refusal of a commit in one request."""
-        if isinstance(detail, ReadConflict):
-            has_condition = any(condition.key == detail.key for condition in self.conditions)
-            may_be_late = detail.key == self.mutations[0].key and not detail.conflict_commit_ts
-            if may_be_late and (self.leased or (self.commit_before and not has_condition)):
-                return LateCommitError("the commit has come too late")
-            if not self.snapshot_ts or has_condition:
-                return ConditionError(detail.key)
-        return error_of(detail)
-
-
-def first_attempt(write: Write) -> CommitAttempt:
-    """The attempt that sends a write as its caller has built it."""
-    return CommitAttempt(
-        write.mutations,
-        write.conditions,
-        write.reads,
-        write.stable,
-        write.snapshot_ts,
-        write.begun_s,
-        write.yields,
-    )
-
 
 def joined(attempts: Sequence[CommitAttempt], region: Region) -> tuple[CommitAttempt, list[int]]:
     """Combine the attempts of blind writes into one attempt that needs no reads. Also returns the positions of the
@@ -209,9 +194,9 @@ def joined(attempts: Sequence[CommitAttempt], region: Region) -> tuple[CommitAtt
     for position, attempt in enumerate(attempts):
         keys = {mutation.key for mutation in attempt.mutations} | {condition.key for condition in attempt.conditions}
         is_independent = _names_only_keys(attempt) and named.isdisjoint(keys)
-        if is_independent and region.covers(attempt.mutations[0].key) and (part := attempt.without_reads(region)):
+        if is_independent and region.covers(attempt.mutations[0].key) and attempt.needs_no_snapshot(region):
             members.append(position)
-            parts.append(part)
+            parts.append(attempt)
             named |= keys
 
     whole = _union(parts)

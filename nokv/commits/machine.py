@@ -1,5 +1,6 @@
 """The general commit protocol as a state machine: which requests to send next, and what each answer means. It has no
-socket and no clock, so tests can try every lost message, refusal and region split at every step.
+socket and no clock, so tests can try every lost message, refusal and region split at every step. A client drives it
+(`LockingCommit`), or the leader of the primary's region (nokv.workers.transactions.coordinator).
 
 The protocol has two forms:
 
@@ -29,14 +30,12 @@ Invariants:
 from collections import deque
 from collections.abc import Sequence
 from enum import StrEnum
-from typing import Final
+from typing import Final, Protocol
 
-from nokv.client.limits import BATCH_KEYS_MAX, Limits
-from nokv.client.outcome import NEVER_SENT_OR_REFUSED, Outcome, Progress
-from nokv.client.routing.retry import RegionRequest, is_failed_update, is_temporary
-from nokv.client.transactions.commit_attempt import CommitAttempt
-from nokv.client.transactions.refresh_progress import RefreshProgress
-from nokv.client.transactions.write import BATCH_BYTES_MAX, WINDOW_BATCHES, chunks_of
+from nokv.commits.attempt import CommitAttempt
+from nokv.commits.content import BATCH_BYTES_MAX, BATCH_KEYS_MAX, WINDOW_BATCHES, chunks_of
+from nokv.commits.refresh_progress import RefreshProgress
+from nokv.commits.requests import RegionRequest, is_failed_update, is_temporary
 from nokv.proto import errors, kv
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import ErrorDetail
@@ -118,6 +117,29 @@ KeyGroup = tuple[RegionRoute, Sequence[bytes]]
 """Keys of one region."""
 
 
+class Limits(Protocol):
+    """The limits of the cluster."""
+
+    @property
+    def txn_keys_max(self) -> int: ...
+    @property
+    def txn_bytes_max(self) -> int: ...
+    @property
+    def lock_ttl_ms_max(self) -> int: ...
+
+
+class Decision(Protocol):
+    """What the driver knows about the requests that can commit the primary without a lock on it."""
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether each such request has had its answer, so that a rollback may begin."""
+
+    @property
+    def may_be_repeated(self) -> bool:
+        """Whether a duplicate could commit, so that the primary needs a rollback even if no key has a lock."""
+
+
 def lock_ttl_ms(elapsed_s: float, size_bytes: int) -> int:
     """The TTL for locks that are taken `elapsed_s` seconds after start_ts. Servers count the TTL from start_ts."""
     base_ms: float = LOCK_TTL_MS
@@ -127,26 +149,16 @@ def lock_ttl_ms(elapsed_s: float, size_bytes: int) -> int:
 
 
 class CommitMachine:
-    """One attempt with locks. The driver (`LockingCommit`) sends the `requests` and reports each answer. It may read
-    the machine's attributes, but does not change them."""
+    """One attempt with locks. The driver sends the `requests` and reports each answer. It may read the machine's
+    attributes, but does not change them."""
 
-    def __init__(
-        self,
-        attempt: CommitAttempt,
-        progress: Progress,
-        last_region: Region | None,
-        limits: Limits,
-    ) -> None:
-        """Begin a commit.
+    def __init__(self, attempt: CommitAttempt, decision: Decision, last_region: Region | None, limits: Limits) -> None:
+        """Begin a commit. `last_region` commits in one phase. With None, the commit has two phases.
 
-        Args:
-            progress: tells whether the request of ONE_PHASE may still commit. The machine only reads it.
-            last_region: the region that commits in one phase, or None for a commit in two phases.
-
-        REQUIRES: the attempt has a snapshot, and only `last_region` has its remaining conditions.
+        REQUIRES: the attempt has a snapshot, and no `conditions_to_read`. If it has conditions, it is not `delayed`.
         """
         self.attempt: Final = attempt
-        self._progress: Final = progress
+        self._decision: Final = decision
         self.primary: Final = attempt.mutations[0].key
         self._chunk_max: Final = min(BATCH_KEYS_MAX, limits.txn_keys_max), min(BATCH_BYTES_MAX, limits.txn_bytes_max)
         window_max = WINDOW_BATCHES * self._chunk_max[0], WINDOW_BATCHES * self._chunk_max[1]
@@ -220,10 +232,11 @@ class CommitMachine:
         if self.phase in _LOCKING:
             ttl_ms = self.lock_ttl_ms(now_s)
             are_updates = chunks[0][1][0].op is kv.MutationOp.UPDATE
-            return [self._prewrite(*chunk, ttl_ms) for chunk in (chunks[:1] if are_updates else chunks)]
+            return [self._prewrite(route, chunk, ttl_ms) for route, chunk in (chunks[:1] if are_updates else chunks)]
         if self.phase in _SECONDARIES:
-            return [self._finish(*chunk) for chunk in chunks]
-        return [self._finish(*chunks[0], groups[1:])]  # the primary goes together with the keys of its region
+            return [self._finish(route, chunk) for route, chunk in chunks]
+        route, chunk = chunks[0]
+        return [self._finish(route, chunk, groups[1:])]  # the primary goes together with the keys of its region
 
     def last_request(self, groups: Sequence[KeyGroup]) -> CommitAttempt:
         """What the driver commits in ONE_PHASE. `groups` are the `keys()` by region."""
@@ -247,9 +260,15 @@ class CommitMachine:
         # A reader that meets the lock can push min_commit_ts above its read timestamp instead of waiting. After each
         # push, the commit must check its reads again, so repeated pushes could starve it. So the commit stops them
         # later (`must_close`).
-        min_commit_ts = start_ts + 1
-        lock = self.primary, start_ts, ttl_ms, min_commit_ts, len(self.attempt.mutations)
-        return RegionRequest(kind, route, kv.REQUEST_OF[kind](route.region.epoch, tuple(chunk), *lock, assigns))
+        min_commit_ts = Ts(start_ts + 1)
+        lock = route.region.epoch, tuple(chunk), self.primary, start_ts, ttl_ms, min_commit_ts
+        size = len(self.attempt.mutations)
+        if self.attempt.conditions and kind == Kind.KV_PREWRITE:
+            keys = {mutation.key for mutation in chunk}
+            if conditions := tuple([one for one in self.attempt.conditions if one.key in keys]):
+                checked = kv.CheckedPrewriteRequest(*lock, size, assigns, conditions)
+                return RegionRequest(Kind.KV_CHECKED_PREWRITE, route, checked)
+        return RegionRequest(kind, route, kv.REQUEST_OF[kind](*lock, size, assigns))
 
     def _finish(self, route: RegionRoute, chunk: list[kv.Mutation], others: Sequence[KeyGroup] = ()) -> RegionRequest:
         locks = route.region.epoch, tuple([mutation.key for mutation in chunk]), self.attempt.snapshot_ts
@@ -265,6 +284,10 @@ class CommitMachine:
 
     # ---- events of the driver ---------------------------------------------------------------------------------------
 
+    def inherit_locks(self) -> None:
+        """Record that another driver of the same commit may have locked any key."""
+        self._prewrites.update(dict.fromkeys(self._mutations, 1))
+
     def sent(self, request: RegionRequest) -> None:
         """Record that the request is leaving and may have an effect from now on."""
         if isinstance(request.body, kv.PrewriteRequest):
@@ -279,7 +302,7 @@ class CommitMachine:
         if self.failure is not None:
             reads = reads.with_keys(attempt.conflicting_keys)
         elif self._expiries and physical_ms(self.commit_ts) >= (first := min(self._expiries))[0]:
-            self._fail(errors.ReadConflict(first[1], attempt.snapshot_ts))
+            self.fail(errors.ReadConflict(first[1], attempt.snapshot_ts))
             return
         if attempt.leased and self.commit_ts >= attempt.leased_until:
             reads = reads.with_keys([one.key for one in attempt.leased])
@@ -306,9 +329,14 @@ class CommitMachine:
         if isinstance(result, errors.LimitExceeded) and self.locked_windows:
             self._life_limit = result
 
+    def fail(self, detail: ErrorDetail) -> None:
+        """Roll the commit back. REQUIRES: no request of this driver can commit it."""
+        self.failure = detail
+        self._move(Trigger.FAILED)
+
     def give_up(self) -> None:
         """Stop the commit. Its locks are rolled back unless the transaction may be committed."""
-        is_refused = self.phase is Phase.ONE_PHASE and self._progress.outcome in NEVER_SENT_OR_REFUSED
+        is_refused = self.phase is Phase.ONE_PHASE and self._decision.is_refused
         self._move(Trigger.FAILED if is_refused else Trigger.STOPPED)
 
     # ---- answers ----------------------------------------------------------------------------------------------------
@@ -364,7 +392,7 @@ class CommitMachine:
             self.failure = final
             self._move(Trigger.FINISHED)
         else:
-            self._fail(final)
+            self.fail(final)
         return []
 
     def _commit_refused(self, detail: ErrorDetail) -> None:
@@ -376,7 +404,7 @@ class CommitMachine:
             self._move(Trigger.OUTDATED)
         elif isinstance(detail, errors.RolledBack | errors.LockNotFound | errors.KeyIsLocked):
             # Neither our lock nor a commit record exists: the lock expired, and another client rolled it back for good.
-            self._fail(self._life_limit or errors.RolledBack(self.primary, self.attempt.snapshot_ts))
+            self.fail(self._life_limit or errors.RolledBack(self.primary, self.attempt.snapshot_ts))
         else:
             self.failure = detail
             self._move(Trigger.REFUSED)
@@ -400,10 +428,6 @@ class CommitMachine:
                 self._prewrites[mutation.key] = count
 
     # ---- transitions ------------------------------------------------------------------------------------------------
-
-    def _fail(self, detail: ErrorDetail) -> None:
-        self.failure = detail
-        self._move(Trigger.FAILED)
 
     def _move(self, trigger: Trigger) -> None:
         if (phase := TRANSITIONS[self.phase].get(trigger)) is not None:
@@ -429,7 +453,7 @@ class CommitMachine:
 
     def _skip_empty_phase(self) -> None:
         if self.phase is Phase.ROLLBACK_PRIMARY:
-            if not (self._prewrites or self.locked_windows) and self._progress.outcome is not Outcome.BLOCKED:
+            if not (self._prewrites or self.locked_windows) and not self._decision.may_be_repeated:
                 self._move(Trigger.FINISHED)
         elif self.phase in _MAY_BE_EMPTY and not self.keys() and not self._next_window():
             self._move(Trigger.FAILED if self.is_open and self.failure is not None else Trigger.FINISHED)

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import Final
 
-from nokv.client.routing.retry import RegionRequest
-from nokv.client.transactions.write import WINDOW_KEYS_MAX
+from nokv.commits.content import WINDOW_KEYS_MAX
+from nokv.commits.requests import RegionRequest
 from nokv.proto.control import RegionRoute
 from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts

@@ -1,0 +1,75 @@
+"""Planted bugs of the leader that coordinates a commit."""
+
+from functools import partial
+from typing import Any
+from unittest.mock import patch
+
+from msgspec.structs import replace
+
+from nokv.commits.machine import CommitMachine, Phase
+from nokv.mvcc import evaluate
+from nokv.mvcc.two_phase.prewrite import prewrite
+from nokv.proto import errors, kv
+from nokv.proto.ids import Ts
+from nokv.workers.transactions.coordinator import Coordination
+from tests.sim.mutants.kinds import Patches, mutant
+
+short_mutant = partial(mutant, short=True)
+
+
+@short_mutant(faults="client-loss,cut-in-commit", workload="strict-lists", seed=0)
+def coordinator_skips_the_rollback_of_the_primary() -> Patches:
+    """A coordinator takes a conflict for final, although an earlier run of the same commit may have caused it."""
+    send = Coordination._send
+
+    def patched(self: Coordination, requests: Any, now_ms: int) -> None:
+        if self.machine.phase is Phase.ROLLBACK_PRIMARY:
+            self.machine.answered(requests[0], kv.BatchRollbackReply())
+            self.advance(now_ms)
+        else:
+            send(self, requests, now_ms)
+
+    return [patch.object(Coordination, "_send", patched)]
+
+
+@mutant(faults="cut-in-commit,transfer-leader", workload="strict-lists", seed=0, seconds=8)
+def coordinator_hands_back_an_unknown_outcome() -> Patches:
+    """A deposed coordinator tells the client that its request will commit nothing."""
+    reply = Coordination._reply
+
+    def patched(self: Coordination, result: Any) -> None:
+        start_ts = self.machine.attempt.snapshot_ts
+        reply(self, errors.RolledBack(b"", start_ts) if isinstance(result, errors.OutcomeUnknown) else result)
+
+    return [patch.object(Coordination, "_reply", patched)]
+
+
+@short_mutant(faults="", workload="strict-lists", seed=0)
+def coordinator_takes_no_timestamp() -> Patches:
+    """A coordinated commit in two phases lies just above its snapshot."""
+    set_timestamp = Coordination._set_timestamp
+
+    def patched(self: Coordination, _ts: Ts) -> None:
+        set_timestamp(self, Ts(self.machine.attempt.snapshot_ts + 1))
+
+    return [patch.object(Coordination, "_set_timestamp", patched)]
+
+
+@short_mutant(faults="", workload="strict-lists", seed=0)
+def coordinator_ignores_a_lock() -> Patches:
+    """A coordinator takes a prewrite or refresh that has met a lock for a success."""
+    answered = CommitMachine.answered
+
+    def take(self: Coordination, request: Any, result: Any) -> bool:
+        if isinstance(result, kv.PrewriteReply) and result.errors and isinstance(result.errors[0], errors.KeyIsLocked):
+            return not answered(self.machine, request, replace(result, errors=()))
+        return original(self, request, result)
+
+    original = Coordination._take
+    return [patch.object(Coordination, "_take", take)]
+
+
+@short_mutant(faults="", workload="table", seed=0)
+def prewrite_ignores_its_conditions() -> Patches:
+    """A prewrite locks the key of an insert although the key has a value."""
+    return [patch.object(evaluate, "checked_prewrite", prewrite)]

@@ -142,9 +142,9 @@ class Decision(Protocol):
 
 def lock_ttl_ms(elapsed_s: float, size_bytes: int) -> int:
     """The TTL for locks that are taken `elapsed_s` seconds after start_ts. Servers count the TTL from start_ts."""
-    base_ms: float = LOCK_TTL_MS
+    base_ms = float(LOCK_TTL_MS)
     if size_bytes > LARGE_TXN_BYTES:
-        base_ms = min(LOCK_TTL_MS_MAX, LOCK_TTL_MS * 2 * (size_bytes / LARGE_TXN_BYTES) ** 0.5)
+        base_ms = min(float(LOCK_TTL_MS_MAX), LOCK_TTL_MS * 2 * (size_bytes / LARGE_TXN_BYTES) ** 0.5)
     return int(elapsed_s * 1000 + base_ms)
 
 
@@ -224,7 +224,7 @@ class CommitMachine:
         """The requests to send now. `groups` are the `keys()` by region, in their order."""
         if self.phase is Phase.REFRESH:
             return self._refresh.requests(groups, self.attempt.snapshot_ts, self.commit_ts)
-        if self.locked_windows and self.phase not in (*_LOCKING, *_SECONDARIES):
+        if self.locked_windows and self.phase not in _LOCKING + _SECONDARIES:
             # A large commit sends its primary alone, because a small request does not queue behind large writes.
             return [self._finish(groups[0][0], [self.attempt.mutations[0]])]
         find = self._mutations.__getitem__

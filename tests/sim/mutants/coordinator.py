@@ -10,14 +10,16 @@ from nokv.commits.machine import CommitMachine, Phase
 from nokv.mvcc import evaluate
 from nokv.mvcc.two_phase.prewrite import prewrite
 from nokv.proto import errors, kv
+from nokv.proto.coordination import decode_coordinated
 from nokv.proto.ids import Ts
+from nokv.workers import worker
 from nokv.workers.transactions.coordinator import Coordination
 from tests.sim.mutants.kinds import Patches, mutant
 
 short_mutant = partial(mutant, short=True)
 
 
-@short_mutant(faults="client-loss,cut-in-commit", workload="strict-lists", seed=0)
+@short_mutant(faults="client-loss", workload="strict-lists", seed=15, anomaly="G1a")
 def coordinator_skips_the_rollback_of_the_primary() -> Patches:
     """A coordinator takes a conflict for final, although an earlier run of the same commit may have caused it."""
     send = Coordination._send
@@ -32,16 +34,18 @@ def coordinator_skips_the_rollback_of_the_primary() -> Patches:
     return [patch.object(Coordination, "_send", patched)]
 
 
-@mutant(faults="cut-in-commit,transfer-leader", workload="strict-lists", seed=0, seconds=8)
-def coordinator_hands_back_an_unknown_outcome() -> Patches:
-    """A deposed coordinator tells the client that its request will commit nothing."""
-    reply = Coordination._reply
+@short_mutant(faults="", workload="lists", seed=30, anomaly="G1a")
+def coordinator_refuses_an_open_decision() -> Patches:
+    """A coordinator gives up at a tick, and reports a failure while its request to decide may still take effect."""
+    check_time = Coordination.check_time
 
-    def patched(self: Coordination, result: Any) -> None:
-        start_ts = self.machine.attempt.snapshot_ts
-        reply(self, errors.RolledBack(b"", start_ts) if isinstance(result, errors.OutcomeUnknown) else result)
+    def patched(self: Coordination, now_ms: int) -> None:
+        if self.machine.phase in (Phase.ONE_PHASE, Phase.COMMIT_SENT):
+            self._reply(errors.RolledBack(self.machine.primary, self.machine.attempt.snapshot_ts))
+        else:
+            check_time(self, now_ms)
 
-    return [patch.object(Coordination, "_reply", patched)]
+    return [patch.object(Coordination, "check_time", patched)]
 
 
 @short_mutant(faults="", workload="strict-lists", seed=0)
@@ -55,7 +59,7 @@ def coordinator_takes_no_timestamp() -> Patches:
     return [patch.object(Coordination, "_set_timestamp", patched)]
 
 
-@short_mutant(faults="", workload="strict-lists", seed=0)
+@short_mutant(faults="", workload="strict-lists", seed=18)
 def coordinator_ignores_a_lock() -> Patches:
     """A coordinator takes a prewrite or refresh that has met a lock for a success."""
     answered = CommitMachine.answered
@@ -69,7 +73,13 @@ def coordinator_ignores_a_lock() -> Patches:
     return [patch.object(Coordination, "_take", take)]
 
 
-@short_mutant(faults="", workload="table", seed=0)
+@short_mutant(faults="", workload="strict-lists", seed=0)
+def coordinator_refreshes_no_reads() -> Patches:
+    """A coordinator commits a serializable transaction without confirming its reads."""
+    return [patch.object(worker, "decode_coordinated", lambda body: replace(decode_coordinated(body), reads=()))]
+
+
+@mutant(faults="", workload="table", seed=0, seconds=4)
 def prewrite_ignores_its_conditions() -> Patches:
     """A prewrite locks the key of an insert although the key has a value."""
     return [patch.object(evaluate, "checked_prewrite", prewrite)]

@@ -9,7 +9,6 @@ from contextlib import contextmanager, suppress
 from mmap import mmap
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
-lazy import fcntl
 
 from nokv.system import files
 
@@ -117,6 +116,8 @@ def try_lock(file: BinaryIO) -> bool:
     """Lock a file until it is closed. Returns False if another process has the lock. Windows needs no lock, because it
     refuses to delete an open file."""
     if sys.platform != "win32":
+        import fcntl
+
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:  # a file system without locks gives the file to every caller

@@ -15,7 +15,7 @@ from operator import and_
 from random import Random
 from threading import get_ident
 from types import TracebackType
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -124,6 +124,13 @@ class SkipReason(Enum):
     DISK_FULL = "its disk is nearly full, so it transfers its leaderships"
 
 
+class Refusal(NamedTuple):
+    """An error, with the store that has sent it."""
+
+    store_id: StoreId
+    error: NokvError
+
+
 class RegionAttempts:
     """The stores that one call has asked for one region."""
 
@@ -133,7 +140,7 @@ class RegionAttempts:
         "_redirects",
         "_seen",
         "busy_answers",
-        "disk_full",
+        "refusal",
         "reserved_answers",
         "skipped",
     )
@@ -142,9 +149,9 @@ class RegionAttempts:
         self.skipped: dict[StoreId, SkipReason] = {}
         self.busy_answers = 0
         self.reserved_answers = 0
-        self.disk_full: NokvError | None = None
-        """The last refusal of a leader whose disk is nearly full. The call reports this refusal as its cause, even if
-        other replicas have answered "not the leader" since."""
+        self.refusal: Refusal | None = None
+        """The last refusal of a leader that is busy, or whose disk is nearly full. The call reports this refusal as its
+        cause, even if other replicas have since been silent or have answered "not the leader"."""
         self._asked_again: set[StoreId] = set()
         self._seen: set[tuple[RegionEpoch, frozenset[StoreId]]] = set()
 

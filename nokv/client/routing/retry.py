@@ -31,7 +31,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from nokv.client.base.backoff import BACKOFF_S_MAX
-from nokv.client.calls.call_context import CallContext, RegionAttempts, SkipReason
+from nokv.client.calls.call_context import CallContext, Refusal, RegionAttempts, SkipReason
 from nokv.client.calls.contention import note_refusal
 from nokv.client.connections.link import LOST_ANSWER, NO_ANSWER, NOT_YET, UNSENT, Answer
 from nokv.client.errors import ConflictError, ConnectError, NokvError, ProtocolError, TransientError, error_of
@@ -198,17 +198,21 @@ def classify(ctx: CallContext, cache: RegionCache, failure: Failure) -> RetryDec
         cause = error_of(detail)
         if not isinstance(detail, errors.NotLeader | errors.EpochNotMatch | errors.ShuttingDown):
             ctx.met_leader = True
-            tried.disk_full = cause if isinstance(detail, errors.DiskFull) else None
+            is_cause = isinstance(detail, errors.DiskFull | errors.ServerIsBusy)
+            tried.refusal = Refusal(store_id, cause) if is_cause else None
         decision = _after_refusal(ctx, cache, route=route, store_id=store_id, tried=tried, detail=detail, cause=cause)
     elif code in (UNSENT, NO_ANSWER, LOST_ANSWER):
         decision, cause = _after_no_answer(ctx, cache, failure, tried)
+        if tried.refusal is not None and tried.refusal.store_id == store_id and not _is_timeout(failure.answer):
+            tried.refusal = None
     else:
         raise ctx.failed(ProtocolError(f"a reply has the unexpected kind {code}"))
 
     if decision.delay_s:
         tried.paused()
     ctx.retrying(cause, decision.delay_s)
-    ctx.last = tried.disk_full or ctx.last
+    if tried.refusal is not None:
+        ctx.last = tried.refusal.error
     log = txn_log if decision.lock is not None else net_log
     log.debug(
         "%s: attempt %d, region %d at store %d: %s; next: %s in %.3f s, trace %s",

@@ -424,23 +424,25 @@ def test_a_full_store_that_transfers_its_leadership_causes_no_pause() -> None:
     sim.run(scenario())
 
 
-def test_a_full_disk_stays_the_cause_after_answers_of_other_stores() -> None:
-    """The other stores only redirect the client to the leader."""
+@pytest.mark.parametrize(
+    ("refusal", "code"), [(DiskFull(StoreId(1), 10, 100), "disk_full"), (ServerIsBusy("no format"), "busy")]
+)
+def test_the_refusal_of_the_leader_stays_the_cause_after_attempts_at_other_stores(refusal, code) -> None:
+    """One other store only redirects the client to the leader, and one is down."""
     sim = Simulation()
+    sim.net.down.add(StoreId(3))
     sim.cluster.rule(
-        lambda received: (
-            DiskFull(StoreId(1), 10, 100) if received.kind == Kind.KV_ONE_PHASE and received.store_id == 1 else None
-        )
+        lambda received: refusal if received.kind == Kind.KV_ONE_PHASE and received.store_id == 1 else None
     )
 
     async def scenario() -> None:
         async with sim.client(timeout=3) as db:
-            for _ in range(5):
+            for _ in range(20):
                 with pytest.raises(nokv.TimeoutError) as caught:
                     await db.put(b"k", b"v")
                 cause = caught.value.__cause__
                 assert isinstance(cause, nokv.BusyError)
-                assert cause.code == "disk_full"
+                assert cause.code == code
 
     sim.run(scenario())
 

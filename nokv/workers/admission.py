@@ -414,6 +414,8 @@ class Admission:
         elif type(request) is CheckTxnStatusRequest:
             check = sparing_locks(request, write.replica, self._host.undecided, self._host.pinned_locks, write.now_ms)
             command = encode(frame.kind, frame.request_id, frame.region_id, encode_body(check))
+            # The check counts as a read at a new timestamp, because a client may have made up its `current_ts`.
+            awaits_timestamp |= self._host.pinned_locks.ends_lease(check)
         else:
             command = frame.whole
 

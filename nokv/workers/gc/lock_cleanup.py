@@ -380,6 +380,8 @@ class LockCleanup:
         if _meets_damage(replica, command):
             return False
         command = sparing_locks(command, replica, self._undecided, self._pinned, now_ms)
+        if self._pinned.ends_lease(command):
+            replica.proposals.note_read(command.current_ts)
         if not propose_command(replica, Kind.KV_CHECK_TXN_STATUS, command, now_ms, reply_address=address):
             return False
         self._touch(replica)

@@ -14,7 +14,9 @@ from collections.abc import Callable
 from typing import Final
 
 from nokv.mvcc.records import LockRecord, decode_lock
+from nokv.mvcc.two_phase.txn_status import expired
 from nokv.proto.ids import Ts
+from nokv.proto.kv import CheckTxnStatusRequest
 from nokv.region.structures import defines_table
 from nokv.storage.engine import ColumnFamily, Reader
 from nokv.storage.keys import encode_key
@@ -59,6 +61,17 @@ class PinnedLocks:
         if not defines_table(key):
             return True
         return not self._is_blocked() and self._lock(key, start_ts) is not None and not self.left_ms(key, start_ts)
+
+    def ends_lease(self, check: CheckTxnStatusRequest) -> bool:
+        """Whether a status check finds a lease expired, pinned or not. Holders have used the leased value up to the
+        lease's end, so no write of the key may commit below that end, even if it has got its timestamp earlier.
+
+        REQUIRES: the check has a `current_ts` only if its lock `may_expire`.
+        """
+        if not check.current_ts or not defines_table(check.primary):
+            return False
+        lock = self._lock(check.primary, check.lock_ts)
+        return lock is not None and not lock.txn_size and expired(lock, check.current_ts)
 
     def tick(self, now_ms: int) -> None:
         """Forget the locks that have ended."""

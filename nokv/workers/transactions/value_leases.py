@@ -9,7 +9,8 @@ half of the time has passed.
 - A lease is a lock that changes nothing and commits no key. Writers wait until it has expired.
 - The lock is removed before its expiry only by the log entry that writes the next lease, which does not end earlier.
 - The end of a lease is a timestamp. A write that relies on the lease commits below this timestamp (`commit_before`),
-  and a lookup with a timestamp reads below it. They depend on no clock.
+  and a lookup with a timestamp reads below it. They depend on no clock. The status check that removes an expired lease
+  counts as a read, so the key's next write commits above the end.
 - From COORDINATING_FORMAT on, the lock is pinned, so it also lasts in real time (state/pinned_locks.py). A lookup then
   needs no timestamp. Like a leader lease, this promise counts on the boot clock from before the request, and ends
   early by the drift. A node with `raft.leases = false` neither makes such a promise nor relies on it.

@@ -375,3 +375,53 @@ def test_a_leader_that_applies_its_lock_late_promises_nothing() -> None:
     evaluate(engine, kv.LeaseCommand(FIRST_EPOCH, (), DEFINITION, 10, LEASE_MS))
 
     assert pinned.promised_ms(DEFINITION, 10) == 0
+
+
+@pytest.mark.parametrize("data_format", [SERVING_FORMAT, COORDINATING_FORMAT])
+@pytest.mark.parametrize("is_cleanup", [False, True], ids=["writer", "cleanup"])
+def test_a_delayed_write_of_the_definition_commits_after_the_lease(data_format: int, is_cleanup: bool) -> None:
+    table = Table(data_format)
+    cluster = table.cluster
+    table.lease()
+    lock = table.lock()
+    during_ts = cluster.timestamp()
+    cluster.run(LEASE_MS + 50)
+
+    if is_cleanup:
+        inquiry = StatusInquiry(
+            store_id=2,
+            region_id=2,
+            primary=DEFINITION,
+            start_ts=lock.start_ts,
+            current_ts=cluster.timestamp(),
+            read_ts=0,
+        )
+        cluster.stores[StoreId(1)].inbox.append((b"P", encode_txn_message(inquiry, 1)))
+        cluster.run(20)
+    else:
+        table.wait_as_writer()
+    put = kv.Mutation(kv.MutationOp.PUT, DEFINITION, b"new")
+    answer = table.ask(Kind.KV_ONE_PHASE, kv.OnePhaseRequest, (put,), during_ts, True)
+
+    commit_ts = kv.REPLY_DECODERS[Kind.KV_ONE_PHASE].decode(answer.frame.body).commit_ts
+    assert physical_ms(commit_ts) >= physical_ms(lock.start_ts) + lock.ttl_ms
+
+
+def test_the_end_of_a_lease_does_not_overtake_a_write_with_an_earlier_timestamp() -> None:
+    table = Table()
+    cluster = table.cluster
+    table.lease()
+    lock = table.lock()
+    cluster.run(LEASE_MS - 100)
+    cluster.sync_delay_ms = 300  # the next two requests wait behind this put, and share an entry
+    cluster.put(1, b"A", b"")
+    cluster.run(10)
+
+    put = kv.Mutation(kv.MutationOp.PUT, DEFINITION, b"new")
+    write = cluster.send(
+        1, Kind.KV_ONE_PHASE_PREFETCHED, kv.OnePhaseRequest(FIRST_EPOCH, (put,), lock.start_ts + 1, True)
+    )
+    cluster.run(150)
+    table.ask(Kind.KV_CHECK_TXN_STATUS, kv.CheckTxnStatusRequest, DEFINITION, lock.start_ts, 0, cluster.timestamp())
+
+    assert table.lock() is None and isinstance(cluster.answer(write).detail, errors.KeyIsLocked)

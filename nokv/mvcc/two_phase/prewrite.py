@@ -6,7 +6,7 @@ it until the outcome of the primary is known (Percolator, figure 6).
 - An existing lock of the same transaction is not changed.
 """
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from operator import attrgetter
 from typing import Final
 
@@ -87,6 +87,12 @@ def checked_prewrite(
     """Like `prewrite`, but refused if a condition does not hold at start_ts. A key without a conflict has not changed
     since then, and the lock keeps it so."""
     start_ts = request.start_ts
+    absent = {condition.key for condition in request.conditions if condition.value is None}
+    if len(absent) == len(request.conditions) and start_ts >= safe_point:  # an insert needs no reads of its own
+        min_commit_ts = max(request.min_commit_ts, commit_ts) if request.assign_min_commit_ts else request.min_commit_ts
+        if _lock_free_keys(engine, request, min_commit_ts, absent):
+            return PrewriteReply((), min_commit_ts) if request.assign_min_commit_ts else PrewriteReply()
+
     for condition in request.conditions:
         encoded = encode_key(condition.key)
         version_ts, value, expire_ms = value_at(engine, encoded, seek_commit(engine, encoded, start_ts), start_ts)
@@ -101,8 +107,8 @@ def checked_prewrite(
     return prewrite(engine, request, commit_ts=commit_ts, safe_point=safe_point)
 
 
-def _lock_free_keys(engine: Engine, request: PrewriteRequest, min_commit_ts: Ts) -> bool:
-    """Lock all keys if a quick check shows that they are free.
+def _lock_free_keys(engine: Engine, request: PrewriteRequest, min_commit_ts: Ts, absent: Container[bytes] = ()) -> bool:
+    """Lock all keys if a quick check shows that they are free, and that the keys `absent` were never written.
 
     False does not mean that a key is refused, but only that nothing was written and the caller must do the full check.
     """
@@ -119,6 +125,8 @@ def _lock_free_keys(engine: Engine, request: PrewriteRequest, min_commit_ts: Ts)
         return False
     for mutation, key in zip(mutations, keys, strict=True):
         if mutation.op in NEEDS_ABSENCE and (key in committed or mutation.op not in KIND_OF):
+            return False
+        if key in committed and mutation.key in absent:
             return False
 
     if is_run and are_short(mutations):

@@ -9,7 +9,7 @@ unchanged. Several drivers may run one commit at once: a client repeats its requ
    commit instead, the reply is a success. A conflict may be the commit of another driver.
 3. The commit timestamp lies below `commit_before`, in one phase as in two.
 4. The coordinator waits for no lock and no reservation, and repeats no request. It *hands the commit back* instead, and
-   also if other regions need more than PATIENCE_MS. So no two workers wait for each other for ever.
+   also if another region stays silent (PATIENCE_MS). So no two workers wait for each other for ever.
 5. It hands nothing back while its own request to decide may take effect.
 """
 
@@ -34,8 +34,11 @@ from nokv.workers.state.state_machine import RegionStateMachine
 from nokv.workers.transactions.relay import Relay
 
 PATIENCE_MS: Final = 500
-"""The longest time for the steps before the decision. It is half of a client's first attempt, so that the client does
-not take a silent region for a fault of this leader."""
+"""How long a step before the decision may take. It is half of a client's first attempt, so that the client does not
+take a silent region for a fault of this leader. A busy region also gets twice its last round trip, because a hand-back
+would add to its load."""
+TIMESTAMPS_MAX: Final = 3
+"""The most commit timestamps that one run takes. Readers can push a commit to a later timestamp again and again."""
 RUNNING_MAX: Final = 4096
 """The most commits of one worker. Large requests also count towards its memory for writes."""
 
@@ -99,6 +102,8 @@ class Coordinator:
 
     def tick(self, now_ms: int) -> None:
         """End the commits that have waited too long."""
+        if not self.running:
+            self.relay.round_trips_ms.clear()
         for commit in tuple(self.running):
             commit.check_time(now_ms)
 
@@ -125,7 +130,9 @@ class Coordination:
         self._replica: Final = replica
         self._is_disposable: Final = request.is_disposable
         self._deadline_ms: Final = now_ms + frame.deadline_ms
-        self._patience_ends_ms: Final = now_ms + min(PATIENCE_MS, frame.deadline_ms // 2)
+        self._patience_ms: Final = min(PATIENCE_MS, frame.deadline_ms // 2)
+        self._sent_ms = now_ms
+        self._timestamps = 0
 
         region = replica.region
         own_store = StoreId(host.config.node.store_id)
@@ -149,8 +156,9 @@ class Coordination:
         self._unanswered = 0
 
     def check_time(self, now_ms: int) -> None:
-        """Give up if other regions are too slow. The own region answers each request unless its replica has gone."""
-        if self.machine.phase in _UNDECIDED and now_ms >= self._patience_ends_ms:
+        """Give up if other regions are silent. The own region answers each request unless its replica has gone."""
+        due_ms = self._sent_ms + self._patience_ms + 2 * self._relay.round_trip_ms(self._numbers)
+        if self.machine.phase in _UNDECIDED and now_ms >= min(due_ms, self._deadline_ms):
             self._hand_back(now_ms)
         elif now_ms >= self._deadline_ms + 2 * LOCK_TTL_MS:
             self._reply(errors.OutcomeUnknown(self._replica.region_id))
@@ -159,9 +167,10 @@ class Coordination:
         """Send the requests of the machine's phase, or the reply."""
         machine = self.machine
         phase = machine.phase
-        if phase in _UNDECIDED and now_ms >= self._patience_ends_ms:
+        if phase is Phase.TIMESTAMP and self._timestamps == TIMESTAMPS_MAX:
             self._hand_back(now_ms)
         elif phase is Phase.TIMESTAMP:  # a lookup without a timestamp gets one of its own from the oracle
+            self._timestamps += 1
             lookup = kv.LookupRequest(self._own_route.region.epoch, (), Ts(0))
             self._send([RegionRequest(Kind.KV_LOOKUP, self._own_route, lookup)], now_ms)
         elif phase is Phase.DONE:
@@ -204,6 +213,7 @@ class Coordination:
         is_rollback = self.machine.phase is Phase.ROLLBACK_PRIMARY
         timeout_ms = LOCK_TTL_MS if is_rollback else self._deadline_ms - now_ms
         self._unanswered = len(requests)
+        self._sent_ms = now_ms
         for request in requests:
             self.machine.sent(request)
             self._numbers.append(self._relay.send(self._caller, request, timeout_ms, now_ms, self._answered))

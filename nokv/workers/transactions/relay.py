@@ -6,7 +6,7 @@ worker, or else by a message.
 - Nothing is repeated. A message may be lost, so the coordinator does not wait for ever.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from struct import Struct as Layout
 from typing import Final, NamedTuple
 
@@ -72,7 +72,9 @@ class Relay:
         self._receive: Final = receive
         self._store_id: Final = StoreId(host.config.node.store_id)
         self._number = incarnation % (1 << 62)
-        self._awaited: Final[dict[int, tuple[RegionRequest, OnAnswer]]] = {}
+        self._awaited: Final[dict[int, tuple[RegionRequest, OnAnswer, int]]] = {}
+        self.round_trips_ms: Final[dict[RegionId, int]] = {}
+        """How long each region has taken for its last answer."""
         self.is_used = False
         """Whether replies may be addressed to a coordinator."""
 
@@ -88,7 +90,7 @@ class Relay:
         self.is_used = True
         self._number = number = self._number + 1
         if on_answer is not None:
-            self._awaited[number] = request, on_answer
+            self._awaited[number] = request, on_answer, now_ms
 
         kind, route, body, _trace = request
         region_id = route.region.id
@@ -106,6 +108,11 @@ class Relay:
     def forget(self, number: int) -> None:
         """Ignore the answer to a request."""
         self._awaited.pop(number, None)
+
+    def round_trip_ms(self, numbers: Sequence[int]) -> int:
+        """The longest of the last round trips to the regions that have not answered these requests."""
+        awaited = [self._awaited[number][0] for number in numbers if number in self._awaited]
+        return max([self.round_trips_ms.get(request.route.region.id, 0) for request in awaited], default=0)
 
     def receive(self, frame: Frame, now_ms: int) -> bool:
         """Handle a PEER_RELAY. Returns False or raises FrameError if it is malformed."""
@@ -140,7 +147,7 @@ class Relay:
         for frame in split(frames):
             if (awaited := self._awaited.get(frame.request_id)) is None:
                 continue
-            request, on_answer = awaited
+            request, on_answer, sent_ms = awaited
             decode = kv.REPLY_DECODERS[kv.PLAIN_KINDS.get(request.kind, request.kind)].decode
             try:
                 answer = decode(frame.body) if frame.kind == Kind.OK else decode_error(frame.body)
@@ -148,4 +155,5 @@ class Relay:
                 self._host.meter.count_refused_peer_frame()
                 continue
             del self._awaited[frame.request_id]
+            self.round_trips_ms[request.route.region.id] = now_ms - sent_ms
             on_answer(request, answer, now_ms)

@@ -158,6 +158,20 @@ def test_a_silent_region_delays_only_its_own_commits_and_the_locks_outlive_an_ol
     assert physical_ms(lock.start_ts) + lock.ttl_ms == pytest.approx(physical_ms(now_ts) + LOCK_TTL_MS, abs=20)
 
 
+def test_a_busy_region_gets_more_time_than_a_silent_one():
+    bank = Bank()
+    participant = bank.cluster.stores[2]
+    for delay_ms in (PATIENCE_MS - 150, PATIENCE_MS + 200):
+        participant.paused = True
+        token = bank.send(
+            bank.request(mutations=tuple(kv.Mutation(kv.MutationOp.PUT, b"%s%d" % (key, delay_ms)) for key in KEYS))
+        )
+        bank.cluster.run(delay_ms)
+        participant.paused = False
+
+        assert not bank.cluster.answer(token).refused
+
+
 @pytest.mark.slow
 @FORMS
 @pytest.mark.parametrize("fault", ["crash", "pause", "cut"])

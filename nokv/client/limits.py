@@ -17,6 +17,8 @@ from nokv.proto.kv import STALENESS_MS_MAX, ReadMode
 from nokv.proto.region import KEY_BYTES_MAX
 
 BytesLike = bytes | bytearray | memoryview
+Duration = float | timedelta
+"""A number of seconds, or a timedelta."""
 Isolation = Literal["snapshot", "serializable"]
 """The isolation level of a transaction or of one of its reads."""
 ISOLATIONS: Final = get_args(Isolation)
@@ -147,19 +149,17 @@ def checked_ttl(ttl: float | None) -> int:
 
 
 def checked_seconds(name: str, seconds: object) -> float:
-    """Check that a time is a number. `name` is the subject of the error's text.
+    """The seconds of a number or a timedelta. `name` is the subject of the error's text.
 
     Raises:
-        TypeError: it is something else, e.g. a str or a timedelta. The text has a hint.
+        TypeError: it is something else, e.g. a str. The text has a hint.
     """
     if isinstance(seconds, int | float):
         return seconds
-    hint = ""
     if isinstance(seconds, timedelta):
-        hint = ": pass .total_seconds()"
-    elif isinstance(seconds, str):
-        hint = f": pass a number without a unit instead of {seconds!r:.40}"
-    raise TypeError(f"{name} must be a number of seconds, not {type(seconds).__name__}{hint}")
+        return seconds.total_seconds()
+    hint = f": pass a number without a unit instead of {seconds!r:.40}" if isinstance(seconds, str) else ""
+    raise TypeError(f"{name} must be a number of seconds or a timedelta, not {type(seconds).__name__}{hint}")
 
 
 def checked_integer(number: int) -> int:

@@ -66,6 +66,7 @@ lazy from nokv.client.hooks import Call as Call
 lazy from nokv.client.hooks import Hooks as Hooks
 lazy from nokv.client.hooks import Observer as Observer
 lazy from nokv.client.hooks import SlowCallLog as SlowCallLog
+lazy from nokv.client.limits import Duration as Duration
 lazy from nokv.client.limits import Isolation as Isolation
 lazy from nokv.client.priority import draining as draining
 lazy from nokv.client.priority import low_priority as low_priority

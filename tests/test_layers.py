@@ -532,7 +532,9 @@ def test_a_layer_of_a_package_imports_only_lower_layers(package: str) -> None:
     assert not wrong, "\n".join(wrong)
 
 
-ABOVE_CLIENT = [name for name in MODULES if name.partition(".")[0] in ("django", "gateway", "otel", "recipes", "tables")]
+ABOVE_CLIENT = [
+    name for name in MODULES if name.partition(".")[0] in ("django", "gateway", "otel", "recipes", "tables")
+]
 
 
 def test_packages_above_the_client_import_only_its_interface() -> None:

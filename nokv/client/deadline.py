@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import Final
 
 from nokv.client.errors import UsageError
-from nokv.client.limits import checked_seconds
+from nokv.client.limits import Duration, checked_seconds
 
 
 @dataclass(slots=True)
@@ -37,8 +37,9 @@ class deadline:
 
     __slots__ = ("_own", "_seconds")
 
-    def __init__(self, seconds: float) -> None:
-        if not checked_seconds("a deadline", seconds) >= 0:
+    def __init__(self, seconds: Duration) -> None:
+        seconds = checked_seconds("a deadline", seconds)
+        if not seconds >= 0:
             raise UsageError(f"a deadline must be 0 or more seconds from now, not {seconds!r}")
         self._seconds = seconds
         self._own: Block | None = None

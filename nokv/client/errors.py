@@ -9,6 +9,7 @@ write may have been applied, because the caller cannot find that out alone.
 
 import builtins
 from collections.abc import Callable, Coroutine, Mapping
+from datetime import timedelta
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NamedTuple, Protocol, Self, assert_never
 
@@ -314,7 +315,7 @@ class UnavailableError(UnreachableError):
 
 
 class _Locks[T](Protocol):
-    def outcome(self, primary: bytes, start_ts: int, *, timeout: float | None = None) -> T: ...
+    def outcome(self, primary: bytes, start_ts: int, *, timeout: float | timedelta | None = None) -> T: ...
 
 
 class _Client[T](Protocol):
@@ -323,7 +324,7 @@ class _Client[T](Protocol):
     @property
     def locks(self) -> _Locks[T]: ...
 
-    def resolve(self, error: NokvError, *, timeout: float | None = None) -> T: ...
+    def resolve(self, error: NokvError, *, timeout: float | timedelta | None = None) -> T: ...
 
 
 class CommitUnknownError(NokvError):
@@ -342,7 +343,7 @@ class CommitUnknownError(NokvError):
         self.primary = primary
         self._client = client
 
-    def resolve(self, db: _Client[int | None] | None = None, *, timeout: float | None = None) -> int | None:
+    def resolve(self, db: _Client[int | None] | None = None, *, timeout: float | timedelta | None = None) -> int | None:
         """The commit timestamp of the transaction, or None if it is rolled back. Both are final.
 
         While the transaction's locks are alive, this method waits. If they expire, it rolls the transaction back.
@@ -373,7 +374,10 @@ class AsyncCommitUnknownError(CommitUnknownError):
     if TYPE_CHECKING:
 
         def resolve(  # type: ignore[override]  # an AsyncClient returns a coroutine
-            self, db: _Client[Coroutine[Any, Any, int | None]] | None = None, *, timeout: float | None = None
+            self,
+            db: _Client[Coroutine[Any, Any, int | None]] | None = None,
+            *,
+            timeout: float | timedelta | None = None,
         ) -> Coroutine[Any, Any, int | None]: ...
 
 

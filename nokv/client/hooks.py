@@ -17,7 +17,7 @@ from functools import partial, wraps
 from typing import Any, Final, NamedTuple, Protocol
 
 from nokv.client.errors import NokvError
-from nokv.client.limits import checked_seconds
+from nokv.client.limits import Duration, checked_seconds
 from nokv.proto.key_text import escaped
 
 _log: Final = logging.getLogger("nokv.net")
@@ -97,7 +97,7 @@ class Observer(Hooks):
 class SlowCallLog(Observer):
     """Logs a warning in `nokv.net` for each call that takes `seconds` or longer, except the wait for a job."""
 
-    def __init__(self, seconds: float = 1.0) -> None:
+    def __init__(self, seconds: Duration = 1.0) -> None:
         self._seconds = checked_seconds("seconds", seconds)
 
     def end(self, operation: str, elapsed_s: float, error: BaseException | None, trace: str) -> None:

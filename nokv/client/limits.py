@@ -131,17 +131,19 @@ def checked_bound(name: str, bound: BytesLike) -> bytes:
     return bound
 
 
-def checked_ttl(ttl: float | None) -> int:
-    """A TTL in seconds as whole milliseconds, rounded up. None (the value never expires) becomes 0.
+def checked_ttl(ttl: Duration | None) -> int:
+    """A TTL as whole milliseconds, rounded up. None (the value never expires) becomes 0.
 
     Raises:
-        TypeError: not a number.
+        TypeError: not a duration.
         UsageError: not above 0.
         LimitError: too long.
     """
     if ttl is None:
         return 0
-    if not checked_seconds("a ttl", ttl) > 0:
+    if not isinstance(ttl, int | float):
+        ttl = checked_seconds("a ttl", ttl)
+    if not ttl > 0:
         raise UsageError(f"a ttl must be above 0 seconds, not {ttl!r}; None means that the value never expires")
     if ttl * 1000 > VALUE_TTL_MS_MAX:
         raise LimitError("value_ttl_ms_max", VALUE_TTL_MS_MAX, sys.maxsize if math.isinf(ttl) else int(ttl * 1000))
@@ -225,16 +227,17 @@ def checked_read_mode(name: str | None) -> ReadMode:
     return mode
 
 
-def checked_staleness(seconds: float, read_mode: str | None) -> int:
+def checked_staleness(seconds: Duration, read_mode: str | None) -> int:
     """`max_staleness` as whole milliseconds. Rounding down and limiting it only make the result of a read newer.
 
     Raises:
-        TypeError: not a number.
+        TypeError: not a duration.
         UsageError: below 0, or the read mode is not "follower".
     """
     if read_mode is not None and checked_read_mode(read_mode) is not ReadMode.FOLLOWER:
         raise UsageError(f"max_staleness was given with read_mode={read_mode!r}: omit read_mode or pass 'follower'")
-    if not checked_seconds("max_staleness", seconds) >= 0:
+    seconds = checked_seconds("max_staleness", seconds)
+    if not seconds >= 0:
         raise UsageError(f"max_staleness must be 0 seconds or more, not {seconds!r}")
     return int(min(seconds * 1000, STALENESS_MS_MAX))
 

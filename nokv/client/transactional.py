@@ -19,7 +19,7 @@ from nokv.client._sync.client import Client
 from nokv.client._sync.space_calls import View
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import UsageError
-from nokv.client.limits import Isolation, checked_isolation
+from nokv.client.limits import Duration, Isolation, checked_isolation
 from nokv.client.transactions.retry_state import OnRetry
 from nokv.client.transactions.txn_function import check_async_def, check_blocking
 
@@ -48,7 +48,7 @@ class Transactional(Protocol):
     def __call__(
         self,
         *,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         max_attempts: int | None = None,
         on_retry: OnRetry | None = None,
         isolation: Isolation | None = None,
@@ -80,7 +80,7 @@ class TransactionalAsync(Protocol):
     def __call__(
         self,
         *,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         max_attempts: int | None = None,
         on_retry: OnRetry | None = None,
         isolation: Isolation | None = None,
@@ -97,7 +97,7 @@ else:
         function: Callable[..., Any] | None = None,
         /,
         *,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         max_attempts: int | None = None,
         on_retry: OnRetry | None = None,
         isolation: Isolation | None = None,
@@ -136,7 +136,7 @@ else:
         function: Callable[..., Any] | None = None,
         /,
         *,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         max_attempts: int | None = None,
         on_retry: OnRetry | None = None,
         isolation: Isolation | None = None,

@@ -13,7 +13,7 @@ lazy from prometheus_client.core import GaugeMetricFamily, Metric
 from nokv.client.background.async_helper import AsyncHelper
 from nokv.client.deadline import deadline
 from nokv.client.errors import NokvError, UsageError
-from nokv.client.limits import checked_seconds
+from nokv.client.limits import Duration, checked_seconds
 from nokv.proto.key_text import escaped
 from nokv.recipes._async.queue import AsyncQueue
 from nokv.recipes._async.retries import log
@@ -46,7 +46,7 @@ class QueueCollector:
     """
 
     def __init__(
-        self, queues: Queue[Any] | Iterable[Queue[Any]], *, limit: int | None = LIMIT, timeout: float = TIMEOUT_S
+        self, queues: Queue[Any] | Iterable[Queue[Any]], *, limit: int | None = LIMIT, timeout: Duration = TIMEOUT_S
     ) -> None:
         """The constructor sends no request.
 
@@ -93,8 +93,8 @@ class AsyncQueueCollector:
         queues: AsyncQueue[Any] | Iterable[AsyncQueue[Any]],
         *,
         limit: int | None = LIMIT,
-        timeout: float = TIMEOUT_S,
-        period: float = 15.0,
+        timeout: Duration = TIMEOUT_S,
+        period: Duration = 15.0,
     ) -> None:
         """See `QueueCollector`.
 
@@ -160,8 +160,9 @@ def _limit_now(limit: int | None, hurry_at: float) -> int | None:
     return limit if time.monotonic() < hurry_at else min(limit or HURRIED_LIMIT, HURRIED_LIMIT)
 
 
-def _checked_time(name: str, seconds: float) -> float:
-    if not checked_seconds(name, seconds) > 0:
+def _checked_time(name: str, seconds: Duration) -> float:
+    seconds = checked_seconds(name, seconds)
+    if not seconds > 0:
         raise UsageError(f"{name} must be above 0 seconds, not {seconds!r}")
     return seconds
 

@@ -21,6 +21,7 @@ from types import TracebackType
 from typing import Final
 from urllib.parse import quote
 
+from nokv.client.limits import Duration, checked_seconds
 from nokv.testing.node_imports import node_imports
 
 with node_imports():
@@ -203,7 +204,7 @@ class LocalCluster:
             node.environ |= clocks[node.store_id].environ
         return clocks
 
-    def join(self, *, settings: Mapping[str, object] | None = None, timeout_s: float = READY_TIMEOUT_S) -> LocalNode:
+    def join(self, *, settings: Mapping[str, object] | None = None, timeout_s: Duration = READY_TIMEOUT_S) -> LocalNode:
         """Start another node, which joins this cluster and gets its store id from it, and wait until it serves.
 
         With `curve` the new node gets its own key, and the other nodes accept that key on client and peer connections.
@@ -230,6 +231,7 @@ class LocalCluster:
         node = LocalNode(0, Address(client, server_key), arguments, self.data_root / f"{name}.log")
         self.nodes.append(node)
         node.start()
+        timeout_s = checked_seconds("timeout_s", timeout_s)
         deadline = time.monotonic() + timeout_s
         while isinstance(status := self._status_if_serving(node), str):
             if time.monotonic() >= deadline or node.has_ended():
@@ -320,12 +322,13 @@ class LocalCluster:
 
     # ---- looking ----
 
-    def wait_ready(self, timeout_s: float = READY_TIMEOUT_S) -> None:
+    def wait_ready(self, timeout_s: Duration = READY_TIMEOUT_S) -> None:
         """Wait until all workers of every running node serve, and the leader of every region runs.
 
         Raises:
             ClusterError: a node ended, or the cluster is not ready in time.
         """
+        timeout_s = checked_seconds("timeout_s", timeout_s)
         deadline = time.monotonic() + timeout_s
         while (lacks := self._lacks()) is not None:
             if time.monotonic() >= deadline:

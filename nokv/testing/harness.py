@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._sync.client import Client
+from nokv.client.limits import Duration, checked_seconds
 from nokv.testing.cluster import READY_TIMEOUT_S, ClusterError, LocalCluster
 from nokv.testing.faults import is_whole, isolated, suspended
 from nokv.testing.local_node import POLL_S, LocalNode, kill_processes
@@ -124,7 +125,7 @@ class Harness:
             yield
 
     @contextmanager
-    def delayed(self, *nodes: int, seconds: float) -> Iterator[None]:
+    def delayed(self, *nodes: int, seconds: Duration) -> Iterator[None]:
         """Delay everything that these nodes send and receive, including client traffic. If no nodes are given, the
         whole network is delayed.
 
@@ -134,14 +135,16 @@ class Harness:
         network = self.cluster.network
         if network is None:
             raise ClusterError("this cluster has no relays: mark the test with @pytest.mark.nokv_cluster(relayed=True)")
-        network.set_delay(seconds, {self._node(node).store_id for node in nodes} or EVERYBODY)
+        network.set_delay(
+            checked_seconds("seconds", seconds), {self._node(node).store_id for node in nodes} or EVERYBODY
+        )
         try:
             yield
         finally:
             network.set_delay(0)
 
     @contextmanager
-    def wrong_clock(self, *nodes: int, seconds: float) -> Iterator[None]:
+    def wrong_clock(self, *nodes: int, seconds: Duration) -> Iterator[None]:
         """Set the wall clocks of these nodes ahead by `seconds` during the block, or behind if `seconds` is negative.
         If no nodes are given, the clocks of all nodes change.
 
@@ -154,7 +157,7 @@ class Harness:
             raise ClusterError("the clocks of this cluster cannot be changed: start LocalCluster(clocks=True)")
         try:
             for clock in clocks:
-                clock.set_wrong(seconds)
+                clock.set_wrong(checked_seconds("seconds", seconds))
             yield
         finally:
             for clock in clocks:
@@ -162,13 +165,13 @@ class Harness:
 
     # ---- after faults -----------------------------------------------------------------------------------------------
 
-    def wait_whole(self, timeout_s: float = READY_TIMEOUT_S) -> None:
+    def wait_whole(self, timeout_s: Duration = READY_TIMEOUT_S) -> None:
         """Wait until all processes of all nodes are up and every region has a leader.
 
         Raises:
             ClusterError: a node ended, or the cluster is not ready in time.
         """
-        deadline = time.monotonic() + timeout_s
+        deadline = time.monotonic() + checked_seconds("timeout_s", timeout_s)
         for node in self.cluster.nodes:
             while not is_whole(self.cluster, node):
                 if time.monotonic() >= deadline or node.has_ended():

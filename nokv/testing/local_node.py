@@ -15,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from nokv.client.limits import Duration, checked_seconds
 from nokv.testing.node_imports import node_imports
 
 with node_imports():
@@ -96,14 +97,14 @@ class LocalNode:
         """Whether the node has ended without `kill` or `stop`."""
         return self._process is not None and self._process.poll() is not None and not self._ended_by_us
 
-    def exit_code(self, timeout_s: float = EXIT_WAIT_S) -> int:
+    def exit_code(self, timeout_s: Duration = EXIT_WAIT_S) -> int:
         """Wait until the node has ended.
 
         Raises:
             subprocess.TimeoutExpired: it still runs.
         """
         assert self._process is not None
-        return self._process.wait(timeout_s)
+        return self._process.wait(checked_seconds("timeout_s", timeout_s))
 
     def ask_to_stop(self) -> None:
         """Send SIGTERM and return at once."""
@@ -111,7 +112,7 @@ class LocalNode:
             self._ended_by_us = True
             os.kill(self.pid, signal.SIGTERM)
 
-    def stop(self, timeout_s: float = EXIT_WAIT_S) -> int:
+    def stop(self, timeout_s: Duration = EXIT_WAIT_S) -> int:
         """Stop the node with SIGTERM, or kill it after the timeout. Returns the exit code."""
         if not self.is_running():
             return self.exit_code(0) if self._process is not None else 0

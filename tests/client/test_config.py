@@ -1,7 +1,6 @@
 """The configuration from URLs, arguments and the environment."""
 
 import pickle
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -63,7 +62,7 @@ def test_keys_are_refused_without_encryption(url, keys) -> None:
 
 @pytest.mark.parametrize(
     ("argument", "value"),
-    [("timeout", timedelta(seconds=5)), ("max_inflight", 1.5), ("client_name", 5), ("topology", b"/t")],
+    [("timeout", [5]), ("max_inflight", 1.5), ("client_name", 5), ("topology", b"/t")],
 )
 def test_arguments_of_a_wrong_type_are_named(argument: str, value: object) -> None:
     with pytest.raises(TypeError, match=argument):

@@ -8,7 +8,7 @@ import math
 import warnings
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial
 from itertools import repeat
 from os import PathLike
@@ -48,6 +48,7 @@ from nokv.client.expiry_clock import ExpiryClock, local_clock
 from nokv.client.hooks import Hooks, client_hooks
 from nokv.client.limits import (
     BytesLike,
+    Duration,
     Isolation,
     Limits,
     ReadModeName,
@@ -90,6 +91,8 @@ class AsyncClient:
     In the child of a fork, it connects again by itself. Only the parent can continue transactions and scans that were
     begun before the fork.
 
+    Each duration that a call takes is a number of seconds or a timedelta.
+
     `config` has its settings. `cluster`, `access` and `locks` have the calls for administration.
 
     Args:
@@ -125,9 +128,9 @@ class AsyncClient:
         self,
         url: str | ClientConfig | None = None,
         *,
-        timeout: float | str | None = None,
-        txn_timeout: float | str | None = None,
-        connect_timeout: float | str | None = None,
+        timeout: Duration | str | None = None,
+        txn_timeout: Duration | str | None = None,
+        connect_timeout: Duration | str | None = None,
         max_inflight: int | str | None = None,
         read: str | None = None,
         client_name: str | None = None,
@@ -141,7 +144,7 @@ class AsyncClient:
         random: Random | None = None,
         isolation: Isolation | None = None,
         zone: str | None = None,
-        reserve_timeout: float | str | None = None,
+        reserve_timeout: Duration | str | None = None,
         call_window: int | str | None = None,
         discover: bool | str | None = None,
     ) -> None:
@@ -238,10 +241,10 @@ class AsyncClient:
         limits."""
         return self._session.limits
 
-    async def close(self, timeout: float = 2.0) -> None:
+    async def close(self, timeout: Duration = 2.0) -> None:
         """Wait up to `timeout` seconds for calls in flight, then end them. Closing twice has no effect."""
         self._closed = True
-        await self._net.close(timeout)
+        await self._net.close(timeout.total_seconds() if isinstance(timeout, timedelta) else timeout)
 
     async def __aenter__(self) -> Self:
         return self
@@ -267,11 +270,16 @@ class AsyncClient:
 
     @overload
     async def get(
-        self, key: BytesLike, *, read_mode: ReadModeName | None = None, max_staleness: float | None = None
+        self, key: BytesLike, *, read_mode: ReadModeName | None = None, max_staleness: Duration | None = None
     ) -> bytes | None: ...
     @overload
     async def get[D](
-        self, key: BytesLike, default: D, *, read_mode: ReadModeName | None = None, max_staleness: float | None = None
+        self,
+        key: BytesLike,
+        default: D,
+        *,
+        read_mode: ReadModeName | None = None,
+        max_staleness: Duration | None = None,
     ) -> bytes | D: ...
     async def get[D](
         self,
@@ -279,7 +287,7 @@ class AsyncClient:
         default: D | None = None,
         *,
         read_mode: ReadModeName | None = None,
-        max_staleness: float | None = None,
+        max_staleness: Duration | None = None,
     ) -> bytes | D | None:
         """The newest committed value of a key, or `default`. Linearizable unless `max_staleness` is given.
 
@@ -456,7 +464,7 @@ class AsyncClient:
 
     # ---- writes -----------------------------------------------------------------------------------------------------
 
-    async def put(self, key: BytesLike, value: BytesLike, *, ttl: float | None = None) -> None:
+    async def put(self, key: BytesLike, value: BytesLike, *, ttl: Duration | None = None) -> None:
         """Set a key. When this returns, a majority has stored it. Retries never apply it twice.
 
         Args:
@@ -487,7 +495,7 @@ class AsyncClient:
             await self._writes.write(ctx, Mutation(MutationOp.DELETE, key))
 
     async def put_many(
-        self, pairs: Mapping[bytes, BytesLike] | Iterable[tuple[BytesLike, BytesLike]], *, ttl: float | None = None
+        self, pairs: Mapping[bytes, BytesLike] | Iterable[tuple[BytesLike, BytesLike]], *, ttl: Duration | None = None
     ) -> None:
         """Set several keys, all or none. If a key is given twice, the last value counts.
 
@@ -536,7 +544,7 @@ class AsyncClient:
                 await self._writes.write(ctx, *mutations)
 
     def loader(
-        self, pairs: Mapping[bytes, BytesLike] | Iterable[tuple[BytesLike, BytesLike]], *, ttl: float | None = None
+        self, pairs: Mapping[bytes, BytesLike] | Iterable[tuple[BytesLike, BytesLike]], *, ttl: Duration | None = None
     ) -> AsyncLoader:
         """A bulk load: its method `run` writes any number of pairs, with many requests in flight.
 
@@ -555,7 +563,7 @@ class AsyncClient:
         given = pairs.items() if isinstance(pairs, Mapping) else pairs
         return AsyncLoader(self._loader_parts, given, checked_ttl(ttl))
 
-    async def resolve(self, error: NokvError, *, timeout: float | None = None) -> int | None:
+    async def resolve(self, error: NokvError, *, timeout: Duration | None = None) -> int | None:
         """The commit timestamp of a write that raised `error`, or None if it was not applied and never will be.
 
         Use this after a single write (`put`, `delete`, `add`, `cas`, ...), `put_many`, `delete_many` or a transaction
@@ -574,7 +582,7 @@ class AsyncClient:
             raise UsageError("this error does not belong to a single write or transaction, so it has no single outcome")
         return await self.locks.outcome(error.primary, error.start_ts, timeout=timeout)
 
-    async def _resolve_parts(self, parts: Parts, timeout: float | None) -> int | None:
+    async def _resolve_parts(self, parts: Parts, timeout: Duration | None) -> int | None:
         is_partly_applied = parts.is_partly_applied
         if parts.unknown:
             with self._begin("txn_outcome", timeout) as ctx:
@@ -629,7 +637,7 @@ class AsyncClient:
 
     # ---- transactions -----------------------------------------------------------------------------------------------
 
-    def begin(self, *, timeout: float | None = None, isolation: Isolation | None = None) -> AsyncTxn:
+    def begin(self, *, timeout: Duration | None = None, isolation: Isolation | None = None) -> AsyncTxn:
         """A transaction for a `with` block. It commits at the end of the block and is not repeated after a conflict.
 
         Args:
@@ -668,7 +676,7 @@ class AsyncClient:
     def attempts(
         self,
         *,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         max_attempts: int | None = None,
         on_retry: OnRetry | None = None,
         isolation: Isolation | None = None,
@@ -711,11 +719,14 @@ class AsyncClient:
     def _isolation(self, isolation: Isolation | None) -> Isolation:
         return self.config.isolation if isolation is None else checked_isolation(isolation)
 
-    def _txn_deadline(self, timeout: float | None) -> float:
+    def _txn_deadline(self, timeout: Duration | None) -> float:
         now = self._net.check()
-        if timeout is not None and not checked_seconds("timeout", timeout) > 0:
-            raise UsageError(f"timeout must be above 0 seconds, not {timeout!r}")
-        return now + (self.config.txn_timeout if timeout is None else timeout)
+        if timeout is None:
+            return now + self.config.txn_timeout
+        seconds = checked_seconds("timeout", timeout)
+        if not seconds > 0:
+            raise UsageError(f"timeout must be above 0 seconds, not {seconds!r}")
+        return now + seconds
 
     def _commit_unknown(self, ctx: CallContext, primary: bytes, start_ts: Ts) -> AsyncCommitUnknownError:
         text = f"transaction {start_ts} may be committed: the commit was sent, but not answered in time"
@@ -748,7 +759,7 @@ class AsyncClient:
             return 0.0
         return (found.expire_ms - physical_ms(ts)) / 1000 if found.expire_ms else None
 
-    async def touch(self, key: BytesLike, ttl: float | None) -> bool:
+    async def touch(self, key: BytesLike, ttl: Duration | None) -> bool:
         """Let a key's value expire `ttl` seconds from now (None: never). Returns whether the key has a value.
 
         Raises:
@@ -762,7 +773,7 @@ class AsyncClient:
     # ---- operations evaluated by the store --------------------------------------------------------------------------
 
     async def cas(
-        self, key: BytesLike, expect: BytesLike | None, new: BytesLike | None, *, ttl: float | None = None
+        self, key: BytesLike, expect: BytesLike | None, new: BytesLike | None, *, ttl: Duration | None = None
     ) -> CasResult:
         """Compare and set: set the key to `new` (None: delete it) if its value is `expect` (None: if it has no value).
 
@@ -838,7 +849,7 @@ class AsyncClient:
 
     # ---- writes for recipes -----------------------------------------------------------------------------------------
 
-    async def commit(self, write: Write, *, timeout: float | None = None) -> int:
+    async def commit(self, write: Write, *, timeout: Duration | None = None) -> int:
         """Commit mutations if their conditions hold, and return the commit timestamp. Tables and recipes use this.
 
         Within one region it takes one round trip. If `timeout` is None, the client's timeout applies.
@@ -962,7 +973,7 @@ class AsyncClient:
         ):
             await self._sender.refresh_limits()
 
-    def _begin(self, name: str, timeout: float | None = None, until: float | None = None) -> CallContext:
+    def _begin(self, name: str, timeout: Duration | None = None, until: float | None = None) -> CallContext:
         """Begin a call that must end at `until`, or else may take `timeout` seconds (None: the client's timeout).
 
         Raises:

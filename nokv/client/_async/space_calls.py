@@ -20,7 +20,7 @@ from nokv.client._async.twins.watch import AsyncWatch
 from nokv.client.connections.async_net import current_owner
 from nokv.client.errors import CodecError, UsageError
 from nokv.client.key_range import KeyRange
-from nokv.client.limits import BytesLike, Isolation, ReadModeName, checked_integer
+from nokv.client.limits import BytesLike, Duration, Isolation, ReadModeName, checked_integer
 from nokv.client.results import KV, CasResult, Change, SpaceCas
 from nokv.client.spaces.bounds import Bounds
 from nokv.client.spaces.codecs import Codec, OnCodecError, check_reads_sums, codec_error_handler, keeps_order
@@ -53,8 +53,8 @@ class AsyncReadable(Protocol):
 class AsyncWritable(AsyncReadable, Protocol):
     """What a space can write to: a client or a transaction."""
 
-    async def put(self, key: bytes, value: bytes, *, ttl: float | None = None) -> None: ...
-    async def put_many(self, pairs: Mapping[bytes, BytesLike], *, ttl: float | None = None) -> None: ...
+    async def put(self, key: bytes, value: bytes, *, ttl: Duration | None = None) -> None: ...
+    async def put_many(self, pairs: Mapping[bytes, BytesLike], *, ttl: Duration | None = None) -> None: ...
     async def delete(self, key: bytes) -> None: ...
     async def delete_many(self, keys: Iterable[bytes]) -> None: ...
 
@@ -63,17 +63,17 @@ class AsyncStore(AsyncWritable, Protocol):
     """The further operations of a client."""
 
     async def get(
-        self, key: bytes, *, read_mode: ReadModeName | None = None, max_staleness: float | None = None
+        self, key: bytes, *, read_mode: ReadModeName | None = None, max_staleness: Duration | None = None
     ) -> bytes | None: ...
     def attempts(self, *, isolation: Isolation | None = None, lazy: bool = False) -> AsyncAttempts: ...
     async def delete_range(self, start: bytes, end: bytes | None) -> int: ...
     async def cas(
-        self, key: bytes, expect: bytes | None, new: bytes | None, *, ttl: float | None = None
+        self, key: bytes, expect: bytes | None, new: bytes | None, *, ttl: Duration | None = None
     ) -> CasResult: ...
     async def add(self, key: bytes, n: int = 1) -> int: ...
     async def ttl(self, key: bytes) -> float | None: ...
-    async def touch(self, key: bytes, ttl: float | None) -> bool: ...
-    def loader(self, pairs: Iterable[tuple[BytesLike, BytesLike]], *, ttl: float | None = None) -> AsyncLoader: ...
+    async def touch(self, key: bytes, ttl: Duration | None) -> bool: ...
+    def loader(self, pairs: Iterable[tuple[BytesLike, BytesLike]], *, ttl: Duration | None = None) -> AsyncLoader: ...
     def watch(
         self,
         start: bytes | None,
@@ -205,7 +205,7 @@ class AsyncSpaceCalls[K, V](AsyncView, SpaceEncoding[K, V]):
         key: K,
         *,
         read_mode: ReadModeName | None = None,
-        max_staleness: float | None = None,
+        max_staleness: Duration | None = None,
         for_update: bool = False,
         isolation: Isolation | None = None,
     ) -> V | None: ...
@@ -216,7 +216,7 @@ class AsyncSpaceCalls[K, V](AsyncView, SpaceEncoding[K, V]):
         default: V | D,
         *,
         read_mode: ReadModeName | None = None,
-        max_staleness: float | None = None,
+        max_staleness: Duration | None = None,
         for_update: bool = False,
         isolation: Isolation | None = None,
     ) -> V | D: ...
@@ -226,7 +226,7 @@ class AsyncSpaceCalls[K, V](AsyncView, SpaceEncoding[K, V]):
         default: V | D | None = None,
         *,
         read_mode: ReadModeName | None = None,
-        max_staleness: float | None = None,
+        max_staleness: Duration | None = None,
         for_update: bool = False,
         isolation: Isolation | None = None,
     ) -> V | D | None:
@@ -419,7 +419,7 @@ class AsyncSpaceCalls[K, V](AsyncView, SpaceEncoding[K, V]):
 
     # ---- writes -----------------------------------------------------------------------------------------------------
 
-    async def put(self, key: K, value: V, *, ttl: float | UnsetType | None = UNSET, keep_ttl: bool = False) -> None:
+    async def put(self, key: K, value: V, *, ttl: Duration | UnsetType | None = UNSET, keep_ttl: bool = False) -> None:
         """Set a key; see the client's `put`, and a transaction's `put` for `ttl` and `keep_ttl`.
 
         Raises:
@@ -439,7 +439,7 @@ class AsyncSpaceCalls[K, V](AsyncView, SpaceEncoding[K, V]):
         self,
         pairs: Mapping[K, V] | Iterable[tuple[K, V]],
         *,
-        ttl: float | UnsetType | None = UNSET,
+        ttl: Duration | UnsetType | None = UNSET,
         keep_ttl: bool = False,
     ) -> None:
         """Set keys together; see the client's `put_many`.
@@ -454,7 +454,7 @@ class AsyncSpaceCalls[K, V](AsyncView, SpaceEncoding[K, V]):
         else:
             await self._writable().put_many(raw, ttl=None if ttl is UNSET else ttl)
 
-    def loader(self, pairs: Mapping[K, V] | Iterable[tuple[K, V]], *, ttl: float | None = None) -> AsyncLoader:
+    def loader(self, pairs: Mapping[K, V] | Iterable[tuple[K, V]], *, ttl: Duration | None = None) -> AsyncLoader:
         """A bulk load of any number of pairs; see the client's `loader`.
 
         Raises:
@@ -498,7 +498,7 @@ class AsyncSpaceCalls[K, V](AsyncView, SpaceEncoding[K, V]):
             removed += len(keys)
         return removed
 
-    async def cas(self, key: K, expect: V | None, new: V | None, *, ttl: float | None = None) -> SpaceCas[V]:
+    async def cas(self, key: K, expect: V | None, new: V | None, *, ttl: Duration | None = None) -> SpaceCas[V]:
         """Set the key to `new` (None: delete it) if its value is `expect` (None: if it has no value).
 
         Decoded values are compared. If the stored value is equal but has other bytes, such as a dict in another order,
@@ -559,7 +559,7 @@ class AsyncSpaceCalls[K, V](AsyncView, SpaceEncoding[K, V]):
         """
         return await self._store().ttl(self.raw_key(key))
 
-    async def touch(self, key: K, ttl: float | None) -> bool:
+    async def touch(self, key: K, ttl: Duration | None) -> bool:
         """Let a key's value expire `ttl` seconds from now (None: never). Returns whether the key has a value.
 
         Raises:

@@ -11,7 +11,7 @@ import math
 import warnings
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial
 from itertools import repeat
 from os import PathLike
@@ -50,6 +50,7 @@ from nokv.client.expiry_clock import ExpiryClock, local_clock
 from nokv.client.hooks import Hooks, client_hooks
 from nokv.client.limits import (
     BytesLike,
+    Duration,
     Isolation,
     Limits,
     ReadModeName,
@@ -92,6 +93,8 @@ class Client:
     In the child of a fork, it connects again by itself. Only the parent can continue transactions and scans that were
     begun before the fork.
 
+    Each duration that a call takes is a number of seconds or a timedelta.
+
     `config` has its settings. `cluster`, `access` and `locks` have the calls for administration.
 
     Args:
@@ -127,9 +130,9 @@ class Client:
         self,
         url: str | ClientConfig | None = None,
         *,
-        timeout: float | str | None = None,
-        txn_timeout: float | str | None = None,
-        connect_timeout: float | str | None = None,
+        timeout: Duration | str | None = None,
+        txn_timeout: Duration | str | None = None,
+        connect_timeout: Duration | str | None = None,
         max_inflight: int | str | None = None,
         read: str | None = None,
         client_name: str | None = None,
@@ -143,7 +146,7 @@ class Client:
         random: Random | None = None,
         isolation: Isolation | None = None,
         zone: str | None = None,
-        reserve_timeout: float | str | None = None,
+        reserve_timeout: Duration | str | None = None,
         call_window: int | str | None = None,
         discover: bool | str | None = None,
     ) -> None:
@@ -240,10 +243,10 @@ class Client:
         limits."""
         return self._session.limits
 
-    def close(self, timeout: float = 2.0) -> None:
+    def close(self, timeout: Duration = 2.0) -> None:
         """Wait up to `timeout` seconds for calls in flight, then end them. Closing twice has no effect."""
         self._closed = True
-        self._net.close(timeout)
+        self._net.close(timeout.total_seconds() if isinstance(timeout, timedelta) else timeout)
 
     def __enter__(self) -> Self:
         return self
@@ -269,11 +272,16 @@ class Client:
 
     @overload
     def get(
-        self, key: BytesLike, *, read_mode: ReadModeName | None = None, max_staleness: float | None = None
+        self, key: BytesLike, *, read_mode: ReadModeName | None = None, max_staleness: Duration | None = None
     ) -> bytes | None: ...
     @overload
     def get[D](
-        self, key: BytesLike, default: D, *, read_mode: ReadModeName | None = None, max_staleness: float | None = None
+        self,
+        key: BytesLike,
+        default: D,
+        *,
+        read_mode: ReadModeName | None = None,
+        max_staleness: Duration | None = None,
     ) -> bytes | D: ...
     def get[D](
         self,
@@ -281,7 +289,7 @@ class Client:
         default: D | None = None,
         *,
         read_mode: ReadModeName | None = None,
-        max_staleness: float | None = None,
+        max_staleness: Duration | None = None,
     ) -> bytes | D | None:
         """The newest committed value of a key, or `default`. Linearizable unless `max_staleness` is given.
 
@@ -458,7 +466,7 @@ class Client:
 
     # ---- writes -----------------------------------------------------------------------------------------------------
 
-    def put(self, key: BytesLike, value: BytesLike, *, ttl: float | None = None) -> None:
+    def put(self, key: BytesLike, value: BytesLike, *, ttl: Duration | None = None) -> None:
         """Set a key. When this returns, a majority has stored it. Retries never apply it twice.
 
         Args:
@@ -489,7 +497,7 @@ class Client:
             self._writes.write(ctx, Mutation(MutationOp.DELETE, key))
 
     def put_many(
-        self, pairs: Mapping[bytes, BytesLike] | Iterable[tuple[BytesLike, BytesLike]], *, ttl: float | None = None
+        self, pairs: Mapping[bytes, BytesLike] | Iterable[tuple[BytesLike, BytesLike]], *, ttl: Duration | None = None
     ) -> None:
         """Set several keys, all or none. If a key is given twice, the last value counts.
 
@@ -538,7 +546,7 @@ class Client:
                 self._writes.write(ctx, *mutations)
 
     def loader(
-        self, pairs: Mapping[bytes, BytesLike] | Iterable[tuple[BytesLike, BytesLike]], *, ttl: float | None = None
+        self, pairs: Mapping[bytes, BytesLike] | Iterable[tuple[BytesLike, BytesLike]], *, ttl: Duration | None = None
     ) -> Loader:
         """A bulk load: its method `run` writes any number of pairs, with many requests in flight.
 
@@ -557,7 +565,7 @@ class Client:
         given = pairs.items() if isinstance(pairs, Mapping) else pairs
         return Loader(self._loader_parts, given, checked_ttl(ttl))
 
-    def resolve(self, error: NokvError, *, timeout: float | None = None) -> int | None:
+    def resolve(self, error: NokvError, *, timeout: Duration | None = None) -> int | None:
         """The commit timestamp of a write that raised `error`, or None if it was not applied and never will be.
 
         Use this after a single write (`put`, `delete`, `add`, `cas`, ...), `put_many`, `delete_many` or a transaction
@@ -576,7 +584,7 @@ class Client:
             raise UsageError("this error does not belong to a single write or transaction, so it has no single outcome")
         return self.locks.outcome(error.primary, error.start_ts, timeout=timeout)
 
-    def _resolve_parts(self, parts: Parts, timeout: float | None) -> int | None:
+    def _resolve_parts(self, parts: Parts, timeout: Duration | None) -> int | None:
         is_partly_applied = parts.is_partly_applied
         if parts.unknown:
             with self._begin("txn_outcome", timeout) as ctx:
@@ -631,7 +639,7 @@ class Client:
 
     # ---- transactions -----------------------------------------------------------------------------------------------
 
-    def begin(self, *, timeout: float | None = None, isolation: Isolation | None = None) -> Txn:
+    def begin(self, *, timeout: Duration | None = None, isolation: Isolation | None = None) -> Txn:
         """A transaction for a `with` block. It commits at the end of the block and is not repeated after a conflict.
 
         Args:
@@ -670,7 +678,7 @@ class Client:
     def attempts(
         self,
         *,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         max_attempts: int | None = None,
         on_retry: OnRetry | None = None,
         isolation: Isolation | None = None,
@@ -713,11 +721,14 @@ class Client:
     def _isolation(self, isolation: Isolation | None) -> Isolation:
         return self.config.isolation if isolation is None else checked_isolation(isolation)
 
-    def _txn_deadline(self, timeout: float | None) -> float:
+    def _txn_deadline(self, timeout: Duration | None) -> float:
         now = self._net.check()
-        if timeout is not None and not checked_seconds("timeout", timeout) > 0:
-            raise UsageError(f"timeout must be above 0 seconds, not {timeout!r}")
-        return now + (self.config.txn_timeout if timeout is None else timeout)
+        if timeout is None:
+            return now + self.config.txn_timeout
+        seconds = checked_seconds("timeout", timeout)
+        if not seconds > 0:
+            raise UsageError(f"timeout must be above 0 seconds, not {seconds!r}")
+        return now + seconds
 
     def _commit_unknown(self, ctx: CallContext, primary: bytes, start_ts: Ts) -> CommitUnknownError:
         text = f"transaction {start_ts} may be committed: the commit was sent, but not answered in time"
@@ -750,7 +761,7 @@ class Client:
             return 0.0
         return (found.expire_ms - physical_ms(ts)) / 1000 if found.expire_ms else None
 
-    def touch(self, key: BytesLike, ttl: float | None) -> bool:
+    def touch(self, key: BytesLike, ttl: Duration | None) -> bool:
         """Let a key's value expire `ttl` seconds from now (None: never). Returns whether the key has a value.
 
         Raises:
@@ -764,7 +775,7 @@ class Client:
     # ---- operations evaluated by the store --------------------------------------------------------------------------
 
     def cas(
-        self, key: BytesLike, expect: BytesLike | None, new: BytesLike | None, *, ttl: float | None = None
+        self, key: BytesLike, expect: BytesLike | None, new: BytesLike | None, *, ttl: Duration | None = None
     ) -> CasResult:
         """Compare and set: set the key to `new` (None: delete it) if its value is `expect` (None: if it has no value).
 
@@ -840,7 +851,7 @@ class Client:
 
     # ---- writes for recipes -----------------------------------------------------------------------------------------
 
-    def commit(self, write: Write, *, timeout: float | None = None) -> int:
+    def commit(self, write: Write, *, timeout: Duration | None = None) -> int:
         """Commit mutations if their conditions hold, and return the commit timestamp. Tables and recipes use this.
 
         Within one region it takes one round trip. If `timeout` is None, the client's timeout applies.
@@ -964,7 +975,7 @@ class Client:
         ):
             self._sender.refresh_limits()
 
-    def _begin(self, name: str, timeout: float | None = None, until: float | None = None) -> CallContext:
+    def _begin(self, name: str, timeout: Duration | None = None, until: float | None = None) -> CallContext:
         """Begin a call that must end at `until`, or else may take `timeout` seconds (None: the client's timeout).
 
         Raises:

@@ -23,7 +23,7 @@ from nokv.client._sync.twins.watch import Watch
 from nokv.client.connections.blocking_net import current_owner
 from nokv.client.errors import CodecError, UsageError
 from nokv.client.key_range import KeyRange
-from nokv.client.limits import BytesLike, Isolation, ReadModeName, checked_integer
+from nokv.client.limits import BytesLike, Duration, Isolation, ReadModeName, checked_integer
 from nokv.client.results import KV, CasResult, Change, SpaceCas
 from nokv.client.spaces.bounds import Bounds
 from nokv.client.spaces.codecs import Codec, OnCodecError, check_reads_sums, codec_error_handler, keeps_order
@@ -56,8 +56,8 @@ class Readable(Protocol):
 class Writable(Readable, Protocol):
     """What a space can write to: a client or a transaction."""
 
-    def put(self, key: bytes, value: bytes, *, ttl: float | None = None) -> None: ...
-    def put_many(self, pairs: Mapping[bytes, BytesLike], *, ttl: float | None = None) -> None: ...
+    def put(self, key: bytes, value: bytes, *, ttl: Duration | None = None) -> None: ...
+    def put_many(self, pairs: Mapping[bytes, BytesLike], *, ttl: Duration | None = None) -> None: ...
     def delete(self, key: bytes) -> None: ...
     def delete_many(self, keys: Iterable[bytes]) -> None: ...
 
@@ -66,17 +66,17 @@ class Store(Writable, Protocol):
     """The further operations of a client."""
 
     def get(
-        self, key: bytes, *, read_mode: ReadModeName | None = None, max_staleness: float | None = None
+        self, key: bytes, *, read_mode: ReadModeName | None = None, max_staleness: Duration | None = None
     ) -> bytes | None: ...
     def attempts(self, *, isolation: Isolation | None = None, lazy: bool = False) -> Attempts: ...
     def delete_range(self, start: bytes, end: bytes | None) -> int: ...
     def cas(
-        self, key: bytes, expect: bytes | None, new: bytes | None, *, ttl: float | None = None
+        self, key: bytes, expect: bytes | None, new: bytes | None, *, ttl: Duration | None = None
     ) -> CasResult: ...
     def add(self, key: bytes, n: int = 1) -> int: ...
     def ttl(self, key: bytes) -> float | None: ...
-    def touch(self, key: bytes, ttl: float | None) -> bool: ...
-    def loader(self, pairs: Iterable[tuple[BytesLike, BytesLike]], *, ttl: float | None = None) -> Loader: ...
+    def touch(self, key: bytes, ttl: Duration | None) -> bool: ...
+    def loader(self, pairs: Iterable[tuple[BytesLike, BytesLike]], *, ttl: Duration | None = None) -> Loader: ...
     def watch(
         self,
         start: bytes | None,
@@ -208,7 +208,7 @@ class SpaceCalls[K, V](View, SpaceEncoding[K, V]):
         key: K,
         *,
         read_mode: ReadModeName | None = None,
-        max_staleness: float | None = None,
+        max_staleness: Duration | None = None,
         for_update: bool = False,
         isolation: Isolation | None = None,
     ) -> V | None: ...
@@ -219,7 +219,7 @@ class SpaceCalls[K, V](View, SpaceEncoding[K, V]):
         default: V | D,
         *,
         read_mode: ReadModeName | None = None,
-        max_staleness: float | None = None,
+        max_staleness: Duration | None = None,
         for_update: bool = False,
         isolation: Isolation | None = None,
     ) -> V | D: ...
@@ -229,7 +229,7 @@ class SpaceCalls[K, V](View, SpaceEncoding[K, V]):
         default: V | D | None = None,
         *,
         read_mode: ReadModeName | None = None,
-        max_staleness: float | None = None,
+        max_staleness: Duration | None = None,
         for_update: bool = False,
         isolation: Isolation | None = None,
     ) -> V | D | None:
@@ -422,7 +422,7 @@ class SpaceCalls[K, V](View, SpaceEncoding[K, V]):
 
     # ---- writes -----------------------------------------------------------------------------------------------------
 
-    def put(self, key: K, value: V, *, ttl: float | UnsetType | None = UNSET, keep_ttl: bool = False) -> None:
+    def put(self, key: K, value: V, *, ttl: Duration | UnsetType | None = UNSET, keep_ttl: bool = False) -> None:
         """Set a key; see the client's `put`, and a transaction's `put` for `ttl` and `keep_ttl`.
 
         Raises:
@@ -442,7 +442,7 @@ class SpaceCalls[K, V](View, SpaceEncoding[K, V]):
         self,
         pairs: Mapping[K, V] | Iterable[tuple[K, V]],
         *,
-        ttl: float | UnsetType | None = UNSET,
+        ttl: Duration | UnsetType | None = UNSET,
         keep_ttl: bool = False,
     ) -> None:
         """Set keys together; see the client's `put_many`.
@@ -457,7 +457,7 @@ class SpaceCalls[K, V](View, SpaceEncoding[K, V]):
         else:
             self._writable().put_many(raw, ttl=None if ttl is UNSET else ttl)
 
-    def loader(self, pairs: Mapping[K, V] | Iterable[tuple[K, V]], *, ttl: float | None = None) -> Loader:
+    def loader(self, pairs: Mapping[K, V] | Iterable[tuple[K, V]], *, ttl: Duration | None = None) -> Loader:
         """A bulk load of any number of pairs; see the client's `loader`.
 
         Raises:
@@ -501,7 +501,7 @@ class SpaceCalls[K, V](View, SpaceEncoding[K, V]):
             removed += len(keys)
         return removed
 
-    def cas(self, key: K, expect: V | None, new: V | None, *, ttl: float | None = None) -> SpaceCas[V]:
+    def cas(self, key: K, expect: V | None, new: V | None, *, ttl: Duration | None = None) -> SpaceCas[V]:
         """Set the key to `new` (None: delete it) if its value is `expect` (None: if it has no value).
 
         Decoded values are compared. If the stored value is equal but has other bytes, such as a dict in another order,
@@ -562,7 +562,7 @@ class SpaceCalls[K, V](View, SpaceEncoding[K, V]):
         """
         return self._store().ttl(self.raw_key(key))
 
-    def touch(self, key: K, ttl: float | None) -> bool:
+    def touch(self, key: K, ttl: Duration | None) -> bool:
         """Let a key's value expire `ttl` seconds from now (None: never). Returns whether the key has a value.
 
         Raises:

@@ -14,7 +14,7 @@ from sortedcontainers import SortedList
 
 from nokv.client.errors import LimitError, error_of
 from nokv.client.key_range import KeyRange
-from nokv.client.limits import BytesLike, Limits, checked_key, checked_ttl, checked_value
+from nokv.client.limits import BytesLike, Duration, Limits, checked_key, checked_ttl, checked_value
 from nokv.commits.content import WINDOW_KEYS_MAX
 from nokv.proto.kv import INTEGER_MAX, INTEGER_MIN, Mutation, MutationOp
 from nokv.proto.updates import STEPS_MAX, Add, Append, Max, Min, Step, apply_steps, decode_steps, encode_steps
@@ -159,7 +159,7 @@ class WriteBuffer:
         return iter(sorted(ordered, key=lambda one: one.op is not _UPDATE)) if self.has_updates else ordered
 
 
-def mutations_of(changes: Mapping[bytes, BytesLike | None], ttl: float | None, limits: Limits) -> list[Mutation]:
+def mutations_of(changes: Mapping[bytes, BytesLike | None], ttl: Duration | None, limits: Limits) -> list[Mutation]:
     """Puts, and deletes for the keys whose value is None. Raises LimitError, UsageError or TypeError."""
     ttl_ms = checked_ttl(ttl)
     return [

@@ -34,6 +34,7 @@ from nokv.client.errors import (
     UsageError,
     WatchCompactedError,
 )
+from nokv.client.limits import Duration, checked_seconds
 from nokv.client.results import Change
 from nokv.client.spaces.codecs import OnCodecError, codec_error_handler
 from nokv.recipes._async.retries import log
@@ -174,7 +175,7 @@ class AsyncCachedSpace[K, V](LocalCopy[K, V]):
         notice_fork()
         return math.inf if self._helper is None else self._helper.now() - self._complete_at
 
-    async def refresh(self, max_age: float = 0.0) -> None:
+    async def refresh(self, max_age: Duration = 0.0) -> None:
         """Wait until the copy is at most `max_age` seconds old. With 0, the copy then has everything that was committed
         before this call, including the writes of this program.
 
@@ -183,6 +184,8 @@ class AsyncCachedSpace[K, V](LocalCopy[K, V]):
             UsageError: the copy is not open.
             NokvError: the cluster cannot be reached, the user lacks the right, or the copy is not updated any more.
         """
+        if type(max_age) is not float and type(max_age) is not int:  # programs refresh before each read
+            max_age = checked_seconds("max_age", max_age)
         notice_fork()
         helper = self._helper
         if helper is None or helper.is_ending:

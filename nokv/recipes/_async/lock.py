@@ -17,7 +17,7 @@ from nokv.client._async.twins.watch import AsyncWatch
 from nokv.client.background.async_helper import AsyncHelper
 from nokv.client.errors import ConflictError, NokvError, UsageError, WatchCompactedError
 from nokv.client.key_range import KeyRange
-from nokv.client.limits import BytesLike, checked_key
+from nokv.client.limits import BytesLike, Duration, checked_key
 from nokv.client.lookup import Query
 from nokv.client.results import KV, Change
 from nokv.client.transactions.write import Write
@@ -65,7 +65,7 @@ class AsyncLock:
     """
 
     def __init__(
-        self, db: AsyncClient, key: BytesLike, *, ttl: float = TTL_S, owner: str = "", auto_renew: bool = True
+        self, db: AsyncClient, key: BytesLike, *, ttl: Duration = TTL_S, owner: str = "", auto_renew: bool = True
     ) -> None:
         """The constructor sends no request.
 
@@ -121,7 +121,7 @@ class AsyncLock:
 
     # ---- taking and releasing ---------------------------------------------------------------------------------------
 
-    async def acquire(self, timeout: float | None = None) -> bool:
+    async def acquire(self, timeout: Duration | None = None) -> bool:
         """Take the lock. Returns False if it is not free within `timeout` seconds. Without a timeout, wait as long as
         necessary.
 

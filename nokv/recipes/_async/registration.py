@@ -9,6 +9,7 @@ from typing import Self
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.twins.space import AsyncSpace
 from nokv.client.errors import NokvError, UnreachableError, UsageError
+from nokv.client.limits import Duration
 from nokv.recipes._async.leases.lease import AsyncLease, Keeper, remove_lease, run_repeatable
 from nokv.recipes._async.retries import add_to, clean_up, transact
 from nokv.recipes.leases.lease_terms import TTL_S, Terms, checked_lease_ttl
@@ -29,7 +30,7 @@ class AsyncRegistration[K, V]:
     - The entry lasts until the registration or its client is closed, even if the program drops the object.
     """
 
-    def __init__(self, space: AsyncSpace[K, V], key: K, value: V, *, ttl: float = TTL_S) -> None:
+    def __init__(self, space: AsyncSpace[K, V], key: K, value: V, *, ttl: Duration = TTL_S) -> None:
         """The constructor sends no request.
 
         Raises:

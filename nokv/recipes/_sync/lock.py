@@ -20,7 +20,7 @@ from nokv.client._sync.twins.watch import Watch
 from nokv.client.background.blocking_helper import BlockingHelper
 from nokv.client.errors import ConflictError, NokvError, UsageError, WatchCompactedError
 from nokv.client.key_range import KeyRange
-from nokv.client.limits import BytesLike, checked_key
+from nokv.client.limits import BytesLike, Duration, checked_key
 from nokv.client.lookup import Query
 from nokv.client.results import KV, Change
 from nokv.client.transactions.write import Write
@@ -68,7 +68,7 @@ class Lock:
     """
 
     def __init__(
-        self, db: Client, key: BytesLike, *, ttl: float = TTL_S, owner: str = "", auto_renew: bool = True
+        self, db: Client, key: BytesLike, *, ttl: Duration = TTL_S, owner: str = "", auto_renew: bool = True
     ) -> None:
         """The constructor sends no request.
 
@@ -124,7 +124,7 @@ class Lock:
 
     # ---- taking and releasing ---------------------------------------------------------------------------------------
 
-    def acquire(self, timeout: float | None = None) -> bool:
+    def acquire(self, timeout: Duration | None = None) -> bool:
         """Take the lock. Returns False if it is not free within `timeout` seconds. Without a timeout, wait as long as
         necessary.
 

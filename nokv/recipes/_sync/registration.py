@@ -12,6 +12,7 @@ from typing import Self
 from nokv.client._sync.client import Client
 from nokv.client._sync.twins.space import Space
 from nokv.client.errors import NokvError, UnreachableError, UsageError
+from nokv.client.limits import Duration
 from nokv.recipes._sync.leases.lease import Lease, Keeper, remove_lease, run_repeatable
 from nokv.recipes._sync.retries import add_to, clean_up, transact
 from nokv.recipes.leases.lease_terms import TTL_S, Terms, checked_lease_ttl
@@ -32,7 +33,7 @@ class Registration[K, V]:
     - The entry lasts until the registration or its client is closed, even if the program drops the object.
     """
 
-    def __init__(self, space: Space[K, V], key: K, value: V, *, ttl: float = TTL_S) -> None:
+    def __init__(self, space: Space[K, V], key: K, value: V, *, ttl: Duration = TTL_S) -> None:
         """The constructor sends no request.
 
         Raises:

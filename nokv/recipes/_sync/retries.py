@@ -19,7 +19,7 @@ from nokv.client.background.blocking_helper import BlockingHelper
 from nokv.client.base.backoff import retry_backoff
 from nokv.client.deadline import block_deadline
 from nokv.client.errors import NokvError, TimeoutError, UsageError
-from nokv.client.limits import checked_seconds
+from nokv.client.limits import Duration, checked_seconds
 from nokv.client.priority import DRAINS_TRACE, Flagged
 from nokv.client.transactions.write import ConditionError, Write
 from nokv.proto.kv import Mutation, MutationOp
@@ -97,14 +97,16 @@ class Gate(Protocol):
 class Retries:
     """The time that one call may wait, and its pauses after failures."""
 
-    def __init__(self, subject: str, timeout: float | None = None, gate: Gate | None = None) -> None:
+    def __init__(self, subject: str, timeout: Duration | None = None, gate: Gate | None = None) -> None:
         """`subject` names the call in the log. With a `timeout` of None it waits as long as necessary.
 
         Raises:
             TypeError, UsageError: the timeout is not a number.
         """
-        if timeout is not None and math.isnan(checked_seconds("timeout", timeout)):
-            raise UsageError("timeout must be a number of seconds or None, not nan")
+        if timeout is not None:
+            timeout = checked_seconds("timeout", timeout)
+            if math.isnan(timeout):
+                raise UsageError("timeout must be a number of seconds or None, not nan")
         self._subject = subject
         self.gate = gate
         self.helper = BlockingHelper("nokv-wait")

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from nokv.client.expiry_clock import ExpiryClock
-from nokv.client.limits import checked_seconds, checked_ttl
+from nokv.client.limits import Duration, checked_seconds, checked_ttl
 from nokv.client.results import KV
 from nokv.client.transactions.txn_content import AnyTxn
 from nokv.proto.ids import Ts, physical_ms
@@ -134,12 +134,13 @@ def seconds_until(expire_ms: int, ts: int) -> float:
     return (expire_ms - physical_ms(Ts(ts))) / 1000
 
 
-def checked_lease_ttl(ttl: float) -> float:
+def checked_lease_ttl(ttl: Duration) -> float:
     """The duration of a lease in seconds.
 
     Raises:
-        TypeError: not a number.
+        TypeError: not a duration.
         UsageError: not above 0.
     """
-    checked_ttl(checked_seconds("a ttl", ttl))
-    return ttl
+    seconds = checked_seconds("a ttl", ttl)
+    checked_ttl(seconds)
+    return seconds

@@ -8,7 +8,7 @@ part of this transaction.
 """
 
 from collections.abc import Callable, Iterable, Mapping, MutableSequence, MutableSet, Sequence, ValuesView
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Final, Literal, Self, cast, overload
 
@@ -23,7 +23,7 @@ from nokv.client._sync.transactions.txn import Txn
 from nokv.client._sync.twins.watch import Watch
 from nokv.client.errors import PermissionDeniedError, UsageError
 from nokv.client.hooks import observed
-from nokv.client.limits import Isolation, checked_ttl
+from nokv.client.limits import Duration, Isolation, checked_ttl
 from nokv.client.results import Change
 from nokv.client.spaces.bounds import Bounds as KeyBounds
 from nokv.client.spaces.codecs import Codec, OnCodecError, codec_error_handler
@@ -419,7 +419,7 @@ class Table[K, R](View):
 
     # ---- writes -----------------------------------------------------------------------------------------------------
 
-    def put(self, record: R, *, ttl: float | UnsetType | None = UNSET, keep_ttl: bool = False) -> None:
+    def put(self, record: R, *, ttl: Duration | UnsetType | None = UNSET, keep_ttl: bool = False) -> None:
         """Insert a record, or replace the record with its primary key. It expires `ttl` seconds after the commit.
 
         Stored fields that the record type does not have are kept. A write that raises an error leaves an open
@@ -439,7 +439,7 @@ class Table[K, R](View):
         """
         self._write([record], (), ttl, "keep_ttl" if keep_ttl else "put")
 
-    def insert(self, record: R, *, ttl: float | None = None) -> None:
+    def insert(self, record: R, *, ttl: Duration | None = None) -> None:
         """Like `put`, but raises UniqueError if a record has the same primary key."""
         self._write([record], (), ttl, "insert")
 
@@ -447,7 +447,7 @@ class Table[K, R](View):
         self,
         records: Iterable[R],
         *,
-        ttl: float | UnsetType | None = UNSET,
+        ttl: Duration | UnsetType | None = UNSET,
         keep_ttl: bool = False,
         pauses: bool = False,
     ) -> None:
@@ -534,12 +534,14 @@ class Table[K, R](View):
         self,
         records: Iterable[R],
         keys: Sequence[K],
-        given_ttl: float | UnsetType | None,
+        given_ttl: Duration | UnsetType | None,
         mode: Mode = "put",
         *,
         pauses: bool = False,
     ) -> int:
-        checked_ttl(ttl := None if given_ttl is UNSET else given_ttl)
+        ttl = None if given_ttl is UNSET else given_ttl
+        if ttl is not None:
+            checked_ttl(ttl := ttl.total_seconds() if isinstance(ttl, timedelta) else ttl)
         schema = self._schema
         puts = self._encoded(records, pauses=pauses)
         deletes = list(map(schema.key.encode, keys))

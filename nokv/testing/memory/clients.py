@@ -17,7 +17,7 @@ from nokv.client._sync.client import Client
 from nokv.client.connections.connection import Endpoint, Listener
 from nokv.client.expiry_clock import ExpiryClock
 from nokv.client.hooks import Hooks
-from nokv.client.limits import Isolation
+from nokv.client.limits import Duration, Isolation
 from nokv.testing.memory.store import ADDRESS, SYSTEM_CLOCK, MemoryStore
 
 URL = f"nokv://{ADDRESS}"
@@ -34,7 +34,7 @@ class MemoryClient(Client):
         regions: int = 1,
         splits: Sequence[bytes] = (),
         clock: Callable[[], float] = SYSTEM_CLOCK,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         max_inflight: int | None = None,
         hooks: Sequence[Hooks] = (),
         random: Random | None = None,
@@ -70,7 +70,7 @@ class AsyncMemoryClient(AsyncClient):
         regions: int = 1,
         splits: Sequence[bytes] = (),
         clock: Callable[[], float] = SYSTEM_CLOCK,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         max_inflight: int | None = None,
         hooks: Sequence[Hooks] = (),
         random: Random | None = None,

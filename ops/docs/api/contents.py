@@ -22,7 +22,7 @@ PAGES: Final = {
         "Client",
         "connect, read, write, scan and watch",
         "[Python client](../../python-client.md)",
-        """Client Scan KV CasResult Snapshot Watch Change Loader deadline low_priority draining ClientConfig
+        """Client Scan KV CasResult Snapshot Watch Change Loader deadline low_priority draining Duration ClientConfig
         nokv.client.limits.Limits""",
     ),
     "transactions": Page(

@@ -24,7 +24,8 @@ def test_the_nodes_are_never_allowed_more_than_the_program_allows(seconds: float
         ({"max_staleness": 1, "read_mode": "stale"}, nokv.UsageError, "read_mode must be one of"),
         ({"max_staleness": -1}, nokv.UsageError, "0 seconds or more, not -1"),
         ({"max_staleness": float("nan")}, nokv.UsageError, "0 seconds or more, not nan"),
-        ({"max_staleness": timedelta(seconds=1)}, TypeError, "max_staleness must be a number.*total_seconds"),
+        ({"max_staleness": timedelta(seconds=-1)}, nokv.UsageError, "0 seconds or more, not -1"),
+        ({"max_staleness": "1s"}, TypeError, "max_staleness must be a number.*without a unit"),
     ],
 )
 def test_invalid_arguments_name_their_cause(arguments: dict[str, Any], error: type[Exception], words: str) -> None:

@@ -72,7 +72,7 @@ def test_an_error_says_how_long_the_call_took(free_port: int) -> None:
     assert 0.6 < caught.value.elapsed < 20
 
 
-@pytest.mark.parametrize("seconds", ["5", None, datetime.timedelta(seconds=5)])
+@pytest.mark.parametrize("seconds", ["5", None, datetime.time(second=5)])
 def test_a_time_of_a_wrong_type_is_a_clear_error(seconds: object) -> None:
     with pytest.raises(TypeError, match="a deadline must be a number of seconds"):
         nokv.deadline(seconds)  # type: ignore[arg-type]

@@ -90,7 +90,7 @@ def test_numbers_of_a_wrong_type_are_refused_with_a_clear_error() -> None:
             db.snapshot("5")  # type: ignore[arg-type]
         with pytest.raises(TypeError, match="max_attempts must be an int, not str"):
             db.attempts(max_attempts="5")  # type: ignore[arg-type]
-        with pytest.raises(TypeError, match="timeout must be a number of seconds, not str"):
+        with pytest.raises(TypeError, match="timeout must be a number of seconds or a timedelta, not str"):
             db.begin(timeout="5")  # type: ignore[arg-type]
 
 

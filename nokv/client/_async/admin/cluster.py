@@ -10,7 +10,7 @@ import msgspec
 
 from nokv.client._async.admin.region_changes import RegionChanges
 from nokv.client.errors import UsageError
-from nokv.client.limits import as_bytes
+from nokv.client.limits import Duration, as_bytes, checked_seconds
 from nokv.client.results import ClusterStatus, cluster_status
 from nokv.client.routing.region_cache import is_listed
 from nokv.proto.control import HoldSafePointRequest, RegionRoute, StatusRequest, StoreInfo, TsoReply, TsoRequest
@@ -262,7 +262,7 @@ class AsyncCluster(RegionChanges):
         request = HoldSafePointRequest(name, Ts(0), 0)
         await self._control("release_hold", Kind.HOLD_SAFE_POINT, request, object)
 
-    async def prepare_load(self, *starts: bytes, patience: float = 0.0) -> PrepareLoadReply:
+    async def prepare_load(self, *starts: bytes, patience: Duration = 0.0) -> PrepareLoadReply:
         """Announce that regions beginning at `starts` will soon be filled. Loaders, imports and restores do this.
 
         The schedulers create the regions with automatic boundaries, move them to the workers and nodes with the least
@@ -277,6 +277,7 @@ class AsyncCluster(RegionChanges):
             LimitError: a key is too long, or there are more than 1,024 keys.
             NokvError: as for a write.
         """
+        patience = checked_seconds("patience", patience)
         body = encode_body(PrepareLoadRequest(tuple(as_bytes("key", start) for start in starts)))
         reply = await self._request_preparation(body)
         pending = reply.pending

@@ -23,7 +23,7 @@ from nokv.client.calls.attempt_timeout import ATTEMPT_S
 from nokv.client.calls.call_context import CallContext
 from nokv.client.calls.contention import WAIT_MS_MIN
 from nokv.client.errors import NokvError, TimeoutError, UnavailableError, error_of
-from nokv.client.limits import BytesLike, checked_key
+from nokv.client.limits import BytesLike, Duration, checked_key
 from nokv.client.results import TxnStatus
 from nokv.client.routing.retry import txn_log
 from nokv.client.timestamps import checked_ts, refuse_unix_time
@@ -307,7 +307,7 @@ class AsyncLocks:
 
     def __init__(
         self,
-        begin: Callable[[str, float | None], CallContext],
+        begin: Callable[[str, Duration | None], CallContext],
         sender: RequestSender,
         oracle: AsyncOracle,
         resolver: LockResolver,
@@ -347,7 +347,7 @@ class AsyncLocks:
         with self._begin("resolve_locks", None) as ctx:
             return await self._resolver.finish(ctx, distinct, checked_ts(start_ts), Ts(commit_ts))
 
-    async def outcome(self, primary: BytesLike, start_ts: int, *, timeout: float | None = None) -> int | None:
+    async def outcome(self, primary: BytesLike, start_ts: int, *, timeout: Duration | None = None) -> int | None:
         """The commit timestamp of a transaction, or None if it is rolled back. Waits while the transaction is alive.
 
         Raises:

@@ -40,6 +40,7 @@ from nokv.client.errors import (
 from nokv.client.hooks import observed_transaction
 from nokv.client.limits import (
     BytesLike,
+    Duration,
     Isolation,
     checked_integer,
     checked_isolation,
@@ -450,7 +451,7 @@ class AsyncTxn:
     # ---- writes -----------------------------------------------------------------------------------------------------
 
     async def put(
-        self, key: BytesLike, value: BytesLike, *, ttl: float | UnsetType | None = UNSET, keep_ttl: bool = False
+        self, key: BytesLike, value: BytesLike, *, ttl: Duration | UnsetType | None = UNSET, keep_ttl: bool = False
     ) -> None:
         """Set a key when the transaction commits.
 
@@ -506,7 +507,7 @@ class AsyncTxn:
         self,
         pairs: Mapping[bytes, BytesLike] | Iterable[tuple[BytesLike, BytesLike]],
         *,
-        ttl: float | UnsetType | None = UNSET,
+        ttl: Duration | UnsetType | None = UNSET,
         keep_ttl: bool = False,
     ) -> None:
         """Set keys when the transaction commits. The options are those of `put`.
@@ -565,7 +566,7 @@ class AsyncTxn:
         for key in keys:
             await self.delete(key)
 
-    async def write_many(self, changes: Mapping[bytes, BytesLike | None], *, ttl: float | None = None) -> None:
+    async def write_many(self, changes: Mapping[bytes, BytesLike | None], *, ttl: Duration | None = None) -> None:
         """Set keys, and remove those whose value is None. If this raises an error, the transaction is unchanged.
 
         Raises:

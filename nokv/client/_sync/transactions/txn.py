@@ -43,6 +43,7 @@ from nokv.client.errors import (
 from nokv.client.hooks import observed_transaction
 from nokv.client.limits import (
     BytesLike,
+    Duration,
     Isolation,
     checked_integer,
     checked_isolation,
@@ -453,7 +454,7 @@ class Txn:
     # ---- writes -----------------------------------------------------------------------------------------------------
 
     def put(
-        self, key: BytesLike, value: BytesLike, *, ttl: float | UnsetType | None = UNSET, keep_ttl: bool = False
+        self, key: BytesLike, value: BytesLike, *, ttl: Duration | UnsetType | None = UNSET, keep_ttl: bool = False
     ) -> None:
         """Set a key when the transaction commits.
 
@@ -509,7 +510,7 @@ class Txn:
         self,
         pairs: Mapping[bytes, BytesLike] | Iterable[tuple[BytesLike, BytesLike]],
         *,
-        ttl: float | UnsetType | None = UNSET,
+        ttl: Duration | UnsetType | None = UNSET,
         keep_ttl: bool = False,
     ) -> None:
         """Set keys when the transaction commits. The options are those of `put`.
@@ -568,7 +569,7 @@ class Txn:
         for key in keys:
             self.delete(key)
 
-    def write_many(self, changes: Mapping[bytes, BytesLike | None], *, ttl: float | None = None) -> None:
+    def write_many(self, changes: Mapping[bytes, BytesLike | None], *, ttl: Duration | None = None) -> None:
         """Set keys, and remove those whose value is None. If this raises an error, the transaction is unchanged.
 
         Raises:

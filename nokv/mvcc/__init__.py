@@ -183,7 +183,7 @@ Updates
 -------
 An *update* (proto.updates) is an atomic operation inside a transaction. Like a blind write, it does not conflict with
 newer commits, and leaves a RAISED record if there are any. It is evaluated in the entry of a one-phase commit, or else
-when its key is locked (two_phase/prewrite_updates.py).
+when its key is locked (two_phase/prewrite_updates.py). Its time to live applies only if the key has no value.
 
 What is left out, and why
 -------------------------

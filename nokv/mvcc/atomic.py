@@ -43,7 +43,8 @@ from nokv.storage.keys import encode_ts
 
 INTEGER_OPS: Final = frozenset({AtomicOp.ADD, AtomicOp.MIN, AtomicOp.MAX})
 RENEWING_OPS: Final = frozenset({AtomicOp.COMPARE_AND_SET, AtomicOp.TOUCH})
-"""Operations that set a new expiry of the value. All other operations keep the expiry, as in Redis."""
+"""Operations that set a new expiry of the value. All other operations keep the expiry of an existing value, as in
+Redis."""
 
 AtomicRefusal = KeyIsLocked | WriteConflict | SnapshotTooOld | StepRefusal
 
@@ -97,7 +98,7 @@ def atomic(
     if outcome.value is None:
         write_commit(engine, state, WriteKind.DELETE, None, effective_ts)
     else:
-        if request.op in RENEWING_OPS:
+        if request.op in RENEWING_OPS or current is None:
             expire_ms = expiry_ms(effective_ts, request.ttl_ms)
         write_commit(engine, state, WriteKind.PUT, outcome.value, effective_ts, expire_ms=expire_ms)
     return AtomicReply(True, None if request.op is AtomicOp.TOUCH else outcome.value, effective_ts)

@@ -199,6 +199,8 @@ def _commit(
             if not isinstance(updated, bytes):
                 write_rollback_record(engine, states[0].encoded, state.start_ts)
                 return updated
+            if current is None and mutation.ttl_ms:
+                expire_ms = expiry_ms(commit_ts, mutation.ttl_ms)
             versions.append((state, _PUT, updated, expire_ms))
         elif (kind := KIND_OF.get(mutation.op)) is not None:
             expire_ms = expiry_ms(commit_ts, mutation.ttl_ms) if mutation.ttl_ms else 0

@@ -288,7 +288,7 @@ def _atomic(request: AtomicRequest, limits: Limits) -> Refusal | None:
         if request.operand is not None or request.expect is not None:
             return InvalidArgument("operand", "TOUCH was given an operand or an expected value, but takes neither")
         return _value_ttl("ttl_ms", request.ttl_ms, limits)
-    if request.ttl_ms:
+    if request.ttl_ms and request.op is not AtomicOp.ADD:
         return InvalidArgument("ttl_ms", f"{request.ttl_ms} was given, but {request.op.name} cannot set an expiry")
     if request.operand is None:
         return InvalidArgument("operand", f"the operand of {request.op.name} is missing")
@@ -296,7 +296,7 @@ def _atomic(request: AtomicRequest, limits: Limits) -> Refusal | None:
         return InvalidArgument("expect", f"an expected value was given, but {request.op.name} takes none")
     if request.op in INTEGER_OPS and integer_of(request.operand) is None:
         return InvalidArgument("operand", "the operand is not a canonical decimal integer of 64 bits")
-    return _value(request.operand, limits)
+    return _value(request.operand, limits) or (_value_ttl("ttl_ms", request.ttl_ms, limits) if request.ttl_ms else None)
 
 
 # ---- fields ---------------------------------------------------------------------------------------------------------
@@ -448,9 +448,11 @@ def _ttl(field: str, ttl_ms: int, limits: Limits) -> Refusal | None:
 
 
 def _mutation_ttl(field: str, mutation: Mutation, limits: Limits) -> Refusal | None:
-    if mutation.op not in GIVING_VALUES:
+    if mutation.op not in GIVING_VALUES and mutation.op is not _UPDATE:
         return InvalidArgument(field, f"{mutation.op.name} writes no value that could expire")
     if isinstance(mutation.ttl_ms, Until):
+        if mutation.op is _UPDATE:
+            return InvalidArgument(field, "UPDATE was given a fixed expiry, but takes only a time to live")
         expire_ms = mutation.ttl_ms.expire_ms
         most = physical_ms(LATEST) - 1
         return None if 0 < expire_ms <= most else InvalidArgument(field, f"expiry {expire_ms} is outside 1 to {most}")

@@ -19,8 +19,8 @@ FIRST_FORMAT: Final = 1
 SERVING_FORMAT: Final = 7
 """The lowest format at which a cluster accepts writes. Clients assume it, and HOLD_SETTING does not apply below it."""
 COORDINATING_FORMAT: Final = 8
-"""The format from which leaders coordinate small commits over several regions, prewrites carry conditions, and leases
-on definitions hold in real time."""
+"""The format from which leaders coordinate small commits over several regions, prewrites carry conditions, leases on
+definitions hold in real time, and atomic operations give a new key a lifetime."""
 NEWEST_FORMAT: Final = 8
 """The highest format that this version knows."""
 HOLD_SETTING: Final = "node.hold_data_format"

@@ -37,8 +37,11 @@ from nokv.proto.kv import (
     PLAIN_KINDS,
     READ_KINDS,
     STAMPED_KINDS,
+    AtomicOp,
+    AtomicRequest,
     BatchGetRequest,
     ChangesRequest,
+    CheckedPrewriteRequest,
     CheckedScan,
     CheckTxnStatusRequest,
     DecidingRequest,
@@ -46,6 +49,8 @@ from nokv.proto.kv import (
     GetRequest,
     KvRequest,
     LookupRequest,
+    MutationOp,
+    OnePhaseRequest,
     PrewriteRequest,
     ReadMode,
     ReadRequest,
@@ -119,6 +124,21 @@ def mvcc_limits(config: NodeConfig) -> Limits:
         scan_pairs_max=limits.scan_page_keys_max,
         scan_bytes_max=limits.scan_page_bytes,
     )
+
+
+def _needs_coordinating_format(write: IncomingWrite) -> bool:
+    """Whether a node that knows only SERVING_FORMAT would apply the write differently."""
+    match request := write.footprint.request:
+        case CheckedPrewriteRequest():
+            return True
+        case AtomicRequest():
+            return request.op is AtomicOp.ADD and request.ttl_ms != 0
+        case OnePhaseRequest() | PrewriteRequest():
+            return any(mutation.ttl_ms for mutation in request.mutations if mutation.op is MutationOp.UPDATE)
+        case SequenceRequest() if request.claim is not None:
+            return any(mark.ttl_ms for mark in request.claim.marks if mark.op is MutationOp.UPDATE)
+        case _:
+            return False
 
 
 def _format_refusal(problem: Problem | None) -> errors.ErrorDetail:
@@ -359,7 +379,7 @@ class Admission:
         replica = write.replica
         if type(write.footprint.request) is GcRequest and not self._host.config.gc.by_clients:
             return errors.InvalidArgument("kind", "gc.by_clients is off, so clients cannot request garbage collection")
-        if self._state.data_format < COORDINATING_FORMAT and write.frame.kind == Kind.KV_CHECKED_PREWRITE:
+        if self._state.data_format < COORDINATING_FORMAT and _needs_coordinating_format(write):
             return NOT_COORDINATING
         if refusal := self._space.full_disk_refusal(write):
             return refusal

@@ -62,6 +62,12 @@ class Programs(RuleBasedStateMachine):
     def end_of_key(self, key: bytes) -> int | None:
         return self.model[key].end if key in self.seen() else None
 
+    def add_to_model(self, key: bytes, n: int, life: int | None) -> int:
+        current = self.seen().get(key)
+        total = int(current or 0) + n
+        self.write(key, b"%d" % total, self.end_of(life) if current is None else self.end_of_key(key))
+        return total
+
     # ---- calls ------------------------------------------------------------------------------------------------------
 
     @rule(key=keys, value=values, life=lives)
@@ -106,6 +112,26 @@ class Programs(RuleBasedStateMachine):
         wanted = n if current is None else combine(int(current), n)
         assert getattr(self.db, how)(key, n) == wanted
         self.write(key, b"%d" % wanted, self.end_of_key(key))
+
+    @rule(key=keys, n=st.integers(-9, 9), life=lives)
+    def count(self, key: bytes, n: int, life: int | None) -> None:
+        if _is_number(self.seen().get(key, b"0")):
+            assert self.db.add(key, n, ttl=None if life is None else life / 1000) == self.add_to_model(key, n, life)
+
+    @rule(steps=st.lists(st.tuples(keys, st.sampled_from(["add", "read", "delete"]), lives), min_size=1, max_size=5))
+    def count_in_transaction(self, steps: list[tuple[bytes, str, int | None]]) -> None:
+        """Each step has the same effect as outside a transaction."""
+        with self.db.begin() as tx:
+            for key, how, life in steps:
+                if how == "delete" or not _is_number(self.seen().get(key, b"0")):
+                    tx.delete(key)
+                    self.write(key, None)
+                tx.add(key, ttl=None if life is None else life / 1000)
+                total = self.add_to_model(key, 1, life)
+                if how == "read":
+                    assert tx.get(key) == b"%d" % total
+        for key, _how, _life in steps:
+            self.ttl(key)
 
     @rule(key=keys, suffix=values)
     def append(self, key: bytes, suffix: bytes) -> None:

@@ -77,6 +77,7 @@ from nokv.client.transactions.txn_function import take_isolation
 from nokv.client.transactions.write import ConditionError, Declined, PendingWrite, Write, check_size
 from nokv.commits.attempt import CommitAttempt
 from nokv.commits.requests import RegionRequest
+from nokv.proto.formats import COORDINATING_FORMAT
 from nokv.proto.frame import Kind
 from nokv.proto.gateway_keys import PLACEHOLDER
 from nokv.proto.ids import LATEST, Ts, physical_ms
@@ -794,17 +795,32 @@ class AsyncClient:
             reply = await self._writes.atomic(ctx, AtomicOp.COMPARE_AND_SET, key, value, expected, ttl_ms=ttl_ms)
         return CasResult(reply.swapped, reply.current)
 
-    async def add(self, key: BytesLike, n: int = 1) -> int:
+    async def add(self, key: BytesLike, n: int = 1, *, ttl: Duration | None = None) -> int:
         """Add to a key that holds a decimal integer of 64 bits (no value counts as 0). Returns the sum.
 
         The store executes `add`, `min`, `max` and `append` atomically. Retries never apply them twice. The key keeps
         its expiry.
 
+        Args:
+            ttl: if this call creates the key, the seconds until it expires. A key that has expired is created again.
+                Below data format 8, such a call is a transaction, which takes more requests.
+
         Raises:
             WrongTypeError: the value is not such an integer, or the sum does not fit.
             NokvError: as for `put`.
         """
-        return await self._integer_operation("add", AtomicOp.ADD, key, n)
+        if ttl is None:
+            return await self._integer_operation("add", AtomicOp.ADD, key, n)
+
+        ttl_ms = checked_ttl(ttl)
+        key = checked_key(key)
+        n = checked_integer(n)
+        if not self._session.knows_limits:
+            await self.connect()
+        if self._session.limits.data_format >= COORDINATING_FORMAT:
+            return await self._integer_operation("add", AtomicOp.ADD, key, n, ttl_ms)
+        attempts = self.attempts(timeout=self._timeout_s, isolation="serializable")
+        return await attempts.run(_add_and_read, key, n, ttl)
 
     async def min(self, key: BytesLike, n: int) -> int:
         """Set an integer key to `n` if `n` is lower than its value, or if it has none. Returns the resulting value.
@@ -837,12 +853,14 @@ class AsyncClient:
             reply = await self._writes.atomic(ctx, AtomicOp.APPEND, key, suffix)
         return len(reply.current or b"")
 
-    async def _integer_operation(self, name: str, operation: AtomicOp, key: BytesLike, operand: int) -> int:
+    async def _integer_operation(
+        self, name: str, operation: AtomicOp, key: BytesLike, operand: int, ttl_ms: int = 0
+    ) -> int:
         await self._learn_limits((key,), ())
         key = checked_key(key, self._session.limits.key_bytes_max)
         operand = checked_integer(operand)
         async with self._begin(name) as ctx:
-            reply = await self._writes.atomic(ctx, operation, key, b"%d" % operand)
+            reply = await self._writes.atomic(ctx, operation, key, b"%d" % operand, None, ttl_ms)
             if reply.current is None:
                 raise ctx.failed(ProtocolError("the node's reply lacks the resulting number"))
             return int(reply.current)
@@ -992,3 +1010,10 @@ class AsyncClient:
         ctx.is_in_transaction = True
         ctx.weight = TRANSACTION_WEIGHT
         return ctx
+
+
+async def _add_and_read(tx: AsyncTxn, key: bytes, n: int, ttl: Duration) -> int:
+    await tx.add(key, n, ttl=ttl)
+    total = await tx.get(key)
+    assert total is not None
+    return int(total)

@@ -79,6 +79,7 @@ from nokv.client.transactions.txn_function import take_isolation
 from nokv.client.transactions.write import ConditionError, Declined, PendingWrite, Write, check_size
 from nokv.commits.attempt import CommitAttempt
 from nokv.commits.requests import RegionRequest
+from nokv.proto.formats import COORDINATING_FORMAT
 from nokv.proto.frame import Kind
 from nokv.proto.gateway_keys import PLACEHOLDER
 from nokv.proto.ids import LATEST, Ts, physical_ms
@@ -796,17 +797,32 @@ class Client:
             reply = self._writes.atomic(ctx, AtomicOp.COMPARE_AND_SET, key, value, expected, ttl_ms=ttl_ms)
         return CasResult(reply.swapped, reply.current)
 
-    def add(self, key: BytesLike, n: int = 1) -> int:
+    def add(self, key: BytesLike, n: int = 1, *, ttl: Duration | None = None) -> int:
         """Add to a key that holds a decimal integer of 64 bits (no value counts as 0). Returns the sum.
 
         The store executes `add`, `min`, `max` and `append` atomically. Retries never apply them twice. The key keeps
         its expiry.
 
+        Args:
+            ttl: if this call creates the key, the seconds until it expires. A key that has expired is created again.
+                Below data format 8, such a call is a transaction, which takes more requests.
+
         Raises:
             WrongTypeError: the value is not such an integer, or the sum does not fit.
             NokvError: as for `put`.
         """
-        return self._integer_operation("add", AtomicOp.ADD, key, n)
+        if ttl is None:
+            return self._integer_operation("add", AtomicOp.ADD, key, n)
+
+        ttl_ms = checked_ttl(ttl)
+        key = checked_key(key)
+        n = checked_integer(n)
+        if not self._session.knows_limits:
+            self.connect()
+        if self._session.limits.data_format >= COORDINATING_FORMAT:
+            return self._integer_operation("add", AtomicOp.ADD, key, n, ttl_ms)
+        attempts = self.attempts(timeout=self._timeout_s, isolation="serializable")
+        return attempts.run(_add_and_read, key, n, ttl)
 
     def min(self, key: BytesLike, n: int) -> int:
         """Set an integer key to `n` if `n` is lower than its value, or if it has none. Returns the resulting value.
@@ -839,12 +855,14 @@ class Client:
             reply = self._writes.atomic(ctx, AtomicOp.APPEND, key, suffix)
         return len(reply.current or b"")
 
-    def _integer_operation(self, name: str, operation: AtomicOp, key: BytesLike, operand: int) -> int:
+    def _integer_operation(
+        self, name: str, operation: AtomicOp, key: BytesLike, operand: int, ttl_ms: int = 0
+    ) -> int:
         self._learn_limits((key,), ())
         key = checked_key(key, self._session.limits.key_bytes_max)
         operand = checked_integer(operand)
         with self._begin(name) as ctx:
-            reply = self._writes.atomic(ctx, operation, key, b"%d" % operand)
+            reply = self._writes.atomic(ctx, operation, key, b"%d" % operand, None, ttl_ms)
             if reply.current is None:
                 raise ctx.failed(ProtocolError("the node's reply lacks the resulting number"))
             return int(reply.current)
@@ -994,3 +1012,10 @@ class Client:
         ctx.is_in_transaction = True
         ctx.weight = TRANSACTION_WEIGHT
         return ctx
+
+
+def _add_and_read(tx: Txn, key: bytes, n: int, ttl: Duration) -> int:
+    tx.add(key, n, ttl=ttl)
+    total = tx.get(key)
+    assert total is not None
+    return int(total)

@@ -73,7 +73,7 @@ class Store(Writable, Protocol):
     def cas(
         self, key: bytes, expect: bytes | None, new: bytes | None, *, ttl: Duration | None = None
     ) -> CasResult: ...
-    def add(self, key: bytes, n: int = 1) -> int: ...
+    def add(self, key: bytes, n: int = 1, *, ttl: Duration | None = None) -> int: ...
     def ttl(self, key: bytes) -> float | None: ...
     def touch(self, key: bytes, ttl: Duration | None) -> bool: ...
     def loader(self, pairs: Iterable[tuple[BytesLike, BytesLike]], *, ttl: Duration | None = None) -> Loader: ...
@@ -532,11 +532,14 @@ class SpaceCalls[K, V](View, SpaceEncoding[K, V]):
         """
         self._txn("lock").lock(*map(self.raw_key, keys))
 
-    def add(self, key: K, n: int = 1, *, min: int | None = None, max: int | None = None) -> int | Any:
+    def add(
+        self, key: K, n: int = 1, *, min: int | None = None, max: int | None = None, ttl: Duration | None = None
+    ) -> int | Any:
         """Add to a key that holds a number as decimal text, as `Counter` and `Json(int)` write it.
 
         On a client, returns the sum; see the client's `add`. On a transaction, returns None, because the sum is not
-        known before the commit; see a transaction's `add`, also for the bounds `min` and `max`.
+        known before the commit; see a transaction's `add`, also for the bounds `min` and `max`. `ttl` applies only if
+        the call creates the key.
 
         Raises:
             UsageError: this is a space on a snapshot, bounds are given outside a transaction, or the codec of the
@@ -548,8 +551,8 @@ class SpaceCalls[K, V](View, SpaceEncoding[K, V]):
         check_reads_sums(self._value, checked_integer(n), low, high)
         if min is None and max is None and not isinstance(self._target, Txn):
             self._check_write("space")
-            return self._store().add(self.raw_key(key), n)
-        self._txn("an add with bounds").add(self.raw_key(key), n, min=min, max=max)
+            return self._store().add(self.raw_key(key), n, ttl=ttl)
+        self._txn("an add with bounds").add(self.raw_key(key), n, min=min, max=max, ttl=ttl)
         return None
 
     def ttl(self, key: K) -> float | None:

@@ -111,21 +111,24 @@ class WriteBuffer:
                 if self._in_order is not None:
                     self._in_order.remove(key)
 
-    def update(self, key: bytes, step: Step, limits: Limits) -> None:
+    def update(self, key: bytes, step: Step, limits: Limits, ttl_ms: int = 0) -> None:
         """Add an atomic operation. After a put or delete of the key, the operation is evaluated at once.
+
+        `ttl_ms` applies if the operation creates the key. So it has no effect after a put or an earlier operation.
 
         Raises:
             LimitError: as for `write`; or the key has too many operations, or its value would be too long.
             BoundsError, WrongTypeError: the operation fails on the value of the earlier write.
         """
         old = self.written(key)
+        lifetime = ttl_ms if old is None or old.op is MutationOp.DELETE else old.ttl_ms
         if old is not None and old.op is not _UPDATE:
-            self.write(Mutation(_PUT, key, updated(key, value_of(old), (step,)), old.ttl_ms), limits)
+            self.write(Mutation(_PUT, key, updated(key, value_of(old), (step,)), lifetime), limits)
             return
         steps = (step,) if old is None else _with_step(decode_steps(old.value), step)
         if len(steps) > STEPS_MAX:
             raise LimitError("operations_per_key_max", STEPS_MAX, len(steps))
-        self.write(Mutation(_UPDATE, key, encode_steps(steps)), limits)
+        self.write(Mutation(_UPDATE, key, encode_steps(steps), lifetime), limits)
         self.has_updates = True
 
     def updates(self) -> list[Mutation]:

@@ -136,7 +136,7 @@ def commit_lock(engine: Engine, encoded: bytes, lock: LockRecord, commit_ts: Ts)
     assert check_commit_ts(b"", lock, commit_ts) is None
     if lock.kind is _PUT:
         expire_ms = lock.value_expire_ms
-        if not lock.is_update:
+        if not lock.is_update or lock.value_ttl_ms:
             expire_ms = expiry_ms(commit_ts, Until(expire_ms) if expire_ms else lock.value_ttl_ms)
         record = encode_put(lock.start_ts, lock.value, raised=lock.raised, expire_ms=expire_ms)
         if lock.raised:

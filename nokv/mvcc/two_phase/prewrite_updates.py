@@ -4,7 +4,7 @@ value of its key, and the result is locked like a put. The lock keeps the value 
 - Newer commits of the key are no conflict. The lock's flag `raised` records that the update will commit above these
   commits.
 - The result keeps the expiry of the value. The client must not commit at or after this time, because the update would
-  then have read a value that has expired.
+  then have read a value that has expired. If the key has no value, the result gets the update's time to live.
 - If one key is refused, no key is changed. A repeated request does not evaluate a locked key again.
 """
 
@@ -40,6 +40,7 @@ def prewrite_updates(
         value = apply_steps(state.key, current, decode_steps(mutation.value), limits.append_bytes_max)
         if not isinstance(value, bytes):
             return value
+        assert isinstance(mutation.ttl_ms, int), "validate refuses an update with a fixed expiry"
         raised = state.newest_ts > request.start_ts
         locks[state.key] = LockRecord(
             kind=WriteKind.PUT,
@@ -49,6 +50,7 @@ def prewrite_updates(
             min_commit_ts=max(request.min_commit_ts, above_ts) if raised else request.min_commit_ts,
             txn_size=request.txn_size,
             value=value,
+            value_ttl_ms=mutation.ttl_ms if current is None else 0,
             value_expire_ms=expire_ms,
             raised=raised,
             is_update=True,

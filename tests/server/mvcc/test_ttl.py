@@ -311,7 +311,8 @@ def test_operations_with_an_invalid_ttl_are_refused() -> None:
 
     assert wrong(AtomicOp.COMPARE_AND_SET, b"v", -1) is InvalidArgument
     assert wrong(AtomicOp.COMPARE_AND_SET, b"v", VALUE_TTL_MS_MAX + 1) is LimitExceeded
-    assert wrong(AtomicOp.ADD, b"1", 5) is InvalidArgument
+    assert wrong(AtomicOp.MAX, b"1", 5) is InvalidArgument
+    assert wrong(AtomicOp.ADD, b"1", -1) is InvalidArgument
     assert wrong(AtomicOp.APPEND, b"x", 5) is InvalidArgument
     assert wrong(AtomicOp.TOUCH, b"v", 5) is InvalidArgument
     assert wrong(AtomicOp.TOUCH, None, 5, b"v") is InvalidArgument

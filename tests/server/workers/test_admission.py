@@ -9,6 +9,7 @@ from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import LATEST, Ts, physical_ms, ts_of
 from nokv.proto.region import FIRST_EPOCH
 from nokv.proto.stats import Problem
+from nokv.proto.updates import Add, encode_steps
 from nokv.workers.gc import old_versions
 from nokv.workers.policies.contention import KeyThrottle
 from tests.server.workers.cluster import Answer, Cluster
@@ -107,6 +108,23 @@ def test_the_reads_of_clients_that_could_damage_data_are_refused(kind: Kind, rea
     refusal = cluster.answer(cluster.send(leader, kind, astuple(read)[:fields])).detail
     assert isinstance(refusal, errors.InvalidArgument) and "upgrade it to NoKV 0.10" in refusal.reason
     assert not cluster.answer(cluster.send(leader, kind, read)).refused
+
+
+@pytest.mark.parametrize("kind", [Kind.KV_ATOMIC, Kind.KV_EXTENDED_ONE_PHASE, Kind.KV_PREWRITE_UPDATES])
+def test_an_addition_with_a_ttl_waits_for_the_format_in_which_all_replicas_apply_the_ttl(kind: Kind) -> None:
+    cluster = Cluster()
+    cluster.data_format = 7
+    leader, ts = cluster.leader(), cluster.timestamp()
+    updates = (kv.Mutation(kv.MutationOp.UPDATE, b"k", encode_steps((Add(1),)), 1000),)
+    request = {
+        Kind.KV_ATOMIC: kv.AtomicRequest(FIRST_EPOCH, kv.AtomicOp.ADD, b"k", b"1", ts, ttl_ms=1000),
+        Kind.KV_EXTENDED_ONE_PHASE: kv.ExtendedOnePhaseRequest(FIRST_EPOCH, updates, ts),
+        Kind.KV_PREWRITE_UPDATES: kv.PrewriteUpdatesRequest(FIRST_EPOCH, updates, b"k", ts, 3000),
+    }[kind]
+    assert "data format 8" in cluster.answer(cluster.send(leader, kind, request)).detail.reason
+
+    tell_format(cluster, leader, 8)
+    assert not cluster.answer(cluster.send(leader, kind, request)).refused
 
 
 def test_a_write_is_refused_with_the_cause_until_the_cluster_has_the_serving_format() -> None:

@@ -62,6 +62,7 @@ from nokv.client.transactions.write import ConditionError, Fence, Write
 from nokv.client.transactions.write_buffer import WriteBuffer, mutations_of, updated, value_of
 from nokv.commits.content import BATCH_KEYS_MAX, WINDOW_KEYS_MAX, ReadSpans, range_with
 from nokv.commits.machine import LARGE_TXN_BYTES, lock_ttl_ms
+from nokv.proto.formats import COORDINATING_FORMAT
 from nokv.proto.gateway_keys import PLACEHOLDER
 from nokv.proto.ids import physical_ms, repeated_start_ts
 from nokv.proto.kv import Condition, GetReply, Mutation, MutationOp, Until, WithExpiry
@@ -142,6 +143,7 @@ class Txn:
         self._pid = 0
         self._is_committing = False
         self._write_calls = 0
+        self._has_update_ttl = False
         self._failure: BaseException | None = None
         """The error that has interrupted `confirm` while it corrected the writes of a wrong `Assumption`. The buffered
         writes are then incomplete, so the commit raises this error."""
@@ -602,7 +604,9 @@ class Txn:
 
     # ---- atomic operations ------------------------------------------------------------------------------------------
 
-    def add(self, key: BytesLike, n: int = 1, *, min: int | None = None, max: int | None = None) -> None:
+    def add(
+        self, key: BytesLike, n: int = 1, *, min: int | None = None, max: int | None = None, ttl: Duration | None = None
+    ) -> None:
         """Add to a key that holds a decimal integer of 64 bits (no value counts as 0), when the transaction commits.
 
         `add`, `min`, `max` and `append` are evaluated on the newest value, so they do not conflict with other writes of
@@ -610,16 +614,18 @@ class Txn:
 
         Args:
             min, max: bounds of the sum. For a sum outside them, the commit raises BoundsError and writes nothing.
+            ttl: if this call creates the key, the seconds from the commit until it expires. Below data format 8, the
+                transaction reads the key for this, and so conflicts with other writes of the key.
 
         Raises:
-            UsageError: `min` is above `max`, or the transaction has ended.
+            UsageError: `min` is above `max`, the ttl is invalid, or the transaction has ended.
             LimitError: as for `put`.
             BoundsError, WrongTypeError: the operation fails on a value that the transaction has written.
         """
         low, high = (None if bound is None else checked_integer(bound) for bound in (min, max))
         if low is not None and high is not None and low > high:
             raise UsageError(f"min is {low}, which is above max, {high}")
-        self._update(key, Add(checked_integer(n), low, high))
+        self._update(key, Add(checked_integer(n), low, high), 0 if ttl is None else checked_ttl(ttl))
 
     def min(self, key: BytesLike, n: int) -> None:
         """Set an integer key to `n` if `n` is lower than its value at the commit, or if it has none. See `add`."""
@@ -725,11 +731,12 @@ class Txn:
         """Whether the commit yields to the locks and reservations of other calls."""
         return False
 
-    def _update(self, key: BytesLike, step: Step) -> None:
+    def _update(self, key: BytesLike, step: Step, ttl_ms: int = 0) -> None:
         self._check_usable()
         limits = self._session.limits
         key = checked_key(key, limits.key_bytes_max)
-        self._buffer.update(key, step, limits)
+        self._buffer.update(key, step, limits, ttl_ms)
+        self._has_update_ttl |= ttl_ms > 0
 
     def _read_set(self, isolation: Isolation | None) -> ReadSet | None:
         """The set that records a read with this isolation level. Returns None if the commit does not depend on the
@@ -773,6 +780,8 @@ class Txn:
         for key, value in found.values.items():
             if value is not None:
                 expiries[key] = Until(found.expiries[key]) if key in found.expiries else 0
+            elif self._has_update_ttl and (update := self._buffer.written(key)) and update.ttl_ms:
+                expiries[key] = update.ttl_ms
         return expiries
 
     def _own_value(self, own: Mutation, reads: ReadSet | None) -> bytes | None:
@@ -787,8 +796,11 @@ class Txn:
             return value_of(own)
         found = self._read_version(own.key, reads)
         value = updated(own.key, found.value, decode_steps(own.value))
+        ttl_ms = own.ttl_ms if found.value is None else 0
+        if ttl_ms:
+            self._view.note_expiring(own.key)
         if reads is not None:
-            self._buffer.write(Mutation(MutationOp.PUT, own.key, value), self._session.limits)
+            self._buffer.write(Mutation(MutationOp.PUT, own.key, value, ttl_ms), self._session.limits)
             if found.expire_ms:
                 self.put_until(own.key, value, found.expire_ms)
         return value
@@ -876,6 +888,8 @@ class Txn:
             self._before_commit.pop(0)()
         if self._failure is not None:
             raise self._failure
+        if self._has_update_ttl and self._session.limits.data_format < COORDINATING_FORMAT:
+            self._evaluate_updates_with_ttl()
         if self._buffer.has_updates:
             for update in self._read_updates():
                 self._own_value(update, self._reads)
@@ -900,6 +914,17 @@ class Txn:
         return Write(
             mutations, *depends, view.ts, view.begun_s, self._yields(), progress=Progress(view.ts), fence=self.fence
         )
+
+    def _evaluate_updates_with_ttl(self) -> None:
+        """Turn the updates that have a TTL into puts, unless the cluster now has the data format for them."""
+        sender = self._parts.sender
+        self._view.start()
+        if sender.session.limits.data_format < COORDINATING_FORMAT:
+            sender.refresh_limits(sender.context("limits", self._deadline - self._net.now()))
+        if sender.session.limits.data_format < COORDINATING_FORMAT:
+            for update in self._buffer.updates():
+                if update.ttl_ms:
+                    self._own_value(update, self._reads)
 
     def _check_age(self) -> None:
         """Refuse to commit a very old transaction. The TTL of locks counts from start_ts, so this transaction would
